@@ -1,14 +1,15 @@
-//! Build script that packs the schemas of the served kinds. `make update-schemas` exports `kubernetes.json` from k8s-openapi; deriving
-//! the schemas here would compile that crate a second time.
+//! Build script that packs the schemas of the served kinds. `make update-schemas` exports `kubernetes.json` from
+//! k8s-openapi; deriving the schemas here would compile that crate a second time.
 //!
-//! It generates two files, compressed with zlib because that crate compiles quickly. `structure.zz` lists the fields and their shapes; it
-//! is needed to decode every request, so it is small and fast to parse. `definitions.zz` is JSON with descriptions, needed only for OpenAPI
-//! documents.
+//! It generates two files, compressed with zlib because that crate compiles quickly. `structure.zz` lists the fields
+//! and their shapes; it is needed to decode every request, so it is small and fast to parse. `definitions.zz` is JSON
+//! with descriptions, needed only for OpenAPI documents.
 //!
-//! The structure file has one line per type (`io.k8s.api.apps.v1.DeploymentSpec`), followed by one line per field: a space, the name, a
-//! space and the shape. A shape is one letter (see `shape`), `[` plus the item shape of a list, `{` plus the value shape of a map, or `@`
-//! plus a type name (`?` for that type or a boolean, `|` for that type or a list). A field with a protobuf number is followed by a space
-//! and its entry from `protobuf.txt`. `protobuf.awk` documents that file and how to generate it.
+//! The structure file has one line per type (`io.k8s.api.apps.v1.DeploymentSpec`), followed by one line per field: a
+//! space, the name, a space and the shape. A shape is one letter (see `shape`), `[` plus the item shape of a list, `{`
+//! plus the value shape of a map, or `@` plus a type name (`?` for that type or a boolean, `|` for that type or a
+//! list). A field with a protobuf number is followed by a space and its entry from `protobuf.txt`. `protobuf.awk`
+//! documents that file and how to generate it.
 
 mod podium_kinds;
 
@@ -32,7 +33,7 @@ fn main() {
     println!("cargo::rerun-if-changed=build");
     let definitions = definitions();
     let out = env::var("OUT_DIR").expect("cargo sets OUT_DIR");
-    write(Path::new(&out), "structure.zz", structure(&definitions).as_bytes());
+    write(Path::new(&out), "structure.zz", format_structure(&definitions).as_bytes());
     write(Path::new(&out), "definitions.zz", &serde_json::to_vec(&definitions).expect("JSON"));
 }
 
@@ -58,7 +59,9 @@ fn add_enums(definitions: &mut BTreeMap<String, Value>) {
     for line in ENUMS.lines() {
         let (name, rest) = line.split_once(' ').expect("a type");
         let (field, values) = rest.split_once(' ').expect("a field");
-        let schema = definitions.get_mut(name).and_then(|it| it["properties"].get_mut(field));
+        let schema = definitions
+            .get_mut(name)
+            .and_then(|definition| definition["properties"].get_mut(field));
         let Some(mut schema) = schema else { continue };
         for element in ["items", "additionalProperties"] {
             if schema.get(element).is_some() {
@@ -69,7 +72,8 @@ fn add_enums(definitions: &mut BTreeMap<String, Value>) {
     }
 }
 
-/// Publishes the union types in a CRD schema as untyped values, and the status subresource marker as an object without fields.
+/// Publishes the union types in a CRD schema as untyped values, and the status subresource marker as an object without
+/// fields.
 fn adjust_crd_schemas(definitions: &mut BTreeMap<String, Value>) {
     for (name, schema) in definitions {
         let Some(name) = name.strip_prefix(EXTENSIONS) else { continue };
@@ -81,7 +85,8 @@ fn adjust_crd_schemas(definitions: &mut BTreeMap<String, Value>) {
     }
 }
 
-fn structure(definitions: &BTreeMap<String, Value>) -> String {
+/// Generates the structure file that the module's documentation describes.
+fn format_structure(definitions: &BTreeMap<String, Value>) -> String {
     let messages = messages();
     let mut text = String::new();
     for (name, schema) in definitions {
@@ -93,11 +98,11 @@ fn structure(definitions: &BTreeMap<String, Value>) -> String {
             let shape = shape(schema, definitions);
             let number = messages.get(name.as_str()).and_then(|fields| fields.get(field.as_str()));
             // In protobuf, apiVersion and kind are in the envelope.
-            let named = ["apiVersion", "kind"].contains(&field.as_str());
+            let is_type_meta = ["apiVersion", "kind"].contains(&field.as_str());
             // Fields with alpha types are rejected regardless of their content.
             let is_alpha = name.contains(".v1alpha");
             assert!(
-                number.is_some() || named || is_alpha || !name.starts_with("io.k8s.api"),
+                number.is_some() || is_type_meta || is_alpha || !name.starts_with("io.k8s.api"),
                 "protobuf.txt is older than kubernetes.json: it lacks {name}.{field}"
             );
             let number = number.map(|number| format!(" {number}")).unwrap_or_default();
@@ -122,6 +127,7 @@ fn messages() -> BTreeMap<&'static str, BTreeMap<&'static str, &'static str>> {
     messages
 }
 
+/// Returns the shape of a field's schema, in the notation of the structure file.
 fn shape(schema: &Value, definitions: &BTreeMap<String, Value>) -> String {
     let text = |key: &str| schema.get(key).and_then(Value::as_str);
     if let Some(name) = text("$ref").and_then(|reference| reference.strip_prefix(REFERENCE)) {
@@ -143,6 +149,7 @@ fn shape(schema: &Value, definitions: &BTreeMap<String, Value>) -> String {
     }
 }
 
+/// Returns the shape of a reference to the definition `name`.
 fn named_shape(name: &str, definitions: &BTreeMap<String, Value>) -> String {
     match name.rsplit('.').next().unwrap_or(name) {
         "Time" => "t".to_owned(),

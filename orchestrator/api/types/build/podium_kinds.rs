@@ -26,7 +26,7 @@ const TIME: &str = "#/$defs/io.k8s.apimachinery.pkg.apis.meta.v1.Time";
 
 /// The schemas, by definition name.
 pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
-    let all = [
+    let schemas = [
         ("Machine", machine()),
         ("MachineSpec", machine_spec()),
         ("Newcomer", newcomer()),
@@ -53,7 +53,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("Extender", extender()),
         ("ExtenderResource", extender_resource()),
     ];
-    let all = all
+    let schemas = schemas
         .into_iter()
         .chain(access::definitions())
         .chain(allotment::definitions())
@@ -67,26 +67,27 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         .chain(machine_config_patch::definitions())
         .chain(machine_operation::definitions())
         .chain(trouble::definitions());
-    let all = all.chain(telemetry_export::definitions());
-    all.map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())
+    let schemas = schemas.chain(telemetry_export::definitions());
+    schemas.map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())
 }
 
+/// The schemas of NodeMetrics, PodMetrics and ContainerMetrics, by definition name.
 fn metrics() -> [(String, Value); 3] {
     let usage = json!({
         "type": "object", "additionalProperties": {"$ref": QUANTITY},
         "description": "Average CPU usage over the window, and the memory working set at its end.",
     });
-    let measured = |what: &str, field: &str, schema: &Value| {
+    let metrics_kind = |subject: &str, field: &str, schema: &Value| {
         let fields = json!({
             "apiVersion": text("The version of this representation: metrics.k8s.io/v1beta1."),
-            "kind": text(&format!("The kind of this object: {what}Metrics.")),
-            "metadata": {"$ref": METADATA, "description": format!("The name and the labels of the {what}.")},
+            "kind": text(&format!("The kind of this object: {subject}Metrics.")),
+            "metadata": {"$ref": METADATA, "description": format!("The name and the labels of the {subject}.")},
             "timestamp": {"$ref": TIME, "description": "Time of the measurement."},
             "window": text("Length of the measurement window, which ends at the timestamp."),
             field: schema,
         });
-        let description = format!("{what}Metrics is the current resource usage of a {what}.");
-        (format!("{METRICS}.{what}Metrics"), object(&description, &fields))
+        let description = format!("{subject}Metrics is the current resource usage of a {subject}.");
+        (format!("{METRICS}.{subject}Metrics"), object(&description, &fields))
     };
     let container = format!("{METRICS}.ContainerMetrics");
     let containers = list(
@@ -95,8 +96,8 @@ fn metrics() -> [(String, Value); 3] {
     );
     let fields = json!({"name": text("Name of the container."), "usage": usage});
     [
-        measured("Node", "usage", &usage),
-        measured("Pod", "containers", &containers),
+        metrics_kind("Node", "usage", &usage),
+        metrics_kind("Pod", "containers", &containers),
         (
             container,
             object("ContainerMetrics is the current resource usage of a container.", &fields),

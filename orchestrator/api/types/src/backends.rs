@@ -1,12 +1,12 @@
 //! Service endpoint selection for connections that originate on or enter through a node, as in kube-proxy.
 //!
-//! Shared by the node, which programs the kernel, and by `podium path`, which explains the result. Implements traffic policies (KEP-2086),
-//! terminating endpoints (KEP-1669) and topology hints (KEP-4444, KEP-3015).
+//! Shared by the node, which programs the kernel, and by `podium path`, which explains the result. Implements traffic
+//! policies (KEP-2086), terminating endpoints (KEP-1669) and topology hints (KEP-4444, KEP-3015).
 
 use std::net::IpAddr;
 
 use crate::k8s::api::core::v1::ServicePort;
-use crate::k8s::api::discovery::v1::{Endpoint, EndpointSlice};
+use crate::k8s::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 
 /// The label that links an EndpointSlice to its Service.
 pub const SERVICE_LABEL: &str = "kubernetes.io/service-name";
@@ -32,10 +32,11 @@ pub struct Backend<'a> {
 }
 
 impl Backend<'_> {
-    /// Whether the endpoint is ready. An unset condition counts as ready, as specified for EndpointConditions in discovery/v1.
+    /// Whether the endpoint is ready. An unset condition counts as ready, as specified for EndpointConditions in
+    /// discovery/v1.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.endpoint.conditions.as_ref().and_then(|it| it.ready).unwrap_or(true)
+        self.endpoint.conditions.as_ref().and_then(|conditions| conditions.ready).unwrap_or(true)
     }
 
     /// Whether the endpoint is on `node`.
@@ -46,17 +47,19 @@ impl Backend<'_> {
 
     fn is_serving_terminating(&self) -> bool {
         let conditions = self.endpoint.conditions.as_ref();
-        conditions.is_some_and(|it| it.serving != Some(false) && it.terminating == Some(true))
+        conditions.is_some_and(|conditions| {
+            conditions.serving != Some(false) && conditions.terminating == Some(true)
+        })
     }
 
     fn nodes(&self) -> Vec<&str> {
-        let hints = self.endpoint.hints.iter().flat_map(|it| it.for_nodes.iter().flatten());
-        hints.map(|it| it.name.as_str()).collect()
+        let hints = self.endpoint.hints.iter().flat_map(|hints| hints.for_nodes.iter().flatten());
+        hints.map(|hint| hint.name.as_str()).collect()
     }
 
     fn zones(&self) -> Vec<&str> {
-        let hints = self.endpoint.hints.iter().flat_map(|it| it.for_zones.iter().flatten());
-        hints.map(|it| it.name.as_str()).collect()
+        let hints = self.endpoint.hints.iter().flat_map(|hints| hints.for_zones.iter().flatten());
+        hints.map(|hint| hint.name.as_str()).collect()
     }
 }
 
@@ -79,32 +82,42 @@ pub fn for_port<'a>(
     port: &ServicePort,
     ipv6: bool,
 ) -> Vec<Backend<'a>> {
-    let mut all = Vec::new();
+    let mut backends = Vec::new();
     for slice in slices.filter(|slice| slice.address_type == if ipv6 { "IPv6" } else { "IPv4" }) {
-        let named = slice.ports.iter().flatten().find(|it| {
-            it.name.as_deref().unwrap_or_default() == port.name.as_deref().unwrap_or_default()
-                && it.protocol.as_deref().unwrap_or("TCP")
-                    == port.protocol.as_deref().unwrap_or("TCP")
-        });
-        let Some(port) = named.and_then(|it| u16::try_from(it.port?).ok()) else { continue };
+        let slice_port =
+            slice.ports.iter().flatten().find(|candidate| is_same_port(candidate, port));
+        let Some(port) = slice_port.and_then(|slice_port| u16::try_from(slice_port.port?).ok())
+        else {
+            continue;
+        };
         for endpoint in slice.endpoints.iter().flatten() {
-            let addresses = endpoint.addresses.iter().filter_map(|it| it.parse::<IpAddr>().ok());
+            let addresses =
+                endpoint.addresses.iter().filter_map(|address| address.parse::<IpAddr>().ok());
             let addresses = addresses.filter(|address| address.is_ipv6() == ipv6);
-            all.extend(addresses.map(|address| Backend { address, port, endpoint }));
+            backends.extend(addresses.map(|address| Backend { address, port, endpoint }));
         }
     }
-    all
+    backends
 }
 
-/// Selects the endpoints that receive connections under a traffic policy (`Local` or any other). The result may be empty.
+/// Whether a port of an EndpointSlice has the name and protocol of a Service port.
+fn is_same_port(slice_port: &EndpointPort, port: &ServicePort) -> bool {
+    slice_port.name.as_deref().unwrap_or_default() == port.name.as_deref().unwrap_or_default()
+        && slice_port.protocol.as_deref().unwrap_or("TCP")
+            == port.protocol.as_deref().unwrap_or("TCP")
+}
+
+/// Selects the endpoints that receive connections under a traffic policy (`Local` or any other). The result may be
+/// empty.
 #[must_use]
 pub fn select<'a>(
-    all: &[Backend<'a>],
+    backends: &[Backend<'a>],
     policy: Option<&str>,
-    place: NodeTopology<'_>,
+    topology: NodeTopology<'_>,
 ) -> (Vec<Backend<'a>>, SelectionReason) {
     let is_local = policy == Some("Local");
-    let allowed = all.iter().filter(|it| !is_local || it.is_on(place.node)).copied();
+    let allowed =
+        backends.iter().filter(|backend| !is_local || backend.is_on(topology.node)).copied();
     let ready: Vec<_> = allowed.clone().filter(Backend::is_ready).collect();
     if ready.is_empty() {
         return (
@@ -113,28 +126,31 @@ pub fn select<'a>(
         );
     }
     if !is_local {
-        if let Some(near) = hinted(&ready, place.node, Backend::nodes) {
-            return (near, SelectionReason::SameNode);
+        if let Some(nearby) = filter_by_hints(&ready, topology.node, Backend::nodes) {
+            return (nearby, SelectionReason::SameNode);
         }
-        if let Some(near) = place.zone.and_then(|zone| hinted(&ready, zone, Backend::zones)) {
-            return (near, SelectionReason::SameZone);
+        if let Some(nearby) =
+            topology.zone.and_then(|zone| filter_by_hints(&ready, zone, Backend::zones))
+        {
+            return (nearby, SelectionReason::SameZone);
         }
     }
     (ready, SelectionReason::Ready)
 }
 
-/// Applies topology hints. They are used only if every endpoint has hints (not so while they are being added or removed) and at least one
-/// hint matches this node.
-fn hinted<'a>(
+/// Returns the endpoints with a hint for `location`, a node or a zone. Hints are used only if every endpoint has them
+/// (not so while they are being added or removed) and at least one matches.
+fn filter_by_hints<'a>(
     ready: &[Backend<'a>],
-    place: &str,
+    location: &str,
     hints: for<'b> fn(&'b Backend<'a>) -> Vec<&'b str>,
 ) -> Option<Vec<Backend<'a>>> {
-    if ready.iter().any(|it| hints(it).is_empty()) {
+    if ready.iter().any(|backend| hints(backend).is_empty()) {
         return None;
     }
-    let near: Vec<_> = ready.iter().filter(|it| hints(it).contains(&place)).copied().collect();
-    (!near.is_empty()).then_some(near)
+    let nearby: Vec<_> =
+        ready.iter().filter(|backend| hints(backend).contains(&location)).copied().collect();
+    (!nearby.is_empty()).then_some(nearby)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Canonical JSON encoding of stored objects.
 //!
-//! Keys are in byte order, without whitespace and without `metadata.resourceVersion`, which is the record's revision and is restored on
-//! read. Equal objects have equal bytes, so no-op writes can be detected.
+//! Keys are in byte order, without whitespace and without `metadata.resourceVersion`, which is the record's revision
+//! and is restored on read. Equal objects have equal bytes, so no-op writes can be detected.
 
 mod fields;
 
@@ -48,6 +48,7 @@ pub fn decode(bytes: &[u8]) -> Result<Value, serde_json::Error> {
     serde_json::from_slice(bytes)
 }
 
+/// Appends a value as compact JSON with sorted keys.
 fn write(value: &Value, bytes: &mut Vec<u8>) {
     match value {
         Value::Object(map) => {

@@ -1,7 +1,7 @@
 //! A pod's references to ConfigMaps and Secrets, and their resolution.
 //!
-//! The node agent builds variables and files from the result. `podium why` and `podium plan` use the same code to predict whether a pod
-//! would start.
+//! The node agent builds variables and files from the result. `podium why` and `podium plan` use the same code to
+//! predict whether a pod would start.
 
 use std::sync::Arc;
 

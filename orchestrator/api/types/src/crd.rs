@@ -1,7 +1,8 @@
 //! Custom resources: builds an API resource from each version of a CustomResourceDefinition (CRD).
 //!
-//! Each CRD version becomes its own [`ResourceDefinition`], the same type that describes a built-in kind. The API server decides which CRDs
-//! are served, converts between versions and runs CEL rules. CRD objects themselves are validated in `kinds::apiextensions`.
+//! Each CRD version becomes its own [`ResourceDefinition`], the same type that describes a built-in kind. The API
+//! server decides which CRDs are served, converts between versions and runs CEL rules. CRD objects themselves are
+//! validated in `kinds::apiextensions`.
 
 pub(crate) mod columns;
 mod json_path;
@@ -49,7 +50,7 @@ pub struct Version {
 #[must_use]
 pub fn definitions(crd: &Value, revision: u64) -> Vec<ResourceDefinition> {
     let versions = items(&crd["spec"], "versions").iter();
-    versions.map(|version| definition(crd, version, revision)).collect()
+    versions.map(|version| build_definition(crd, version, revision)).collect()
 }
 
 /// Silently prunes unknown fields, except in metadata. Used for objects from the store and from conversion webhooks.
@@ -62,7 +63,7 @@ pub fn prune(definition: &ResourceDefinition, object: &mut Value) {
 /// Returns the field path and source of every CEL rule and message expression in a CRD.
 #[must_use]
 pub fn expressions(crd: &Value) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut expressions = Vec::new();
     for (index, version) in items(&crd["spec"], "versions").iter().enumerate() {
         let root = format!("spec.versions[{index}].schema.openAPIV3Schema");
         walk(schema_of(version), &Path::Root.child(&root), &mut |schema, path| {
@@ -71,21 +72,21 @@ pub fn expressions(crd: &Value) -> Vec<(String, String)> {
                     let expression = text(rule, field);
                     if !expression.is_empty() {
                         let path = format!("{path}.{RULES}[{index}].{field}");
-                        found.push((path, expression.to_owned()));
+                        expressions.push((path, expression.to_owned()));
                     }
                 }
             }
         });
     }
-    found
+    expressions
 }
 
-/// Returns a sort key that is greater for the version that clients should prefer. In descending order: `v2`, `v1`, `v2beta1`, `v1alpha2`,
-/// `v1alpha1`, then all others from `a` to `z`.
+/// Returns a sort key that is greater for the version that clients should prefer. In descending order: `v2`, `v1`,
+/// `v2beta1`, `v1alpha2`, `v1alpha1`, then all others from `a` to `z`.
 #[must_use]
 pub fn priority(version: &str) -> impl Ord + '_ {
     let number = |text: &str| text.parse::<u64>().ok();
-    let known = version.strip_prefix('v').and_then(|rest| {
+    let rank = version.strip_prefix('v').and_then(|rest| {
         for (level, word) in ["alpha", "beta"].into_iter().enumerate() {
             if let Some((major, minor)) = rest.split_once(word) {
                 return Some((level, number(major)?, number(minor)?));
@@ -93,7 +94,7 @@ pub fn priority(version: &str) -> impl Ord + '_ {
         }
         Some((2, number(rest)?, 0))
     });
-    (known, std::cmp::Reverse(version))
+    (rank, std::cmp::Reverse(version))
 }
 
 /// The schema in an entry of `spec.versions`.
@@ -101,19 +102,24 @@ pub(crate) fn schema_of(version: &Value) -> &Value {
     at(version, &["schema", "openAPIV3Schema"])
 }
 
-fn definition(crd: &Value, version: &Value, revision: u64) -> ResourceDefinition {
-    let (spec, names) = (&crd["spec"], &crd["spec"]["names"]);
-    let own = |name: &str| Name::Owned(name.to_owned());
-    let (group, name, kind) = (text(spec, "group"), text(version, "name"), text(names, "kind"));
+/// Builds the API resource for one entry of a CRD's `spec.versions`.
+fn build_definition(crd: &Value, version: &Value, revision: u64) -> ResourceDefinition {
+    let spec = &crd["spec"];
+    let names = &crd["spec"]["names"];
+    let to_name = |name: &str| Name::Owned(name.to_owned());
+    let group = text(spec, "group");
+    let name = text(version, "name");
+    let kind = text(names, "kind");
     let schema = Schema::custom(domain_name(group, name, kind), schema_of(version));
-    let mut kind = Kind::new(own(group), own(name), own(kind), schema.clone());
+    let mut kind = Kind::new(to_name(group), to_name(name), to_name(kind), schema.clone());
     if let Some(name) = names["listKind"].as_str() {
-        kind = kind.listed_as(own(name));
+        kind = kind.listed_as(to_name(name));
     }
     let custom = version_settings(crd, version, revision);
     let status = version["subresources"]["status"].is_object().then(Subresource::status);
     let scale = custom.scale.as_ref().map(|_| Subresource::scale());
-    let resource = GroupResource { group: own(group), resource: own(text(names, "plural")) };
+    let resource =
+        GroupResource { group: to_name(group), resource: to_name(text(names, "plural")) };
     let mut definition = ResourceDefinition {
         scope: if spec["scope"] == "Cluster" { Scope::Cluster } else { Scope::Namespaced },
         subresources: status.into_iter().chain(scale).collect(),
@@ -122,12 +128,14 @@ fn definition(crd: &Value, version: &Value, revision: u64) -> ResourceDefinition
         custom: Some(Arc::new(custom)),
         ..ResourceDefinition::of(resource, kind, rules::CustomResourceRules::new(schema, version))
     };
-    let all = |field| items(names, field).iter().filter_map(Value::as_str).map(own).collect();
-    (definition.names.short, definition.names.categories) = (all("shortNames"), all("categories"));
+    let read_names =
+        |field| items(names, field).iter().filter_map(Value::as_str).map(to_name).collect();
+    definition.names.short = read_names("shortNames");
+    definition.names.categories = read_names("categories");
     if let Some(singular) = names["singular"].as_str() {
-        definition.names.singular = own(singular);
+        definition.names.singular = to_name(singular);
     }
-    definition.selectable(items(version, "selectableFields").iter().map(selectable).collect())
+    definition.selectable(items(version, "selectableFields").iter().map(selectable_field).collect())
 }
 
 fn version_settings(crd: &Value, version: &Value, revision: u64) -> Version {
@@ -137,44 +145,52 @@ fn version_settings(crd: &Value, version: &Value, revision: u64) -> Version {
         stored: version["storage"] == true,
         revision,
         uid: object::uid(crd).to_owned(),
-        warning: (version["deprecated"] == true).then(|| warning(&crd["spec"], version)),
+        warning: (version["deprecated"] == true)
+            .then(|| deprecation_warning(&crd["spec"], version)),
         webhook: (conversion["strategy"] == "Webhook").then(|| conversion["webhook"].clone()),
-        rules: with_rules(schema_of(version)).map(Arc::new),
-        scale: Scale::of(version),
+        rules: extract_rules_schema(schema_of(version)).map(Arc::new),
+        scale: Scale::from_version(version),
     }
 }
 
-/// Returns the CRD's deprecation warning, or a default that recommends the highest-priority version if that ranks above this one.
-fn warning(spec: &Value, version: &Value) -> String {
+/// Returns the CRD's deprecation warning, or a default that recommends the highest-priority version if that ranks above
+/// this one.
+fn deprecation_warning(spec: &Value, version: &Value) -> String {
     if let Some(warning) = version["deprecationWarning"].as_str() {
         return warning.to_owned();
     }
-    let (group, kind) = (text(spec, "group"), text(&spec["names"], "kind"));
+    let group = text(spec, "group");
+    let kind = text(&spec["names"], "kind");
     let name = text(version, "name");
-    let others = items(spec, "versions").iter();
-    let others = others.filter(|it| it["served"] == true && it["deprecated"] != true);
-    let best = others.map(|it| text(it, "name")).max_by_key(|it| priority(it));
+    let versions = items(spec, "versions").iter();
+    let versions =
+        versions.filter(|candidate| candidate["served"] == true && candidate["deprecated"] != true);
+    let best = versions.map(|candidate| text(candidate, "name")).max_by_key(|name| priority(name));
     let better = best.filter(|best| priority(best) > priority(name));
     let advice = better.map(|better| format!("; use {group}/{better} {kind}")).unwrap_or_default();
     format!("{group}/{name} {kind} is deprecated{advice}")
 }
 
-fn with_rules(schema: &Value) -> Option<Value> {
+/// Returns the schema without its documentation keywords, or `None` if it has no CEL rules.
+fn extract_rules_schema(schema: &Value) -> Option<Value> {
     let mut has_rules = false;
     walk(schema, &Path::Root, &mut |schema, _| has_rules |= !items(schema, RULES).is_empty());
     let mut schema = has_rules.then(|| schema.clone())?;
     walk_mut(&mut schema, &mut |schema| {
-        schema.retain(|word, _| !["description", "title", "example"].contains(&word.as_str()));
+        schema
+            .retain(|keyword, _| !["description", "title", "example"].contains(&keyword.as_str()));
     });
     Some(schema)
 }
 
-fn selectable(field: &Value) -> Field {
+fn selectable_field(field: &Value) -> Field {
     let name = text(field, "jsonPath").trim_start_matches('.').to_owned();
-    Field::read_by(name, |object, name| match name.split('.').fold(object, |it, name| &it[name]) {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
+    Field::read_by(name, |object, name| {
+        match name.split('.').fold(object, |parent, name| &parent[name]) {
+            Value::Null => String::new(),
+            Value::String(text) => text.clone(),
+            other => other.to_string(),
+        }
     })
 }
 

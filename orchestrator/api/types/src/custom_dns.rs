@@ -38,9 +38,13 @@ impl CustomDns {
         custom
     }
 
+    /// Reads one Corefile fragment, and adds a warning for each statement that is not supported. An `.override`
+    /// fragment is inside the server block of the root zone.
     fn add_file(&mut self, key: &str, text: &str, is_in_root_block: bool) {
         let text = text.trim_start_matches('\u{feff}').to_ascii_lowercase();
-        let mut blocks: Vec<Vec<&str>> = is_in_root_block.then(|| vec!["."]).into_iter().collect();
+        // The arguments of the blocks that are open, outermost first.
+        let mut blocks: Vec<Vec<&str>> =
+            if is_in_root_block { vec![vec!["."]] } else { Vec::new() };
         for (index, line) in text.lines().enumerate() {
             let words: Vec<&str> =
                 line.split('#').next().unwrap_or_default().split_whitespace().collect();
@@ -70,6 +74,8 @@ impl CustomDns {
         }
     }
 
+    /// Applies one statement inside the open `blocks`, of which the first is the server block and the second a
+    /// directive. Returns `None` if it is not supported.
     fn add_statement(&mut self, blocks: &[Vec<&str>], words: &[&str]) -> Option<()> {
         let directive = blocks.get(1).and_then(|block| block.first().copied());
         match (directive, words) {
@@ -98,8 +104,8 @@ impl CustomDns {
                 };
                 let servers: Vec<SocketAddr> =
                     servers.iter().map(parse_server).collect::<Option<_>>()?;
-                for zone in if *from == "." { blocks.first()? } else { std::slice::from_ref(from) }
-                {
+                let zones = if *from == "." { blocks.first()? } else { std::slice::from_ref(from) };
+                for zone in zones {
                     self.stubs.insert(parse_name(zone.trim_end_matches(":53"))?, servers.clone());
                 }
             }
@@ -109,6 +115,8 @@ impl CustomDns {
     }
 }
 
+/// Parses the arguments of `rewrite name` into a name and its target. The only supported regex matches all subdomains
+/// of a domain.
 fn parse_rewrite(rule: &[&str]) -> Option<(String, String)> {
     match rule.strip_suffix(&["answer", "auto"]).unwrap_or(rule) {
         [name, target] | ["exact", name, target] => parse_name(name).zip(parse_name(target)),

@@ -1,7 +1,7 @@
 //! Helpers for field defaulting.
 //!
-//! Each kind defines its own defaults ([`crate::resource::Rules::set_defaults`]). Defaults that depend on other objects (cluster IPs,
-//! service accounts) are set by the API server.
+//! Each kind defines its own defaults ([`crate::resource::Rules::set_defaults`]). Defaults that depend on other objects
+//! (cluster IPs, service accounts) are set by the API server.
 
 use serde_json::{Map, Value};
 
@@ -45,7 +45,9 @@ pub(crate) fn round_quantities(map: &mut Map<String, Value>, fields: &[&str]) {
     for field in fields {
         let Some(Value::Object(amounts)) = map.get_mut(*field) else { continue };
         for amount in amounts.values_mut() {
-            if let Some(exact) = quantity::of(amount).filter(|it| it.rounded_to_milli() != *it) {
+            if let Some(exact) =
+                quantity::of(amount).filter(|amount| amount.rounded_to_milli() != *amount)
+            {
                 *amount = exact.rounded_to_milli().to_string().into();
             }
         }

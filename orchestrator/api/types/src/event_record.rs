@@ -1,8 +1,8 @@
 //! Event recording (the counterpart of client-go's EventRecorder).
 //!
-//! Identical reports about the same object share one Event with an increasing count. The Event's name is derived from its content, so
-//! concurrent reporters create a single object and need not remember what they have reported. As in Kubernetes, Events about cluster-scoped
-//! objects are in `default`.
+//! Identical reports about the same object share one Event with an increasing count. The Event's name is derived from
+//! its content, so concurrent reporters create a single object and need not remember what they have reported. As in
+//! Kubernetes, Events about cluster-scoped objects are in `default`.
 
 use serde_json::json;
 
@@ -19,7 +19,8 @@ pub const WRITE_UNBLOCKED: &str = "WriteUnblocked";
 /// The name prefix of those Events, so that they can be listed without reading all Events.
 pub const REFUSAL_PREFIX: &str = "refused.";
 
-/// Returns the name prefix of the Events that `podium why` reports. Only the cluster's components may use their reasons.
+/// Returns the name prefix of the Events that `podium why` reports. Only the cluster's components may use their
+/// reasons.
 #[must_use]
 pub fn reserved_prefix(reason: &str) -> Option<&'static str> {
     match reason {
@@ -91,12 +92,13 @@ impl EventRecord {
     /// The key of the Event.
     #[must_use]
     pub fn key(&self) -> ObjectKey {
-        let about = &self.regarding;
-        let given = &about.key.namespace;
-        let namespace = if given.is_empty() { namespace::DEFAULT } else { given };
+        let regarding = &self.regarding;
+        let object_namespace = &regarding.key.namespace;
+        let namespace =
+            if object_namespace.is_empty() { namespace::DEFAULT } else { object_namespace };
         let hash = derived::digest(&[
-            &about.uid,
-            &about.field_path,
+            &regarding.uid,
+            &regarding.field_path,
             self.severity.as_str(),
             &self.reason,
             &self.message,
@@ -104,31 +106,33 @@ impl EventRecord {
         ]);
         let prefix = reserved_prefix(&self.reason).unwrap_or_default();
         // Clients find Events by the object's name, so keep as much of it as fits in 253 characters.
-        let base: String = prefix.chars().chain(about.key.name.chars()).take(236).collect();
+        let base: String = prefix.chars().chain(regarding.key.name.chars()).take(236).collect();
         let name = format!("{}.{hash:.16}", base.trim_end_matches(['.', '-']));
         ObjectKey::new(resources::EVENTS, namespace, name)
     }
 
     /// Returns the API call that creates the Event or increments its count.
     #[must_use]
-    pub fn record(&self, known: Option<&ExistingEvent>, now: Now) -> Step {
-        match known {
-            Some(known) => repeat(self.key(), known, now),
-            None => self.first(now),
+    pub fn record(&self, existing: Option<&ExistingEvent>, now: Now) -> Step {
+        match existing {
+            Some(existing) => increment_count(self.key(), existing, now),
+            None => self.create(now),
         }
     }
 
-    fn first(&self, now: Now) -> Step {
-        let (key, about) = (self.key(), &self.regarding);
+    /// Returns the API call that creates the Event with a count of 1.
+    fn create(&self, now: Now) -> Step {
+        let key = self.key();
+        let regarding = &self.regarding;
         let mut involved = json!({
-            "apiVersion": about.api_version, "kind": about.kind, "name": about.key.name,
-            "uid": about.uid, "resourceVersion": about.resource_version,
+            "apiVersion": regarding.api_version, "kind": regarding.kind, "name": regarding.key.name,
+            "uid": regarding.uid, "resourceVersion": regarding.resource_version,
         });
-        if !about.key.namespace.is_empty() {
-            involved["namespace"] = json!(about.key.namespace);
+        if !regarding.key.namespace.is_empty() {
+            involved["namespace"] = json!(regarding.key.namespace);
         }
-        if !about.field_path.is_empty() {
-            involved["fieldPath"] = json!(about.field_path);
+        if !regarding.field_path.is_empty() {
+            involved["fieldPath"] = json!(regarding.field_path);
         }
         Step::Create {
             resource: resources::EVENTS,
@@ -146,15 +150,15 @@ impl EventRecord {
     }
 }
 
-/// Returns the patch that increments an existing Event's count. It has no resourceVersion, so reporters never retry. Concurrent increments
-/// may count as one, so the count is a lower bound.
-fn repeat(key: ObjectKey, known: &ExistingEvent, now: Now) -> Step {
+/// Returns the patch that increments an existing Event's count. It has no resourceVersion, so reporters never retry.
+/// Concurrent increments may count as one, so the count is a lower bound.
+fn increment_count(key: ObjectKey, existing: &ExistingEvent, now: Now) -> Step {
     Step::Patch {
         key,
         subresource: None,
         patch: json!({
-            "metadata": {"uid": known.uid},
-            "count": known.count.saturating_add(1),
+            "metadata": {"uid": existing.uid},
+            "count": existing.count.saturating_add(1),
             "lastTimestamp": now.time(),
         }),
     }

@@ -1,5 +1,5 @@
-//! Shared rules for Ingress and Gateway API: which objects Podium serves, which cross-namespace references are allowed, and the time at
-//! which an object first listed each hostname.
+//! Shared rules for Ingress and Gateway API: which objects Podium serves, which cross-namespace references are allowed,
+//! and the time at which an object first listed each hostname.
 //!
 //! The Gateway API kinds are CRDs bundled with the image. `podium_gateway_routes` translates them into routing.
 
@@ -46,7 +46,8 @@ pub const CA_KEY: &str = "ca.crt";
 pub const SETTINGS: &str = "gateway-settings";
 /// The Secret in `kube-system` for Ingress hosts without a certificate of their own.
 pub const DEFAULT_CERTIFICATE: &str = "gateway-default-certificate";
-/// Annotation with a JSON map from each hostname added after the object's creation to the time it was added. Only the API server writes it.
+/// Annotation with a JSON map from each hostname added after the object's creation to the time it was added. Only the
+/// API server writes it.
 pub const HOSTS_SINCE: &str = "gateway.podium.dev/hosts-since";
 
 /// The resources that specify hostnames.
@@ -55,8 +56,8 @@ pub const WITH_HOSTS: [GroupResource; 5] =
 /// The resources that reference certificates in Secrets or ConfigMaps.
 pub const WITH_CERTIFICATES: [GroupResource; 3] =
     [resources::INGRESSES, GATEWAYS, BACKEND_TLS_POLICIES];
-/// The resources that determine which Ingresses and Gateways Podium serves and what they may reference. A [`GatewayScope`] is built from
-/// them.
+/// The resources that determine which Ingresses and Gateways Podium serves and what they may reference. A
+/// [`GatewayScope`] is built from them.
 pub const CHARTERING: [GroupResource; 3] =
     [resources::INGRESS_CLASSES, GATEWAY_CLASSES, REFERENCE_GRANTS];
 
@@ -72,16 +73,16 @@ pub struct GatewayScope {
 }
 
 impl GatewayScope {
-    /// Reads the classes and grants. `all` lists the objects of a resource.
-    pub fn read(mut all: impl FnMut(&GroupResource) -> Vec<Value>) -> Self {
-        let [for_ingresses, for_gateways, grants] = CHARTERING.each_ref().map(&mut all);
-        let default_class = ingress_class::default_among(&for_ingresses)
+    /// Reads the classes and grants. `list` lists the objects of a resource.
+    pub fn read(mut list: impl FnMut(&GroupResource) -> Vec<Value>) -> Self {
+        let [ingress_classes, gateway_classes, grants] = CHARTERING.each_ref().map(&mut list);
+        let default_class = ingress_class::default_among(&ingress_classes)
             .map(|class| object::name(class).to_owned());
         let ingress_classes =
-            for_ingresses.into_iter().filter(|class| class["spec"]["controller"] == CONTROLLER);
+            ingress_classes.into_iter().filter(|class| class["spec"]["controller"] == CONTROLLER);
         let gateway_classes =
-            for_gateways.iter().filter(|class| class["spec"]["controllerName"] == CONTROLLER);
-        let mut charter = Self {
+            gateway_classes.iter().filter(|class| class["spec"]["controllerName"] == CONTROLLER);
+        let mut scope = Self {
             ingress_classes: ingress_classes
                 .map(|class| (object::name(&class).to_owned(), class))
                 .collect(),
@@ -90,10 +91,10 @@ impl GatewayScope {
             grants: BTreeMap::new(),
         };
         for grant in grants {
-            let of_namespace = charter.grants.entry(object::namespace(&grant).to_owned());
-            of_namespace.or_default().push(grant["spec"].clone());
+            let namespace_grants = scope.grants.entry(object::namespace(&grant).to_owned());
+            namespace_grants.or_default().push(grant["spec"].clone());
         }
-        charter
+        scope
     }
 
     /// Whether an Ingress or a Gateway has a class that Podium serves.
@@ -123,7 +124,8 @@ impl GatewayScope {
         class_defaults::apply(self.find_class(ingress).unwrap_or(&Value::Null), ingress)
     }
 
-    /// Resolves `NAME` or `NAMESPACE/NAME` in an annotation of an Ingress. Another namespace must have granted the reference.
+    /// Resolves `NAME` or `NAMESPACE/NAME` in an annotation of an Ingress. Another namespace must have granted the
+    /// reference.
     #[must_use]
     pub fn resolve(
         &self,
@@ -139,65 +141,72 @@ impl GatewayScope {
     /// Whether an Ingress or a Gateway API `kind` in `namespace` may reference the given Service, Secret or ConfigMap.
     #[must_use]
     pub fn allows(&self, kind: &str, namespace: &str, to: &ObjectKey) -> bool {
-        let target = match &*to.resource.resource {
+        let target_kind = match &*to.resource.resource {
             "secrets" => "Secret",
             "configmaps" => "ConfigMap",
             _ => "Service",
         };
         let group = if kind == "Ingress" { "networking.k8s.io" } else { GROUP };
-        let is_from =
-            |it: &Value| it["group"] == group && it["kind"] == kind && it["namespace"] == namespace;
-        let is_to = |it: &Value| {
-            let is_named = it["name"].as_str().is_none_or(|name| name == to.name);
-            it["group"] == "" && it["kind"] == target && is_named
+        let matches_source = |entry: &Value| {
+            entry["group"] == group && entry["kind"] == kind && entry["namespace"] == namespace
         };
-        let grants = |spec: &Value| {
-            list_at(spec, &["from"]).iter().any(is_from) && list_at(spec, &["to"]).iter().any(is_to)
+        let matches_target = |entry: &Value| {
+            let is_named = entry["name"].as_str().is_none_or(|name| name == to.name);
+            entry["group"] == "" && entry["kind"] == target_kind && is_named
+        };
+        let is_granted = |spec: &Value| {
+            list_at(spec, &["from"]).iter().any(matches_source)
+                && list_at(spec, &["to"]).iter().any(matches_target)
         };
         namespace == to.namespace
-            || self.grants.get(&to.namespace).is_some_and(|all| all.iter().any(grants))
+            || self.grants.get(&to.namespace).is_some_and(|specs| specs.iter().any(is_granted))
     }
 
-    /// The Secrets and ConfigMaps that an object in [`WITH_CERTIFICATES`] references. Every node needs the Secrets that pass
-    /// [`is_gateway_secret`], and the ConfigMaps that have the [`CA_KEY`] or pass [`is_header_map`].
+    /// The Secrets and ConfigMaps that an object in [`WITH_CERTIFICATES`] references. Every node needs the Secrets that
+    /// pass [`is_gateway_secret`], and the ConfigMaps that have the [`CA_KEY`] or pass [`is_header_map`].
     #[must_use]
     pub fn certificates(&self, resource: &GroupResource, object: &Value) -> Vec<ObjectKey> {
         let namespace = object::namespace(object);
         if *resource == BACKEND_TLS_POLICIES {
             let references = list_at(object, &["spec", "validation", "caCertificateRefs"]).iter();
-            return references.filter_map(|it| ca_config_map(it, namespace)).collect();
+            return references
+                .filter_map(|reference| ca_config_map(reference, namespace))
+                .collect();
         }
         if !self.serves(resource, object) {
             return Vec::new();
         }
         if *resource == GATEWAYS {
-            let listeners = list_at(object, &["spec", "listeners"]).iter();
-            let named = listeners.flat_map(|it| list_at(it, &["tls", "certificateRefs"]));
-            let named = named.filter_map(|it| target(it, "Secret", namespace));
-            let frontend = &object["spec"]["tls"]["frontend"];
-            let configs = list_at(frontend, &["perPort"])
-                .iter()
-                .map(|entry| &entry["tls"])
-                .chain([&frontend["default"]]);
-            let client_cas = configs
-                .flat_map(|tls| list_at(tls, &["validation", "caCertificateRefs"]))
-                .filter_map(|reference| ca_config_map(reference, namespace));
-            return named
-                .filter(|key| self.allows("Gateway", namespace, key))
-                .chain(client_cas)
-                .collect();
+            return self.list_gateway_certificates(object);
         }
-        let names = list_at(object, &["spec", "tls"]).iter();
-        let names = names.filter_map(|tls| tls["secretName"].as_str());
+        let secret_names = list_at(object, &["spec", "tls"]).iter();
+        let secret_names = secret_names.filter_map(|tls| tls["secretName"].as_str());
         let ingress = self.add_defaults(object);
         let annotated = INGRESS_INPUTS.into_iter().filter_map(|(resource, name)| {
             self.resolve(resource, annotations::find_nginx(&ingress, name)?, namespace)
         });
-        names
+        secret_names
             .map(|name| ObjectKey::new(resources::SECRETS, namespace, name))
             .chain(annotated)
             .chain(self.find_class(object).and_then(class::find_default_certificate))
             .collect()
+    }
+
+    /// Lists the Secrets of a Gateway's listeners that it may reference, and the ConfigMaps with its client CAs.
+    fn list_gateway_certificates(&self, gateway: &Value) -> Vec<ObjectKey> {
+        let namespace = object::namespace(gateway);
+        let listeners = list_at(gateway, &["spec", "listeners"]).iter();
+        let secrets = listeners
+            .flat_map(|listener| list_at(listener, &["tls", "certificateRefs"]))
+            .filter_map(|reference| target(reference, "Secret", namespace))
+            .filter(|key| self.allows("Gateway", namespace, key));
+        let frontend = &gateway["spec"]["tls"]["frontend"];
+        let port_configs = list_at(frontend, &["perPort"]).iter().map(|entry| &entry["tls"]);
+        let client_cas = port_configs
+            .chain([&frontend["default"]])
+            .flat_map(|tls| list_at(tls, &["validation", "caCertificateRefs"]))
+            .filter_map(|reference| ca_config_map(reference, namespace));
+        secrets.chain(client_cas).collect()
     }
 }
 
@@ -224,24 +233,27 @@ pub fn is_header_map(config_map: &Value) -> bool {
         && data.to_string().len() <= BYTES_MAX
 }
 
-/// Whether a Secret has only certificates or password hashes. No other may be sent to every node just because an Ingress names it.
+/// Whether a Secret has only certificates or password hashes. No other may be sent to every node just because an
+/// Ingress names it.
 #[must_use]
 pub fn is_gateway_secret(secret: &Value) -> bool {
-    let is_hash = |value: &Value| {
-        let bytes = STANDARD.decode(value.as_str().unwrap_or_default()).unwrap_or_default();
-        ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}"]
-            .iter()
-            .any(|scheme| bytes.starts_with(scheme.as_bytes()))
-    };
     let is_needed = |(key, value): (&String, &Value)| {
-        ["auth", CA_KEY, "ca.crl", "tls.crt", "tls.key"].contains(&key.as_str()) || is_hash(value)
+        ["auth", CA_KEY, "ca.crl", "tls.crt", "tls.key"].contains(&key.as_str())
+            || is_password_hash(value)
     };
-    let is_key_pair = !secret["data"]["tls.key"].is_null() && secret["data"][CA_KEY].is_null();
+    let data = &secret["data"];
+    let is_key_pair = !data["tls.key"].is_null() && data[CA_KEY].is_null();
     secret["type"] == SECRET_TYPE
         || (!is_key_pair
-            && secret["data"]
-                .as_object()
-                .is_some_and(|data| !data.is_empty() && data.iter().all(is_needed)))
+            && data.as_object().is_some_and(|data| !data.is_empty() && data.iter().all(is_needed)))
+}
+
+/// Whether a Secret's value is an htpasswd hash. Invalid base64 is none, so its Secret is not sent to nodes.
+fn is_password_hash(value: &Value) -> bool {
+    let Ok(bytes) = STANDARD.decode(value.as_str().unwrap_or_default()) else { return false };
+    ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}"]
+        .iter()
+        .any(|scheme| bytes.starts_with(scheme.as_bytes()))
 }
 
 /// Resolves a reference from an object in `namespace`, if it refers to `kind` (`Secret` or `Service`).
@@ -250,7 +262,7 @@ pub fn target(reference: &Value, kind: &str, namespace: &str) -> Option<ObjectKe
     let field = |name: &str| reference[name].as_str();
     let resource = if kind == "Secret" { resources::SECRETS } else { resources::SERVICES };
     let fits = field("group").is_none_or(str::is_empty) && field("kind").unwrap_or(kind) == kind;
-    let namespace = field("namespace").filter(|it| !it.is_empty()).unwrap_or(namespace);
+    let namespace = field("namespace").filter(|name| !name.is_empty()).unwrap_or(namespace);
     fits.then(|| ObjectKey::new(resource, namespace, field("name").unwrap_or_default()))
 }
 
@@ -260,18 +272,21 @@ pub fn ca_config_map(reference: &Value, namespace: &str) -> Option<ObjectKey> {
     let is_config_map = reference["group"] == ""
         && reference["kind"] == "ConfigMap"
         && reference["namespace"].as_str().is_none_or(|other| other == namespace);
-    let name = reference["name"].as_str().filter(|_| is_config_map)?;
+    if !is_config_map {
+        return None;
+    }
+    let name = reference["name"].as_str()?;
     Some(ObjectKey::new(resources::CONFIG_MAPS, namespace, name))
 }
 
 /// The hostnames of an object whose resource is in [`WITH_HOSTS`].
 pub fn hosts(object: &Value) -> BTreeSet<&str> {
-    let each = |list| list_at(&object["spec"], &[list]).iter();
-    let of_tls = each("tls").flat_map(|tls| list_at(tls, &["hosts"]));
-    let of_rules = each("rules").map(|rule| &rule["host"]);
-    let of_listeners = each("listeners").map(|listener| &listener["hostname"]);
-    let all = each("hostnames").chain(of_tls).chain(of_rules).chain(of_listeners);
-    all.filter_map(Value::as_str).collect()
+    let spec_items = |list| list_at(&object["spec"], &[list]).iter();
+    let tls_hosts = spec_items("tls").flat_map(|tls| list_at(tls, &["hosts"]));
+    let rule_hosts = spec_items("rules").map(|rule| &rule["host"]);
+    let listener_hosts = spec_items("listeners").map(|listener| &listener["hostname"]);
+    let hosts = spec_items("hostnames").chain(tls_hosts).chain(rule_hosts).chain(listener_hosts);
+    hosts.filter_map(Value::as_str).collect()
 }
 
 /// The class of an Ingress or a Gateway.
@@ -279,9 +294,11 @@ fn class(object: &Value) -> Option<&str> {
     str_at(object, &["spec", "gatewayClassName"]).or_else(|| ingress::class_of(object))
 }
 
+/// Reads [`HOSTS_SINCE`]. The API server replaces the annotation in every write, so a client cannot store an invalid
+/// one.
 fn added_hosts(object: &Value) -> BTreeMap<String, Timestamp> {
-    let noted = object::annotation(object, HOSTS_SINCE);
-    noted.and_then(|it| serde_json::from_str(it).ok()).unwrap_or_default()
+    let annotation = object::annotation(object, HOSTS_SINCE);
+    annotation.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
 }
 
 /// Returns the time since which an object has listed a hostname.
@@ -292,29 +309,31 @@ pub fn host_since(object: &Value, host: &str) -> Timestamp {
 
 /// Like [`host_since`], but reads the object only once.
 pub fn hosts_since(object: &Value) -> impl Fn(&str) -> Timestamp {
-    let (added, created) = (added_hosts(object), object::creation_timestamp(object));
+    let added = added_hosts(object);
+    let created = object::creation_timestamp(object);
     move |host| added.get(host).copied().or(created).unwrap_or_default()
 }
 
-/// Records the time at which this write adds hostnames to an object. The oldest claim to a hostname wins, so without this record an old
-/// object could be edited to take over the hostname of any newer one.
+/// Records the time at which this write adds hostnames to an object. The oldest claim to a hostname wins, so without
+/// this record an old object could be edited to take over the hostname of any newer one.
 pub fn note_hosts(new: &mut Value, old: Option<&Value>, now: Timestamp) {
     let mut added = BTreeMap::new();
     if let Some(old) = old {
-        let (mut before, after) = (hosts(old), hosts(new));
+        let mut old_hosts = hosts(old);
+        let new_hosts = hosts(new);
         // Under an unserved class, an object could pre-claim hostnames unnoticed.
-        if class(old).is_some_and(|was| was != CLASS && class(new) != Some(was)) {
-            before.clear();
+        if class(old).is_some_and(|old_class| old_class != CLASS && class(new) != Some(old_class)) {
+            old_hosts.clear();
         }
         // So could a route that is attached to no Gateway.
         if old["spec"]["parentRefs"] != new["spec"]["parentRefs"] && !is_attached(old) {
-            before.clear();
+            old_hosts.clear();
         }
         added = added_hosts(old);
-        added.retain(|host, _| after.contains(host.as_str()));
-        added.extend(after.difference(&before).map(|host| ((*host).to_owned(), now)));
+        added.retain(|host, _| new_hosts.contains(host.as_str()));
+        added.extend(new_hosts.difference(&old_hosts).map(|host| ((*host).to_owned(), now)));
     }
-    let text = serde_json::to_string(&added).ok().filter(|_| !added.is_empty());
+    let text = if added.is_empty() { None } else { serde_json::to_string(&added).ok() };
     if text.as_deref() != object::annotation(new, HOSTS_SINCE) {
         object::set_annotation(new, HOSTS_SINCE, text.as_deref());
     }

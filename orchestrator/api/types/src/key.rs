@@ -1,7 +1,7 @@
 //! Object keys (resource, namespace and name) and their storage keys.
 //!
-//! A storage key is `/registry/{group or "core"}/{resource}/{namespace or "_"}/{name}`. Validation ensures that no component contains a
-//! slash, so storage keys and [`ObjectKey`]s map one to one.
+//! A storage key is `/registry/{group or "core"}/{resource}/{namespace or "_"}/{name}`. Validation ensures that no
+//! component contains a slash, so storage keys and [`ObjectKey`]s map one to one.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -33,9 +33,10 @@ impl GroupResource {
     /// Creates a resource from run-time names. Built-in resources borrow static strings.
     #[must_use]
     pub fn named(group: &str, resource: &str) -> Self {
-        let mut known = kinds::NAMES.iter();
-        let same = known.find(|known| known.resource == resource && known.group == group);
-        same.cloned().unwrap_or_else(|| Self {
+        let mut built_in = kinds::NAMES.iter();
+        let matching =
+            built_in.find(|built_in| built_in.resource == resource && built_in.group == group);
+        matching.cloned().unwrap_or_else(|| Self {
             group: Cow::Owned(group.to_owned()),
             resource: Cow::Owned(resource.to_owned()),
         })
@@ -53,7 +54,8 @@ impl fmt::Display for GroupResource {
     }
 }
 
-/// Identifies an object by resource, namespace and name. An object that is deleted and recreated has the same key but a different UID.
+/// Identifies an object by resource, namespace and name. An object that is deleted and recreated has the same key but a
+/// different UID.
 #[derive(Debug, Clone, serde::Serialize, serde::Deserialize)]
 pub struct ObjectKey {
     /// The object's resource.
@@ -91,8 +93,10 @@ impl ObjectKey {
     #[must_use]
     pub fn parse(storage_key: &str) -> Option<Self> {
         let mut parts = storage_key.strip_prefix(ROOT)?.strip_prefix('/')?.split('/');
-        let (group, resource) = (parts.next()?, parts.next()?);
-        let (namespace, name) = (parts.next()?, parts.next()?);
+        let group = parts.next()?;
+        let resource = parts.next()?;
+        let namespace = parts.next()?;
+        let name = parts.next()?;
         if parts.next().is_some()
             || group.is_empty()
             || resource.is_empty()
@@ -106,8 +110,8 @@ impl ObjectKey {
         Some(Self::new(GroupResource::named(group, resource), namespace, name))
     }
 
-    /// The storage key prefix for all objects of a resource, or for those in one namespace (`Some("")` means cluster scope). It ends in a
-    /// slash, so it matches no other resource or namespace.
+    /// The storage key prefix for all objects of a resource, or for those in one namespace (`Some("")` means cluster
+    /// scope). It ends in a slash, so it matches no other resource or namespace.
     #[must_use]
     pub fn prefix(resource: &GroupResource, namespace: Option<&str>) -> String {
         let group = if resource.group.is_empty() { CORE } else { &resource.group };
@@ -120,17 +124,18 @@ impl ObjectKey {
     }
 }
 
-/// String comparison with a fast path. Keys are compared millions of times a second, most components are empty or static, and libc is
-/// slowest on zero-length comparisons.
+/// String comparison with a fast path. Keys are compared millions of times a second, most components are empty or
+/// static, and libc is slowest on zero-length comparisons.
 #[inline]
-fn order(one: &str, other: &str) -> Ordering {
-    if one.is_empty() || other.is_empty() || one.as_ptr() == other.as_ptr() {
-        return one.len().cmp(&other.len());
+fn compare(left: &str, right: &str) -> Ordering {
+    if left.is_empty() || right.is_empty() || left.as_ptr() == right.as_ptr() {
+        return left.len().cmp(&right.len());
     }
-    one.cmp(other)
+    left.cmp(right)
 }
 
-/// Implements the comparison and hash traits for a struct with these string fields, using [`order`] instead of the derived comparison.
+/// Implements the comparison and hash traits for a struct with these string fields, using [`compare`] instead of the
+/// derived comparison.
 macro_rules! ordered {
     ($name:ident by $($($field:ident).+),+) => {
         impl PartialEq for $name {
@@ -151,7 +156,7 @@ macro_rules! ordered {
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {
-                Ordering::Equal$(.then_with(|| order(&self.$($field).+, &other.$($field).+)))+
+                Ordering::Equal$(.then_with(|| compare(&self.$($field).+, &other.$($field).+)))+
             }
         }
 

@@ -1,6 +1,7 @@
 //! A GroupVersionKind and its schema.
 //!
-//! Covers both stored kinds ([`crate::Resource`]) and kinds that appear only in requests and responses (Scale, Binding, Status, …).
+//! Covers both stored kinds ([`crate::Resource`]) and kinds that appear only in requests and responses (Scale, Binding,
+//! Status, …).
 
 use std::borrow::Cow;
 
@@ -35,7 +36,8 @@ impl Kind {
         name: impl Into<Name>,
         schema: Schema,
     ) -> Self {
-        let (group, version) = (group.into(), version.into());
+        let group = group.into();
+        let version = version.into();
         let api_version = match &*group {
             "" => version.clone(),
             group => format!("{group}/{version}").into(),
@@ -85,10 +87,11 @@ impl PartialEq for Kind {
     }
 }
 
-/// A kind's OpenAPI definition name. Kubernetes' own groups use their Go package path; other groups use their reversed domain.
+/// A kind's OpenAPI definition name. Kubernetes' own groups use their Go package path; other groups use their reversed
+/// domain.
 #[must_use]
 pub fn definition_name(group: &str, version: &str, name: &str) -> String {
-    let first = group.split('.').next().unwrap_or_default();
+    let first_label = group.split('.').next().unwrap_or_default();
     match group {
         "" => format!("io.k8s.api.core.{version}.{name}"),
         "meta.k8s.io" => format!("io.k8s.apimachinery.pkg.apis.meta.{version}.{name}"),
@@ -99,8 +102,8 @@ pub fn definition_name(group: &str, version: &str, name: &str) -> String {
         "apiregistration.k8s.io" => {
             format!("io.k8s.kube-aggregator.pkg.apis.apiregistration.{version}.{name}")
         }
-        _ if group == first || group.ends_with(".k8s.io") => {
-            format!("io.k8s.api.{first}.{version}.{name}")
+        _ if group == first_label || group.ends_with(".k8s.io") => {
+            format!("io.k8s.api.{first_label}.{version}.{name}")
         }
         _ => domain_name(group, version, name),
     }

@@ -1,7 +1,8 @@
-//! The list of built-in kinds, in discovery order. This is their only registration; the build script also reads it to derive their schemas.
+//! The list of built-in kinds, in discovery order. This is their only registration; the build script also reads it to
+//! derive their schemas.
 //!
-//! Each line gives the resource's constant, the module that defines the kind, and its k8s-openapi types. Types that appear only in requests
-//! and responses come first. `with` names a module of types shared by a group's kinds.
+//! Each line gives the resource's constant, the module that defines the kind, and its k8s-openapi types. Types that
+//! appear only in requests and responses come first. `with` names a module of types shared by a group's kinds.
 
 kinds! {
     travelling {

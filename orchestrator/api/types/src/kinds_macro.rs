@@ -28,12 +28,12 @@ macro_rules! kinds {
                 std::sync::OnceLock::new();
             SERVED.get_or_init(|| {
                 let definitions = [$($($group::$module::definition(),)*)*];
-                let all = definitions.into_iter().map(std::sync::Arc::new);
-                let mut all: Vec<_> =
-                    all.flat_map(|definition| $crate::Resource::all_of(&definition)).collect();
+                let resources = definitions.into_iter().map(std::sync::Arc::new);
+                let mut resources: Vec<_> =
+                    resources.flat_map(|definition| $crate::Resource::all_of(&definition)).collect();
                 // Clients use the first match, so the storage version comes first.
-                all.sort_by_key(|resource| !resource.is_stored_form());
-                all
+                resources.sort_by_key(|resource| !resource.is_stored_form());
+                resources
             })
         }
 

@@ -1,12 +1,12 @@
-//! API types: the names, schemas, defaults, validation and table columns of all kinds (the counterpart of Kubernetes' API machinery and
-//! registry strategies).
+//! API types: the names, schemas, defaults, validation and table columns of all kinds (the counterpart of Kubernetes'
+//! API machinery and registry strategies).
 //!
-//! Each kind is a [`resource::ResourceDefinition`] in its own file under `kinds/`, plus one line in `kinds.rs`. The other modules are
-//! shared by all kinds.
+//! Each kind is a [`resource::ResourceDefinition`] in its own file under `kinds/`, plus one line in `kinds.rs`. The
+//! other modules are shared by all kinds.
 //!
-//! The crate is pure: no I/O, clock, randomness or async. The API server and the store handle objects as [`serde_json::Value`]. [`object`]
-//! reads their metadata in place, and the typed views in [`k8s`] serve kind-specific logic. Higher-level crates serve, store and watch
-//! objects.
+//! The crate is pure: no I/O, clock, randomness or async. The API server and the store handle objects as
+//! [`serde_json::Value`]. [`object`] reads their metadata in place, and the typed views in [`k8s`] serve kind-specific
+//! logic. Higher-level crates serve, store and watch objects.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -1,7 +1,7 @@
 //! Syntax validation of object names, label keys, label values and similar strings.
 //!
-//! Each check returns error messages in Kubernetes' wording, or none if the string is valid. The rules are those of RFC 1035, RFC 1123 and
-//! RFC 6335 as restricted by Kubernetes (ASCII, lower case).
+//! Each check returns error messages in Kubernetes' wording, or none if the string is valid. The rules are those of RFC
+//! 1035, RFC 1123 and RFC 6335 as restricted by Kubernetes (ASCII, lower case).
 
 pub mod derived;
 
@@ -53,15 +53,17 @@ pub fn path_segment(text: &str) -> Vec<String> {
     if text == "." || text == ".." {
         return vec![format!("may not be '{text}'")];
     }
-    let found = ["/", "%"].into_iter().filter(|part| text.contains(part));
-    found.map(|part| format!("may not contain '{part}'")).collect()
+    let forbidden = ["/", "%"].into_iter().filter(|part| text.contains(part));
+    forbidden.map(|part| format!("may not contain '{part}'")).collect()
 }
 
 /// Validates a kind name.
 #[must_use]
 pub fn kind(text: &str) -> Vec<String> {
     let reasons = dns_1035_label(&text.to_ascii_lowercase()).into_iter();
-    reasons.map(|it| format!("may have mixed case, but should otherwise match: {it}")).collect()
+    reasons
+        .map(|reason| format!("may have mixed case, but should otherwise match: {reason}"))
+        .collect()
 }
 
 /// Validates an RFC 1035 DNS label, which starts with a letter.
@@ -81,14 +83,14 @@ pub fn dns_1035_label(text: &str) -> Vec<String> {
 /// Validates a sysctl name such as `net.core.somaxconn`. Slashes may replace the dots.
 #[must_use]
 pub fn sysctl(text: &str) -> Vec<String> {
-    let good = |part: &str| {
-        let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let is_valid_part = |part: &str| {
+        let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let bytes = part.as_bytes();
-        bytes.first().is_some_and(|first| inner(*first))
-            && bytes.last().is_some_and(|last| inner(*last))
-            && bytes.iter().all(|byte| inner(*byte) || b"-_".contains(byte))
+        bytes.first().is_some_and(|first| is_alphanumeric(*first))
+            && bytes.last().is_some_and(|last| is_alphanumeric(*last))
+            && bytes.iter().all(|byte| is_alphanumeric(*byte) || b"-_".contains(byte))
     };
-    if text.len() <= SUBDOMAIN_BYTES && text.split(['.', '/']).all(good) {
+    if text.len() <= SUBDOMAIN_BYTES && text.split(['.', '/']).all(is_valid_part) {
         return Vec::new();
     }
     vec![format!(
@@ -112,15 +114,15 @@ pub fn ip_address(text: &str) -> Vec<String> {
     vec![reason]
 }
 
-/// Returns why an address cannot be a Service endpoint: it would reach the client itself, or something that only the client's node may
-/// access.
+/// Returns why an address cannot be a Service endpoint: it would reach the client itself, or something that only the
+/// client's node may access.
 #[must_use]
 pub fn special_address(address: IpAddr) -> Option<&'static str> {
     // Sockets treat ::ffff:127.0.0.1 as loopback.
     let address = address.to_canonical();
     let (link_local, link_local_multicast) = match address {
-        IpAddr::V4(it) => (it.is_link_local(), it.octets().starts_with(&[224, 0, 0])),
-        IpAddr::V6(it) => (it.is_unicast_link_local(), it.segments()[0] & 0xff0f == 0xff02),
+        IpAddr::V4(ipv4) => (ipv4.is_link_local(), ipv4.octets().starts_with(&[224, 0, 0])),
+        IpAddr::V6(ipv6) => (ipv6.is_unicast_link_local(), ipv6.segments()[0] & 0xff0f == 0xff02),
     };
     match address {
         _ if address.is_unspecified() => Some("may not be unspecified (0.0.0.0 or ::)"),
@@ -276,9 +278,8 @@ fn is_subdomain(text: &str) -> bool {
 }
 
 fn is_qualified(text: &str) -> bool {
-    let (Some(first), Some(last)) = (text.bytes().next(), text.bytes().last()) else {
-        return false;
-    };
+    let Some(first) = text.bytes().next() else { return false };
+    let Some(last) = text.bytes().last() else { return false };
     let inner = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     first.is_ascii_alphanumeric() && last.is_ascii_alphanumeric() && text.bytes().all(inner)
 }

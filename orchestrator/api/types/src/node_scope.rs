@@ -1,8 +1,9 @@
-//! Defines which objects a node needs and may read (the counterpart of the graph in Kubernetes' Node authorizer): every object of certain
-//! resources, the pods bound to the node, and the objects that those pods reference.
+//! Defines which objects a node needs and may read (the counterpart of the graph in Kubernetes' Node authorizer): every
+//! object of certain resources, the pods bound to the node, and the objects that those pods reference.
 //!
-//! Shared by the authorizer (for Secret access), the API server's watch stream to worker nodes, and the node agent. To support another kind
-//! that pods reference, add a field to [`References`]. Objects reached through a PVC are in [`pvcs`].
+//! Shared by the authorizer (for Secret access), the API server's watch stream to worker nodes, and the node agent. To
+//! support another kind that pods reference, add a field to [`References`]. Objects reached through a PVC are in
+//! [`pvcs`].
 
 pub mod pvcs;
 
@@ -57,8 +58,8 @@ pub struct References {
     pub config_maps: BTreeSet<String>,
     /// The names of the referenced Secrets, including image pull Secrets.
     pub secrets: BTreeSet<String>,
-    /// Whether the pod uses ClusterTrustBundles. They are not listed, because a pod can select them by label and every node has all of
-    /// them.
+    /// Whether the pod uses ClusterTrustBundles. They are not listed, because a pod can select them by label and every
+    /// node has all of them.
     pub trust_bundles: bool,
 }
 
@@ -72,24 +73,24 @@ impl References {
     /// Collects the references anywhere in a pod's `spec`.
     #[must_use]
     pub fn of(spec: &Value) -> Self {
-        let mut found = Self::default();
-        found.walk(spec);
-        found
+        let mut references = Self::default();
+        references.walk(spec);
+        references
     }
 
     /// Rewrites all references to one ConfigMap in a pod's `spec`.
     pub fn rename_config_map(spec: &mut Value, from: &str, to: &str) {
         match spec {
             Value::Object(map) => {
-                for (field, below) in map {
-                    if CONFIG_MAP_FIELDS.contains(&field.as_str()) && below["name"] == from {
-                        below["name"] = to.into();
+                for (field, child) in map {
+                    if CONFIG_MAP_FIELDS.contains(&field.as_str()) && child["name"] == from {
+                        child["name"] = to.into();
                     }
-                    Self::rename_config_map(below, from, to);
+                    Self::rename_config_map(child, from, to);
                 }
             }
             Value::Array(list) => {
-                list.iter_mut().for_each(|it| Self::rename_config_map(it, from, to));
+                list.iter_mut().for_each(|item| Self::rename_config_map(item, from, to));
             }
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
         }
@@ -113,7 +114,8 @@ impl References {
     /// Whether the given object is referenced.
     #[must_use]
     pub fn include(&self, resource: &GroupResource, name: &str) -> bool {
-        self.each().any(|(of, known)| of == *resource && known == name)
+        self.each()
+            .any(|(other_resource, other_name)| other_resource == *resource && other_name == name)
     }
 
     /// Whether a pod spec can reference objects of this resource.
@@ -122,22 +124,23 @@ impl References {
         [resources::CONFIG_MAPS, resources::SECRETS].contains(resource)
     }
 
+    /// Adds the references in a value and in everything nested in it.
     fn walk(&mut self, value: &Value) {
         match value {
             Value::Object(map) => {
-                for (field, below) in map {
+                for (field, child) in map {
                     if CONFIG_MAP_FIELDS.contains(&field.as_str()) {
-                        self.config_maps.extend(names(below, "name"));
+                        self.config_maps.extend(names(child, "name"));
                     }
                     if SECRET_FIELDS.contains(&field.as_str()) {
-                        self.secrets.extend(names(below, "name"));
-                        self.secrets.extend(names(below, "secretName"));
+                        self.secrets.extend(names(child, "name"));
+                        self.secrets.extend(names(child, "secretName"));
                     }
                     self.trust_bundles |= field == "clusterTrustBundle";
-                    self.walk(below);
+                    self.walk(child);
                 }
             }
-            Value::Array(list) => list.iter().for_each(|below| self.walk(below)),
+            Value::Array(list) => list.iter().for_each(|child| self.walk(child)),
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
         }
     }
@@ -145,10 +148,11 @@ impl References {
 
 /// Returns the string in `field` of a reference, or of each reference in a list.
 fn names(reference: &Value, field: &str) -> Vec<String> {
-    let name = |value: &Value| value[field].as_str().filter(|it| !it.is_empty()).map(str::to_owned);
+    let name =
+        |value: &Value| value[field].as_str().filter(|name| !name.is_empty()).map(str::to_owned);
     match reference {
         Value::Array(list) => list.iter().filter_map(name).collect(),
-        one => name(one).into_iter().collect(),
+        single => name(single).into_iter().collect(),
     }
 }
 

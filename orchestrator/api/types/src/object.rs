@@ -1,7 +1,7 @@
 //! Accessors for the ObjectMeta of untyped JSON objects, and conversion to typed views.
 //!
-//! Getters treat a field of the wrong type as absent; decoding has already rejected such objects. Setters leave no empty maps or lists
-//! behind.
+//! Getters treat a field of the wrong type as absent; decoding has already rejected such objects. Setters leave no
+//! empty maps or lists behind.
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -24,7 +24,8 @@ pub fn from_value<T: DeserializeOwned>(object: &Value) -> Result<T, ViewError> {
     Ok(T::deserialize(object).or_else(|_| T::deserialize(&with_condition_times(object.clone())))?)
 }
 
-/// Decodes a stored object. Use this instead of `serde_json`, whose typed structs reject some objects that the API accepts.
+/// Decodes a stored object. Use this instead of `serde_json`, whose typed structs reject some objects that the API
+/// accepts.
 ///
 /// # Errors
 /// The bytes do not fit the type. The caller must not treat the object as absent.
@@ -41,7 +42,7 @@ fn with_condition_times(mut object: Value) -> Value {
     for condition in conditions
         .into_iter()
         .flatten()
-        .filter(|it| it.is_object() && it["lastTransitionTime"].is_null())
+        .filter(|condition| condition.is_object() && condition["lastTransitionTime"].is_null())
     {
         condition["lastTransitionTime"] = "1970-01-01T00:00:00Z".into();
     }
@@ -182,7 +183,8 @@ pub fn key_of(resource: GroupResource, object: &Value) -> ObjectKey {
     ObjectKey::new(resource, namespace(object), name(object))
 }
 
-/// Returns `metadata`, creating it if it is missing or not an object. If `object` itself is not an object, it is replaced with one.
+/// Returns `metadata`, creating it if it is missing or not an object. If `object` itself is not an object, it is
+/// replaced with one.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     child_mut(map_of(object), "metadata")
 }
@@ -310,6 +312,7 @@ fn strings<'a>(object: &'a Value, field: &str) -> impl Iterator<Item = (&'a str,
     map.into_iter().flatten().filter_map(|(key, value)| Some((key.as_str(), value.as_str()?)))
 }
 
+/// Sets or removes one entry of a string map in `metadata`, and removes the map once it is empty.
 fn set_string(object: &mut Value, field: &str, key: &str, value: Option<&str>) {
     let metadata = metadata_mut(object);
     match value {

@@ -1,7 +1,8 @@
-//! Schemas for the OpenAPI documents (v3 components and v2 definitions), including the Kubernetes extensions that clients need.
+//! Schemas for the OpenAPI documents (v3 components and v2 definitions), including the Kubernetes extensions that
+//! clients need.
 //!
-//! kubectl uses them for `explain` and to compute strategic merge patches. Without the patch extensions it would send entire lists, and
-//! removed items would stay. Documents are generated on demand and are not cached here.
+//! kubectl uses them for `explain` and to compute strategic merge patches. Without the patch extensions it would send
+//! entire lists, and removed items would stay. Documents are generated on demand and are not cached here.
 
 mod crd;
 
@@ -26,8 +27,9 @@ pub fn list_schema_name(kind: &Kind) -> String {
     format!("{package}.{}", kind.list_name())
 }
 
-/// Generates `components.schemas` for these resources: their kinds, list kinds, request and response kinds, and all referenced types.
-/// Definitions are serialized one at a time, because holding them all as values would take many times the memory.
+/// Generates `components.schemas` for these resources: their kinds, list kinds, request and response kinds, and all
+/// referenced types. Definitions are serialized one at a time, because holding them all as values would take many times
+/// the memory.
 #[must_use]
 pub fn schemas<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String {
     let mut text = String::new();
@@ -43,126 +45,129 @@ pub fn schemas<'a>(resources: impl IntoIterator<Item = &'a Resource>) -> String 
 /// Calls a closure for each entry of `definitions` in the OpenAPI v2 document of all resources.
 pub fn each_definition<'a>(
     resources: impl IntoIterator<Item = &'a Resource>,
-    take: impl FnMut(&str, &Value),
+    emit: impl FnMut(&str, &Value),
 ) {
-    each_schema(resources, true, take);
+    each_schema(resources, true, emit);
 }
 
+/// Calls `emit` with the name and schema of every definition that a document about these resources needs.
 fn each_schema<'a>(
     resources: impl IntoIterator<Item = &'a Resource>,
     is_v2: bool,
-    mut take: impl FnMut(&str, &Value),
+    mut emit: impl FnMut(&str, &Value),
 ) {
     let mut document = Document { is_v2, ..Document::default() };
     let mut groups = BTreeSet::<(Name, Name)>::new();
     for resource in resources {
         groups.insert((resource.kind.group.clone(), resource.kind.version.clone()));
         if resource.has(Verb::List) {
-            take(
-                &list_schema_name(&resource.kind),
-                &document.converted(list_schema(&resource.kind)),
-            );
+            emit(&list_schema_name(&resource.kind), &document.convert(list_schema(&resource.kind)));
         }
-        document.kind(&resource.kind);
-        let parts = resource.definition.subresources.iter();
-        parts.filter_map(|part| part.kind.as_ref()).for_each(|kind| document.kind(kind));
+        document.add_kind(&resource.kind);
+        let subresources = resource.definition.subresources.iter();
+        subresources
+            .filter_map(|subresource| subresource.kind.as_ref())
+            .for_each(|kind| document.add_kind(kind));
     }
     for (group, version) in groups {
         for name in ["DeleteOptions", "Status"] {
             // These kinds belong to every group.
             let schema = Kind::machinery(name).schema;
-            document.kind(&Kind::new(group.clone(), version.clone(), name, schema));
+            document.add_kind(&Kind::new(group.clone(), version.clone(), name, schema));
         }
     }
-    document.finish(take);
+    document.finish(emit);
 }
 
-/// Converts a schema from OpenAPI v3 to v2. Version 2 has no `anyOf`, `oneOf` or `nullable`, and allows other keywords next to a `$ref`.
-fn older(schema: &mut Value) {
+/// Converts a schema from OpenAPI v3 to v2. Version 2 has no `anyOf`, `oneOf` or `nullable`, and allows other keywords
+/// next to a `$ref`.
+fn convert_to_v2(schema: &mut Value) {
     let Some(object) = schema.as_object_mut() else { return };
-    if let Some(Value::Array(all)) = object.remove("allOf")
-        && let Some(reference) = all.first().and_then(|it| it.get("$ref")?.as_str())
+    if let Some(Value::Array(all_of)) = object.remove("allOf")
+        && let Some(reference) = all_of.first().and_then(|first| first.get("$ref")?.as_str())
     {
         let name = reference.strip_prefix(REFERENCE).unwrap_or(reference);
         object.insert("$ref".to_owned(), format!("#/definitions/{name}").into());
         object.remove("default");
     }
-    let either = object.remove("oneOf").is_some() | object.remove("anyOf").is_some();
-    if either && !object.contains_key("type") {
+    let had_alternatives = object.remove("oneOf").is_some() | object.remove("anyOf").is_some();
+    if had_alternatives && !object.contains_key("type") {
         object.insert("type".to_owned(), "string".into());
     }
     object.remove("nullable");
-    for below in ["items", "additionalProperties"] {
-        if let Some(schema) = object.get_mut(below) {
-            older(schema);
+    for keyword in ["items", "additionalProperties"] {
+        if let Some(schema) = object.get_mut(keyword) {
+            convert_to_v2(schema);
         }
     }
     if let Some(Value::Object(properties)) = object.get_mut("properties") {
-        properties.values_mut().for_each(older);
+        properties.values_mut().for_each(convert_to_v2);
     }
 }
 
 #[derive(Default)]
 struct Document {
     /// The definitions to include, by name, with their group-version-kind extensions.
-    wanted: BTreeMap<String, Vec<Value>>,
+    pending: BTreeMap<String, Vec<Value>>,
     /// Custom resource schemas, which are decompressed one at a time.
-    given: BTreeMap<String, Schema>,
+    custom: BTreeMap<String, Schema>,
     /// Whether the document is OpenAPI v2.
     is_v2: bool,
 }
 
 impl Document {
     /// Converts a v3 schema to this document's OpenAPI version.
-    fn converted(&self, mut schema: Value) -> Value {
+    fn convert(&self, mut schema: Value) -> Value {
         if self.is_v2 {
-            older(&mut schema);
+            convert_to_v2(&mut schema);
         }
         schema
     }
 
-    fn kind(&mut self, kind: &Kind) {
+    fn add_kind(&mut self, kind: &Kind) {
         let name = kind.schema.definition().to_owned();
         if kind.schema.is_custom() {
-            self.given.insert(name.clone(), kind.schema.clone());
+            self.custom.insert(name.clone(), kind.schema.clone());
         }
-        let (marks, mark) =
-            (self.wanted.entry(name).or_default(), gvk(&kind.group, &kind.version, &kind.name));
-        if !marks.contains(&mark) {
-            marks.push(mark);
+        let kinds = self.pending.entry(name).or_default();
+        let entry = gvk(&kind.group, &kind.version, &kind.name);
+        if !kinds.contains(&entry) {
+            kinds.push(entry);
         }
     }
 
     /// Emits the requested definitions and everything that they reference.
-    fn finish(mut self, mut take: impl FnMut(&str, &Value)) {
+    fn finish(mut self, mut emit: impl FnMut(&str, &Value)) {
         let text = unpacked(include_bytes!(concat!(env!("OUT_DIR"), "/definitions.zz")));
         let text = String::from_utf8(text).expect("packed by the build script");
         let definitions: BTreeMap<&str, &str> = crate::canonical::fields(&text).collect();
-        self.wanted.entry(LIST_METADATA.to_owned()).or_default();
+        self.pending.entry(LIST_METADATA.to_owned()).or_default();
         let mut seen = BTreeSet::new();
-        while let Some((name, marks)) = self.wanted.pop_first() {
+        while let Some((name, kinds)) = self.pending.pop_first() {
             if !seen.insert(name.clone()) {
                 continue;
             }
-            let mut referred = BTreeSet::new();
+            let mut references = BTreeSet::new();
             let mut schema = if let Some(definition) = definitions.get(name.as_str()) {
                 let mut schema =
                     serde_json::from_str(definition).expect("packed by the build script");
-                finish(&name, &mut schema, &mut referred);
-                self.converted(schema)
-            } else if let Some(given) = self.given.get(&name).and_then(Schema::given) {
-                referred.insert(METADATA.to_owned());
-                if self.is_v2 { crd::v2(given) } else { crd::v3(given) }
+                publish_definition(&name, &mut schema, &mut references);
+                self.convert(schema)
+            } else if let Some(original) = self.custom.get(&name).and_then(Schema::original) {
+                references.insert(METADATA.to_owned());
+                if self.is_v2 { crd::v2(original) } else { crd::v3(original) }
             } else {
                 continue;
             };
-            for name in referred.into_iter().filter(|name| !seen.contains(name)) {
-                self.wanted.entry(name).or_default();
+            for name in references.into_iter().filter(|name| !seen.contains(name)) {
+                self.pending.entry(name).or_default();
             }
-            if let (false, Some(schema)) = (marks.is_empty(), schema.as_object_mut()) {
-                schema.insert("x-kubernetes-group-version-kind".to_owned(), marks.into());
+            if !kinds.is_empty()
+                && let Some(schema) = schema.as_object_mut()
+            {
+                schema.insert("x-kubernetes-group-version-kind".to_owned(), kinds.into());
             }
-            take(&name, &schema);
+            emit(&name, &schema);
         }
     }
 }
@@ -188,11 +193,11 @@ fn list_schema(kind: &Kind) -> Value {
 }
 
 /// Converts a definition from the build script's format to the document's, and records its references.
-fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
-    let short = name.rsplit('.').next().unwrap_or(name);
+fn publish_definition(name: &str, schema: &mut Value, references: &mut BTreeSet<String>) {
+    let type_name = name.rsplit('.').next().unwrap_or(name);
     let Some(object) = schema.as_object_mut() else { return };
     if object.remove("x-kubernetes-int-or-string").is_some() {
-        if short == "Quantity" {
+        if type_name == "Quantity" {
             object.insert("oneOf".to_owned(), json!([{"type": "string"}, {"type": "number"}]));
         } else {
             object.insert("oneOf".to_owned(), json!([{"type": "integer"}, {"type": "string"}]));
@@ -201,7 +206,7 @@ fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
     }
     if let Some(Value::Array(required)) = object.get_mut("required") {
         // Go clients may omit these fields.
-        required.retain(|field| field != "metadata" || short == "Binding");
+        required.retain(|field| field != "metadata" || type_name == "Binding");
         if required.is_empty() {
             object.remove("required");
         }
@@ -211,8 +216,10 @@ fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
     object.retain(|key, value| key != "properties" || *value != json!({}));
     let Some(Value::Object(properties)) = object.get_mut("properties") else { return };
     for (field, schema) in properties {
-        refer(schema, wanted);
-        if let (Some(merge), Some(schema)) = (merge_of(short, field), schema.as_object_mut()) {
+        rewrite_references(schema, references);
+        if let Some(merge) = merge_of(type_name, field)
+            && let Some(schema) = schema.as_object_mut()
+        {
             if let Some(key) = merge.key {
                 schema.insert("x-kubernetes-patch-merge-key".to_owned(), key.into());
             }
@@ -228,16 +235,16 @@ fn finish(name: &str, schema: &mut Value, wanted: &mut BTreeSet<String>) {
 }
 
 /// Rewrites the references in a schema and in its item and value schemas.
-fn refer(schema: &mut Value, wanted: &mut BTreeSet<String>) {
+fn rewrite_references(schema: &mut Value, references: &mut BTreeSet<String>) {
     let Some(object) = schema.as_object_mut() else { return };
     if let Some(Value::String(reference)) = object.remove("$ref") {
         let name = reference.strip_prefix(PACKED_REFERENCE).unwrap_or(&reference);
-        wanted.insert(name.to_owned());
+        references.insert(name.to_owned());
         object.insert("allOf".to_owned(), json!([{"$ref": format!("{REFERENCE}{name}")}]));
     }
-    for below in ["items", "additionalProperties"] {
-        if let Some(schema) = object.get_mut(below) {
-            refer(schema, wanted);
+    for keyword in ["items", "additionalProperties"] {
+        if let Some(schema) = object.get_mut(keyword) {
+            rewrite_references(schema, references);
         }
     }
 }

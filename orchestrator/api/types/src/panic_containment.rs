@@ -1,10 +1,12 @@
-//! Panic containment: catches a panic so that it fails only one request or the reconciliation of one object, like `HandleCrash` in
-//! Kubernetes. A place where panics are caught is called a *boundary*.
+//! Panic containment: catches a panic so that it fails only one request or the reconciliation of one object, like
+//! `HandleCrash` in Kubernetes. A place where panics are caught is called a *boundary*.
 //!
-//! Boundaries do nothing until a program calls [`install`] or [`enable`], so tests and the simulator fail on every panic. After
-//! [`install`], a panic outside a boundary aborts the process. A boundary does not extend to the tasks and threads spawned in it.
+//! Boundaries do nothing until a program calls [`install`] or [`enable`], so tests and the simulator fail on every
+//! panic. After [`install`], a panic outside a boundary aborts the process. A boundary does not extend to the tasks and
+//! threads spawned in it.
 //!
-//! The caller of [`contain`] must discard, restore or rebuild any state that the work mutates. See docs/internals/decisions/0004-panic-containment.md.
+//! The caller of [`contain`] must discard, restore or rebuild any state that the work mutates. See
+//! docs/internals/decisions/0004-panic-containment.md.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -18,17 +20,18 @@ use std::time::Duration;
 
 use crate::ObjectKey;
 
-/// The reason of the Event that reports a quarantined object, whose reconciliation is suspended after a panic. The Event is repeated at
-/// least every [`RETRY_INTERVAL`].
+/// The reason of the Event that reports a quarantined object, whose reconciliation is suspended after a panic. The
+/// Event is repeated at least every [`RETRY_INTERVAL`].
 pub const PANICKED: &str = "ReconcilePanicked";
 /// The reason of the Event that reports the end of a quarantine.
 pub const RESUMED: &str = "ReconcileResumed";
 /// The message of the Event that reports the end of a quarantine.
 pub const RESUMED_MESSAGE: &str = "Reconciliation has resumed";
-/// The name prefix of the Events for the start and end of a quarantine, so that they can be listed without reading all Events.
+/// The name prefix of the Events for the start and end of a quarantine, so that they can be listed without reading all
+/// Events.
 pub const EVENT_PREFIX: &str = "quarantine.";
-/// The longest time until a quarantined object is retried even though it has not changed. The panic may have been caused by another object,
-/// or by the current time.
+/// The longest time until a quarantined object is retried even though it has not changed. The panic may have been
+/// caused by another object, or by the current time.
 pub const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 static ENABLED: AtomicBool = AtomicBool::new(false);
@@ -42,8 +45,8 @@ thread_local! {
     static CULPRIT: Cell<Option<Box<ObjectKey>>> = const { Cell::new(None) };
 }
 
-/// A panic that was caught instead of aborting the process. Its message goes only to the log, because it may quote data that the client or
-/// the Event's reader may not see.
+/// A panic that was caught instead of aborting the process. Its message goes only to the log, because it may quote data
+/// that the client or the Event's reader may not see.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("panic at {location}")]
 pub struct Panic {
@@ -71,8 +74,8 @@ impl Panic {
     }
 }
 
-/// Enables catching panics in `contain`, and makes every other panic abort the process. `log` gets the component, the panic and its
-/// message.
+/// Enables catching panics in `contain`, and makes every other panic abort the process. `log` gets the component, the
+/// panic and its message.
 pub fn install(log: fn(&str, &Panic, &str)) {
     LOG.get_or_init(|| log);
     let print = std::panic::take_hook();
@@ -89,7 +92,9 @@ pub fn enable() {
     let outside = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         if is_inside() {
-            LOCATION.set(info.location().map(|it| format!("{}:{}", it.file(), it.line())));
+            LOCATION.set(
+                info.location().map(|location| format!("{}:{}", location.file(), location.line())),
+            );
         } else {
             outside(info);
         }
@@ -122,6 +127,7 @@ pub fn contain<T>(component: &'static str, work: impl FnOnce() -> T) -> Result<T
     result.map_err(|payload| record(component, &*payload))
 }
 
+/// Counts and logs a caught panic. One that [`Panic::resume`] raised again has been recorded already.
 fn record(component: &'static str, payload: &(dyn Any + Send)) -> Panic {
     let location = LOCATION.take().unwrap_or_else(|| "an unknown location".to_owned());
     let panic = Panic { location, culprit: CULPRIT.take() };
@@ -143,8 +149,8 @@ fn record(component: &'static str, payload: &(dyn Any + Send)) -> Panic {
     panic
 }
 
-/// Polls a future and catches a panic in it, if containment is enabled. The caller pins the future, so that a large one is not stored
-/// twice.
+/// Polls a future and catches a panic in it, if containment is enabled. The caller pins the future, so that a large one
+/// is not stored twice.
 pub fn contain_future<F: Future + Unpin>(component: &'static str, future: F) -> ContainedFuture<F> {
     ContainedFuture { component, future }
 }
@@ -164,8 +170,8 @@ impl<F: Future + Unpin> Future for ContainedFuture<F> {
     }
 }
 
-/// Records which object of a batch is being processed. If a panic occurs while the returned guard exists, that object is reported as
-/// [`Panic::culprit`].
+/// Records which object of a batch is being processed. If a panic occurs while the returned guard exists, that object
+/// is reported as [`Panic::culprit`].
 pub fn blame(key: &ObjectKey) -> BlameGuard<'_> {
     BlameGuard(key)
 }

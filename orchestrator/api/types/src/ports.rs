@@ -3,8 +3,8 @@
 pub const API: u16 = 6443;
 pub const KUBELET: u16 = 10_250;
 
-/// Whether traffic to this port of a machine must not be redirected. That could cut the machine off, so that even the correction would not
-/// reach it.
+/// Whether traffic to this port of a machine must not be redirected. That could cut the machine off, so that even the
+/// correction would not reach it.
 #[must_use]
 pub fn is_reserved(protocol: &str, port: i32) -> bool {
     match protocol {

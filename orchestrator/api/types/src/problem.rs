@@ -1,7 +1,9 @@
-//! The problems that components report, as types. The component that knows writes one, and `podium why` and `podium plan` read it.
+//! The problems that components report, as types. The component that knows writes one, and `podium why` and
+//! `podium plan` read it.
 //!
-//! Kubernetes' Events and conditions carry details only as a message, in wording that clients expect. Each message is therefore defined here
-//! once, for both directions. Machines of the previous release write the same texts, so add a variant instead of rewording one.
+//! Kubernetes' Events and conditions carry details only as a message, in wording that clients expect. Each message is
+//! therefore defined here once, for both directions. Machines of the previous release write the same texts, so add a
+//! variant instead of rewording one.
 
 mod listening_ports;
 pub mod pull;
@@ -9,11 +11,13 @@ mod template;
 
 pub use listening_ports::{Exposure, LISTENING, ListeningPorts, Transport};
 
-/// The pod condition that a node sets while one of the pod's volumes is nearly full. Its reason is [`VOLUME_FULL`] or [`VOLUME_FILLING`].
+/// The pod condition that a node sets while one of the pod's volumes is nearly full. Its reason is [`VOLUME_FULL`] or
+/// [`VOLUME_FILLING`].
 pub const VOLUME_SPACE_LOW: &str = "podium.dev/VolumeSpaceLow";
 pub const VOLUME_FULL: &str = "VolumeFull";
 pub const VOLUME_FILLING: &str = "VolumeFilling";
-/// The pod condition that a node sets while the pod listens on none of the TCP ports to which a Service sends connections.
+/// The pod condition that a node sets while the pod listens on none of the TCP ports to which a Service sends
+/// connections.
 pub const PORT_CLOSED: &str = "podium.dev/PortClosed";
 /// The reason of the Events whose messages are [`RouteResponses`].
 pub const GATEWAY_RESPONSES: &str = "GatewayResponses";

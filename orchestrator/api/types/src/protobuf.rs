@@ -24,10 +24,11 @@ impl<'a> Fields<'a> {
         Self(message)
     }
 
+    /// Reads the next field's number and value. The low three bits of its tag are the wire type.
     fn read(&mut self) -> Option<(u32, WireValue<'a>)> {
         let tag = self.number()?;
         let number = u32::try_from(tag >> 3).ok().filter(|number| *number != 0)?;
-        let raw = match tag & 7 {
+        let value = match tag & 7 {
             0 => WireValue::Number(self.number()?),
             1 => WireValue::Fixed(u64::from_le_bytes(*self.take(8)?.first_chunk()?)),
             2 => {
@@ -38,7 +39,7 @@ impl<'a> Fields<'a> {
             // Groups, which Kubernetes has never used.
             _ => return None,
         };
-        Some((number, raw))
+        Some((number, value))
     }
 
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {

@@ -47,28 +47,31 @@ impl fmt::Display for QosClass {
 /// Computes the QoS class from the containers' CPU and memory, or from pod-level resources if they are set.
 #[must_use]
 pub fn class_of(spec: &Value) -> QosClass {
-    let is_set = |list: &Value| list.as_object().is_some_and(|it| !it.is_empty());
-    let whole = spec.get("resources").filter(|it| is_set(&it["limits"]) || is_set(&it["requests"]));
-    let lists =
+    let is_set = |list: &Value| list.as_object().is_some_and(|amounts| !amounts.is_empty());
+    let pod_level = spec
+        .get("resources")
+        .filter(|resources| is_set(&resources["limits"]) || is_set(&resources["requests"]));
+    let containers =
         ["initContainers", "containers"].into_iter().flat_map(|list| list_at(spec, &[list]));
-    let parts: Vec<Option<&Value>> = match whole {
+    let requirements: Vec<Option<&Value>> = match pod_level {
         Some(resources) => vec![Some(resources)],
-        None => lists.map(|container| container.get("resources")).collect(),
+        None => containers.map(|container| container.get("resources")).collect(),
     };
-    let mut any = false;
-    let mut guaranteed = true;
-    for resources in parts {
+    let mut has_any = false;
+    let mut is_guaranteed = true;
+    for resources in requirements {
         let amount = |list: &str, name: &str| {
             let amount = resources?.get(list)?.get(name)?;
             quantity::of(amount).filter(|amount| !amount.is_zero())
         };
         for name in ["cpu", "memory"] {
-            let (limit, request) = (amount("limits", name), amount("requests", name));
-            any |= limit.is_some() || request.is_some();
-            guaranteed &= limit.is_some() && (request.is_none() || request == limit);
+            let limit = amount("limits", name);
+            let request = amount("requests", name);
+            has_any |= limit.is_some() || request.is_some();
+            is_guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }
     }
-    match (any, guaranteed) {
+    match (has_any, is_guaranteed) {
         (false, _) => QosClass::BestEffort,
         (true, true) => QosClass::Guaranteed,
         (true, false) => QosClass::Burstable,

@@ -1,8 +1,9 @@
 //! Resource quantities: Kubernetes' `resource.Quantity`.
 //!
-//! A quantity is a number with at most nine decimal places and a suffix: binary (`Ki` … `Ei`), decimal (`n`, `u`, `m`, none, `k` … `E`) or
-//! a decimal exponent (`e3`). It is stored exactly, in billionths. As in Kubernetes, finer fractions are rounded away from zero and values
-//! are clamped to ±(2⁶³−1). The canonical form uses the largest suffix of the same family that leaves no fraction.
+//! A quantity is a number with at most nine decimal places and a suffix: binary (`Ki` … `Ei`), decimal (`n`, `u`, `m`,
+//! none, `k` … `E`) or a decimal exponent (`e3`). It is stored exactly, in billionths. As in Kubernetes, finer
+//! fractions are rounded away from zero and values are clamped to ±(2⁶³−1). The canonical form uses the largest suffix
+//! of the same family that leaves no fraction.
 
 #![allow(
     clippy::arithmetic_side_effects,

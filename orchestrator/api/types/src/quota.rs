@@ -56,28 +56,29 @@ pub fn concerns(hard: &ResourceAmounts, resource: &GroupResource) -> bool {
     if *resource == resources::PODS {
         return true;
     }
-    let is_of_claims = |name: &String| name == "requests.storage" || name.contains(OF_CLASS);
-    if *resource == resources::PERSISTENT_VOLUME_CLAIMS && hard.keys().any(is_of_claims) {
+    let is_claim_quota = |name: &String| name == "requests.storage" || name.contains(OF_CLASS);
+    if *resource == resources::PERSISTENT_VOLUME_CLAIMS && hard.keys().any(is_claim_quota) {
         return true;
     }
     if *resource == resources::RESOURCE_CLAIMS && hard.keys().any(|name| name.ends_with(DEVICES)) {
         return true;
     }
-    let counted = format!("count/{resource}");
-    let plain = resource.group.is_empty().then_some(&*resource.resource);
+    let count_name = format!("count/{resource}");
+    let plain_name = resource.group.is_empty().then_some(&*resource.resource);
     // `services.nodeports` belongs to `services`.
-    hard.keys().any(|name| *name == counted || name.split('.').next() == plain)
+    hard.keys().any(|name| *name == count_name || name.split('.').next() == plain_name)
 }
 
 /// Whether an update can change the object's quota usage.
 #[must_use]
 pub fn may_differ(resource: &GroupResource, old: &Value, new: &Value) -> bool {
     if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
-        return of_claim(old) != of_claim(new)
+        return claim_usage(old) != claim_usage(new)
             || scopes::attributes_classes(old) != scopes::attributes_classes(new);
     }
-    let may = *resource == resources::PODS || *resource == resources::SERVICES;
-    may && (effective_spec(old) != effective_spec(new) || is_finished(old) != is_finished(new))
+    let depends_on_spec = *resource == resources::PODS || *resource == resources::SERVICES;
+    depends_on_spec
+        && (effective_spec(old) != effective_spec(new) || is_finished(old) != is_finished(new))
 }
 
 /// An object's usage, under every name by which a quota can limit it.
@@ -86,7 +87,7 @@ fn usage(resource: &GroupResource, object: &Value) -> ResourceAmounts {
     let mut usage = ResourceAmounts::from([(format!("count/{resource}"), one)]);
     if *resource == resources::PODS {
         if !is_finished(object) {
-            usage.extend(of_pod_spec(&effective_spec(object)));
+            usage.extend(pod_usage(&effective_spec(object)));
         }
         return usage;
     }
@@ -94,24 +95,24 @@ fn usage(resource: &GroupResource, object: &Value) -> ResourceAmounts {
         usage.insert(resource.resource.to_string(), one);
     }
     if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
-        usage.extend(of_claim(object));
+        usage.extend(claim_usage(object));
     }
     if *resource == resources::RESOURCE_CLAIMS {
         usage.extend(count_devices(object));
     }
     if *resource == resources::SERVICES {
-        let allocates = object["spec"]["allocateLoadBalancerNodePorts"] != false;
+        let allocates_node_ports = object["spec"]["allocateLoadBalancerNodePorts"] != false;
         let ports = list_at(object, &["spec", "ports"])
             .iter()
-            .filter(|port| allocates || port["nodePort"].as_i64() > Some(0))
+            .filter(|port| allocates_node_ports || port["nodePort"].as_i64() > Some(0))
             .count();
         let ports = Quantity::from_value(i64::try_from(ports).unwrap_or(i64::MAX));
-        let balanced = str_at(object, &["spec", "type"]) == Some("LoadBalancer");
+        let is_load_balancer = str_at(object, &["spec", "type"]) == Some("LoadBalancer");
 
-        if balanced {
+        if is_load_balancer {
             usage.insert("services.loadbalancers".to_owned(), one);
         }
-        if str_at(object, &["spec", "type"]) == Some("NodePort") || balanced {
+        if str_at(object, &["spec", "type"]) == Some("NodePort") || is_load_balancer {
             usage.insert("services.nodeports".to_owned(), ports);
         }
     }
@@ -119,9 +120,9 @@ fn usage(resource: &GroupResource, object: &Value) -> ResourceAmounts {
 }
 
 /// A PVC's usage. After a request is lowered, the size that the driver may already have allocated is still charged.
-fn of_claim(claim: &Value) -> ResourceAmounts {
-    let given = quantity::of(at(claim, &["status", "allocatedResources", "storage"]));
-    let size = storage::requested(claim).max(given.unwrap_or(Quantity::ZERO));
+fn claim_usage(claim: &Value) -> ResourceAmounts {
+    let allocated = quantity::of(at(claim, &["status", "allocatedResources", "storage"]));
+    let size = storage::requested(claim).max(allocated.unwrap_or(Quantity::ZERO));
     let size = if size.is_whole() { size } else { Quantity::from_value(size.value()) };
     let mut usage = ResourceAmounts::from([("requests.storage".to_owned(), size)]);
     let class = storage::class_of(claim);
@@ -133,7 +134,7 @@ fn of_claim(claim: &Value) -> ResourceAmounts {
 }
 
 /// The usage of a non-terminal pod with this spec.
-fn of_pod_spec(spec: &Value) -> ResourceAmounts {
+fn pod_usage(spec: &Value) -> ResourceAmounts {
     let mut usage = ResourceAmounts::from([("pods".to_owned(), Quantity::from_value(1))]);
     for (name, amount) in RequirementKind::Requests.of_pod(spec) {
         let standard = ["cpu", "memory", "ephemeral-storage"].contains(&name.as_str());
@@ -166,15 +167,16 @@ pub fn unspecified(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
     }
     let containers =
         || list_at(spec, &["initContainers"]).iter().chain(list_at(spec, &["containers"]));
-    let lacks = |bound: RequirementKind, name: &str| {
-        let has = |owner: &Value| bound.of_container(owner).contains_key(name);
-        let lacking = containers().filter(|it| !has(it));
-        let mut names: Vec<&str> = lacking.filter_map(|it| str_at(it, &["name"])).collect();
+    let list_lacking = |kind: RequirementKind, name: &str| {
+        let has_amount = |owner: &Value| kind.of_container(owner).contains_key(name);
+        let lacking = containers().filter(|container| !has_amount(container));
+        let mut names: Vec<&str> =
+            lacking.filter_map(|container| str_at(container, &["name"])).collect();
         names.sort_unstable();
         names.join(",")
     };
     let missing = REQUIRED_PER_CONTAINER.iter().filter(|(limit, ..)| limited.contains_key(*limit));
-    let missing = missing.map(|(limit, bound, name)| (limit, lacks(*bound, name)));
+    let missing = missing.map(|(limit, kind, name)| (limit, list_lacking(*kind, name)));
     let missing: Vec<String> = missing
         .filter(|(_, containers)| !containers.is_empty())
         .map(|(limit, containers)| format!("{limit} for: {containers}"))
@@ -185,8 +187,8 @@ pub fn unspecified(limited: &ResourceAmounts, spec: &Value) -> Option<String> {
 /// Formats quantities for quota messages: `a=1,b=2`.
 #[must_use]
 pub fn list(amounts: &ResourceAmounts) -> String {
-    let each = amounts.iter().map(|(name, amount)| format!("{name}={amount}"));
-    each.collect::<Vec<_>>().join(",")
+    let pairs = amounts.iter().map(|(name, amount)| format!("{name}={amount}"));
+    pairs.collect::<Vec<_>>().join(",")
 }
 
 /// The storage key prefix of a namespace's quotas.

@@ -41,23 +41,25 @@ impl RequirementKind {
         for container in list_at(spec, &["containers"]) {
             add(&mut total, self.of_container(container));
         }
-        let (mut sidecars, mut largest) = (ResourceAmounts::new(), ResourceAmounts::new());
+        let mut sidecars = ResourceAmounts::new();
+        let mut largest = ResourceAmounts::new();
         for container in list_at(spec, &["initContainers"]) {
-            let mut beside = self.of_container(container);
+            // An init container runs together with the sidecars that started before it.
+            let mut running_together = self.of_container(container);
             if container["restartPolicy"] == "Always" {
-                add(&mut sidecars, beside);
-                beside = ResourceAmounts::new();
+                add(&mut sidecars, running_together);
+                running_together = ResourceAmounts::new();
             }
-            add(&mut beside, sidecars.clone());
-            raise(&mut largest, beside);
+            add(&mut running_together, sidecars.clone());
+            raise(&mut largest, running_together);
         }
         add(&mut total, sidecars);
         raise(&mut total, largest);
         total
     }
 
-    /// A pod's effective requests or limits: the sum over its containers or, if larger, an init container plus the sidecars started before
-    /// it; plus the overhead. Pod-level resources replace the sum.
+    /// A pod's effective requests or limits: the sum over its containers or, if larger, an init container plus the
+    /// sidecars started before it; plus the overhead. Pod-level resources replace the sum.
     #[must_use]
     pub fn of_pod(self, spec: &Value) -> ResourceAmounts {
         let mut total = self.of_pod_without_overhead(spec);
@@ -87,16 +89,18 @@ pub fn effective_spec(pod: &Value) -> Cow<'_, Value> {
     {
         for (index, container) in list_at(pod, &["spec", list]).iter().enumerate() {
             let mut statuses = list_at(pod, &["status", statuses]).iter();
-            let status = statuses.find(|it| it["name"] == container["name"]);
-            let Some(status) = status.filter(|it| it["resources"] != container["resources"]) else {
+            let status = statuses.find(|status| status["name"] == container["name"]);
+            let Some(status) =
+                status.filter(|status| status["resources"] != container["resources"])
+            else {
                 continue;
             };
-            for bound in [RequirementKind::Requests, RequirementKind::Limits] {
-                let wanted = bound.of_container(container);
-                for (name, has) in bound.of_container(status) {
-                    if wanted.get(&name).is_some_and(|wanted| has > *wanted) {
+            for kind in [RequirementKind::Requests, RequirementKind::Limits] {
+                let requested = kind.of_container(container);
+                for (name, actual) in kind.of_container(status) {
+                    if requested.get(&name).is_some_and(|requested| actual > *requested) {
                         let resources = map_of(&mut spec.to_mut()[list][index]["resources"]);
-                        child_mut(resources, bound.as_str()).insert(name, has.to_string().into());
+                        child_mut(resources, kind.as_str()).insert(name, actual.to_string().into());
                     }
                 }
             }
@@ -136,8 +140,8 @@ fn raise(to: &mut ResourceAmounts, at_least: ResourceAmounts) {
     }
 }
 
-/// Whether this is an extended resource such as `example.com/dongle`, which administrators advertise on nodes and only the scheduler
-/// accounts for.
+/// Whether this is an extended resource such as `example.com/dongle`, which administrators advertise on nodes and only
+/// the scheduler accounts for.
 #[must_use]
 pub fn is_extended(resource: &str) -> bool {
     resource.contains('/')

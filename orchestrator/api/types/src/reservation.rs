@@ -1,7 +1,7 @@
 //! The names that a running or interrupted restore has reserved in a namespace.
 //!
-//! Only a restore may create an object with a reserved name, and a new pod that uses one gets a scheduling gate. So no controller recreates
-//! a claim while it is replaced, and no pod starts on incomplete data.
+//! Only a restore may create an object with a reserved name, and a new pod that uses one gets a scheduling gate. So no
+//! controller recreates a claim while it is replaced, and no pod starts on incomplete data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,19 +54,25 @@ pub fn list_inputs(namespace: &str, spec: &Value) -> BTreeSet<ObjectKey> {
         .map(|variable| &variable["valueFrom"]);
     let imports = containers.flat_map(|container| list_at(container, &["envFrom"]));
     let sources = volumes.chain(projections).chain(variables).chain(imports);
-    let read_key = |(field, reference): (&String, &Value)| {
-        let resource = match field.as_str() {
-            "configMap" | "configMapKeyRef" | "configMapRef" => resources::CONFIG_MAPS,
-            "secret" | "secretKeyRef" | "secretRef" => resources::SECRETS,
-            "persistentVolumeClaim" => resources::PERSISTENT_VOLUME_CLAIMS,
-            _ => return None,
-        };
-        let name = ["name", "secretName", "claimName"]
-            .iter()
-            .find_map(|field| reference[field].as_str())?;
-        Some(ObjectKey::new(resource, namespace, name))
+    sources
+        .filter_map(Value::as_object)
+        .flatten()
+        .filter_map(|(field, reference)| resolve_input(namespace, field, reference))
+        .collect()
+}
+
+/// Returns the object that a field of a volume or a variable source refers to, if it is a claim, a Secret or a
+/// ConfigMap.
+fn resolve_input(namespace: &str, field: &str, reference: &Value) -> Option<ObjectKey> {
+    let resource = match field {
+        "configMap" | "configMapKeyRef" | "configMapRef" => resources::CONFIG_MAPS,
+        "secret" | "secretKeyRef" | "secretRef" => resources::SECRETS,
+        "persistentVolumeClaim" => resources::PERSISTENT_VOLUME_CLAIMS,
+        _ => return None,
     };
-    sources.filter_map(Value::as_object).flatten().filter_map(read_key).collect()
+    let name =
+        ["name", "secretName", "claimName"].iter().find_map(|field| reference[field].as_str())?;
+    Some(ObjectKey::new(resource, namespace, name))
 }
 
 /// Finds a reserved name that a pod uses.

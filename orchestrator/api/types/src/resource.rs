@@ -1,8 +1,8 @@
-//! API resource definitions (the counterpart of Kubernetes' REST strategies): a kind's [`ResourceDefinition`], and the [`Resource`] for
-//! each served version.
+//! API resource definitions (the counterpart of Kubernetes' REST strategies): a kind's [`ResourceDefinition`], and the
+//! [`Resource`] for each served version.
 //!
-//! A definition holds all kind-specific behavior, so request handlers never match on kind names. The built-in definitions are in
-//! [`crate::kinds`], one per file. A custom resource uses an ordinary definition built at run time.
+//! A definition holds all kind-specific behavior, so request handlers never match on kind names. The built-in
+//! definitions are in [`crate::kinds`], one per file. A custom resource uses an ordinary definition built at run time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -179,7 +179,8 @@ pub enum Deletion {
     Definition,
 }
 
-/// Whether admission webhooks and policies see the writes of Podium's own components to a kind. They always see those of users.
+/// Whether admission webhooks and policies see the writes of Podium's own components to a kind. They always see those
+/// of users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SystemWrites {
     /// The components keep their own state in these objects, and must be able to while a webhook is down.
@@ -188,8 +189,8 @@ pub enum SystemWrites {
     Admitted,
 }
 
-/// The kind of query that a virtual resource answers. Such resources are not stored. Most are reviews: the client creates one and gets the
-/// result in its status.
+/// The kind of query that a virtual resource answers. Such resources are not stored. Most are reviews: the client
+/// creates one and gets the result in its status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReviewKind {
     /// The caller's identity.
@@ -368,8 +369,8 @@ impl fmt::Debug for ResourceDefinition {
     }
 }
 
-/// Kind-specific defaulting, update strategy, validation and table output. All objects are in the storage version. The default methods suit
-/// a plain data object.
+/// Kind-specific defaulting, update strategy, validation and table output. All objects are in the storage version. The
+/// default methods suit a plain data object.
 pub trait Rules: Send + Sync {
     /// Applies defaults, as Kubernetes does during decoding. Idempotent.
     fn set_defaults(&self, object: &mut Value) {
@@ -386,7 +387,8 @@ pub trait Rules: Send + Sync {
         let _ = (new, old);
     }
 
-    /// Preserves the fields that a subresource update must not change. For `status`, everything outside the status is already preserved.
+    /// Preserves the fields that a subresource update must not change. For `status`, everything outside the status is
+    /// already preserved.
     fn prepare_subresource(&self, part: &str, new: &mut Value, old: &Value) {
         let _ = (part, new, old);
     }
@@ -458,10 +460,11 @@ impl Resource {
     /// All versions of a kind, with the storage version first.
     #[must_use]
     pub fn all_of(definition: &Arc<ResourceDefinition>) -> Vec<Arc<Self>> {
-        let served = |(form, it): (usize, &ServedVersion)| {
+        let served = |(form, version): (usize, &ServedVersion)| {
             let resource = definition.names.resource.resource.clone();
-            let names = GroupResource { group: it.kind.group.clone(), resource };
-            let (definition, kind) = (Arc::clone(definition), Arc::clone(&it.kind));
+            let names = GroupResource { group: version.kind.group.clone(), resource };
+            let definition = Arc::clone(definition);
+            let kind = Arc::clone(&version.kind);
             Arc::new(Self { definition, kind, names, form })
         };
         definition.forms.iter().enumerate().map(served).collect()
@@ -547,12 +550,13 @@ pub(crate) fn of(name: &str) -> &'static Resource {
 }
 
 impl Names {
-    /// Whether kubectl would read `argument` as this resource: a plural, singular or short name in any case, optionally with the group.
+    /// Whether kubectl would read `argument` as this resource: a plural, singular or short name in any case, optionally
+    /// with the group.
     #[must_use]
     pub fn matches(&self, argument: &str) -> bool {
         let (name, group) = argument.split_once('.').unwrap_or((argument, &self.resource.group));
         let mut names = [&self.resource.resource, &self.singular].into_iter().chain(&self.short);
         self.resource.group.eq_ignore_ascii_case(group)
-            && names.any(|known| known.eq_ignore_ascii_case(name))
+            && names.any(|candidate| candidate.eq_ignore_ascii_case(name))
     }
 }

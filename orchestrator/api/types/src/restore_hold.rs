@@ -1,9 +1,9 @@
-//! The restore hold: a safety lock on a cluster that was restored from a backup. It keeps the cluster from using external storage and load
-//! balancer addresses, because the original cluster may still be running and using them.
+//! The restore hold: a safety lock on a cluster that was restored from a backup. It keeps the cluster from using
+//! external storage and load balancer addresses, because the original cluster may still be running and using them.
 //!
-//! The cluster is on hold while the namespace `kube-system` has the label [`LABEL`]. The restore marks the affected objects from the backup
-//! with [`hold`], and admission marks new ones. Controllers and nodes check the label on each object. `podium backup take-over` releases
-//! the hold. `docs/concepts/backups.md` lists the effects.
+//! The cluster is on hold while the namespace `kube-system` has the label [`LABEL`]. The restore marks the affected
+//! objects from the backup with [`hold`], and admission marks new ones. Controllers and nodes check the label on each
+//! object. `podium backup take-over` releases the hold. `docs/concepts/backups.md` lists the effects.
 
 use serde_json::{Value, json};
 
@@ -13,8 +13,8 @@ use crate::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use crate::object::{self, at, list_at, str_at};
 use crate::{GroupResource, storage};
 
-/// The label that marks an object as on hold after a restore; also the name of a held pod's scheduling gate. The label's value is the
-/// deletion policy that the object had before the hold, if it had one.
+/// The label that marks an object as on hold after a restore; also the name of a held pod's scheduling gate. The
+/// label's value is the deletion policy that the object had before the hold, if it had one.
 pub const LABEL: &str = "podium.dev/restore-hold";
 
 /// The text that explains the restore hold and how to release it, for use in messages about a held object.
@@ -43,7 +43,7 @@ pub fn is_held(object: &Value) -> bool {
 #[must_use]
 pub fn is_external(resource: &GroupResource, object: &Value) -> bool {
     let is_external_driver = |driver: Option<&str>| {
-        driver.is_some_and(|it| it != LOCAL_DRIVER && it != REPLICATED_DRIVER)
+        driver.is_some_and(|driver| driver != LOCAL_DRIVER && driver != REPLICATED_DRIVER)
     };
     let spec = &object["spec"];
     match (&*resource.group, &*resource.resource) {
@@ -82,8 +82,8 @@ pub fn hold(resource: &GroupResource, object: &mut Value) {
     }
 }
 
-/// Undoes [`hold`]. If a volume's PVC was deleted during the hold, its reclaim policy stays `Retain`, so that releasing the hold erases no
-/// data.
+/// Undoes [`hold`]. If a volume's PVC was deleted during the hold, its reclaim policy stays `Retain`, so that releasing
+/// the hold erases no data.
 pub fn release(resource: &GroupResource, object: &mut Value) {
     let Some(policy) = object::label(object, LABEL).map(str::to_owned) else { return };
     object::set_label(object, LABEL, None);
@@ -92,7 +92,10 @@ pub fn release(resource: &GroupResource, object: &mut Value) {
     }
     let is_abandoned = str_at(object, &["status", "phase"]) == Some("Released")
         || object::deletion_timestamp(object).is_some();
-    if let Some(field) = policy_field(resource).filter(|_| !policy.is_empty() && !is_abandoned) {
+    if !policy.is_empty()
+        && !is_abandoned
+        && let Some(field) = policy_field(resource)
+    {
         object["spec"][field] = json!(policy);
     }
 }
@@ -106,14 +109,16 @@ fn policy_field(resource: &GroupResource) -> Option<&'static str> {
 
 fn writes_inline_volume(pod_spec: &Value) -> bool {
     let mut sources =
-        list_at(pod_spec, &["volumes"]).iter().flat_map(|it| [&it["nfs"], &it["csi"]]);
+        list_at(pod_spec, &["volumes"]).iter().flat_map(|volume| [&volume["nfs"], &volume["csi"]]);
     sources.any(|source| source.is_object() && source["readOnly"] != true)
 }
 
 fn set_gate(pod: &mut Value, is_set: bool) {
     let mut gates = list_at(pod, &["spec", "schedulingGates"]).to_vec();
     gates.retain(|gate| gate["name"] != LABEL);
-    gates.extend(is_set.then(|| json!({"name": LABEL})));
+    if is_set {
+        gates.push(json!({"name": LABEL}));
+    }
     let spec = object::child_mut(object::map_of(pod), "spec");
     match gates.is_empty() {
         true => spec.remove("schedulingGates"),

@@ -1,12 +1,13 @@
 //! Field schemas of kinds, and schema-driven request decoding.
 //!
-//! [`decode`] parses raw JSON against a kind and normalizes it: unknown fields are dropped and reported, nulls are dropped, and quantities
-//! and times become canonical. A type mismatch is an error that names the field in Kubernetes' wording. [`read_protobuf`] converts a
-//! protobuf body to JSON. [`Cursor`] walks a kind's *field tree* (the in-memory form of its schema) for patch merging.
+//! [`decode`] parses raw JSON against a kind and normalizes it: unknown fields are dropped and reported, nulls are
+//! dropped, and quantities and times become canonical. A type mismatch is an error that names the field in Kubernetes'
+//! wording. [`read_protobuf`] converts a protobuf body to JSON. [`Cursor`] walks a kind's *field tree* (the in-memory
+//! form of its schema) for patch merging.
 //!
-//! The field tree of the built-in kinds is derived from their JSON schemas at build time (`build/main.rs`) and decompressed on first use. A custom
-//! resource has its own, compiled from its OpenAPI schema. Its objects are decoded through `structural`, and type mismatches are left to
-//! validation.
+//! The field tree of the built-in kinds is derived from their JSON schemas at build time (`build/main.rs`) and
+//! decompressed on first use. A custom resource has its own, compiled from its OpenAPI schema. Its objects are decoded
+//! through `structural`, and type mismatches are left to validation.
 
 mod compile;
 mod crd;
@@ -102,7 +103,7 @@ impl Schema {
     }
 
     /// The original CRD schema, parsed again on each call.
-    pub(crate) fn given(&self) -> Option<Value> {
+    pub(crate) fn original(&self) -> Option<Value> {
         self.as_custom().map(CrdSchema::original)
     }
 

@@ -1,7 +1,8 @@
-//! The `Step` type: one API write (such as a create, patch or delete) described as a value, so that code without I/O can request it.
+//! The `Step` type: one API write (such as a create, patch or delete) described as a value, so that code without I/O
+//! can request it.
 //!
-//! Controllers and node components produce steps. `podium_api::step_executor` executes them through the same pipeline as any other client's
-//! requests, so validation, admission and authorization apply.
+//! Controllers and node components produce steps. `podium_api::step_executor` executes them through the same pipeline
+//! as any other client's requests, so validation, admission and authorization apply.
 
 use serde_json::Value;
 
@@ -21,7 +22,8 @@ pub enum Propagation {
 /// One API write request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Creates `object`. Its name is deterministic, so repeating the request fails with `AlreadyExists` instead of creating a duplicate.
+    /// Creates `object`. Its name is deterministic, so repeating the request fails with `AlreadyExists` instead of
+    /// creating a duplicate.
     Create {
         resource: GroupResource,
         /// The full object, including `metadata.namespace`.
@@ -34,8 +36,8 @@ pub enum Step {
         subresource: Option<&'static str>,
         object: Value,
     },
-    /// Applies a JSON merge patch (RFC 7386). The patch always includes `metadata.uid`. It includes `metadata.resourceVersion` if it
-    /// depends on the observed state, and otherwise applies to the latest version.
+    /// Applies a JSON merge patch (RFC 7386). The patch always includes `metadata.uid`. It includes
+    /// `metadata.resourceVersion` if it depends on the observed state, and otherwise applies to the latest version.
     Patch {
         key: ObjectKey,
         /// The subresource, such as `status` or `finalize`. `None` for the object itself.

@@ -1,5 +1,5 @@
-//! Shared helpers for PersistentVolumeClaims (PVCs) and PersistentVolumes (PVs): Kubernetes' annotation and finalizer names, and properties
-//! derived from the objects.
+//! Shared helpers for PersistentVolumeClaims (PVCs) and PersistentVolumes (PVs): Kubernetes' annotation and finalizer
+//! names, and properties derived from the objects.
 //!
 //! ```text
 //!   pod ──uses──► PVC ◄──bound──► PV ──listed in──► Node.status.volumesAttached   the node may open the volume
@@ -102,7 +102,7 @@ pub fn names_class(claim: &Value) -> bool {
 pub fn is_default(class: &Value) -> bool {
     [DEFAULT_CLASS, DEFAULT_CLASS_BETA]
         .iter()
-        .any(|it| object::annotation(class, it) == Some("true"))
+        .any(|key| object::annotation(class, key) == Some("true"))
 }
 
 /// A PVC's requested storage.
@@ -137,10 +137,12 @@ pub fn is_bound_to(volume: &Value, claim: &Value) -> bool {
         && str_at(claim, &["spec", "volumeName"]) == Some(object::name(volume))
 }
 
-/// A volume's unique name in a Node's status. Node-local directories and disks have none, because no other node can open them.
+/// A volume's unique name in a Node's status. Node-local directories and disks have none, because no other node can
+/// open them.
 #[must_use]
 pub fn unique_name(volume: &Value) -> Option<String> {
-    let (spec, name) = (&volume["spec"], object::name(volume));
+    let spec = &volume["spec"];
+    let name = object::name(volume);
     match (str_at(spec, &["csi", "driver"]), str_at(spec, &["csi", "volumeHandle"])) {
         (Some(driver), Some(handle)) => Some(format!("kubernetes.io/csi/{driver}^{handle}")),
         _ => spec["nfs"].is_object().then(|| format!("kubernetes.io/nfs/{name}")),

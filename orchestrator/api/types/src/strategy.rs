@@ -1,8 +1,8 @@
-//! Create and update strategy: the fields that the server sets or preserves before validation (the counterpart of PrepareForCreate and
-//! PrepareForUpdate).
+//! Create and update strategy: the fields that the server sets or preserves before validation (the counterpart of
+//! PrepareForCreate and PrepareForUpdate).
 //!
-//! The main resource writes the spec and `/status` writes the status; each preserves the other. `metadata.generation` counts changes to the
-//! desired state. Kind-specific behavior is in the kind's rules.
+//! The main resource writes the spec and `/status` writes the status; each preserves the other. `metadata.generation`
+//! counts changes to the desired state. Kind-specific behavior is in the kind's rules.
 
 use serde_json::{Map, Value};
 
@@ -18,8 +18,8 @@ pub fn prepare_create(definition: &ResourceDefinition, object: &mut Value) {
     definition.rules.prepare_create(object);
 }
 
-/// Merges an update with the stored object. The main resource (`None`) preserves the status, and `Some("status")` preserves everything
-/// else. The kind's rules handle other subresources.
+/// Merges an update with the stored object. The main resource (`None`) preserves the status, and `Some("status")`
+/// preserves everything else. The kind's rules handle other subresources.
 pub fn prepare_update(
     definition: &ResourceDefinition,
     new: &mut Value,
@@ -37,6 +37,8 @@ pub fn prepare_update(
     }
 }
 
+/// Prepares an update of the main resource: keeps the stored status, and increments the generation if the desired state
+/// changes.
 fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
     if definition.has_status() {
         keep(map_of(new), old, "status");
@@ -44,21 +46,23 @@ fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
     definition.rules.prepare_update(new, old);
     let generation = if definition.counts_generations {
         let normalized = |object| without_zeros(&definition.forms[0].kind.schema, object);
-        let (wanted, before) = (normalized(new), normalized(old));
-        if wanted["spec"] == before["spec"] {
+        let new_normalized = normalized(new);
+        let old_normalized = normalized(old);
+        if new_normalized["spec"] == old_normalized["spec"] {
             // Writing back a semantically equal spec is not a change.
             keep(map_of(new), old, "spec");
         }
-        let more = i64::from(definition.rules.changes_generation(&wanted, &before));
-        Some(object::generation(old).max(1).saturating_add(more).into())
+        let increment =
+            i64::from(definition.rules.changes_generation(&new_normalized, &old_normalized));
+        Some(object::generation(old).max(1).saturating_add(increment).into())
     } else {
         Some(at(old, &["metadata", "generation"]).clone()).filter(|value| !value.is_null())
     };
     object::set_metadata(new, "generation", generation);
 }
 
-/// Restores everything from the stored object except the status and the metadata fields in `more`.
-fn update_status(new: &mut Value, old: &Value, more: &[&str]) {
+/// Restores everything from the stored object except the status and the metadata fields in `mutable_metadata`.
+fn update_status(new: &mut Value, old: &Value, mutable_metadata: &[&str]) {
     let map = map_of(new);
     let metadata = map.remove("metadata").unwrap_or_default();
     map.retain(|field, _| field == "status" || old.get(field).is_some());
@@ -68,7 +72,7 @@ fn update_status(new: &mut Value, old: &Value, more: &[&str]) {
             map.insert(field.clone(), value.clone());
         }
     }
-    for field in ["managedFields", "resourceVersion"].iter().chain(more) {
+    for field in ["managedFields", "resourceVersion"].iter().chain(mutable_metadata) {
         keep(metadata_mut(new), &metadata, field);
     }
 }

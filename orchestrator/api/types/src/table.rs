@@ -1,7 +1,7 @@
 //! Shared helpers for the server-side Table output that `kubectl get` shows.
 //!
-//! Columns with a priority above 0 appear only with `-o wide`. Each cell is a number, a boolean or a string. Each kind's rules define its
-//! columns.
+//! Columns with a priority above 0 appear only with `-o wide`. Each cell is a number, a boolean or a string. Each
+//! kind's rules define its columns.
 
 mod age;
 
@@ -54,7 +54,8 @@ pub(crate) const AGE: Column = Column {
 impl Column {
     /// Creates a column that is always shown. `kind` is `string`, `integer` or `boolean`.
     pub fn new(kind: &'static str, name: impl Into<Name>, description: impl Into<Name>) -> Self {
-        let (name, description) = (name.into(), description.into());
+        let name = name.into();
+        let description = description.into();
         Self { name, kind, format: "", description, priority: 0 }
     }
 

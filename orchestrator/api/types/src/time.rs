@@ -1,8 +1,9 @@
 //! Injected clock readings, and the timestamp formats of API objects.
 //!
-//! Pure code never reads a clock; it receives a [`Now`] with two readings. The monotonic clock cannot jump and measures timeouts. The wall
-//! clock can jump and is used only for display and for comparison with timestamps in objects. Formats follow RFC 3339 as restricted by
-//! Kubernetes: `Time` has whole seconds and `Z`, and `MicroTime` has exactly six fractional digits.
+//! Pure code never reads a clock; it receives a [`Now`] with two readings. The monotonic clock cannot jump and measures
+//! timeouts. The wall clock can jump and is used only for display and for comparison with timestamps in objects.
+//! Formats follow RFC 3339 as restricted by Kubernetes: `Time` has whole seconds and `Z`, and `MicroTime` has exactly
+//! six fractional digits.
 //!
 //! The `+` of timestamps and instants panics on overflow. Use [`add_seconds`] and [`InstantExt`], which saturate.
 
@@ -13,11 +14,12 @@ use jiff::fmt::temporal::Pieces;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-/// The earliest timestamp allowed in an object, `0000-01-01T00:00:00Z`. RFC 3339 has no negative years, and a client that cannot read one
-/// object cannot read any list that contains it.
+/// The earliest timestamp allowed in an object, `0000-01-01T00:00:00Z`. RFC 3339 has no negative years, and a client
+/// that cannot read one object cannot read any list that contains it.
 pub const EARLIEST: Timestamp = Timestamp::constant(-62_167_219_200, 0);
 
-/// The latest timestamp allowed in an object, `9999-12-30T22:00:00Z`: the last whole second that [`Timestamp`] can hold.
+/// The latest timestamp allowed in an object, `9999-12-30T22:00:00Z`: the last whole second that [`Timestamp`] can
+/// hold.
 pub const LATEST: Timestamp = Timestamp::constant(253_402_207_200, 0);
 
 /// A century: longer than any process runs, and far from the limits of any clock.
@@ -76,8 +78,8 @@ pub fn print_micro_time(time: Timestamp) -> String {
     time.max(EARLIEST).strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
 }
 
-/// Reads any RFC 3339 time, with whatever fraction and offset it has. The last hours of the year 9999, a common way to write
-/// "never", become [`LATEST`].
+/// Reads any RFC 3339 time, with whatever fraction and offset it has. The last hours of the year 9999, a common way to
+/// write "never", become [`LATEST`].
 #[must_use]
 pub fn parse_time(text: &str) -> Option<Timestamp> {
     text.parse().ok().or_else(|| {

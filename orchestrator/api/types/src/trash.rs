@@ -1,4 +1,5 @@
-//! The trash, which keeps deleted objects and volumes for `podium undelete`: its setting, and the rules for what it keeps.
+//! The trash, which keeps deleted objects and volumes for `podium undelete`: its setting, and the rules for what it
+//! keeps.
 
 use std::time::Duration;
 
@@ -10,15 +11,16 @@ use crate::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use crate::object::{self, list_at, str_at};
 use crate::{GroupResource, ObjectKey, time};
 
-/// GET lists the entries, and DELETE purges all. Below it, `/ID` has the objects of one entry. `/contents/ID,ID` has those of
-/// several, also while their deletion is in progress, and DELETE takes several IDs too. For administrators only.
+/// GET lists the entries, and DELETE purges all. Below it, `/ID` has the objects of one entry. `/contents/ID,ID` has
+/// those of several, also while their deletion is in progress, and DELETE takes several IDs too. For administrators
+/// only.
 pub const PATH: &str = "/podium/v1/trash";
 /// The annotation of `kube-system` that says how long deleted objects are kept. Without it, the trash is off.
 pub const RETENTION: &str = "podium.dev/trash-retention";
 /// The value of [`RETENTION`] in a new cluster.
 pub const DEFAULT_RETENTION: &str = "24h";
-/// The label of `kube-system` whose value `off` makes a claim wait, instead of erasing volumes in the trash for their space.
-/// On a claim, it does the same for that claim alone.
+/// The label of `kube-system` whose value `off` makes a claim wait, instead of erasing volumes in the trash for their
+/// space. On a claim, it does the same for that claim alone.
 pub const EVICTION: &str = "podium.dev/trash-eviction";
 /// The label of an Allotment or ReplicatedVolume whose claim is in the trash. Its value is that claim's UID.
 pub const VOLUME_LABEL: &str = "podium.dev/trash";
@@ -26,13 +28,14 @@ pub const VOLUME_LABEL: &str = "podium.dev/trash";
 pub const VOLUME_DELETED_AT: &str = "podium.dev/deleted-at";
 /// The annotation of a restored object. Its value starts with the UID of the original.
 pub const RESTORED_FROM: &str = "podium.dev/restored-from";
-/// The annotation of a restored Service with the load balancer addresses that it had. It gets them again if they are free.
+/// The annotation of a restored Service with the load balancer addresses that it had. It gets them again if they are
+/// free.
 pub const PREVIOUS_ADDRESSES: &str = "podium.dev/previous-addresses";
 /// The query parameter that makes a create keep the object's status, generation and managed fields, and lets it take a
 /// [reserved](crate::reservation) name. It needs the permission to update the status, if the resource has one.
 pub const RESTORE_PARAMETER: &str = "podiumRestore";
-/// The query parameter of an update or delete that names the entry which receives the old version. The request fails if that version or its
-/// volume cannot be kept. For administrators only.
+/// The query parameter of an update or delete that names the entry which receives the old version. The request fails if
+/// that version or its volume cannot be kept. For administrators only.
 pub const ENTRY_PARAMETER: &str = "podiumTrashEntry";
 
 /// Credentials, whose deletion revokes them, and records that the cluster maintains.
@@ -92,8 +95,8 @@ pub fn is_restorable(resource: &GroupResource, object: &Value) -> bool {
         || has_finished(resource, object))
 }
 
-/// Whether an object records what its owner or namespace has done: a revision of a workload, or a finished Job that would otherwise be
-/// created and run again. It is kept and restored only with them.
+/// Whether an object records what its owner or namespace has done: a revision of a workload, or a finished Job that
+/// would otherwise be created and run again. It is kept and restored only with them.
 #[must_use]
 pub fn is_history(resource: &GroupResource, object: &Value) -> bool {
     let controller = object::controller_of(object);
@@ -105,8 +108,8 @@ pub fn is_history(resource: &GroupResource, object: &Value) -> bool {
         && controller.is_some()
 }
 
-/// Whether an object that a pod controls is a claim, and not that of a generic ephemeral volume. Those are named `POD-VOLUME`. A StatefulSet
-/// hands its claims, named `TEMPLATE-POD`, to a pod when it scales down.
+/// Whether an object that a pod controls is a claim, and not that of a generic ephemeral volume. Those are named
+/// `POD-VOLUME`. A StatefulSet hands its claims, named `TEMPLATE-POD`, to a pod when it scales down.
 fn is_lasting_claim(resource: &GroupResource, object: &Value, pod: &str) -> bool {
     let name = object::name(object);
     *resource == resources::PERSISTENT_VOLUME_CLAIMS
@@ -137,7 +140,8 @@ pub fn find_storage(volume: &Value) -> Option<ObjectKey> {
     Some(ObjectKey::new(resource, "", str_at(volume, &["spec", "csi", "volumeHandle"])?))
 }
 
-/// Returns the storage on the machines' disks that the reclaim policy of a PersistentVolume erases, and that the trash therefore keeps.
+/// Returns the storage on the machines' disks that the reclaim policy of a PersistentVolume erases, and that the trash
+/// therefore keeps.
 #[must_use]
 pub fn find_erased_storage(volume: &Value) -> Option<ObjectKey> {
     let is_erased = volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"

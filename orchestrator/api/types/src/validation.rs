@@ -1,8 +1,9 @@
 //! Validation of API objects.
 //!
-//! Each violation is a [`Cause`] with a field, a reason and a message in Kubernetes' wording, so that users can search for it. Objects
-//! arrive decoded, defaulted and prepared. Features that Podium does not implement are rejected by field name rather than silently ignored.
-//! Metadata is validated here for all kinds, and everything else by each kind's rules.
+//! Each violation is a [`Cause`] with a field, a reason and a message in Kubernetes' wording, so that users can search
+//! for it. Objects arrive decoded, defaulted and prepared. Features that Podium does not implement are rejected by
+//! field name rather than silently ignored. Metadata is validated here for all kinds, and everything else by each
+//! kind's rules.
 
 mod constraints;
 pub(crate) mod ip;
@@ -83,8 +84,8 @@ pub struct Write<'a> {
     pub part: Option<&'a str>,
     /// The stored object, in an update.
     pub old: Option<&'a Value>,
-    /// Whether the client is a controller or a node. These are exempt from ratcheted rules: rules that objects from earlier releases may
-    /// break.
+    /// Whether the client is a controller or a node. These are exempt from ratcheted rules: rules that objects from
+    /// earlier releases may break.
     pub is_from_cluster: bool,
 }
 
@@ -101,10 +102,11 @@ impl Write<'_> {
         }
         let mut warnings = report.take_warnings();
         if self.is_from_cluster {
+            // The cluster's own writes are exempt from ratcheted rules.
             warnings.clear();
             *report.ratcheted() = Report::default();
         }
-        let causes = match self.old {
+        let mut causes = match self.old {
             Some(old) => ratchet::new_causes(report, definition, self.part, old),
             None => report.into_causes(),
         };
@@ -112,8 +114,10 @@ impl Write<'_> {
             return Ok(warnings);
         }
         let has_rules = definition.custom.as_ref().is_some_and(|version| version.rules.is_some());
-        let skipped = (has_rules && causes.iter().any(violates_structure)).then(skipped_rules);
-        Err(causes.into_iter().chain(skipped).collect())
+        if has_rules && causes.iter().any(violates_structure) {
+            causes.push(skipped_rules());
+        }
+        Err(causes)
     }
 }
 
@@ -152,23 +156,26 @@ pub fn update_subresource(
     ratchet::new_causes(check(definition, Some(part), new, Some(old)), definition, Some(part), old)
 }
 
+/// Validates the metadata and applies the kind's rules: to a new object, an update, or an update of a subresource.
 fn check(
     definition: &ResourceDefinition,
-    part: Option<&str>,
+    subresource: Option<&str>,
     new: &Value,
     old: Option<&Value>,
 ) -> Report {
     let mut report = Report::default();
     match old {
-        Some(old) => metadata::update(&mut report, new, old),
-        None => metadata::create(&mut report, definition, new),
+        Some(old) => metadata::validate_update(&mut report, new, old),
+        None => metadata::validate_create(&mut report, definition, new),
     }
-    metadata::finalizer_domains(report.ratcheted(), definition, new);
-    if let (Some(part), Some(old)) = (part, old) {
-        if part == "status" {
+    metadata::validate_finalizer_domains(report.ratcheted(), definition, new);
+    if let Some(subresource) = subresource
+        && let Some(old) = old
+    {
+        if subresource == "status" {
             definition.rules.validate_status(&mut report, new);
         }
-        definition.rules.validate_subresource(&mut report, part, new, old);
+        definition.rules.validate_subresource(&mut report, subresource, new, old);
     } else {
         definition.rules.validate(&mut report, new, old);
     }
@@ -178,17 +185,18 @@ fn check(
 /// Validates the labels and annotations of an object that was not decoded.
 #[must_use]
 pub fn labels_and_annotations(object: &Value) -> Vec<Cause> {
-    let (mut report, path) = (Report::default(), Path::Root.child("metadata"));
+    let mut report = Report::default();
+    let path = Path::Root.child("metadata");
     let meta = &object["metadata"];
     for field in ["labels", "annotations"] {
-        let is_texts =
+        let is_string_map =
             meta[field].as_object().is_some_and(|map| map.values().all(Value::is_string));
-        if !is_texts && !meta[field].is_null() {
+        if !is_string_map && !meta[field].is_null() {
             report.forbidden(&path.child(field), "must be a map of strings");
         }
     }
-    metadata::labels(&mut report, &path.child("labels"), &meta["labels"]);
-    metadata::annotations(&mut report, &path.child("annotations"), meta);
+    metadata::validate_labels(&mut report, &path.child("labels"), &meta["labels"]);
+    metadata::validate_annotations(&mut report, &path.child("annotations"), meta);
     report.into_causes()
 }
 
@@ -203,11 +211,11 @@ pub fn invalid_message(kind: &Kind, name: &str, causes: &[Cause]) -> String {
         }
     }
     let group = if kind.group.is_empty() { String::new() } else { format!(".{}", kind.group) };
-    let all = match lines.as_slice() {
-        [one] => one.clone(),
-        many => format!("[{}]", many.join(", ")),
+    let details = match lines.as_slice() {
+        [line] => line.clone(),
+        lines => format!("[{}]", lines.join(", ")),
     };
-    format!("{}{group} {name:?} is invalid: {all}", kind.name)
+    format!("{}{group} {name:?} is invalid: {details}", kind.name)
 }
 
 #[cfg(test)]

@@ -39,20 +39,22 @@ impl Table {
         let is_custom = kind.schema.is_custom();
         let name = if is_custom { "CustomResourceDefinition" } else { &kind.name };
         let Some(&(since, enforcement)) = self.kinds.get(name) else { return Vec::new() };
-        let mut all = Vec::new();
+        let mut requirements = Vec::new();
         if !is_custom {
-            all = added(object, old, |it| self.nested_uses(Cursor::root(&kind.schema), it));
+            requirements = find_added_requirements(object, old, |value| {
+                self.nested_uses(Cursor::root(&kind.schema), value)
+            });
             // Fields that came with the kind are covered by the kind's gate.
-            all.retain(|it| it.since > since);
+            requirements.retain(|requirement| requirement.since > since);
         }
         if old.is_none() && since > Version::PRE_RELEASE && enforcement != Enforcement::Ungated {
-            all.push(Requirement { subject: format!("kind {}", kind.name), since });
+            requirements.push(Requirement { subject: format!("kind {}", kind.name), since });
         }
-        all
+        requirements
     }
 
-    /// The version requirements that a write by one of Podium's own components adds. These components act on stored objects, so only
-    /// entries marked `strict` apply.
+    /// The version requirements that a write by one of Podium's own components adds. These components act on stored
+    /// objects, so only entries marked `strict` apply.
     #[must_use]
     pub fn strict_requirements(
         &self,
@@ -63,66 +65,81 @@ impl Table {
         if kind.schema.is_custom() {
             return Vec::new();
         }
-        added(object, old, |it| self.uses(&kind.name, it, Enforcement::Strict))
+        find_added_requirements(object, old, |value| {
+            self.uses(&kind.name, value, Enforcement::Strict)
+        })
     }
 
     /// The version requirements that a machine config adds to those of the settings in effect.
     #[must_use]
     pub fn config_requirements(&self, config: &Value, in_effect: &Value) -> Vec<Requirement> {
-        added(config, Some(in_effect), |it| self.uses("MachineConfig", it, Enforcement::Users))
+        find_added_requirements(config, Some(in_effect), |value| {
+            self.uses("MachineConfig", value, Enforcement::Users)
+        })
     }
 
     /// The fields, as type and name, that were introduced after `version`.
     #[must_use]
     pub fn fields_after(&self, version: Version) -> Vec<(&'static str, &'static str)> {
-        let all = self.fields.iter().flat_map(|(ty, all)| all.iter().map(move |it| (*ty, it)));
-        all.filter(|(_, it)| it.since > version && it.path.len() == 1 && it.values.is_none())
-            .map(|(ty, it)| (ty, it.field))
+        let entries = self
+            .fields
+            .iter()
+            .flat_map(|(ty, entries)| entries.iter().map(move |entry| (*ty, entry)));
+        entries
+            .filter(|(_, entry)| {
+                entry.since > version && entry.path.len() == 1 && entry.values.is_none()
+            })
+            .map(|(ty, entry)| (ty, entry.field))
             .collect()
     }
 
     fn uses(&self, ty: &str, object: &Value, minimum: Enforcement) -> Uses<'_> {
         let entries = self.fields.get(ty).into_iter().flatten();
         entries
-            .filter(|it| it.enforcement >= minimum && it.is_used_by(object))
-            .map(|it| (it, format!(".{}", it.field)))
+            .filter(|entry| entry.enforcement >= minimum && entry.is_used_by(object))
+            .map(|entry| (entry, format!(".{}", entry.field)))
             .collect()
     }
 
+    /// Lists the entries that a value and everything nested in it use, with paths relative to the value.
     fn nested_uses(&self, cursor: Cursor<'_>, value: &Value) -> Uses<'_> {
-        let own = cursor.type_name().map(|ty| self.uses(ty, value, Enforcement::Users));
-        let mut all = own.unwrap_or_default();
-        let below = |cursor: Option<Cursor<'_>>, value: &Value| {
-            cursor.map(|it| self.nested_uses(it, value)).into_iter().flatten()
+        let direct = cursor.type_name().map(|ty| self.uses(ty, value, Enforcement::Users));
+        let mut uses = direct.unwrap_or_default();
+        let child_uses = |cursor: Option<Cursor<'_>>, value: &Value| {
+            cursor.map(|cursor| self.nested_uses(cursor, value)).into_iter().flatten()
         };
         for (name, value) in value.as_object().into_iter().flatten() {
-            let found = below(cursor.field(name), value);
-            all.extend(found.map(|(entry, path)| (entry, format!(".{name}{path}"))));
+            let nested = child_uses(cursor.field(name), value);
+            uses.extend(nested.map(|(entry, path)| (entry, format!(".{name}{path}"))));
         }
         for (index, value) in value.as_array().into_iter().flatten().enumerate() {
-            let found = below(cursor.item(), value);
-            all.extend(found.map(|(entry, path)| (entry, format!("[{index}]{path}"))));
+            let nested = child_uses(cursor.item(), value);
+            uses.extend(nested.map(|(entry, path)| (entry, format!("[{index}]{path}"))));
         }
-        all
+        uses
     }
 }
 
 /// The first use of each entry that `object` uses and `old` does not.
-fn added<'a>(
+fn find_added_requirements<'a>(
     object: &Value,
     old: Option<&Value>,
     uses: impl Fn(&Value) -> Uses<'a>,
 ) -> Vec<Requirement> {
-    let (new, mut all) = (uses(object), Vec::new());
-    let mut seen = old.filter(|_| !new.is_empty()).map(uses).unwrap_or_default();
-    for (entry, path) in new {
+    let new_uses = uses(object);
+    if new_uses.is_empty() {
+        return Vec::new();
+    }
+    let mut requirements = Vec::new();
+    let mut seen = old.map(uses).unwrap_or_default();
+    for (entry, path) in new_uses {
         if !seen.iter().any(|(other, _)| std::ptr::eq(*other, entry)) {
             let subject = path.trim_start_matches('.').to_owned();
-            all.push(Requirement { subject, since: entry.since });
+            requirements.push(Requirement { subject, since: entry.since });
             seen.push((entry, path));
         }
     }
-    all
+    requirements
 }
 
 #[cfg(test)]

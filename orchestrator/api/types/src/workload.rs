@@ -10,38 +10,49 @@ use crate::selector::LabelSelector;
 use crate::table::{Column, NONE, string};
 use crate::validation::{Path, Report, entries, metadata, selector as selectors, text};
 
-/// Validates replicas, selector and template. `what` is the kind's name in error messages.
-pub(crate) fn validate(report: &mut Report, what: &str, spec: &Value) {
+/// Validates replicas, selector and template. `kind_name` is the kind's name in error messages.
+pub(crate) fn validate(report: &mut Report, kind_name: &str, spec: &Value) {
     let root = Path::Root;
     let path = root.child("spec");
     report.not_negative(&path.child("replicas"), &spec["replicas"]);
     report.not_negative(&path.child("minReadySeconds"), &spec["minReadySeconds"]);
-    let selected = selector(report, &path.child("selector"), what, &spec["selector"]);
-    long_running_template(report, &path.child("template"), selected.as_ref(), &spec["template"]);
+    let selected = validate_selector(report, &path.child("selector"), kind_name, &spec["selector"]);
+    validate_long_running_template(
+        report,
+        &path.child("template"),
+        selected.as_ref(),
+        &spec["template"],
+    );
 }
 
-/// Validates a workload's selector and returns it if it is valid.
-pub(crate) fn selector(
+/// Validates a workload's selector and returns it if it is valid. As in Kubernetes, the errors differ slightly by
+/// `kind_name`.
+pub(crate) fn validate_selector(
     report: &mut Report,
     path: &Path<'_>,
-    what: &str,
+    kind_name: &str,
     object: &Value,
 ) -> Option<LabelSelector> {
     if object.is_null() {
-        if what != "daemonset" {
+        if kind_name != "daemonset" {
             report.required(path, "");
         }
         return Some(LabelSelector::nothing());
     }
-    let before = report.count();
-    selectors::label_selector(report, path, object);
-    let selector = LabelSelector::from_object(object).ok().filter(|_| report.count() == before);
+    let errors_before = report.count();
+    selectors::validate_label_selector(report, path, object);
+    let has_errors = report.count() > errors_before;
+    let selector = if has_errors { None } else { LabelSelector::from_object(object).ok() };
     match &selector {
-        None if what != "job" && what != "daemonset" => {
+        None if kind_name != "job" && kind_name != "daemonset" => {
             report.invalid(path, object.clone(), "invalid label selector");
         }
-        Some(it) if it.is_everything() => {
-            report.invalid(path, object.clone(), &format!("empty selector is invalid for {what}"));
+        Some(selector) if selector.is_everything() => {
+            report.invalid(
+                path,
+                object.clone(),
+                &format!("empty selector is invalid for {kind_name}"),
+            );
         }
         _ => {}
     }
@@ -49,7 +60,7 @@ pub(crate) fn selector(
 }
 
 /// Validates a template for pods that run until they are deleted.
-pub(crate) fn long_running_template(
+pub(crate) fn validate_long_running_template(
     report: &mut Report,
     path: &Path<'_>,
     selector: Option<&LabelSelector>,
@@ -59,8 +70,9 @@ pub(crate) fn long_running_template(
         report.required(path, "");
         return;
     }
-    selected_template(report, path, selector, template);
-    let (path, spec) = (path.child("spec"), at(template, &["spec"]));
+    validate_selected_template(report, path, selector, template);
+    let path = path.child("spec");
+    let spec = at(template, &["spec"]);
     if text(spec, "restartPolicy") != "Always" {
         report.not_supported(&path.child("restartPolicy"), &spec["restartPolicy"], &["Always"]);
     }
@@ -71,7 +83,7 @@ pub(crate) fn long_running_template(
 }
 
 /// Validates a template whose labels must match `selector`.
-pub(crate) fn selected_template(
+pub(crate) fn validate_selected_template(
     report: &mut Report,
     path: &Path<'_>,
     selector: Option<&LabelSelector>,
@@ -90,13 +102,13 @@ pub(crate) fn selected_template(
 pub(crate) fn validate_template(report: &mut Report, path: &Path<'_>, template: &Value) {
     // Kubernetes leaves `metadata` out of these paths.
     let labels = at(template, &["metadata", "labels"]);
-    metadata::labels(report, &path.child("labels"), labels);
-    metadata::annotations(report, &path.child("annotations"), at(template, &["metadata"]));
+    metadata::validate_labels(report, &path.child("labels"), labels);
+    metadata::validate_annotations(report, &path.child("annotations"), at(template, &["metadata"]));
     pod::validate_template(report, path, template);
 }
 
 /// Validates a count or a percentage.
-pub(crate) fn amount(report: &mut Report, path: &Path<'_>, value: &Value) {
+pub(crate) fn validate_amount(report: &mut Report, path: &Path<'_>, value: &Value) {
     report.not_negative(path, value);
     if value.is_string() && int_or_string::percentage(value).is_none() {
         let detail = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', regex used for validation is '[0-9]+%')";
@@ -105,20 +117,20 @@ pub(crate) fn amount(report: &mut Report, path: &Path<'_>, value: &Value) {
 }
 
 /// Validates a count, or a percentage of at most 100.
-pub(crate) fn bounded_amount(report: &mut Report, path: &Path<'_>, value: &Value) {
-    amount(report, path, value);
+pub(crate) fn validate_bounded_amount(report: &mut Report, path: &Path<'_>, value: &Value) {
+    validate_amount(report, path, value);
     if int_or_string::percentage(value).is_some_and(|percent| percent > 100) {
         report.invalid(path, value.clone(), "must not be greater than 100%");
     }
 }
 
 /// Whether a count or percentage is zero for any total.
-pub(crate) fn is_none(amount: &Value) -> bool {
+pub(crate) fn is_zero(amount: &Value) -> bool {
     int_or_string::resolve(amount, 100, Rounding::Up) == Some(0)
 }
 
 /// Checks that `name` plus any ordinal below `end` is a valid pod hostname.
-pub(crate) fn numbered_hosts(report: &mut Report, name: &str, end: i64) {
+pub(crate) fn validate_numbered_hosts(report: &mut Report, name: &str, end: i64) {
     let last = format!("{name}-{}", end.saturating_sub(1));
     if end > 0 && !name.is_empty() && !crate::names::dns_label(&last).is_empty() {
         let detail = format!("its pod {last} would not have a valid host name");
@@ -127,8 +139,10 @@ pub(crate) fn numbered_hosts(report: &mut Report, name: &str, end: i64) {
 }
 
 /// Rejects selectors on labels that the controller sets, since it would then fail to find its own pods and revisions.
-pub(crate) fn reserved_labels(report: &mut Report, spec: &Value, labels: &[&str]) {
-    let keys = list_at(spec, &["selector", "matchExpressions"]).iter().map(|it| text(it, "key"));
+pub(crate) fn forbid_reserved_labels(report: &mut Report, spec: &Value, labels: &[&str]) {
+    let keys = list_at(spec, &["selector", "matchExpressions"])
+        .iter()
+        .map(|expression| text(expression, "key"));
     let keys = keys.chain(entries(&spec["selector"], "matchLabels").map(|(label, _)| label));
     for label in keys.filter(|label| labels.contains(label)) {
         let detail = format!("the label {label} is set by the controller");
@@ -145,9 +159,10 @@ pub(crate) fn inherit_labels(object: &mut Value) {
 }
 
 /// Rejects a change of the selector.
-pub(crate) fn immutable_selector(report: &mut Report, new: &Value, old: &Value) {
+pub(crate) fn forbid_selector_change(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
-    let (new, old) = (at(new, &["spec", "selector"]), at(old, &["spec", "selector"]));
+    let new = at(new, &["spec", "selector"]);
+    let old = at(old, &["spec", "selector"]);
     report.immutable(&root.child("spec").child("selector"), new, old);
 }
 
@@ -163,8 +178,10 @@ pub(crate) fn validate_status(report: &mut Report, object: &Value) {
         "StatefulSet" => &["currentReplicas", "updatedReplicas"],
         _ => &["fullyLabeledReplicas"],
     };
-    let pairs =
-        subsets.iter().chain(&["readyReplicas", "availableReplicas"]).map(|it| (*it, "replicas"));
+    let pairs = subsets
+        .iter()
+        .chain(&["readyReplicas", "availableReplicas"])
+        .map(|field| (*field, "replicas"));
     for (part, whole) in pairs.chain([("availableReplicas", "readyReplicas")]) {
         if count(part) > count(whole) {
             report.ratcheted().invalid(
@@ -178,7 +195,7 @@ pub(crate) fn validate_status(report: &mut Report, object: &Value) {
 
 /// Rejects a lower collision count, which would bring back the name of a revision that collided.
 pub(crate) fn validate_collision_count(report: &mut Report, new: &Value, old: &Value) {
-    let [new, old] = [new, old].map(|it| it["status"]["collisionCount"].as_i64());
+    let [new, old] = [new, old].map(|object| object["status"]["collisionCount"].as_i64());
     if new < old {
         report.ratcheted().invalid(
             &Path::Root.child("status.collisionCount"),
@@ -188,7 +205,8 @@ pub(crate) fn validate_collision_count(report: &mut Report, new: &Value, old: &V
     }
 }
 
-/// Warns about problems in the pod template at the dotted path `field`, unless an update leaves the desired state unchanged.
+/// Warns about problems in the pod template at the dotted path `field`, unless an update leaves the desired state
+/// unchanged.
 pub(crate) fn warn_of_template(
     report: &mut Report,
     object: &Value,
@@ -249,7 +267,8 @@ pub(crate) fn template_cells(object: &Value) -> [Value; 3] {
 pub(crate) fn container_cells(template: &Value) -> [Value; 2] {
     let containers = list_at(template, &["spec", "containers"]);
     ["name", "image"].map(|field| {
-        let texts = containers.iter().map(|it| str_at(it, &[field]).unwrap_or_default());
+        let texts =
+            containers.iter().map(|container| str_at(container, &[field]).unwrap_or_default());
         Value::from(texts.collect::<Vec<_>>().join(","))
     })
 }

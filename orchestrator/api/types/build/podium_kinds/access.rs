@@ -1,5 +1,5 @@
-//! OpenAPI schemas of IdentityProvider (OIDC authentication) and AuditLog. Field names match Kubernetes' configuration files for these
-//! features.
+//! OpenAPI schemas of IdentityProvider (OIDC authentication) and AuditLog. Field names match Kubernetes' configuration
+//! files for these features.
 
 use serde_json::{Value, json};
 

@@ -1,16 +1,17 @@
 //! Extraction of raw field values from a JSON object without parsing the other fields.
 //!
-//! `serde_json` offers this through its `raw_value` feature. However, that feature gives one field name a special meaning: its string value
-//! is parsed as JSON, which bypasses the nesting limit. No Podium crate may enable the feature.
+//! `serde_json` offers this through its `raw_value` feature. However, that feature gives one field name a special
+//! meaning: its string value is parsed as JSON, which bypasses the nesting limit. No Podium crate may enable the
+//! feature.
 
 /// Iterates over the raw name and value of each field in compact JSON. Yields nothing if the input is not an object.
 pub fn fields(object: &str) -> impl Iterator<Item = (&str, &str)> {
     let mut rest = object.strip_prefix('{').unwrap_or_default();
     std::iter::from_fn(move || {
-        let (name, behind) = rest.split_at_checked(value_length(rest.as_bytes())?)?;
-        let behind = behind.strip_prefix(':')?;
-        let (value, behind) = behind.split_at_checked(value_length(behind.as_bytes())?)?;
-        rest = behind.strip_prefix(',').unwrap_or_default();
+        let (name, tail) = rest.split_at_checked(value_length(rest.as_bytes())?)?;
+        let tail = tail.strip_prefix(':')?;
+        let (value, tail) = tail.split_at_checked(value_length(tail.as_bytes())?)?;
+        rest = tail.strip_prefix(',').unwrap_or_default();
         Some((name.strip_prefix('"')?.strip_suffix('"')?, value))
     })
 }
@@ -20,32 +21,34 @@ pub fn fields(object: &str) -> impl Iterator<Item = (&str, &str)> {
 pub fn pick<'a, const N: usize>(object: &'a str, names: [&str; N]) -> [Option<&'a str>; N] {
     let mut values = [None; N];
     for (name, value) in fields(object).filter(|(_, value)| *value != "null") {
-        if let Some(at) = names.iter().position(|wanted| *wanted == name) {
-            values[at] = Some(value);
+        if let Some(index) = names.iter().position(|requested| *requested == name) {
+            values[index] = Some(value);
         }
     }
     values
 }
 
-/// Returns the length of the field name or value at the start of `json`, which is part of a compact JSON object or array.
+/// Returns the length of the field name or value at the start of `json`, which is part of a compact JSON object or
+/// array.
 #[must_use]
 pub fn value_length(json: &[u8]) -> Option<usize> {
-    let (mut at, mut depth) = (0, 0_usize);
+    let mut offset = 0;
+    let mut depth = 0_usize;
     loop {
-        match json.get(at)? {
-            b',' | b':' | b'}' | b']' if depth == 0 => return (at > 0).then_some(at),
+        match json.get(offset)? {
+            b',' | b':' | b'}' | b']' if depth == 0 => return (offset > 0).then_some(offset),
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth -= 1,
             b'"' => loop {
-                at += 1 + memchr::memchr2(b'"', b'\\', json.get(at + 1..)?)?;
-                if json[at] == b'"' {
+                offset += 1 + memchr::memchr2(b'"', b'\\', json.get(offset + 1..)?)?;
+                if json[offset] == b'"' {
                     break;
                 }
-                at += 1;
+                offset += 1;
             },
             _ => {}
         }
-        at += 1;
+        offset += 1;
     }
 }
 

@@ -12,18 +12,20 @@ pub(crate) const TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "st
 pub(crate) const FORMATS: [&str; 8] =
     ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 
-/// A CRD's printer columns. A column with an unparsable JSONPath stays empty, because Kubernetes also accepts such CRDs.
+/// A CRD's printer columns. A column with an unparsable JSONPath stays empty, because Kubernetes also accepts such
+/// CRDs.
 pub(super) struct Columns(Vec<(Column, Option<JsonPath>)>);
 
 impl Columns {
     /// Builds the columns for an entry of `spec.versions`.
-    pub(super) fn of(version: &Value) -> Self {
-        let mut all: Vec<_> = items(version, "additionalPrinterColumns").iter().map(one).collect();
-        if all.is_empty() {
+    pub(super) fn from_version(version: &Value) -> Self {
+        let mut columns: Vec<_> =
+            items(version, "additionalPrinterColumns").iter().map(parse_column).collect();
+        if columns.is_empty() {
             let age = Column { kind: "date", ..AGE };
-            all.push((age, JsonPath::parse(".metadata.creationTimestamp")));
+            columns.push((age, JsonPath::parse(".metadata.creationTimestamp")));
         }
-        Self(all)
+        Self(columns)
     }
 
     pub(super) fn all(&self) -> Vec<Column> {
@@ -33,37 +35,46 @@ impl Columns {
     /// Returns an object's table cells. A cell is null if its value is missing or has the wrong type.
     pub(super) fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let cells = self.0.iter().map(|(column, path)| {
-            let found = path.as_ref().and_then(|path| path.first(object));
-            found.and_then(|value| cell(column.kind, value, now)).unwrap_or_default()
+            let value = path.as_ref().and_then(|path| path.first(object));
+            value.and_then(|value| to_cell(column.kind, value, now)).unwrap_or_default()
         });
         [table::name(object)].into_iter().chain(cells).collect()
     }
 }
 
-fn one(given: &Value) -> (Column, Option<JsonPath>) {
-    let word = |field, known: &[&'static str]| known.iter().copied().find(|it| given[field] == *it);
-    let path = text(given, "jsonPath");
-    let description = match text(given, "description") {
-        "" => format!("Custom resource definition column (in JSONPath format): {path}"),
-        own => own.to_owned(),
+/// Parses an entry of `additionalPrinterColumns` into a table column and the path of its values.
+fn parse_column(entry: &Value) -> (Column, Option<JsonPath>) {
+    let find_supported = |field, supported: &[&'static str]| {
+        supported.iter().copied().find(|name| entry[field] == *name)
     };
-    let kind = word("type", &TYPES).unwrap_or("string");
+    let path = text(entry, "jsonPath");
+    let description = match text(entry, "description") {
+        "" => format!("Custom resource definition column (in JSONPath format): {path}"),
+        description => description.to_owned(),
+    };
+    let column_type = find_supported("type", &TYPES).unwrap_or("string");
     let column = Column {
-        format: word("format", &FORMATS).unwrap_or_default(),
-        priority: given["priority"].as_i64().and_then(|it| it.try_into().ok()).unwrap_or_default(),
-        ..Column::new(kind, text(given, "name").to_owned(), description)
+        format: find_supported("format", &FORMATS).unwrap_or_default(),
+        priority: entry["priority"]
+            .as_i64()
+            .and_then(|priority| priority.try_into().ok())
+            .unwrap_or_default(),
+        ..Column::new(column_type, text(entry, "name").to_owned(), description)
     };
     (column, JsonPath::parse(path))
 }
 
-fn cell(kind: &str, value: &Value, now: Timestamp) -> Option<Value> {
-    match (kind, value) {
+/// Converts a value to a cell of the column's type. Returns `None` if it has another type.
+fn to_cell(column_type: &str, value: &Value, now: Timestamp) -> Option<Value> {
+    match (column_type, value) {
         (_, Value::Null) => None,
         ("string", Value::String(_))
         | ("boolean", Value::Bool(_))
         | ("number", Value::Number(_)) => Some(value.clone()),
         ("string", other) => Some(other.to_string().into()),
-        ("integer", _) => value.as_i64().or(value.as_f64().map(|it| it as i64)).map(Value::from),
+        ("integer", _) => {
+            value.as_i64().or(value.as_f64().map(|number| number as i64)).map(Value::from)
+        }
         ("date", Value::String(text)) => Some(match parse_time(text) {
             None => "<invalid>".into(),
             time => table::since(time, now).into(),

@@ -1,7 +1,7 @@
 //! JSONPath evaluator for CRD printer columns. Returns only the first match.
 //!
-//! Supports `.a.b`, `.a\.b`, `['a']`, `.*`, `..a`, `[0]`, `[-1]`, `[1:3]`, `[0,2]`, `[*]`, `[?(@.a)]`, and `[?(@.a == "b")]` with the six
-//! comparison operators.
+//! Supports `.a.b`, `.a\.b`, `['a']`, `.*`, `..a`, `[0]`, `[-1]`, `[1:3]`, `[0,2]`, `[*]`, `[?(@.a)]`, and
+//! `[?(@.a == "b")]` with the six comparison operators.
 
 use std::cmp::Ordering;
 
@@ -47,17 +47,17 @@ impl JsonPath {
                 steps.push(Step::Anywhere);
                 rest = &rest[1..];
             }
-            if let Some(behind) = rest.strip_prefix("[?(") {
-                let (condition, behind) = split(behind, ")]")?;
-                steps.push(filter(condition)?);
-                rest = behind;
-            } else if let Some(behind) = rest.strip_prefix('[') {
-                let (inner, behind) = split(behind, "]")?;
-                steps.push(union(inner)?);
-                rest = behind;
+            if let Some(tail) = rest.strip_prefix("[?(") {
+                let (condition, tail) = split_unquoted(tail, ")]")?;
+                steps.push(parse_filter(condition)?);
+                rest = tail;
+            } else if let Some(tail) = rest.strip_prefix('[') {
+                let (inner, tail) = split_unquoted(tail, "]")?;
+                steps.push(parse_union(inner)?);
+                rest = tail;
             } else {
                 rest = rest.strip_prefix('.')?;
-                steps.extend(field(&mut rest));
+                steps.extend(parse_field(&mut rest));
             }
         }
         rest.is_empty().then_some(Self(steps))
@@ -68,27 +68,29 @@ impl JsonPath {
     }
 }
 
-/// Splits at the first unquoted occurrence of `mark`.
-fn split<'a>(text: &'a str, mark: &str) -> Option<(&'a str, &'a str)> {
+/// Splits at the first unquoted occurrence of `separator`.
+fn split_unquoted<'a>(text: &'a str, separator: &str) -> Option<(&'a str, &'a str)> {
     let mut quote = None;
-    for (at, letter) in text.char_indices() {
-        match (quote, letter) {
-            (None, _) if text[at..].starts_with(mark) => {
-                return Some((&text[..at], &text[at + mark.len()..]));
+    for (offset, character) in text.char_indices() {
+        match (quote, character) {
+            (None, _) if text[offset..].starts_with(separator) => {
+                return Some((&text[..offset], &text[offset + separator.len()..]));
             }
-            (None, '"' | '\'') => quote = Some(letter),
-            (Some(open), _) if open == letter => quote = None,
+            (None, '"' | '\'') => quote = Some(character),
+            (Some(open), _) if open == character => quote = None,
             _ => {}
         }
     }
     None
 }
 
-fn field(rest: &mut &str) -> Option<Step> {
-    let (mut name, mut letters) = (String::new(), rest.chars());
-    while let Some(letter) = letters.next().filter(|it| !matches!(it, '.' | '[')) {
-        name.extend(if letter == '\\' { letters.next() } else { Some(letter) });
-        *rest = letters.as_str();
+/// Consumes a field name up to the next unescaped `.` or `[`. Returns `None` if it is empty.
+fn parse_field(rest: &mut &str) -> Option<Step> {
+    let mut name = String::new();
+    let mut characters = rest.chars();
+    while let Some(character) = characters.next().filter(|next| !matches!(next, '.' | '[')) {
+        name.extend(if character == '\\' { characters.next() } else { Some(character) });
+        *rest = characters.as_str();
     }
     match name.trim() {
         "" => None,
@@ -97,52 +99,63 @@ fn field(rest: &mut &str) -> Option<Step> {
     }
 }
 
-fn unquoted(text: &str) -> Option<&str> {
+fn strip_quotes(text: &str) -> Option<&str> {
     ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
 }
 
-fn union(mut rest: &str) -> Option<Step> {
+/// Parses the comma-separated subscripts between brackets.
+fn parse_union(mut rest: &str) -> Option<Step> {
     let mut steps = Vec::new();
-    while let Some((one, behind)) = split(rest, ",") {
-        steps.push(choice(one.trim())?);
-        rest = behind;
+    while let Some((subscript, tail)) = split_unquoted(rest, ",") {
+        steps.push(parse_subscript(subscript.trim())?);
+        rest = tail;
     }
-    steps.push(choice(rest.trim())?);
+    steps.push(parse_subscript(rest.trim())?);
     (steps.len() <= STEPS_MAX).then_some(Step::Union(steps))
 }
 
-fn choice(text: &str) -> Option<Step> {
-    if let Some(name) = unquoted(text) {
+/// Parses a quoted name, `*`, an index or a slice.
+fn parse_subscript(text: &str) -> Option<Step> {
+    if let Some(name) = strip_quotes(text) {
         return Some(Step::Field(name.replace("\\.", ".")));
     }
-    let bound = |text: &str| if text.is_empty() { Some(None) } else { text.parse().ok().map(Some) };
+    let parse_bound =
+        |text: &str| if text.is_empty() { Some(None) } else { text.parse().ok().map(Some) };
     match text.split_once(':') {
         None if text == "*" => Some(Step::Each),
         None => text.parse().ok().map(Step::Index),
-        Some((from, to)) => Some(Step::Slice(bound(from)?.unwrap_or(0), bound(to)?)),
+        Some((from, to)) => Some(Step::Slice(parse_bound(from)?.unwrap_or(0), parse_bound(to)?)),
     }
 }
 
 /// Parses a filter condition. A filter ends at the first `)]`, so filters cannot be nested.
-fn filter(condition: &str) -> Option<Step> {
-    let path = |text: &str| JsonPath::parse(text.trim().strip_prefix('@')?);
-    let found =
-        COMPARISONS.iter().find_map(|(sign, orders)| Some((split(condition, sign)?, *orders)));
-    let Some(((left, right), orders)) = found else {
-        return Some(Step::Filter(path(condition)?, None));
+fn parse_filter(condition: &str) -> Option<Step> {
+    let parse_path = |text: &str| JsonPath::parse(text.trim().strip_prefix('@')?);
+    let comparison = COMPARISONS
+        .iter()
+        .find_map(|(sign, orderings)| Some((split_unquoted(condition, sign)?, *orderings)));
+    let Some(((left, right), orderings)) = comparison else {
+        return Some(Step::Filter(parse_path(condition)?, None));
     };
-    let right = unquoted(right.trim()).map(Value::from).or_else(|| right.parse().ok())?;
-    Some(Step::Filter(path(left)?, Some((orders, right))))
+    let right = strip_quotes(right.trim()).map(Value::from).or_else(|| right.parse().ok())?;
+    Some(Step::Filter(parse_path(left)?, Some((orderings, right))))
 }
 
 fn follow<'a>(steps: &[Step], value: &'a Value, visits: &mut usize) -> Option<&'a Value> {
     match steps.split_first() {
         None => Some(value),
-        Some((step, rest)) => take(step, rest, value, visits),
+        Some((step, rest)) => apply_step(step, rest, value, visits),
     }
 }
 
-fn take<'a>(step: &Step, rest: &[Step], value: &'a Value, visits: &mut usize) -> Option<&'a Value> {
+/// Applies `step` to a value and the `rest` of the path to each result, and returns the first match. Gives up once
+/// `visits` exceeds [`VISITS_MAX`].
+fn apply_step<'a>(
+    step: &Step,
+    rest: &[Step],
+    value: &'a Value,
+    visits: &mut usize,
+) -> Option<&'a Value> {
     let items = value.as_array().map_or(&[][..], Vec::as_slice);
     let entries = value.as_object();
     *visits += 1;
@@ -152,27 +165,29 @@ fn take<'a>(step: &Step, rest: &[Step], value: &'a Value, visits: &mut usize) ->
     if *visits > VISITS_MAX {
         return None;
     }
-    let mut all = items.iter().chain(entries.into_iter().flat_map(|map| map.values()));
-    let place = |at: i64| {
-        usize::try_from(if at < 0 { at.saturating_add(items.len() as i64) } else { at }).ok()
+    let mut children = items.iter().chain(entries.into_iter().flat_map(|map| map.values()));
+    let resolve_index = |index: i64| {
+        usize::try_from(if index < 0 { index.saturating_add(items.len() as i64) } else { index })
+            .ok()
     };
     match step {
         Step::Field(name) => follow(rest, value.get(name)?, visits),
-        Step::Index(at) => follow(rest, items.get(place(*at)?)?, visits),
-        Step::Each => all.find_map(|item| follow(rest, item, visits)),
+        Step::Index(index) => follow(rest, items.get(resolve_index(*index)?)?, visits),
+        Step::Each => children.find_map(|item| follow(rest, item, visits)),
         Step::Anywhere => follow(rest, value, visits)
-            .or_else(|| all.find_map(|item| take(step, rest, item, visits))),
+            .or_else(|| children.find_map(|item| apply_step(step, rest, item, visits))),
         Step::Slice(from, to) => {
-            let items = items.get(place(*from)?..to.map_or(Some(items.len()), place)?)?;
+            let items =
+                items.get(resolve_index(*from)?..to.map_or(Some(items.len()), resolve_index)?)?;
             items.iter().find_map(|item| follow(rest, item, visits))
         }
-        Step::Union(steps) => steps.iter().find_map(|step| take(step, rest, value, visits)),
-        Step::Filter(path, wanted) => items.iter().find_map(|item| {
-            let found = follow(&path.0, item, visits)?;
-            let holds = wanted.as_ref().is_none_or(|(orders, other)| {
-                compare(found, other).is_some_and(|order| orders.contains(&order))
+        Step::Union(steps) => steps.iter().find_map(|step| apply_step(step, rest, value, visits)),
+        Step::Filter(path, comparison) => items.iter().find_map(|item| {
+            let operand = follow(&path.0, item, visits)?;
+            let is_match = comparison.as_ref().is_none_or(|(orderings, other)| {
+                compare(operand, other).is_some_and(|ordering| orderings.contains(&ordering))
             });
-            holds.then(|| follow(rest, item, visits))?
+            is_match.then(|| follow(rest, item, visits))?
         }),
     }
 }

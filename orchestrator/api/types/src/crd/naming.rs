@@ -1,8 +1,8 @@
-//! CRD name conflict resolution and the NamesAccepted and Established conditions (the counterpart of Kubernetes' naming and establishing
-//! controllers).
+//! CRD name conflict resolution and the NamesAccepted and Established conditions (the counterpart of Kubernetes' naming
+//! and establishing controllers).
 //!
-//! A CRD keeps the names that it has been granted. It is established once all its requested names have been accepted, and stays served
-//! under its accepted names even if it later requests one that is taken.
+//! A CRD keeps the names that it has been granted. It is established once all its requested names have been accepted,
+//! and stays served under its accepted names even if it later requests one that is taken.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -60,7 +60,9 @@ pub struct Names {
 
 impl Names {
     fn has_resource_name(&self, name: &str) -> bool {
-        self.plural == name || self.singular == name || self.short_names.iter().any(|it| it == name)
+        self.plural == name
+            || self.singular == name
+            || self.short_names.iter().any(|short_name| short_name == name)
     }
 
     fn has_kind_name(&self, name: &str) -> bool {
@@ -69,7 +71,7 @@ impl Names {
 }
 
 impl CrdSummary {
-    /// Reads a validated CRD.
+    /// Reads a validated CRD. Decoding has checked the types of these fields, so the empty fallback is not reached.
     #[must_use]
     pub fn read(definition: &Value) -> Self {
         Self::deserialize(definition).unwrap_or_default()
@@ -84,7 +86,10 @@ impl CrdSummary {
     /// Whether the custom resource is served.
     #[must_use]
     pub fn is_established(&self) -> bool {
-        self.status.conditions.iter().any(|it| it["type"] == ESTABLISHED && it["status"] == "True")
+        self.status
+            .conditions
+            .iter()
+            .any(|condition| condition["type"] == ESTABLISHED && condition["status"] == "True")
     }
 
     /// Whether the two CRDs' names could conflict.
@@ -93,54 +98,81 @@ impl CrdSummary {
         self.spec.group == other.spec.group && self.spec.names.plural != other.spec.names.plural
     }
 
-    /// Computes this CRD's status at `time`, given all CRDs. `all` may include this one.
+    /// Computes this CRD's status at `time`, given all CRDs. `crds` may include this one.
     #[must_use]
-    pub fn compute_status<'a>(&self, all: impl Iterator<Item = &'a Self>, time: &str) -> CrdStatus {
-        let others = all.filter(|other| self.competes_with(other));
+    pub fn compute_status<'a>(
+        &self,
+        crds: impl Iterator<Item = &'a Self>,
+        time: &str,
+    ) -> CrdStatus {
+        let others = crds.filter(|other| self.competes_with(other));
         let others: Vec<&Names> = others.map(|other| &other.status.accepted_names).collect();
         let (accepted_names, conflict) = self.accept_names(&others);
-        let mut standing = CrdStatus { accepted_names, conditions: self.status.conditions.clone() };
-        let names = match &conflict {
-            None => (true, "NoConflicts", "no conflicts found"),
-            Some((reason, message)) => (false, *reason, message.as_str()),
-        };
-        standing.set_condition(NAMES_ACCEPTED, names, time);
-        let served = match conflict.is_none() || self.is_established() {
-            true => (true, "InitialNamesAccepted", "the initial names have been accepted"),
-            false => (false, "NotAccepted", "not all names are accepted"),
-        };
-        standing.set_condition(ESTABLISHED, served, time);
-        standing
+        let mut status = CrdStatus { accepted_names, conditions: self.status.conditions.clone() };
+        match &conflict {
+            None => status.set_condition(
+                NAMES_ACCEPTED,
+                true,
+                "NoConflicts",
+                "no conflicts found",
+                time,
+            ),
+            Some((reason, message)) => {
+                status.set_condition(NAMES_ACCEPTED, false, reason, message, time);
+            }
+        }
+        if conflict.is_none() || self.is_established() {
+            status.set_condition(
+                ESTABLISHED,
+                true,
+                "InitialNamesAccepted",
+                "the initial names have been accepted",
+                time,
+            );
+        } else {
+            status.set_condition(
+                ESTABLISHED,
+                false,
+                "NotAccepted",
+                "not all names are accepted",
+                time,
+            );
+        }
+        status
     }
 
     /// Returns the accepted names, and the reason and message of the last conflict.
     fn accept_names(&self, others: &[&Names]) -> (Names, Option<(&'static str, String)>) {
-        let (wanted, own) = (&self.spec.names, &self.status.accepted_names);
-        let (mut names, mut conflict) = (own.clone(), None);
-        let mut is_free = |reason, name: &str, calls: fn(&Names, &str) -> bool| {
-            let taken = !calls(own, name) && others.iter().any(|other| calls(other, name));
-            if taken {
+        let requested = &self.spec.names;
+        let granted = &self.status.accepted_names;
+        let mut names = granted.clone();
+        let mut conflict = None;
+        let mut check_free = |reason, name: &str, has_name: fn(&Names, &str) -> bool| {
+            let is_taken =
+                !has_name(granted, name) && others.iter().any(|other| has_name(other, name));
+            if is_taken {
                 conflict = Some((reason, format!("{name:?} is already in use")));
             }
-            !taken
+            !is_taken
         };
-        if is_free("PluralConflict", &wanted.plural, Names::has_resource_name) {
-            names.plural.clone_from(&wanted.plural);
+        if check_free("PluralConflict", &requested.plural, Names::has_resource_name) {
+            names.plural.clone_from(&requested.plural);
         }
-        if is_free("SingularConflict", &wanted.singular, Names::has_resource_name) {
-            names.singular.clone_from(&wanted.singular);
+        if check_free("SingularConflict", &requested.singular, Names::has_resource_name) {
+            names.singular.clone_from(&requested.singular);
         }
-        let mut short = wanted.short_names.iter();
-        if short.all(|name| is_free("ShortNamesConflict", name, Names::has_resource_name)) {
-            names.short_names.clone_from(&wanted.short_names);
+        let mut short_names = requested.short_names.iter();
+        if short_names.all(|name| check_free("ShortNamesConflict", name, Names::has_resource_name))
+        {
+            names.short_names.clone_from(&requested.short_names);
         }
-        if is_free("KindConflict", &wanted.kind, Names::has_kind_name) {
-            names.kind.clone_from(&wanted.kind);
+        if check_free("KindConflict", &requested.kind, Names::has_kind_name) {
+            names.kind.clone_from(&requested.kind);
         }
-        if is_free("ListKindConflict", &wanted.list_kind, Names::has_kind_name) {
-            names.list_kind.clone_from(&wanted.list_kind);
+        if check_free("ListKindConflict", &requested.list_kind, Names::has_kind_name) {
+            names.list_kind.clone_from(&requested.list_kind);
         }
-        names.categories.clone_from(&wanted.categories);
+        names.categories.clone_from(&requested.categories);
         (names, conflict)
     }
 }
@@ -148,25 +180,30 @@ impl CrdSummary {
 impl CrdStatus {
     /// Sets the Terminating condition, with a message about what the deletion is waiting for.
     pub fn set_terminating(&mut self, message: &str, time: &str) {
-        self.set_condition(TERMINATING, (true, "InstanceDeletionInProgress", message), time);
+        self.set_condition(TERMINATING, true, "InstanceDeletionInProgress", message, time);
     }
 
+    /// Adds or replaces a condition. Its `lastTransitionTime` stays if its status does not change.
     fn set_condition(
         &mut self,
-        what: &str,
-        (holds, reason, message): (bool, &str, &str),
+        condition_type: &str,
+        is_true: bool,
+        reason: &str,
+        message: &str,
         time: &str,
     ) {
-        let status = if holds { "True" } else { "False" };
+        let status = if is_true { "True" } else { "False" };
         let mut condition = json!({
-            "type": what, "status": status, "reason": reason, "message": message, "lastTransitionTime": time,
+            "type": condition_type, "status": status, "reason": reason, "message": message, "lastTransitionTime": time,
         });
-        let Some(present) = self.conditions.iter_mut().find(|it| it["type"] == what) else {
+        let Some(existing) =
+            self.conditions.iter_mut().find(|other| other["type"] == condition_type)
+        else {
             return self.conditions.push(condition);
         };
-        if present["status"] == status && present["lastTransitionTime"].is_string() {
-            condition["lastTransitionTime"] = present["lastTransitionTime"].take();
+        if existing["status"] == status && existing["lastTransitionTime"].is_string() {
+            condition["lastTransitionTime"] = existing["lastTransitionTime"].take();
         }
-        *present = condition;
+        *existing = condition;
     }
 }

@@ -8,7 +8,7 @@ use super::columns::Columns;
 use crate::object::{self, at, map_of};
 use crate::resource::Rules;
 use crate::schema::Schema;
-use crate::schema::structural::{HEAD, is_bounded};
+use crate::schema::structural::{HEAD, check_bounds};
 use crate::table::Column;
 use crate::validation::{Path, Report};
 
@@ -23,7 +23,12 @@ impl CustomResourceRules {
     /// Builds the rules for an entry of `spec.versions` with this schema.
     pub(super) fn new(schema: Schema, version: &Value) -> Self {
         let has_status = version["subresources"]["status"].is_object();
-        Self { schema, has_status, scale: Scale::of(version), columns: Columns::of(version) }
+        Self {
+            schema,
+            has_status,
+            scale: Scale::from_version(version),
+            columns: Columns::from_version(version),
+        }
     }
 }
 
@@ -49,14 +54,18 @@ impl Rules for CustomResourceRules {
 
     /// Treats any change outside metadata as a new generation, because a custom resource need not have a spec.
     fn changes_generation(&self, new: &Value, old: &Value) -> bool {
-        let names = [new, old].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys());
-        names.filter(|name| !HEAD.contains(&name.as_str())).any(|it| new.get(it) != old.get(it))
+        let names =
+            [new, old].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys());
+        names
+            .filter(|name| !HEAD.contains(&name.as_str()))
+            .any(|name| new.get(name) != old.get(name))
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let Some(node) = self.schema.structure().filter(|_| is_bounded(report, object)) else {
+        let Some(node) = self.schema.structure() else { return };
+        if !check_bounds(report, object) {
             return;
-        };
+        }
         node.validate(report, &Path::Root, object, old);
         if let Some(scale) = &self.scale {
             scale.validate(report, object, false);
@@ -64,10 +73,13 @@ impl Rules for CustomResourceRules {
     }
 
     fn validate_subresource(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
-        let Some(node) = self.schema.structure().filter(|_| is_bounded(report, object)) else {
+        let Some(node) = self.schema.structure() else { return };
+        if !check_bounds(report, object) {
             return;
-        };
-        if let (Some(node), Some(value)) = (node.property(part), object.get(part)) {
+        }
+        if let Some(node) = node.property(part)
+            && let Some(value) = object.get(part)
+        {
             node.validate(report, &Path::Root.child(part), value, old.get(part));
         }
         if let Some(scale) = &self.scale {

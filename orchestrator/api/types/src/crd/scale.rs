@@ -17,7 +17,7 @@ pub struct Scale {
 }
 
 impl Scale {
-    pub(super) fn of(version: &Value) -> Option<Self> {
+    pub(super) fn from_version(version: &Value) -> Option<Self> {
         let scale = version["subresources"].get("scale")?;
         let path = |field| text(scale, field).to_owned();
         Some(Self {
@@ -31,17 +31,18 @@ impl Scale {
     #[must_use]
     pub fn read<'a>(object: &'a Value, path: &str) -> &'a Value {
         let Some(path) = path.strip_prefix('.') else { return &Value::Null };
-        path.split('.').fold(object, |place, name| &place[name])
+        path.split('.').fold(object, |parent, name| &parent[name])
     }
 
     /// Sets the object's desired replica count.
     pub fn set_replicas(&self, object: &mut Value, replicas: Value) {
         let names = self.spec_replicas_path.split('.').skip(1);
-        *names.fold(object, |place, name| map_of(place).entry(name).or_insert(Value::Null)) =
+        *names.fold(object, |parent, name| map_of(parent).entry(name).or_insert(Value::Null)) =
             replicas;
     }
 
-    /// Checks that the values at the paths form a valid Scale, regardless of the schema. A status update checks only the status paths.
+    /// Checks that the values at the paths form a valid Scale, regardless of the schema. A status update checks only
+    /// the status paths.
     pub(super) fn validate(&self, report: &mut Report, object: &Value, only_status: bool) {
         for path in [&self.spec_replicas_path, &self.status_replicas_path, &self.selector_path] {
             let value = Self::read(object, path);

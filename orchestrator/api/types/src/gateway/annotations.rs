@@ -1,7 +1,7 @@
 //! What the gateway does with the annotations of other Ingress controllers.
 //!
-//! Any of them may restrict access, so one that is neither implemented nor known to be harmless closes the Ingress. Annotations of other
-//! software are ignored.
+//! Any of them may restrict access, so one that is neither implemented nor known to be harmless closes the Ingress.
+//! Annotations of other software are ignored.
 
 use std::net::IpAddr;
 
@@ -29,8 +29,8 @@ const NGINX_FEATURES: &str = "affinity affinity-mode app-root backend-protocol c
     rewrite-target session-cookie-domain session-cookie-expires session-cookie-max-age session-cookie-name session-cookie-path \
     session-cookie-samesite session-cookie-secure temporal-redirect temporal-redirect-code upstream-hash-by upstream-vhost use-regex \
     x-forwarded-prefix auth-proxy-set-headers custom-headers";
-/// The names that ingress-nginx reads are final, so any other does nothing. With one of these parts, it may be a misspelled access rule,
-/// or a feature that the gateway lacks.
+/// The names that ingress-nginx reads are final, so any other does nothing. With one of these parts, it may be a
+/// misspelled access rule, or a feature that the gateway lacks.
 const NGINX_SENSITIVE_PARTS: &str = "access acl allow auth block cert cidr deny fastcgi geo https internal jwt ldap list login oidc \
     owasp pass permit polic private protect range redirect restrict saml satisf secret secur sign snip source sso tls token url verif waf";
 /// Tuning of nginx's buffers and connections, which the gateway does not need.
@@ -121,27 +121,27 @@ pub fn effects(ingress: &Value) -> impl Iterator<Item = (&str, Effect)> {
 
 /// Returns the warnings about annotations that are unsupported, or whose values close the Ingress.
 pub fn list_warnings(ingress: &Value) -> impl Iterator<Item = String> {
-    let is_usable = |name: &str, value: &str| match name {
-        "backend-protocol" => {
-            BACKEND_PROTOCOLS.split(' ').any(|word| word.eq_ignore_ascii_case(value))
-        }
-        _ => {
-            value.split([',', ' ', '\t', '\r', '\n']).filter(|item| !item.is_empty()).all(is_range)
-        }
-    };
-    let checked = [
+    let checked_names = [
         "backend-protocol",
         "allowlist-source-range",
         "denylist-source-range",
         "whitelist-source-range",
     ];
-    let unusable = checked.into_iter().filter(move |name| {
+    let unusable = checked_names.into_iter().filter(move |name| {
         find_nginx(ingress, name).is_some_and(|value| !value.is_empty() && !is_usable(name, value))
     });
     let unsupported = effects(ingress).filter_map(|(name, effect)| effect.warning(name));
     unsupported.chain(unusable.map(|name| {
         format!("the annotation {NGINX}{name} has an unsupported value, so all requests to this Ingress are rejected")
     }))
+}
+
+/// Whether the gateway understands the value of `backend-protocol` or of a list of source ranges.
+fn is_usable(name: &str, value: &str) -> bool {
+    if name == "backend-protocol" {
+        return BACKEND_PROTOCOLS.split(' ').any(|protocol| protocol.eq_ignore_ascii_case(value));
+    }
+    value.split([',', ' ', '\t', '\r', '\n']).filter(|item| !item.is_empty()).all(is_range)
 }
 
 fn is_global_auth(key: &str) -> bool {
@@ -171,16 +171,18 @@ pub fn is_false(value: &str) -> bool {
     ["false", "f", "0", "off", "no", "disabled"].iter().any(|word| value.eq_ignore_ascii_case(word))
 }
 
+/// Returns the effect of an annotation, given in lower case. Returns `None` if it needs no special handling: it is
+/// unrelated, switched off, or an implemented feature. The first matching rule applies.
 fn classify(key: &str, value: &str) -> Option<Effect> {
     let (prefix, name) = key.split_once('/').unwrap_or(("", key));
-    let is_of_controller =
+    let belongs_to_controller =
         prefix.split('.').any(|label| label.ends_with("-ingress") || is_listed(CONTROLLERS, label))
             || CONTROLLER_NAMES.split(' ').any(|start| key.starts_with(start));
     let is_false = is_false(value);
     if key == "gateway.podium.dev/https-only" {
         return (!is_false).then_some(Effect::HttpsOnly);
     }
-    if !is_of_controller {
+    if !belongs_to_controller {
         let is_access_rule =
             prefix != "checksum" && ACCESS_RULES.split(' ').any(|fragment| name.contains(fragment));
         return is_access_rule.then_some(Effect::ClosesPaths);
@@ -210,7 +212,9 @@ fn classify(key: &str, value: &str) -> Option<Effect> {
         "scheme" if value == "internet-facing" => None,
         // cert-manager puts this on its solver Ingresses.
         "allowlist-source-range" | "whitelist-source-range"
-            if ["0.0.0.0/0", "::/0"].iter().all(|all| values().any(|range| range == *all)) =>
+            if ["0.0.0.0/0", "::/0"]
+                .iter()
+                .all(|any_address| values().any(|range| range == *any_address)) =>
         {
             None
         }

@@ -21,22 +21,28 @@ const LOGIN: [&str; 9] = [
 ];
 const ALLOWLIST: [&str; 2] = ["allowlist-source-range", "whitelist-source-range"];
 
+/// Returns the Ingress with the class's nginx annotations that it does not override. Response headers of both are
+/// combined.
 pub(super) fn apply<'a>(class: &Value, ingress: &'a Value) -> Cow<'a, Value> {
     // As in ingress-nginx, an empty value does not override a default.
-    let has = |name: &str| find_nginx(ingress, name).is_some_and(|value| !value.is_empty());
+    let has_value = |name: &str| find_nginx(ingress, name).is_some_and(|value| !value.is_empty());
     let is_overridden = |name: &str| {
         if LOGIN.contains(&name) {
-            has("auth-url") || find_nginx(ingress, "enable-global-auth").is_some_and(is_false)
+            has_value("auth-url") || find_nginx(ingress, "enable-global-auth").is_some_and(is_false)
         } else {
-            has(name) || (ALLOWLIST.contains(&name) && ALLOWLIST.into_iter().any(has))
+            has_value(name) || (ALLOWLIST.contains(&name) && ALLOWLIST.into_iter().any(has_value))
         }
     };
     let mut result = Cow::Borrowed(ingress);
     for (key, value) in object::annotations(class) {
         let key = key.to_ascii_lowercase();
         if key == RESPONSE_HEADERS {
-            let own = object::annotation(ingress, RESPONSE_HEADERS).unwrap_or_default();
-            object::set_annotation(result.to_mut(), &key, Some(&format!("{value}\n{own}")));
+            let ingress_headers = object::annotation(ingress, RESPONSE_HEADERS).unwrap_or_default();
+            object::set_annotation(
+                result.to_mut(),
+                &key,
+                Some(&format!("{value}\n{ingress_headers}")),
+            );
         } else if key.strip_prefix(NGINX).is_some_and(|name| !is_overridden(name)) {
             object::set_annotation(result.to_mut(), &key, Some(value));
         }

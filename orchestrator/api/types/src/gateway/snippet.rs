@@ -53,7 +53,9 @@ pub fn parse(snippet: &str) -> Option<Vec<HeaderChange>> {
             _ => return None,
         };
         for (name, value) in headers {
-            let name = Some(name).filter(|name| is_header_name(name))?;
+            if !is_header_name(name) {
+                return None;
+            }
             changes.push(HeaderChange {
                 operation,
                 name: name.to_owned(),
@@ -94,7 +96,10 @@ fn split_directives(snippet: &str) -> Option<Vec<Vec<String>>> {
                     characters.next_if(|character| !character.is_whitespace() && *character != ';')
                 });
                 let word: String = std::iter::once(first).chain(rest).collect();
-                words.push(Some(word).filter(|word| !word.contains(['{', '}', '\\']))?);
+                if word.contains(['{', '}', '\\']) {
+                    return None;
+                }
+                words.push(word);
             }
         }
     }

@@ -1,8 +1,8 @@
 //! Deterministic names for objects that controllers create.
 //!
-//! Where Kubernetes would use a random suffix, Podium uses a hash of the inputs to the controller's decision, which makes creation
-//! idempotent. If a controller repeats a decision on a stale cache, it requests the same name again and the API server rejects the
-//! duplicate.
+//! Where Kubernetes would use a random suffix, Podium uses a hash of the inputs to the controller's decision, which
+//! makes creation idempotent. If a controller repeats a decision on a stale cache, it requests the same name again and
+//! the API server rejects the duplicate.
 
 use sha2::{Digest as _, Sha256};
 
@@ -26,7 +26,8 @@ pub fn digest(parts: &[&str]) -> String {
         .collect()
 }
 
-/// Joins `base`, `separator` and the first `length` characters of `digest`, truncating `base` so that the result fits in 63 bytes.
+/// Joins `base`, `separator` and the first `length` characters of `digest`, truncating `base` so that the result fits
+/// in 63 bytes.
 #[must_use]
 pub fn join(base: &str, separator: char, digest: &str, length: usize) -> String {
     let suffix: String = digest.chars().take(length).collect();

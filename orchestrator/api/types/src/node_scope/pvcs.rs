@@ -1,7 +1,8 @@
-//! The objects that a node needs for its pods' PVCs: each PVC, its PersistentVolume, the node's VolumeAttachment, and the Secrets for CSI
-//! node calls. Secrets for CSI controller calls are excluded.
+//! The objects that a node needs for its pods' PVCs: each PVC, its PersistentVolume, the node's VolumeAttachment, and
+//! the Secrets for CSI node calls. Secrets for CSI controller calls are excluded.
 //!
-//! A PVC's author can put any volume name in it, so a PersistentVolume is included only if its `claimRef` points back to that PVC.
+//! A PVC's author can put any volume name in it, so a PersistentVolume is included only if its `claimRef` points back
+//! to that PVC.
 
 use std::collections::BTreeSet;
 
@@ -70,7 +71,8 @@ pub fn related_objects(claim: &ObjectKey, node: &str, get: Lookup<'_>) -> BTreeS
     let Some(volume) = get(claim).and_then(|claim| volume_of(&claim, get)) else {
         return BTreeSet::new();
     };
-    let secrets = [STAGE_SECRET, PUBLISH_SECRET, EXPAND_SECRET].map(|it| secret_of(&volume, it));
+    let secrets =
+        [STAGE_SECRET, PUBLISH_SECRET, EXPAND_SECRET].map(|field| secret_of(&volume, field));
     let itself = object::key_of(resources::PERSISTENT_VOLUMES, &volume);
     secrets.into_iter().chain([Some(itself), attachment_of(&volume, node)]).flatten().collect()
 }

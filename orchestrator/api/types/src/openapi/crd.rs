@@ -10,7 +10,7 @@ use crate::schema::structural::{EMBEDDED, INT_OR_STRING, PRESERVE, walk_mut};
 pub(super) fn v3(mut schema: Value) -> Value {
     let metadata = json!({"allOf": [{"$ref": format!("{REFERENCE}{METADATA}")}]});
     walk_mut(&mut schema, &mut |schema| {
-        if is(schema, INT_OR_STRING) && !schema.contains_key("allOf") {
+        if is_true(schema, INT_OR_STRING) && !schema.contains_key("allOf") {
             schema
                 .entry("anyOf")
                 .or_insert_with(|| json!([{"type": "integer"}, {"type": "string"}]));
@@ -20,21 +20,21 @@ pub(super) fn v3(mut schema: Value) -> Value {
     schema
 }
 
-/// Builds the OpenAPI v2 schema. Anything that v2 cannot express is left unconstrained, so that client-side validation never rejects an
-/// object that the server accepts.
+/// Builds the OpenAPI v2 schema. Anything that v2 cannot express is left unconstrained, so that client-side validation
+/// never rejects an object that the server accepts.
 pub(super) fn v2(mut schema: Value) -> Value {
     if !schema.is_object() || schema[PRESERVE] == true {
         return json!({"type": "object"});
     }
     walk_mut(&mut schema, &mut |schema| {
-        let nullable = |name: &Value| {
+        let is_nullable = |name: &Value| {
             let property = name.as_str().and_then(|name| schema.get("properties")?.get(name));
             let property = property.or(schema.get("additionalProperties"));
             property.is_some_and(|property| property["nullable"] == true)
         };
         let required = schema.get("required").and_then(Value::as_array).into_iter().flatten();
-        let required: Vec<Value> = required.filter(|name| !nullable(name)).cloned().collect();
-        if is(schema, "nullable") || is(schema, PRESERVE) {
+        let required: Vec<Value> = required.filter(|name| !is_nullable(name)).cloned().collect();
+        if is_true(schema, "nullable") || is_true(schema, PRESERVE) {
             remove(schema, &["type", "items", "properties"]);
         }
         remove(schema, &["allOf", "anyOf", "oneOf", "not", "nullable", "default", "required"]);
@@ -55,7 +55,7 @@ fn add_meta_fields(
 ) {
     let mut is_root = true;
     walk_mut(schema, &mut |schema| {
-        if is_root || is(schema, EMBEDDED) && has_fields(schema) {
+        if is_root || is_true(schema, EMBEDDED) && has_fields(schema) {
             let properties = child_mut(schema, "properties");
             let mut metadata = metadata.clone();
             metadata["description"] = "Standard object's metadata.".into();
@@ -68,10 +68,12 @@ fn add_meta_fields(
                     .insert(name.to_owned(), json!({"type": "string", "description": description}));
             }
         }
-        if !is_root && is(schema, EMBEDDED) && has_fields(schema) {
+        if !is_root && is_true(schema, EMBEDDED) && has_fields(schema) {
             let required = schema.entry("required").or_insert_with(|| json!([]));
             for name in ["kind", "apiVersion"].map(Value::from) {
-                if let Some(required) = required.as_array_mut().filter(|it| !it.contains(&name)) {
+                if let Some(required) =
+                    required.as_array_mut().filter(|names| !names.contains(&name))
+                {
                     required.push(name);
                 }
             }
@@ -80,10 +82,10 @@ fn add_meta_fields(
     });
 }
 
-fn is(schema: &Map<String, Value>, mark: &str) -> bool {
-    schema.get(mark).is_some_and(|value| *value == true)
+fn is_true(schema: &Map<String, Value>, keyword: &str) -> bool {
+    schema.get(keyword).is_some_and(|value| *value == true)
 }
 
-fn remove(schema: &mut Map<String, Value>, words: &[&str]) {
-    schema.retain(|word, _| !words.contains(&word.as_str()));
+fn remove(schema: &mut Map<String, Value>, keywords: &[&str]) {
+    schema.retain(|keyword, _| !keywords.contains(&keyword.as_str()));
 }

@@ -57,8 +57,8 @@ impl ListeningPorts {
     /// Adds a socket. Of several on one port, the most exposed counts.
     pub fn add(&mut self, port: u16, transport: Transport, exposure: Exposure) {
         if transport.reports(port) {
-            let known = self.0.entry((port, transport)).or_insert(exposure);
-            *known = exposure.max(*known);
+            let recorded = self.0.entry((port, transport)).or_insert(exposure);
+            *recorded = exposure.max(*recorded);
         }
     }
 
@@ -105,8 +105,8 @@ impl fmt::Display for ListeningPorts {
         }
         let mut separator = "";
         for ((port, transport), exposure) in &self.0 {
-            let place = if *exposure == Exposure::LoopbackOnly { ON_LOOPBACK } else { "" };
-            write!(formatter, "{separator}{port}/{}{place}", transport.as_str())?;
+            let suffix = if *exposure == Exposure::LoopbackOnly { ON_LOOPBACK } else { "" };
+            write!(formatter, "{separator}{port}/{}{suffix}", transport.as_str())?;
             separator = ", ";
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! Reads the cause of a failed image pull from its message. `podium_images` writes the messages and cannot depend on this crate, so a test
-//! in the agent checks the round trip.
+//! Reads the cause of a failed image pull from its message. `podium_images` writes the messages and cannot depend on
+//! this crate, so a test in the agent checks the round trip.
 
 /// The reason why a pull from one endpoint (the registry or a mirror) failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

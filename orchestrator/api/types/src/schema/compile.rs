@@ -16,8 +16,8 @@ pub(super) const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMe
 /// Compiles a custom resource's schema. Returns the tree of its types and the type of the root object.
 pub(super) fn compile(definition: &str, schema: &Value) -> (Tree, FieldType) {
     let mut types = Types::default();
-    let root = types.object(definition, schema, true);
-    (Tree::new(types.all), root)
+    let root = types.compile_object(definition, schema, true);
+    (Tree::new(types.compiled), root)
 }
 
 fn field(name: &str, shape: FieldType) -> Field {
@@ -27,65 +27,71 @@ fn field(name: &str, shape: FieldType) -> Field {
 
 #[derive(Default)]
 struct Types {
-    all: Vec<Type>,
+    compiled: Vec<Type>,
     /// For each type copied from the built-in tree: its index there, mapped to its index in this tree.
     borrowed: BTreeMap<usize, usize>,
 }
 
 impl Types {
     /// Copies a built-in field type, and the types that it references, into this tree.
-    fn borrow(&mut self, shape: &FieldType) -> FieldType {
+    fn copy_built_in(&mut self, shape: &FieldType) -> FieldType {
         match shape {
-            FieldType::List(items) => FieldType::List(Box::new(self.borrow(items))),
-            FieldType::Map(values) => FieldType::Map(Box::new(self.borrow(values))),
+            FieldType::List(items) => FieldType::List(Box::new(self.copy_built_in(items))),
+            FieldType::Map(values) => FieldType::Map(Box::new(self.copy_built_in(values))),
             FieldType::Object(index) => {
-                if let Some(known) = self.borrowed.get(index) {
-                    return FieldType::Object(*known);
+                if let Some(copied) = self.borrowed.get(index) {
+                    return FieldType::Object(*copied);
                 }
                 let ty = Tree::built_in().ty(*index);
                 // Reserve the index first, because a type may refer to itself.
-                self.all.push(Type::new(ty.definition.clone(), Vec::new()));
-                let place = self.all.len() - 1;
-                self.borrowed.insert(*index, place);
+                self.compiled.push(Type::new(ty.definition.clone(), Vec::new()));
+                let copy_index = self.compiled.len() - 1;
+                self.borrowed.insert(*index, copy_index);
                 let fields = ty.fields().iter();
-                let fields = fields.map(|it| Field { shape: self.borrow(&it.shape), ..it.clone() });
+                let fields = fields.map(|field| Field {
+                    shape: self.copy_built_in(&field.shape),
+                    ..field.clone()
+                });
                 let fields = fields.collect();
-                self.all[place] = Type::new(ty.definition.clone(), fields);
-                self.all[place].atomic = ty.atomic;
-                FieldType::Object(place)
+                self.compiled[copy_index] = Type::new(ty.definition.clone(), fields);
+                self.compiled[copy_index].atomic = ty.atomic;
+                FieldType::Object(copy_index)
             }
-            plain => plain.clone(),
+            scalar => scalar.clone(),
         }
     }
 
-    fn field(&mut self, name: &str, schema: &Value) -> Field {
-        Field { owners: ownership::of_custom(schema), ..field(name, self.shape(schema)) }
+    fn compile_field(&mut self, name: &str, schema: &Value) -> Field {
+        Field { owners: ownership::of_custom(schema), ..field(name, self.compile_type(schema)) }
     }
 
     /// Compiles an object schema. `is_resource` is whether the object has `apiVersion`, `kind` and `metadata`.
-    fn object(&mut self, definition: &str, schema: &Value, is_resource: bool) -> FieldType {
+    fn compile_object(&mut self, definition: &str, schema: &Value, is_resource: bool) -> FieldType {
         let properties = schema["properties"].as_object().into_iter().flatten();
-        let own = properties.filter(|(name, _)| !is_resource || !HEAD.contains(&name.as_str()));
-        let mut fields: Vec<_> = own.map(|(name, schema)| self.field(name, schema)).collect();
+        let declared =
+            properties.filter(|(name, _)| !is_resource || !HEAD.contains(&name.as_str()));
+        let mut fields: Vec<_> =
+            declared.map(|(name, schema)| self.compile_field(name, schema)).collect();
         if is_resource {
-            let metadata = self.borrow(Tree::built_in().root(METADATA));
+            let metadata = self.copy_built_in(Tree::built_in().root(METADATA));
             let shapes = [FieldType::String, FieldType::String, metadata];
             fields.extend(HEAD.iter().zip(shapes).map(|(name, shape)| field(name, shape)));
         }
         let mut ty = Type::new(definition.to_owned().into(), fields);
         ty.atomic = schema[MAP_TYPE] == "atomic";
-        let others = &schema["additionalProperties"];
-        if others.is_object() || *others == true || schema[PRESERVE] == true {
-            ty.additional = Some(Box::new(self.field("", others)));
+        let additional = &schema["additionalProperties"];
+        if additional.is_object() || *additional == true || schema[PRESERVE] == true {
+            ty.additional = Some(Box::new(self.compile_field("", additional)));
         }
-        self.all.push(ty);
-        FieldType::Object(self.all.len() - 1)
+        self.compiled.push(ty);
+        FieldType::Object(self.compiled.len() - 1)
     }
 
-    fn shape(&mut self, schema: &Value) -> FieldType {
+    /// Compiles the schema of any value. An object that only preserves unknown fields is untyped.
+    fn compile_type(&mut self, schema: &Value) -> FieldType {
         let is_resource = schema[EMBEDDED] == true;
-        let is_set = |word: &&str| !schema[*word].is_null();
-        let is_free = schema[PRESERVE] == true
+        let is_set = |keyword: &&str| !schema[*keyword].is_null();
+        let is_untyped = schema[PRESERVE] == true
             && !is_resource
             && !["properties", "additionalProperties", MAP_TYPE].iter().any(is_set);
         match schema["type"].as_str() {
@@ -94,8 +100,8 @@ impl Types {
             Some("boolean") => FieldType::Bool,
             Some("integer") => FieldType::Int64,
             Some("number") => FieldType::Double,
-            Some("array") => FieldType::List(Box::new(self.shape(&schema["items"]))),
-            Some("object") if !is_free => self.object("", schema, is_resource),
+            Some("array") => FieldType::List(Box::new(self.compile_type(&schema["items"]))),
+            Some("object") if !is_untyped => self.compile_object("", schema, is_resource),
             _ => FieldType::Any,
         }
     }

@@ -1,7 +1,7 @@
 //! Compact in-memory storage of a CRD schema.
 //!
-//! Most of a schema is descriptions, which only OpenAPI documents need, and most CRD versions have no objects. The schema is therefore kept
-//! as compressed text and compiled when the first object arrives.
+//! Most of a schema is descriptions, which only OpenAPI documents need, and most CRD versions have no objects. The
+//! schema is therefore kept as compressed text and compiled when the first object arrives.
 
 use std::io::{Read as _, Write as _};
 use std::sync::OnceLock;
@@ -42,7 +42,8 @@ impl CrdSchema {
             let mut encoder = DeflateEncoder::new(Vec::new(), Compression::fast());
             text = encoder.write_all(&text).and_then(|()| encoder.finish()).expect("in memory");
         }
-        let (digest, compiled) = (Sha256::digest(&text).into(), OnceLock::new());
+        let digest = Sha256::digest(&text).into();
+        let compiled = OnceLock::new();
         Self { definition, digest, text: text.into(), is_compressed, compiled }
     }
 

@@ -44,7 +44,9 @@ impl<'a> Cursor<'a> {
             FieldType::Object(index) => {
                 let ty = self.tree.ty(*index);
                 let field = ty.field(name).or(ty.additional.as_deref())?;
-                let (shape, merge, owners) = (&field.shape, field.merge, &field.owners);
+                let shape = &field.shape;
+                let merge = field.merge;
+                let owners = &field.owners;
                 let is_always_serialized = field.is_always_serialized();
                 Some(Self { shape, merge, owners, is_always_serialized, ..self })
             }
@@ -81,16 +83,17 @@ impl<'a> Cursor<'a> {
 
     /// Whether this object's type belongs to the `podium.dev` group.
     pub(crate) fn is_podium_type(self) -> bool {
-        self.definition().is_some_and(|it| it.starts_with("dev.podium."))
+        self.definition().is_some_and(|name| name.starts_with("dev.podium."))
     }
 
     #[cfg(test)]
     pub(crate) fn field_names(self) -> Vec<&'a str> {
         let FieldType::Object(index) = self.shape else { return Vec::new() };
-        self.tree.ty(*index).fields().iter().map(|it| &*it.name).collect()
+        self.tree.ty(*index).fields().iter().map(|field| &*field.name).collect()
     }
 
-    /// Returns true if Kubernetes always serializes this field when its parent is present, so that an update never counts as adding it.
+    /// Returns true if Kubernetes always serializes this field when its parent is present, so that an update never
+    /// counts as adding it.
     #[must_use]
     pub fn is_always_serialized(self) -> bool {
         self.is_always_serialized
@@ -124,9 +127,9 @@ impl<'a> Cursor<'a> {
     /// Follows field names, descending into lists implicitly: `["spec", "containers", "ports"]`.
     #[must_use]
     pub fn walk(self, path: &[&str]) -> Option<Self> {
-        path.iter().try_fold(self, |place, name| {
-            let place = if place.is_list() { place.item()? } else { place };
-            place.field(name)
+        path.iter().try_fold(self, |cursor, name| {
+            let cursor = if cursor.is_list() { cursor.item()? } else { cursor };
+            cursor.field(name)
         })
     }
 
@@ -147,8 +150,8 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether the retainKeys strategy applies to this object or this list's items, so that fields that the patch does not list are
-    /// removed.
+    /// Whether the retainKeys strategy applies to this object or this list's items, so that fields that the patch does
+    /// not list are removed.
     #[must_use]
     pub fn retain_keys(self) -> bool {
         self.merge.is_some_and(|merge| merge.retain_keys)

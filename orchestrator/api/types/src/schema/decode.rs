@@ -35,7 +35,8 @@ pub struct Decoded {
     pub warnings: Vec<String>,
 }
 
-/// The error for a request body that does not match its kind's schema. `Display` prints only the detail; see [`DecodeError::message`].
+/// The error for a request body that does not match its kind's schema. `Display` prints only the detail; see
+/// [`DecodeError::message`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The body is not valid JSON.
@@ -113,7 +114,8 @@ impl<'de> DeserializeSeed<'de> for Seed<'_, '_> {
 }
 
 impl<'t> Seed<'_, 't> {
-    fn number(self, number: serde_json::Number) -> Option<Value> {
+    /// Decodes a number, and records a mismatch if the field has another type or a smaller range.
+    fn decode_number(self, number: serde_json::Number) -> Option<Value> {
         let fits = match self.shape {
             FieldType::Int32 => number.as_i64().is_some_and(|number| i32::try_from(number).is_ok()),
             FieldType::Int64 => number.is_i64(),
@@ -121,7 +123,7 @@ impl<'t> Seed<'_, 't> {
                 number.as_i64().is_some_and(|number| i32::try_from(number).is_ok())
             }
             FieldType::Double | FieldType::Any => true,
-            FieldType::Quantity => return self.quantity(&number.to_string()),
+            FieldType::Quantity => return self.decode_quantity(&number.to_string()),
             _ => {
                 self.context.mismatch("number", self.shape);
                 return None;
@@ -134,7 +136,7 @@ impl<'t> Seed<'_, 't> {
         Some(Value::Number(number))
     }
 
-    fn quantity(self, text: &str) -> Option<Value> {
+    fn decode_quantity(self, text: &str) -> Option<Value> {
         match Quantity::parse(text.trim()) {
             Ok(quantity) => Some(Value::from(quantity.to_string())),
             Err(error) => {
@@ -144,10 +146,12 @@ impl<'t> Seed<'_, 't> {
         }
     }
 
-    fn text(self, text: String) -> Option<Value> {
-        let printed = match self.shape {
+    /// Decodes a string into the canonical form of the field's type, and records an error if it is not valid for that
+    /// type.
+    fn decode_string(self, text: String) -> Option<Value> {
+        let canonical = match self.shape {
             FieldType::String | FieldType::IntOrString | FieldType::Any => text,
-            FieldType::Quantity => return self.quantity(&text),
+            FieldType::Quantity => return self.decode_quantity(&text),
             FieldType::Time | FieldType::MicroTime => {
                 let Some(time) = time::parse_time(&text) else {
                     let reason = format!(
@@ -165,8 +169,8 @@ impl<'t> Seed<'_, 't> {
             }
             FieldType::Bytes => match check_base64(&text) {
                 Ok(text) => text,
-                Err(reason) => {
-                    self.context.unreadable(&reason);
+                Err(error) => {
+                    self.context.unreadable(&error.to_string());
                     return None;
                 }
             },
@@ -175,10 +179,12 @@ impl<'t> Seed<'_, 't> {
                 return None;
             }
         };
-        Some(Value::String(printed))
+        Some(Value::String(canonical))
     }
 
-    fn fields<'de, A: MapAccess<'de>>(
+    /// Decodes an object with the type at `index` in the tree. Unknown and duplicate fields are reported, and nulls are
+    /// dropped.
+    fn decode_struct<'de, A: MapAccess<'de>>(
         self,
         index: usize,
         mut map: A,
@@ -193,7 +199,8 @@ impl<'t> Seed<'_, 't> {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let (name, shape): (&'t str, _) = (&field.name, &field.shape);
+            let name: &'t str = &field.name;
+            let shape = &field.shape;
             if seen.contains(&name) {
                 self.context.report_field("duplicate", name);
             }
@@ -209,7 +216,8 @@ impl<'t> Seed<'_, 't> {
         Ok(object)
     }
 
-    fn entries<'de, A: MapAccess<'de>>(
+    /// Decodes a map whose values have the type `shape`. A null becomes the zero value.
+    fn decode_map<'de, A: MapAccess<'de>>(
         self,
         shape: &'t FieldType,
         mut map: A,
@@ -251,23 +259,23 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 
     fn visit_i64<E>(self, value: i64) -> Result<Self::Value, E> {
-        Ok(self.number(value.into()))
+        Ok(self.decode_number(value.into()))
     }
 
     fn visit_u64<E>(self, value: u64) -> Result<Self::Value, E> {
-        Ok(self.number(value.into()))
+        Ok(self.decode_number(value.into()))
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Self::Value, E> {
-        Ok(serde_json::Number::from_f64(value).and_then(|number| self.number(number)))
+        Ok(serde_json::Number::from_f64(value).and_then(|number| self.decode_number(number)))
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Self::Value, E> {
-        Ok(self.text(value.to_owned()))
+        Ok(self.decode_string(value.to_owned()))
     }
 
     fn visit_string<E>(self, value: String) -> Result<Self::Value, E> {
-        Ok(self.text(value))
+        Ok(self.decode_string(value))
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
@@ -297,8 +305,10 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let object = match self.shape {
-            FieldType::Object(index) | FieldType::Either(index, _) => self.fields(*index, map)?,
-            FieldType::Map(shape) => self.entries(shape, map)?,
+            FieldType::Object(index) | FieldType::Either(index, _) => {
+                self.decode_struct(*index, map)?
+            }
+            FieldType::Map(shape) => self.decode_map(shape, map)?,
             FieldType::Any => {
                 let mut object = Map::new();
                 while let Some((key, value)) = map.next_entry()? {
@@ -316,19 +326,26 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 }
 
+/// Invalid base64, with Go's message.
+#[derive(Debug, thiserror::Error)]
+#[error("illegal base64 data at input byte {offset}")]
+struct Base64Error {
+    offset: usize,
+    source: base64::DecodeError,
+}
+
 /// Validates base64 and strips its line breaks.
-fn check_base64(text: &str) -> Result<String, String> {
+fn check_base64(text: &str) -> Result<String, Base64Error> {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
     let text: String = text.chars().filter(|c| !matches!(c, '\r' | '\n')).collect();
-    match STANDARD.decode(&text) {
-        Ok(_) => Ok(text),
-        Err(
-            base64::DecodeError::InvalidByte(at, _)
-            | base64::DecodeError::InvalidLastSymbol { offset: at, .. },
-        ) => Err(format!("illegal base64 data at input byte {at}")),
-        Err(_) => Err(format!("illegal base64 data at input byte {}", text.len())),
-    }
+    let Err(source) = STANDARD.decode(&text) else { return Ok(text) };
+    let offset = match source {
+        base64::DecodeError::InvalidByte(offset, _)
+        | base64::DecodeError::InvalidLastSymbol { offset, .. } => offset,
+        _ => text.len(),
+    };
+    Err(Base64Error { offset, source })
 }
 
 /// The Go zero value that replaces a null in a list or a map.

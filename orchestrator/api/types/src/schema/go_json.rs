@@ -1,5 +1,6 @@
-//! Adds the fields that Go serializes even when they are unset, such as `"lastTimestamp":null` and `"metadata":{}`. Untyped clients index
-//! into them. They are added to responses and not stored, which also covers the objects of earlier releases.
+//! Adds the fields that Go serializes even when they are unset, such as `"lastTimestamp":null` and `"metadata":{}`.
+//! Untyped clients index into them. They are added to responses and not stored, which also covers the objects of
+//! earlier releases.
 
 use super::Schema;
 use super::tree::{Field, FieldType, Tree, Type};
@@ -30,8 +31,8 @@ impl<'a> UnsetFields<'a> {
     }
 
     fn fields(self) -> impl Iterator<Item = &'a Field> {
-        let all = self.ty.into_iter().flat_map(Type::always_serialized).enumerate();
-        all.filter(move |(position, _)| self.seen & (1 << position) == 0).map(|(_, field)| field)
+        let fields = self.ty.into_iter().flat_map(Type::always_serialized).enumerate();
+        fields.filter(move |(position, _)| self.seen & (1 << position) == 0).map(|(_, field)| field)
     }
 }
 
@@ -62,6 +63,8 @@ struct Copier<'a> {
 }
 
 impl<'a> Copier<'a> {
+    /// Copies the next value from the input to the output, and completes the structs in it. Returns `None` if the input
+    /// is malformed.
     fn copy_value(&mut self, shape: &FieldType) -> Option<()> {
         match shape {
             FieldType::Object(index) if self.copy_if('{') => {
@@ -87,6 +90,7 @@ impl<'a> Copier<'a> {
         Some(())
     }
 
+    /// Copies the fields of a struct after its opening brace, and appends the always serialized ones that it lacks.
     fn copy_struct(&mut self, ty: &Type) -> Option<()> {
         let mut unset = UnsetFields::new(Some(ty));
         while !self.rest.starts_with('}') {

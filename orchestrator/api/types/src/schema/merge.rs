@@ -1,7 +1,8 @@
 //! Strategic merge patch strategies and merge keys of fields.
 //!
-//! k8s-openapi's schema lacks these Kubernetes markers, so each kind's definition lists them for its own types. Unlisted lists are replaced
-//! entirely. Tests compare them with k8s-openapi's typed merge, which is generated from the same markers.
+//! k8s-openapi's schema lacks these Kubernetes markers, so each kind's definition lists them for its own types.
+//! Unlisted lists are replaced entirely. Tests compare them with k8s-openapi's typed merge, which is generated from the
+//! same markers.
 
 use crate::kinds;
 
@@ -16,7 +17,8 @@ pub struct Merge {
     pub(crate) retain_keys: bool,
 }
 
-/// A type's short name, one of its fields, and that field's patch strategy. Served types with the same short name have the same strategies.
+/// A type's short name, one of its fields, and that field's patch strategy. Served types with the same short name have
+/// the same strategies.
 pub type MergeMarker = (&'static str, &'static str, Merge);
 
 /// The patch strategy of a list whose items are merged by `key`.
@@ -24,7 +26,8 @@ pub(crate) const fn by(key: &'static str) -> Merge {
     Merge { key: Some(key), merge: true, retain_keys: false }
 }
 
-/// The patch strategy of a list whose items are merged by `key` with retainKeys: an item's fields that the patch does not list are removed.
+/// The patch strategy of a list whose items are merged by `key` with retainKeys: an item's fields that the patch does
+/// not list are removed.
 pub(crate) const fn retaining(key: &'static str) -> Merge {
     Merge { key: Some(key), merge: true, retain_keys: true }
 }
@@ -43,8 +46,8 @@ const METADATA: [MergeMarker; 2] =
 
 /// Looks up the patch strategy of a type's field.
 pub(crate) fn merge_of(ty: &str, field: &str) -> Option<Merge> {
-    let own = kinds::served().iter().filter(|resource| resource.is_stored_form());
-    let own = own.flat_map(|resource| resource.definition.merge_marks);
-    let mut marks = METADATA.iter().chain(own);
+    let stored = kinds::served().iter().filter(|resource| resource.is_stored_form());
+    let stored = stored.flat_map(|resource| resource.definition.merge_marks);
+    let mut marks = METADATA.iter().chain(stored);
     marks.find(|(owner, name, _)| *owner == ty && *name == field).map(|(.., merge)| *merge)
 }

@@ -6,13 +6,15 @@ use super::Schema;
 use super::tree::{FieldType, Tree};
 
 impl Schema {
-    /// Returns the outline. Fields that may have several types, and recursive ones, are marked as int-or-string, which CEL reads as `dyn`.
+    /// Returns the outline. Fields that may have several types, and recursive ones, are marked as int-or-string, which
+    /// CEL reads as `dyn`.
     #[must_use]
     pub fn outline(&self) -> Value {
         describe(self.tree(), self.root(), &mut Vec::new())
     }
 }
 
+/// Returns the outline of a type. `ancestors` are the object types that enclose it, which end the recursion.
 fn describe(tree: &Tree, shape: &FieldType, ancestors: &mut Vec<usize>) -> Value {
     match shape {
         FieldType::String => json!({"type": "string"}),

@@ -133,28 +133,29 @@ struct OwnershipMarkers {
 
 /// Adds the declared list and map types to the built-in tree.
 pub(super) fn complete(types: &mut [Type]) {
-    let declared = read(include_str!("../../build/owners.txt"));
+    let declared = parse_markers(include_str!("../../build/owners.txt"));
     for ty in types {
-        let own = !ty.definition.starts_with("io.k8s.");
+        let is_podium_type = !ty.definition.starts_with("io.k8s.");
         let declared = declared.get(&*ty.definition);
         ty.atomic = declared.is_some_and(|declared| declared.atomic);
         for field in ty.fields_mut() {
             let owners = declared.and_then(|declared| declared.fields.get(&*field.name).cloned());
-            let follows = || field.merge.filter(|_| own).map(Owners::of_merge);
-            field.owners = owners.or_else(follows).unwrap_or_default();
+            let derived = || if is_podium_type { field.merge.map(Owners::of_merge) } else { None };
+            field.owners = owners.or_else(derived).unwrap_or_default();
         }
     }
 }
 
-fn read(text: &'static str) -> BTreeMap<&'static str, OwnershipMarkers> {
-    let mut all = BTreeMap::<_, OwnershipMarkers>::new();
-    let mut present = "";
+/// Parses `build/owners.txt`, in which each type's line is followed by an indented line for each field.
+fn parse_markers(text: &'static str) -> BTreeMap<&'static str, OwnershipMarkers> {
+    let mut markers = BTreeMap::<_, OwnershipMarkers>::new();
+    let mut current_type = "";
     for line in text.lines() {
         let mut words = line.trim_start().split(' ');
         let name = words.next().unwrap_or_default();
         if !line.starts_with(' ') {
-            present = name;
-            all.entry(present).or_default().atomic = words.next() == Some("whole");
+            current_type = name;
+            markers.entry(current_type).or_default().atomic = words.next() == Some("whole");
             continue;
         }
         let words: Vec<_> = words.collect();
@@ -162,15 +163,15 @@ fn read(text: &'static str) -> BTreeMap<&'static str, OwnershipMarkers> {
             ["whole"] => Owners::Atomic,
             ["granular"] => Owners::Granular,
             ["set"] => Owners::Values,
-            _ => Owners::items(words.into_iter().map(key).collect()),
+            _ => Owners::items(words.into_iter().map(parse_key).collect()),
         };
-        all.entry(present).or_default().fields.insert(name, owners);
+        markers.entry(current_type).or_default().fields.insert(name, owners);
     }
-    all
+    markers
 }
 
 /// Parses a key field and its optional default, such as `protocol="TCP"`.
-fn key(text: &'static str) -> ItemKey {
+fn parse_key(text: &'static str) -> ItemKey {
     let (name, default) =
         text.split_once('=').map_or((text, None), |(name, value)| (name, Some(value)));
     let default = default.map(|text| serde_json::from_str(text).expect("JSON in owners.txt"));

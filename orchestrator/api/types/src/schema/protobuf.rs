@@ -1,12 +1,13 @@
 //! Decoder for Kubernetes protobuf request bodies, which kubectl and Helm use for most objects that they create.
 //!
-//! A body is a four-byte magic number and a `runtime.Unknown` envelope with the type and the object's message. The kind's schema is used to
-//! convert the message to the JSON that the client would have sent, which is then checked as usual. The encodings differ as follows:
+//! A body is a four-byte magic number and a `runtime.Unknown` envelope with the type and the object's message. The
+//! kind's schema is used to convert the message to the JSON that the client would have sent, which is then checked as
+//! usual. The encodings differ as follows:
 //!
 //! - Structs that are inline in JSON are nested messages ([`Wire::way`]).
 //! - Go encodes zero values for unset fields, which JSON omits ([`Wire::zero_is_none`]).
-//! - An unknown field has no name, so it is emitted under its number for [`super::check`] to report. Empty ones are skipped, because newer
-//!   clients encode zero values for fields that they do not use.
+//! - An unknown field has no name, so it is emitted under its number for [`super::check`] to report. Empty ones are
+//!   skipped, because newer clients encode zero values for fields that they do not use.
 
 pub(super) mod write;
 
@@ -93,7 +94,7 @@ pub fn read_protobuf(kind: &Kind, body: &[u8]) -> Result<Value, ProtobufError> {
     {
         let tree = kind.schema.tree();
         object = Reader { tree, depth: 0, unknown: 0, weight_bytes: 0 }
-            .object(*index, envelope.message)?;
+            .read_object(*index, envelope.message)?;
     }
     for (name, text) in [("apiVersion", envelope.api_version), ("kind", envelope.kind)] {
         if !text.is_empty() {
@@ -112,14 +113,15 @@ struct Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
+    /// Parses a body's `runtime.Unknown`, whose fields are the type (1), the object (2) and the content encoding (3).
     fn read(body: &'a [u8]) -> Result<Self, ProtobufError> {
         let body = body.strip_prefix(MAGIC).ok_or(ProtobufError::Magic)?;
         let mut envelope = Self::default();
         for field in Fields::of(body) {
             match field? {
-                (1, WireValue::Bytes(what)) => {
-                    envelope.api_version = text(part(what, 1)?)?;
-                    envelope.kind = text(part(what, 2)?)?;
+                (1, WireValue::Bytes(type_meta)) => {
+                    envelope.api_version = read_string(find_part(type_meta, 1)?)?;
+                    envelope.kind = read_string(find_part(type_meta, 2)?)?;
                 }
                 (2, WireValue::Bytes(message)) => envelope.message = message,
                 (3, WireValue::Bytes(encoding)) if !encoding.is_empty() => {
@@ -151,7 +153,7 @@ impl<'t> Reader<'t> {
         Ok(())
     }
 
-    fn object(
+    fn read_object(
         &mut self,
         index: usize,
         message: &[u8],
@@ -162,13 +164,14 @@ impl<'t> Reader<'t> {
         self.charge(decoded_size::MAP_BYTES)?;
         self.depth += 1;
         let mut object = Map::new();
-        self.fields(self.tree.ty(index), 0, message, &mut object)?;
+        self.read_fields(self.tree.ty(index), 0, message, &mut object)?;
         self.depth -= 1;
         Ok(object)
     }
 
-    /// Decodes the fields of an object's message or, given a path of field numbers, those of a struct that is inline in JSON.
-    fn fields(
+    /// Decodes the fields of an object's message or, given a path of field numbers, those of a struct that is inline in
+    /// JSON.
+    fn read_fields(
         &mut self,
         ty: &'t Type,
         number_path: u32,
@@ -177,12 +180,13 @@ impl<'t> Reader<'t> {
     ) -> Result<(), ProtobufError> {
         for field in Fields::of(message) {
             let (number, raw) = field?;
-            match (find(ty, number_path, number), raw) {
+            match (find_field(ty, number_path, number), raw) {
                 (FieldLookup::Field(field), raw) => {
-                    self.field(field, raw, object).map_err(|error| error.within(&field.name))?;
+                    self.read_field(field, raw, object)
+                        .map_err(|error| error.within(&field.name))?;
                 }
                 (FieldLookup::Inline(number_path), WireValue::Bytes(message)) => {
-                    self.fields(ty, number_path, message, object)?;
+                    self.read_fields(ty, number_path, message, object)?;
                 }
                 (_, WireValue::Number(0) | WireValue::Fixed(0) | WireValue::Bytes([])) => {}
                 _ if self.unknown == UNKNOWN_FIELDS_MAX => {}
@@ -196,7 +200,7 @@ impl<'t> Reader<'t> {
     }
 
     /// Decodes one occurrence of a field. Lists and maps accumulate; for other fields the last occurrence wins.
-    fn field(
+    fn read_field(
         &mut self,
         field: &'t Field,
         raw: WireValue<'_>,
@@ -214,15 +218,15 @@ impl<'t> Reader<'t> {
                             list.push(number?.cast_signed().into());
                         }
                     }
-                    (shape, raw) => list.push(self.value(shape, raw)?),
+                    (shape, raw) => list.push(self.read_value(shape, raw)?),
                 }
             }
             FieldType::Map(shape) => {
                 let WireValue::Bytes(entry) = raw else { return Err(mismatch()) };
                 self.charge(decoded_size::ITEM_BYTES)?;
-                let key = text(part(entry, 1)?)?;
-                let value = match part(entry, 2)? {
-                    Some(raw) => self.value(shape, raw).map_err(|error| error.within(&key))?,
+                let key = read_string(find_part(entry, 1)?)?;
+                let value = match find_part(entry, 2)? {
+                    Some(raw) => self.read_value(shape, raw).map_err(|error| error.within(&key))?,
                     None => Value::Null,
                 };
                 let map = object.entry(name()).or_insert_with(|| Value::Object(Map::new()));
@@ -231,7 +235,7 @@ impl<'t> Reader<'t> {
                 }
             }
             shape => {
-                let value = self.value(shape, raw)?;
+                let value = self.read_value(shape, raw)?;
                 if field.wire.zero_is_none && is_zero(&value) {
                     object.remove(&*field.name);
                 } else {
@@ -242,7 +246,13 @@ impl<'t> Reader<'t> {
         Ok(())
     }
 
-    fn value(&mut self, shape: &'t FieldType, raw: WireValue<'_>) -> Result<Value, ProtobufError> {
+    /// Converts one wire value to the JSON of its field type. Times, quantities, unions and raw JSON are wrapped in
+    /// small messages.
+    fn read_value(
+        &mut self,
+        shape: &'t FieldType,
+        raw: WireValue<'_>,
+    ) -> Result<Value, ProtobufError> {
         self.charge(decoded_size::ITEM_BYTES)?;
         Ok(match (shape, raw) {
             (FieldType::Bool, WireValue::Number(number)) => (number != 0).into(),
@@ -250,38 +260,38 @@ impl<'t> Reader<'t> {
                 number.cast_signed().into()
             }
             (FieldType::Double, WireValue::Fixed(bits)) => structural::number(f64::from_bits(bits)),
-            (FieldType::String, raw @ WireValue::Bytes(_)) => text(Some(raw))?.into(),
+            (FieldType::String, raw @ WireValue::Bytes(_)) => read_string(Some(raw))?.into(),
             (FieldType::Bytes, WireValue::Bytes(bytes)) => STANDARD.encode(bytes).into(),
             (FieldType::Time | FieldType::MicroTime, WireValue::Bytes(message)) => {
                 read_time(message)?
             }
             (FieldType::Quantity, WireValue::Bytes(message)) => {
-                match text(part(message, 1)?)?.as_str() {
+                match read_string(find_part(message, 1)?)?.as_str() {
                     "" => "0".into(),
                     quantity => quantity.into(),
                 }
             }
-            (FieldType::IntOrString, WireValue::Bytes(message)) => match part(message, 1)? {
-                None | Some(WireValue::Number(0)) => number(part(message, 2)?)?.into(),
-                Some(_) => text(part(message, 3)?)?.into(),
+            (FieldType::IntOrString, WireValue::Bytes(message)) => match find_part(message, 1)? {
+                None | Some(WireValue::Number(0)) => read_integer(find_part(message, 2)?)?.into(),
+                Some(_) => read_string(find_part(message, 3)?)?.into(),
             },
             (FieldType::Any, WireValue::Bytes(message)) => {
-                if let Some(WireValue::Bytes(json)) = part(message, 1)? {
+                if let Some(WireValue::Bytes(json)) = find_part(message, 1)? {
                     self.charge(decoded_size::of_json(json))?;
                 }
                 read_json(message)?
             }
             (FieldType::Object(index), WireValue::Bytes(message)) => {
-                Value::Object(self.object(*index, message)?)
+                Value::Object(self.read_object(*index, message)?)
             }
             (FieldType::Either(index, other), WireValue::Bytes(message)) => {
-                self.either(*index, *other, message)?
+                self.read_union(*index, *other, message)?
             }
             // A nested list is a named type in Go, and a wrapper message in protobuf.
             (FieldType::List(shape), WireValue::Bytes(message)) => {
                 let mut items = Vec::new();
                 for field in Fields::of(message) {
-                    items.push(self.value(shape, field?.1)?);
+                    items.push(self.read_value(shape, field?.1)?);
                 }
                 Value::Array(items)
             }
@@ -289,18 +299,23 @@ impl<'t> Reader<'t> {
         })
     }
 
-    /// Decodes a union, which has one field per variant. A list is never valid in place of a schema, so its items are skipped.
-    fn either(
+    /// Decodes a union, which has one field per variant. A list is never valid in place of a schema, so its items are
+    /// skipped.
+    fn read_union(
         &mut self,
         index: usize,
         other: AlternativeType,
         message: &[u8],
     ) -> Result<Value, ProtobufError> {
-        let object = if other == AlternativeType::Bool { 2 } else { 1 };
-        match (part(message, object)?, other) {
-            (Some(WireValue::Bytes(message)), _) => self.object(index, message).map(Value::Object),
+        let object_field = if other == AlternativeType::Bool { 2 } else { 1 };
+        match (find_part(message, object_field)?, other) {
+            (Some(WireValue::Bytes(message)), _) => {
+                self.read_object(index, message).map(Value::Object)
+            }
             (Some(_), _) => Err(mismatch()),
-            (None, AlternativeType::Bool) => Ok((number(part(message, 1)?)? != 0).into()),
+            (None, AlternativeType::Bool) => {
+                Ok((read_integer(find_part(message, 1)?)? != 0).into())
+            }
             (None, AlternativeType::List) => Ok(Value::Array(Vec::new())),
         }
     }
@@ -313,16 +328,18 @@ enum FieldLookup<'t> {
     Nothing,
 }
 
-fn find(ty: &Type, number_path: u32, number: u32) -> FieldLookup<'_> {
+/// Looks up field `number` of the message at `number_path`. It is either a JSON field, or an inline struct that
+/// contains some.
+fn find_field(ty: &Type, number_path: u32, number: u32) -> FieldLookup<'_> {
     let Ok(number) = u8::try_from(number) else { return FieldLookup::Nothing };
     let number_path = number_path << u8::BITS | u32::from(number);
-    let below = |field: &Field| {
+    let is_inside = |field: &Field| {
         (1..u32::BITS / u8::BITS)
             .any(|up| field.wire.number_path >> up.saturating_mul(u8::BITS) == number_path)
     };
     if let Some(field) = ty.fields().iter().find(|field| field.wire.number_path == number_path) {
         FieldLookup::Field(field)
-    } else if ty.fields().iter().any(below) {
+    } else if ty.fields().iter().any(is_inside) {
         FieldLookup::Inline(number_path)
     } else {
         FieldLookup::Nothing
@@ -343,18 +360,18 @@ pub(super) fn is_zero(value: &Value) -> bool {
 }
 
 /// Finds a field by number in a small message.
-fn part(message: &[u8], number: u32) -> Result<Option<WireValue<'_>>, Truncated> {
-    let mut found = None;
+fn find_part(message: &[u8], number: u32) -> Result<Option<WireValue<'_>>, Truncated> {
+    let mut last = None;
     for field in Fields::of(message) {
-        let (at, raw) = field?;
-        if at == number {
-            found = Some(raw);
+        let (field_number, raw) = field?;
+        if field_number == number {
+            last = Some(raw);
         }
     }
-    Ok(found)
+    Ok(last)
 }
 
-fn text(raw: Option<WireValue<'_>>) -> Result<String, ProtobufError> {
+fn read_string(raw: Option<WireValue<'_>>) -> Result<String, ProtobufError> {
     let bytes = match raw {
         None => return Ok(String::new()),
         Some(WireValue::Bytes(bytes)) => bytes,
@@ -364,7 +381,7 @@ fn text(raw: Option<WireValue<'_>>) -> Result<String, ProtobufError> {
     Ok(text.to_owned())
 }
 
-fn number(raw: Option<WireValue<'_>>) -> Result<i64, ProtobufError> {
+fn read_integer(raw: Option<WireValue<'_>>) -> Result<i64, ProtobufError> {
     match raw {
         None => Ok(0),
         Some(WireValue::Number(number)) => Ok(number.cast_signed()),
@@ -377,7 +394,8 @@ fn read_time(message: &[u8]) -> Result<Value, ProtobufError> {
     if message.is_empty() {
         return Ok(Value::Null);
     }
-    let (seconds, nanoseconds) = (number(part(message, 1)?)?, number(part(message, 2)?)?);
+    let seconds = read_integer(find_part(message, 1)?)?;
+    let nanoseconds = read_integer(find_part(message, 2)?)?;
     let seconds = seconds.clamp(time::EARLIEST.as_second(), time::LATEST.as_second());
     let nanoseconds = i32::try_from(nanoseconds).ok();
     let when = nanoseconds.and_then(|nanoseconds| Timestamp::new(seconds, nanoseconds).ok());
@@ -387,7 +405,7 @@ fn read_time(message: &[u8]) -> Result<Value, ProtobufError> {
 
 /// JSON inside a message (`FieldsV1`, `RawExtension`).
 fn read_json(message: &[u8]) -> Result<Value, ProtobufError> {
-    match part(message, 1)? {
+    match find_part(message, 1)? {
         None | Some(WireValue::Bytes([])) => Ok(Value::Null),
         Some(WireValue::Bytes(json)) => serde_json::from_slice(json)
             .map_err(|_| ProtobufError::new("the field does not hold JSON")),

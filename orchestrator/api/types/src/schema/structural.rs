@@ -1,7 +1,7 @@
 //! Compiled structural schemas of custom resources, without descriptions (KEP-2335).
 //!
-//! An object is pruned during decoding, then defaulted, then validated. CRD validation checks that a schema is structural. This module
-//! accepts any schema and ignores invalid keywords.
+//! An object is pruned during decoding, then defaulted, then validated. CRD validation checks that a schema is
+//! structural. This module accepts any schema and ignores invalid keywords.
 
 mod check;
 mod constraints;
@@ -15,7 +15,7 @@ use super::decoded_size;
 use crate::validation::{Path, entries};
 use constraints::Constraint;
 
-pub(crate) use check::is_bounded;
+pub(crate) use check::check_bounds;
 pub(crate) use constraints::TYPES;
 pub(crate) use formats::is_known_format;
 pub(crate) use pattern::Patterns;
@@ -30,7 +30,8 @@ pub(crate) const RULES: &str = "x-kubernetes-validations";
 /// The fields that every API object has, regardless of its schema.
 pub(crate) const HEAD: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// Maximum estimated size of an object after defaulting: the sum of a request body's limits for maps and lists and for strings.
+/// Maximum estimated size of an object after defaulting: the sum of a request body's limits for maps and lists and for
+/// strings.
 const WEIGHT_MAX_BYTES: usize = decoded_size::BYTES_MAX + (4 << 20);
 
 /// The schema of one value.
@@ -58,35 +59,39 @@ pub(crate) struct Node {
 impl Node {
     /// Compiles the schema of a root object.
     pub(crate) fn root(schema: &Value) -> Self {
-        Self { is_resource: true, ..Self::of(schema, &mut Patterns::default()) }
+        Self { is_resource: true, ..Self::compile(schema, &mut Patterns::default()) }
     }
 
     /// Compiles the schema of any value.
-    pub(crate) fn of(schema: &Value, patterns: &mut Patterns) -> Self {
+    pub(crate) fn compile(schema: &Value, patterns: &mut Patterns) -> Self {
         let properties = schema["properties"].as_object().into_iter().flatten();
         let mut properties: Box<[(Box<str>, Self)]> = properties
-            .map(|(name, schema)| (name.as_str().into(), Self::of(schema, patterns)))
+            .map(|(name, schema)| (name.as_str().into(), Self::compile(schema, patterns)))
             .collect();
         properties.sort_unstable_by(|a, b| a.0.cmp(&b.0));
         let additional = match &schema["additionalProperties"] {
             Value::Null => None,
             Value::Bool(_) => Some(Box::new(Self { nullable: true, ..Self::default() })),
-            schema => Some(Box::new(Self::of(schema, patterns))),
+            schema => Some(Box::new(Self::compile(schema, patterns))),
         };
-        let items = schema.get("items").map(|schema| Box::new(Self::of(schema, patterns)));
-        let below = properties.iter().map(|(_, node)| node);
-        let mut below = below.chain(additional.as_deref()).chain(items.as_deref());
-        let has_defaults = below.any(|node| node.has_defaults || node.default.is_some());
+        let items = schema.get("items").map(|schema| Box::new(Self::compile(schema, patterns)));
+        let children = properties.iter().map(|(_, node)| node);
+        let mut children = children.chain(additional.as_deref()).chain(items.as_deref());
+        let has_defaults = children.any(|node| node.has_defaults || node.default.is_some());
         Self {
             ty: constraints::type_of(schema),
-            constraints: constraints::of(schema, patterns),
+            constraints: constraints::compile(schema, patterns),
             nullable: schema["nullable"] == true,
             preserves: schema[PRESERVE] == true,
             is_resource: schema[EMBEDDED] == true,
             has_defaults,
-            default: schema.get("default").filter(|it| !it.is_null()).map(plain).map(Box::new),
+            default: schema
+                .get("default")
+                .filter(|default| !default.is_null())
+                .map(plain)
+                .map(Box::new),
             defaulted: (0..properties.len())
-                .filter(|at| properties[*at].1.default.is_some())
+                .filter(|index| properties[*index].1.default.is_some())
                 .collect(),
             properties,
             additional,
@@ -96,8 +101,9 @@ impl Node {
 
     /// The schema of a declared property.
     pub(crate) fn property(&self, name: &str) -> Option<&Self> {
-        let at = self.properties.binary_search_by(|(known, _)| (**known).cmp(name)).ok()?;
-        Some(&self.properties[at].1)
+        let index =
+            self.properties.binary_search_by(|(property, _)| (**property).cmp(name)).ok()?;
+        Some(&self.properties[index].1)
     }
 
     /// The schema of a declared property, or else of additionalProperties.
@@ -115,7 +121,7 @@ pub(super) fn number(number: f64) -> Value {
 /// Normalizes all integral floats in a value to integers, so that equivalent values compare equal.
 pub(super) fn settle_numbers(value: &mut Value) {
     match value {
-        Value::Number(given) if given.is_f64() => *value = number(given.as_f64().unwrap_or(0.0)),
+        Value::Number(float) if float.is_f64() => *value = number(float.as_f64().unwrap_or(0.0)),
         Value::Array(items) => items.iter_mut().for_each(settle_numbers),
         Value::Object(map) => map.values_mut().for_each(settle_numbers),
         _ => {}
@@ -130,15 +136,15 @@ pub(crate) fn plain(value: &Value) -> Value {
 }
 
 /// Visits a schema and the schemas of all nested values, each with its path.
-pub(crate) fn walk(schema: &Value, path: &Path<'_>, take: &mut dyn FnMut(&Value, &Path<'_>)) {
-    take(schema, path);
+pub(crate) fn walk(schema: &Value, path: &Path<'_>, visit: &mut dyn FnMut(&Value, &Path<'_>)) {
+    visit(schema, path);
     let properties = path.child("properties");
     for (name, schema) in entries(schema, "properties") {
-        walk(schema, &properties.key(name), take);
+        walk(schema, &properties.key(name), visit);
     }
-    for word in ["items", "additionalProperties"] {
-        if schema[word].is_object() {
-            walk(&schema[word], &path.child(word), take);
+    for keyword in ["items", "additionalProperties"] {
+        if schema[keyword].is_object() {
+            walk(&schema[keyword], &path.child(keyword), visit);
         }
     }
 }
@@ -147,8 +153,8 @@ pub(crate) fn walk(schema: &Value, path: &Path<'_>, take: &mut dyn FnMut(&Value,
 pub(crate) fn walk_mut(schema: &mut Value, change: &mut dyn FnMut(&mut Map<String, Value>)) {
     let Value::Object(schema) = schema else { return };
     change(schema);
-    for (word, below) in schema {
-        match (word.as_str(), below) {
+    for (keyword, child) in schema {
+        match (keyword.as_str(), child) {
             ("properties", Value::Object(properties)) => {
                 properties.values_mut().for_each(|schema| walk_mut(schema, change));
             }

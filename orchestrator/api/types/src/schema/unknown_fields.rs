@@ -1,7 +1,7 @@
 //! Preserves the fields of a stored object that a newer Podium release wrote and that this release does not know.
 //!
-//! Decoding and typed clients both drop the fields that they do not know. During an upgrade or a rollback, an update must not remove such
-//! fields from the stored object.
+//! Decoding and typed clients both drop the fields that they do not know. During an upgrade or a rollback, an update
+//! must not remove such fields from the stored object.
 
 use serde_json::{Map, Value};
 
@@ -20,8 +20,8 @@ const ITEM_KEYS: [(&str, &str); 9] = [
     ("Room", "disk"),
 ];
 
-/// The fields of an object that this release's built-in schema does not know. Custom resources have none, because their schema is the same
-/// on every server.
+/// The fields of an object that this release's built-in schema does not know. Custom resources have none, because their
+/// schema is the same on every server.
 #[derive(Debug, Clone, Copy)]
 pub struct UnknownFields<'a> {
     schema: &'a Schema,
@@ -45,7 +45,8 @@ impl<'a> UnknownFields<'a> {
         !self.schema.is_custom() && self.occur_at(Cursor::root(self.schema), object)
     }
 
-    /// Copies the unknown fields of `source` into `object`. Skips those whose parent or list item no longer exists in `object`.
+    /// Copies the unknown fields of `source` into `object`. Skips those whose parent or list item no longer exists in
+    /// `object`.
     pub fn preserve(self, object: &mut Value, source: &Value) {
         if self.occur_in(source) {
             self.copy(Cursor::root(self.schema), object, source);
@@ -61,11 +62,11 @@ impl<'a> UnknownFields<'a> {
         match value {
             Value::Object(fields) => fields.iter().any(|(name, value)| {
                 self.is_unknown(cursor, name)
-                    || cursor.field(name).is_some_and(|it| self.occur_at(it, value))
+                    || cursor.field(name).is_some_and(|child| self.occur_at(child, value))
             }),
-            Value::Array(items) => {
-                cursor.item().is_some_and(|item| items.iter().any(|it| self.occur_at(item, it)))
-            }
+            Value::Array(items) => cursor
+                .item()
+                .is_some_and(|item| items.iter().any(|value| self.occur_at(item, value))),
             _ => false,
         }
     }
@@ -91,7 +92,7 @@ impl<'a> UnknownFields<'a> {
             if let (Some(child), Some(value)) = (child, fields.get_mut(name)) {
                 self.copy(child, value, source);
             } else if self.is_unknown(cursor, name)
-                || child.is_some_and(|it| self.looks_empty(it, source))
+                || child.is_some_and(|child| self.looks_empty(child, source))
             {
                 fields.entry(name).or_insert_with(|| source.clone());
             }
@@ -100,23 +101,24 @@ impl<'a> UnknownFields<'a> {
 
     /// Whether a struct has only unknown fields. Podium's typed clients may omit it without meaning to remove it.
     fn looks_empty(self, cursor: Cursor<'_>, value: &Value) -> bool {
-        let fields = value.as_object().filter(|it| cursor.is_podium_type() && !it.is_empty());
-        fields.is_some_and(|it| it.keys().all(|name| self.is_unknown(cursor, name)))
+        let fields =
+            value.as_object().filter(|fields| cursor.is_podium_type() && !fields.is_empty());
+        fields.is_some_and(|fields| fields.keys().all(|name| self.is_unknown(cursor, name)))
     }
 
-    /// Copies unknown fields between list items, which are paired by their keys, in order. In a list without keys, only unchanged items are
-    /// paired.
+    /// Copies unknown fields between list items, which are paired by their keys, in order. In a list without keys, only
+    /// unchanged items are paired.
     fn copy_items(self, list: Cursor<'_>, items: &mut [Value], source: &[Value]) {
         let Some(cursor) = list.item() else { return };
-        if !source.iter().any(|it| self.occur_at(cursor, it)) {
+        if !source.iter().any(|item| self.occur_at(cursor, item)) {
             return;
         }
         let keys: Vec<&str> = match list.parts() {
-            Granularity::Items(keys) => keys.iter().map(|it| &*it.name).collect(),
+            Granularity::Items(keys) => keys.iter().map(|key| &*key.name).collect(),
             _ => ITEM_KEYS
                 .iter()
-                .filter(|it| Some(it.0) == cursor.type_name())
-                .map(|it| it.1)
+                .filter(|(item_type, _)| Some(*item_type) == cursor.type_name())
+                .map(|(_, key)| *key)
                 .collect(),
         };
         let is_pair = |item: &Value, source: &Value| {

@@ -1,5 +1,5 @@
-//! Tests that Podium does not silently ignore any field of a workload kind. `workload_fields.txt` lists every field and how Podium handles
-//! it.
+//! Tests that Podium does not silently ignore any field of a workload kind. `workload_fields.txt` lists every field and
+//! how Podium handles it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -22,7 +22,8 @@ enum Class {
 type Key = (&'static str, &'static str);
 
 fn classes() -> BTreeMap<Key, Class> {
-    let (mut classes, mut owner) = (BTreeMap::new(), "");
+    let mut classes = BTreeMap::new();
+    let mut owner = "";
     for line in include_str!("workload_fields.txt").lines().filter(|line| !line.starts_with('#')) {
         let Some((class, fields)) = line.trim().split_once(": ") else {
             owner = line;
@@ -52,16 +53,17 @@ struct Occurrence {
     shape: &'static FieldType,
 }
 
-/// Lists the fields below `shape`. The fields of an object that is rejected or has no effect need no classification of their own.
+/// Lists the fields below `shape`. The fields of an object that is rejected or has no effect need no classification of
+/// their own.
 fn walk(
     shape: &FieldType,
     path: &str,
     classes: &BTreeMap<Key, Class>,
-    found: &mut Vec<Occurrence>,
+    occurrences: &mut Vec<Occurrence>,
 ) {
     match shape {
         FieldType::List(item) | FieldType::Map(item) => {
-            walk(item, &format!("{path}[0]"), classes, found);
+            walk(item, &format!("{path}[0]"), classes, occurrences);
         }
         FieldType::Object(index) => {
             let ty = Tree::built_in().ty(*index);
@@ -74,9 +76,9 @@ fn walk(
                 let path =
                     if path.is_empty() { key.1.to_owned() } else { format!("{path}.{}", key.1) };
                 if matches!(classes.get(&key), Some(Class::Implemented(_))) {
-                    walk(&field.shape, &path, classes, found);
+                    walk(&field.shape, &path, classes, occurrences);
                 }
-                found.push(Occurrence { key, path, shape: &field.shape });
+                occurrences.push(Occurrence { key, path, shape: &field.shape });
             }
         }
         _ => {}
@@ -89,7 +91,7 @@ fn contains_pod_spec(shape: &FieldType, seen: &mut BTreeSet<usize>) -> bool {
         FieldType::Object(index) if seen.insert(*index) => {
             let ty = Tree::built_in().ty(*index);
             ty.name() == "PodSpec"
-                || ty.fields().iter().any(|it| contains_pod_spec(&it.shape, seen))
+                || ty.fields().iter().any(|field| contains_pod_spec(&field.shape, seen))
         }
         _ => false,
     }
@@ -97,15 +99,16 @@ fn contains_pod_spec(shape: &FieldType, seen: &mut BTreeSet<usize>) -> bool {
 
 /// Every field of every served kind that contains a pod spec.
 fn occurrences(classes: &BTreeMap<Key, Class>) -> Vec<(&'static Resource, Occurrence)> {
-    let mut all = Vec::new();
-    for resource in kinds::served().iter().filter(|it| !it.kind.schema.is_custom()) {
-        let (root, mut found) = (resource.kind.schema.root(), Vec::new());
+    let mut occurrences = Vec::new();
+    for resource in kinds::served().iter().filter(|resource| !resource.kind.schema.is_custom()) {
+        let root = resource.kind.schema.root();
+        let mut fields = Vec::new();
         if contains_pod_spec(root, &mut BTreeSet::new()) {
-            walk(root, "", classes, &mut found);
+            walk(root, "", classes, &mut fields);
         }
-        all.extend(found.into_iter().map(|field| (&**resource, field)));
+        occurrences.extend(fields.into_iter().map(|field| (&**resource, field)));
     }
-    all
+    occurrences
 }
 
 /// Returns a non-empty value of this type.
@@ -135,7 +138,8 @@ fn every_workload_field_is_classified() {
 
 #[test]
 fn validation_agrees_with_the_classification() {
-    let (classes, mut wrong) = (classes(), BTreeMap::new());
+    let classes = classes();
+    let mut wrong = BTreeMap::new();
     for (resource, Occurrence { key, path, shape }) in occurrences(&classes) {
         let object = path.rsplit('.').fold(sample(shape), |mut value, name| {
             match name.strip_suffix("[0]") {
@@ -165,7 +169,8 @@ fn validation_agrees_with_the_classification() {
 #[test]
 fn implemented_fields_are_read_by_the_named_file() {
     let normalized = |name: &str| name.replace('_', "").to_lowercase();
-    let (mut words, mut unread) = (BTreeMap::new(), Vec::new());
+    let mut words = BTreeMap::new();
+    let mut unread = Vec::new();
     for ((owner, field), class) in classes() {
         let Class::Implemented(file) = class else { continue };
         let words: &BTreeSet<String> = words.entry(file).or_insert_with(|| {
@@ -173,7 +178,9 @@ fn implemented_fields_are_read_by_the_named_file() {
             let source = std::fs::read_to_string(path).expect(file);
             let code = source.lines().take_while(|line| !line.ends_with("mod tests {"));
             code.filter(|line| !line.trim_start().starts_with("//"))
-                .flat_map(|line| line.split(|it: char| !it.is_alphanumeric() && it != '_'))
+                .flat_map(|line| {
+                    line.split(|character: char| !character.is_alphanumeric() && character != '_')
+                })
                 .map(normalized)
                 .collect()
         });

@@ -1,7 +1,7 @@
 //! Go zero values: their removal from written objects (`omitempty`), and semantic equality that ignores them.
 //!
-//! A typed Go client that reads an object and writes it back omits zero values and adds empty structs. Change detection therefore compares
-//! objects with both removed.
+//! A typed Go client that reads an object and writes it back omits zero values and adds empty structs. Change detection
+//! therefore compares objects with both removed.
 
 use serde_json::Value;
 
@@ -9,8 +9,8 @@ use super::Schema;
 use super::protobuf::is_zero;
 use super::tree::{Field, FieldType, Tree};
 
-/// Removes empty lists and maps, and zero values that mean unset. Custom resources are returned unchanged, because all their fields are
-/// significant.
+/// Removes empty lists and maps, and zero values that mean unset. Custom resources are returned unchanged, because all
+/// their fields are significant.
 #[must_use]
 pub fn without_zeros(schema: &Schema, object: &Value) -> Value {
     if schema.is_custom() {
@@ -21,14 +21,15 @@ pub fn without_zeros(schema: &Schema, object: &Value) -> Value {
 
 /// Removes the null fields and the zero values that Kubernetes drops when it decodes and encodes a built-in object.
 ///
-/// Zero values that `stored` contains remain, because removing one would change a template hash or an immutable field. `stored` is null
-/// for a new object.
+/// Zero values that `stored` contains remain, because removing one would change a template hash or an immutable field.
+/// `stored` is null for a new object.
 pub fn omit_empty(schema: &Schema, object: &mut Value, stored: &Value) {
     if !schema.is_custom() {
         omit(schema.tree(), schema.root(), object, stored);
     }
 }
 
+/// Applies [`omit_empty`] to a value of type `shape`. `stored` is the value at the same place in the stored object.
 fn omit(tree: &Tree, shape: &FieldType, value: &mut Value, stored: &Value) {
     match (shape, value) {
         (FieldType::Object(index) | FieldType::Either(index, _), Value::Object(object)) => {
@@ -36,11 +37,12 @@ fn omit(tree: &Tree, shape: &FieldType, value: &mut Value, stored: &Value) {
             object.retain(|name, value| {
                 let Some(field) = ty.field(name) else { return true };
                 omit(tree, &field.shape, value, &stored[name]);
-                let is_added = stored.as_object().is_some_and(|it| !it.contains_key(name));
-                !(value.is_null()
-                    || is_omitted(field, value)
-                    || is_added && (is_empty_struct(field, value) || is_served_zero(field, value)))
+                let is_added = stored.as_object().is_some_and(|stored| !stored.contains_key(name));
+                let is_added_zero =
+                    is_added && (is_empty_struct(field, value) || is_served_zero(field, value));
+                !(value.is_null() || is_omitted(field, value) || is_added_zero)
             });
+            // Put back the stored zero values that the client has dropped.
             for (name, value) in stored.as_object().into_iter().flatten() {
                 let Some(field) = ty.field(name) else { continue };
                 let is_served_as_null = field.is_always_serialized_list() && is_unset(field, value);
@@ -51,7 +53,8 @@ fn omit(tree: &Tree, shape: &FieldType, value: &mut Value, stored: &Value) {
         }
         (FieldType::List(shape), Value::Array(items)) => {
             for (index, item) in items.iter_mut().enumerate() {
-                let stored = stored.get(index).filter(|it| it.get("name") == item.get("name"));
+                let stored =
+                    stored.get(index).filter(|stored| stored.get("name") == item.get("name"));
                 omit(tree, shape, item, stored.unwrap_or(&Value::Null));
             }
         }
@@ -87,6 +90,7 @@ fn is_omitted(field: &Field, value: &Value) -> bool {
         }
 }
 
+/// Returns a copy of a value of type `shape` without its unset fields. Unknown fields are kept.
 fn strip(tree: &Tree, shape: &FieldType, value: &Value) -> Value {
     match (shape, value) {
         (FieldType::Object(index) | FieldType::Either(index, _), Value::Object(object)) => {

@@ -1,7 +1,7 @@
 //! Field selectors.
 //!
-//! As in Kubernetes, each kind's definition lists its selectable fields. Both the field names and the matched objects are in the served
-//! version.
+//! As in Kubernetes, each kind's definition lists its selectable fields. Both the field names and the matched objects
+//! are in the served version.
 
 use std::fmt;
 
@@ -41,9 +41,9 @@ impl FieldSelector {
             let (field, equal, value) = split_term(part).ok_or_else(|| {
                 SelectorError(format!("invalid selector: '{text}'; can't understand '{part}'"))
             })?;
-            let mut offered = metadata_fields(resource).chain(resource.fields().iter().cloned());
-            let field = offered
-                .find(|offered| offered.name == field)
+            let mut selectable = metadata_fields(resource).chain(resource.fields().iter().cloned());
+            let field = selectable
+                .find(|selectable| selectable.name == field)
                 .ok_or_else(|| unsupported(resource, field))?;
             terms.push(Term { field, value: unescape(value)?, equal });
         }
@@ -64,7 +64,8 @@ impl FieldSelector {
             .all(|term| ((term.field.read)(object, &term.field.name) == term.value) == term.equal)
     }
 
-    /// The exact value that the selector requires for a field, if any. A list can use it to look up one object or one node's pods.
+    /// The exact value that the selector requires for a field, if any. A list can use it to look up one object or one
+    /// node's pods.
     #[must_use]
     pub fn exact(&self, field: &str) -> Option<&str> {
         self.terms
@@ -136,7 +137,8 @@ impl Field {
     }
 }
 
-/// The selectable metadata fields. A cluster-scoped kind supports the namespace only if it defines no selectable fields of its own.
+/// The selectable metadata fields. A cluster-scoped kind supports the namespace only if it defines no selectable fields
+/// of its own.
 fn metadata_fields(resource: &Resource) -> impl Iterator<Item = Field> {
     let namespace = resource.namespaced() || resource.fields().is_empty();
     let names = ["metadata.name", "metadata.namespace"];
@@ -172,7 +174,8 @@ fn split(text: &str) -> Vec<&str> {
 /// Splits a term into its field, whether it tests for equality, and its still escaped value.
 fn split_term(term: &str) -> Option<(&str, bool, &str)> {
     let at = term.find('=')?;
-    let (field, value) = (&term[..at], &term[at + 1..]);
+    let field = &term[..at];
+    let value = &term[at + 1..];
     if let Some(field) = field.strip_suffix('!') {
         return Some((field, false, value));
     }

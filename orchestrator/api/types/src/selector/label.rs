@@ -126,7 +126,8 @@ impl LabelSelector {
         Ok(Self::all(label_parser::parse(text)?))
     }
 
-    /// Builds a selector from a label map, such as a Service's `spec.selector`. Null matches nothing, and an empty map matches everything.
+    /// Builds a selector from a label map, such as a Service's `spec.selector`. Null matches nothing, and an empty map
+    /// matches everything.
     #[must_use]
     pub fn from_map(labels: &Value) -> Self {
         let Some(labels) = labels.as_object() else { return Self::nothing() };

@@ -13,7 +13,7 @@ use super::SelectorError;
 use super::label::{Operator, Requirement};
 
 pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, SelectorError> {
-    let mut parser = Parser { tokens: tokens(text), at: 0 };
+    let mut parser = Parser { tokens: tokenize(text), at: 0 };
     let mut requirements = Vec::new();
     match parser.peek() {
         Token::End => return Ok(requirements),
@@ -22,7 +22,7 @@ pub(super) fn parse(text: &str) -> Result<Vec<Requirement>, SelectorError> {
     }
     loop {
         requirements.push(
-            parser.requirement().map_err(|error| {
+            parser.parse_requirement().map_err(|error| {
                 SelectorError(format!("unable to parse requirement: {}", error.0))
             })?,
         );
@@ -69,7 +69,7 @@ impl fmt::Display for Token {
     }
 }
 
-fn tokens(text: &str) -> Vec<Token> {
+fn tokenize(text: &str) -> Vec<Token> {
     let mut tokens = Vec::new();
     let mut rest = text.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -113,8 +113,8 @@ impl Parser {
         token
     }
 
-    fn requirement(&mut self) -> Result<Requirement, SelectorError> {
-        let (absent, key) = match self.next() {
+    fn parse_requirement(&mut self) -> Result<Requirement, SelectorError> {
+        let (is_negated, key) = match self.next() {
             Token::Word(key) => (false, key),
             Token::Not => match self.next() {
                 Token::Word(key) => (true, key),
@@ -122,26 +122,26 @@ impl Parser {
             },
             found => return Err(expected(&found, "!, identifier, or 'end of string'")),
         };
-        if absent {
+        if is_negated {
             return Requirement::new(&key, Operator::DoesNotExist);
         }
         if matches!(self.peek(), Token::End | Token::Comma) {
             return Requirement::new(&key, Operator::Exists);
         }
         let operator = match self.next() {
-            Token::Equal => Operator::In(BTreeSet::from([self.value()?])),
-            Token::NotEqual => Operator::NotIn(BTreeSet::from([self.value()?])),
-            Token::Greater => Operator::GreaterThan(self.number()?),
-            Token::Less => Operator::LessThan(self.number()?),
-            Token::Word(word) if word == "in" => Operator::In(self.values()?),
-            Token::Word(word) if word == "notin" => Operator::NotIn(self.values()?),
+            Token::Equal => Operator::In(BTreeSet::from([self.parse_value()?])),
+            Token::NotEqual => Operator::NotIn(BTreeSet::from([self.parse_value()?])),
+            Token::Greater => Operator::GreaterThan(self.parse_number()?),
+            Token::Less => Operator::LessThan(self.parse_number()?),
+            Token::Word(word) if word == "in" => Operator::In(self.parse_values()?),
+            Token::Word(word) if word == "notin" => Operator::NotIn(self.parse_values()?),
             found => return Err(expected(&found, "in, notin, =, ==, !=, gt, lt")),
         };
         Requirement::new(&key, operator)
     }
 
     /// Parses one label value, which may be empty.
-    fn value(&mut self) -> Result<String, SelectorError> {
+    fn parse_value(&mut self) -> Result<String, SelectorError> {
         match self.peek() {
             Token::End | Token::Comma => Ok(String::new()),
             _ => match self.next() {
@@ -151,15 +151,15 @@ impl Parser {
         }
     }
 
-    fn number(&mut self) -> Result<i64, SelectorError> {
-        let value = self.value()?;
+    fn parse_number(&mut self) -> Result<i64, SelectorError> {
+        let value = self.parse_value()?;
         value.parse().map_err(|_| {
             SelectorError(format!("values[0]: Invalid value: {value:?}: for 'Gt', 'Lt' operators, the value must be an integer"))
         })
     }
 
     /// Parses `(a,b,)`. An empty entry is the empty value.
-    fn values(&mut self) -> Result<BTreeSet<String>, SelectorError> {
+    fn parse_values(&mut self) -> Result<BTreeSet<String>, SelectorError> {
         let found = self.next();
         if found != Token::Open {
             return Err(expected(&found, "'('"));
@@ -183,6 +183,6 @@ impl Parser {
     }
 }
 
-fn expected(found: &Token, wanted: &str) -> SelectorError {
-    SelectorError(format!("found '{found}', expected: {wanted}"))
+fn expected(found: &Token, description: &str) -> SelectorError {
+    SelectorError(format!("found '{found}', expected: {description}"))
 }

@@ -19,31 +19,33 @@ pub(super) fn between(from: Timestamp, to: Timestamp) -> String {
     format_seconds((milliseconds / 1000).max(0))
 }
 
+/// Formats a duration with the thresholds of kubectl's `HumanDuration`.
 fn format_seconds(seconds: i64) -> String {
-    let (minutes, hours) = (seconds / 60, seconds / 3600);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
     let days = hours / 24;
     if seconds < 120 {
         format!("{seconds}s")
     } else if minutes < 10 {
-        two(minutes, 'm', seconds % 60, 's')
+        format_two_units(minutes, 'm', seconds % 60, 's')
     } else if minutes < 180 {
         format!("{minutes}m")
     } else if hours < 8 {
-        two(hours, 'h', minutes % 60, 'm')
+        format_two_units(hours, 'h', minutes % 60, 'm')
     } else if hours < 48 {
         format!("{hours}h")
     } else if days < 8 {
-        two(days, 'd', hours % 24, 'h')
+        format_two_units(days, 'd', hours % 24, 'h')
     } else if days < 730 {
         format!("{days}d")
     } else if days < 2920 {
-        two(days / 365, 'y', days % 365, 'd')
+        format_two_units(days / 365, 'y', days % 365, 'd')
     } else {
         format!("{}y", days / 365)
     }
 }
 
-fn two(large: i64, large_unit: char, small: i64, small_unit: char) -> String {
+fn format_two_units(large: i64, large_unit: char, small: i64, small_unit: char) -> String {
     if small == 0 {
         format!("{large}{large_unit}")
     } else {

@@ -53,16 +53,18 @@ impl Report {
             if condition["lastTransitionTime"].is_null() {
                 report.required(&path.child("lastTransitionTime"), "");
             }
-            report.name(&path.child("reason"), &condition["reason"], condition_reason);
+            report.name(&path.child("reason"), &condition["reason"], check_condition_reason);
             report.max_bytes(path, condition, "reason", 1024);
             report.max_bytes(path, condition, "message", 32 << 10);
         });
     }
 }
 
-fn condition_reason(reason: &str) -> Vec<String> {
-    let is_valid = reason.starts_with(|it: char| it.is_ascii_alphabetic())
-        && reason.chars().all(|it| it.is_ascii_alphanumeric() || "_,:".contains(it))
+fn check_condition_reason(reason: &str) -> Vec<String> {
+    let is_valid = reason.starts_with(|first: char| first.is_ascii_alphabetic())
+        && reason
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || "_,:".contains(character))
         && !reason.ends_with([',', ':']);
     let detail = "must start with a letter, contain only letters, digits and '_,:', and not end with ',' or ':'";
     Vec::from_iter((!is_valid).then(|| detail.to_owned()))

@@ -13,7 +13,7 @@ pub(crate) fn parse(report: &mut Report, path: &Path<'_>, text: &str) -> Option<
             text,
             "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
         ),
-        Some(it) if it != it.to_canonical() => {
+        Some(address) if address != address.to_canonical() => {
             report.ratcheted().invalid(path, text, "must not be an IPv4-mapped IPv6 address");
         }
         Some(_) => {}
@@ -22,7 +22,7 @@ pub(crate) fn parse(report: &mut Report, path: &Path<'_>, text: &str) -> Option<
 }
 
 /// Validates an address and warns if it is not canonical.
-pub(crate) fn address(report: &mut Report, path: &Path<'_>, text: &str) -> Option<IpAddr> {
+pub(crate) fn validate_address(report: &mut Report, path: &Path<'_>, text: &str) -> Option<IpAddr> {
     warn_if_not_canonical(report, path, text);
     parse(report, path, text)
 }
@@ -44,7 +44,7 @@ pub(crate) fn warn_if_not_canonical(report: &mut Report, path: &Path<'_>, text: 
 }
 
 /// Validates a CIDR without host bits, and warns if it is not canonical.
-pub(crate) fn cidr(report: &mut Report, path: &Path<'_>, text: &str) {
+pub(crate) fn validate_cidr(report: &mut Report, path: &Path<'_>, text: &str) {
     let parsed = text.split_once('/').and_then(|(address, bits)| {
         Some((address.parse::<IpAddr>().ok()?, bits.parse::<u8>().ok()?))
     });
@@ -75,8 +75,8 @@ pub(crate) fn cidr(report: &mut Report, path: &Path<'_>, text: &str) {
 }
 
 /// Allows at most one address or CIDR of each IP family.
-pub(crate) fn one_per_family(report: &mut Report, path: &Path<'_>, values: &[&str]) {
-    let ipv6 = values.iter().filter(|it| it.contains(':')).count();
+pub(crate) fn require_one_per_family(report: &mut Report, path: &Path<'_>, values: &[&str]) {
+    let ipv6 = values.iter().filter(|value| value.contains(':')).count();
     if ipv6 > 1 || values.len() > ipv6 + 1 {
         report.invalid(path, values, "may specify no more than one value for each IP family");
     }
@@ -84,8 +84,8 @@ pub(crate) fn one_per_family(report: &mut Report, path: &Path<'_>, values: &[&st
 
 fn has_host_bits(address: IpAddr, prefix: u8) -> bool {
     let bits = match address {
-        IpAddr::V4(it) => u128::from(it.to_bits()) << 96,
-        IpAddr::V6(it) => it.to_bits(),
+        IpAddr::V4(ipv4) => u128::from(ipv4.to_bits()) << 96,
+        IpAddr::V6(ipv6) => ipv6.to_bits(),
     };
     bits.checked_shl(prefix.into()).is_some_and(|host| host != 0)
 }

@@ -27,7 +27,11 @@ const STRICT_FINALIZER_GROUPS: [&str; 12] = [
 ];
 
 /// Validates a new object's metadata, after name generation.
-pub(crate) fn create(report: &mut Report, definition: &ResourceDefinition, object: &Value) {
+pub(crate) fn validate_create(
+    report: &mut Report,
+    definition: &ResourceDefinition,
+    object: &Value,
+) {
     let root = Path::Root;
     let path = root.child("metadata");
     let metadata = at(object, &["metadata"]);
@@ -54,14 +58,15 @@ pub(crate) fn create(report: &mut Report, definition: &ResourceDefinition, objec
     } else {
         report.reasons(&path.child("namespace"), namespace, names::dns_label(namespace));
     }
-    common(report, &path, metadata);
+    validate_common(report, &path, metadata);
 }
 
 /// Validates the metadata in an update.
-pub(crate) fn update(report: &mut Report, new: &Value, old: &Value) {
+pub(crate) fn validate_update(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     let path = root.child("metadata");
-    let (metadata, before) = (at(new, &["metadata"]), at(old, &["metadata"]));
+    let metadata = at(new, &["metadata"]);
+    let old_metadata = at(old, &["metadata"]);
     for field in [
         "name",
         "namespace",
@@ -70,13 +75,13 @@ pub(crate) fn update(report: &mut Report, new: &Value, old: &Value) {
         "deletionTimestamp",
         "deletionGracePeriodSeconds",
     ] {
-        report.immutable(&path.child(field), at(metadata, &[field]), at(before, &[field]));
+        report.immutable(&path.child(field), at(metadata, &[field]), at(old_metadata, &[field]));
     }
-    if before.get("deletionTimestamp").is_some_and(|time| !time.is_null()) {
-        let had = items(before, "finalizers");
+    if old_metadata.get("deletionTimestamp").is_some_and(|time| !time.is_null()) {
+        let old_finalizers = items(old_metadata, "finalizers");
         let added: Vec<String> = items(metadata, "finalizers")
             .iter()
-            .filter(|name| !had.contains(name))
+            .filter(|name| !old_finalizers.contains(name))
             .map(Value::to_string)
             .collect();
         if !added.is_empty() {
@@ -87,29 +92,32 @@ pub(crate) fn update(report: &mut Report, new: &Value, old: &Value) {
             report.forbidden(&path.child("finalizers"), &detail);
         }
     }
-    common(report, &path, metadata);
+    validate_common(report, &path, metadata);
 }
 
 /// Validates the type and metadata of a resource embedded in a custom resource. The name is optional.
-pub(crate) fn embedded(report: &mut Report, path: &Path<'_>, object: &Value) {
+pub(crate) fn validate_embedded(report: &mut Report, path: &Path<'_>, object: &Value) {
     report.name(&path.child("kind"), &object["kind"], names::kind);
     report.name(&path.child("apiVersion"), &object["apiVersion"], |version| {
         let reason = format!("unexpected GroupVersion string: {version}");
         if version.matches('/').count() > 1 { vec![reason] } else { Vec::new() }
     });
-    let (path, metadata) = (path.child("metadata"), &object["metadata"]);
-    let (name, namespace) = (text(metadata, "name"), text(metadata, "namespace"));
+    let path = path.child("metadata");
+    let metadata = &object["metadata"];
+    let name = text(metadata, "name");
+    let namespace = text(metadata, "namespace");
     report.reasons(&path.child("name"), name, names::path_segment(name));
     if !namespace.is_empty() {
         report.reasons(&path.child("namespace"), namespace, names::dns_label(namespace));
     }
-    common(report, &path, metadata);
+    validate_common(report, &path, metadata);
 }
 
-fn common(report: &mut Report, path: &Path<'_>, metadata: &Value) {
-    labels(report, &path.child("labels"), &metadata["labels"]);
-    annotations(report, &path.child("annotations"), metadata);
-    owners(report, &path.child("ownerReferences"), metadata);
+/// Validates the labels, annotations, owner references and finalizers.
+fn validate_common(report: &mut Report, path: &Path<'_>, metadata: &Value) {
+    validate_labels(report, &path.child("labels"), &metadata["labels"]);
+    validate_annotations(report, &path.child("annotations"), metadata);
+    validate_owners(report, &path.child("ownerReferences"), metadata);
     let finalizers = items(metadata, "finalizers");
     for finalizer in finalizers.iter().filter_map(Value::as_str) {
         report.reasons(&path.child("finalizers"), finalizer, names::qualified_name(finalizer));
@@ -122,7 +130,7 @@ fn common(report: &mut Report, path: &Path<'_>, metadata: &Value) {
 }
 
 /// Validates a label map at any path.
-pub(crate) fn labels(report: &mut Report, path: &Path<'_>, labels: &Value) {
+pub(crate) fn validate_labels(report: &mut Report, path: &Path<'_>, labels: &Value) {
     for (key, value) in labels.as_object().into_iter().flatten() {
         report.reasons(path, key, names::qualified_name(key));
         let value = value.as_str().unwrap_or_default();
@@ -133,7 +141,7 @@ pub(crate) fn labels(report: &mut Report, path: &Path<'_>, labels: &Value) {
 }
 
 /// Validates the annotations of an object or a template.
-pub(crate) fn annotations(report: &mut Report, path: &Path<'_>, metadata: &Value) {
+pub(crate) fn validate_annotations(report: &mut Report, path: &Path<'_>, metadata: &Value) {
     let mut bytes = 0;
     for (key, value) in entries(metadata, "annotations") {
         report.reasons(path, key, names::qualified_name(&key.to_lowercase()));
@@ -144,7 +152,8 @@ pub(crate) fn annotations(report: &mut Report, path: &Path<'_>, metadata: &Value
     }
 }
 
-fn owners(report: &mut Report, path: &Path<'_>, metadata: &Value) {
+/// Validates `ownerReferences`, of which at most one may be the controller.
+fn validate_owners(report: &mut Report, path: &Path<'_>, metadata: &Value) {
     let mut controller: Option<String> = None;
     for owner in items(metadata, "ownerReferences") {
         let version = text(owner, "apiVersion");
@@ -177,8 +186,8 @@ fn owners(report: &mut Report, path: &Path<'_>, metadata: &Value) {
     }
 }
 
-/// Applies [`finalizer_domain`] to the kinds for which Kubernetes does.
-pub(super) fn finalizer_domains(
+/// Applies [`validate_finalizer_domain`] to the kinds for which Kubernetes does.
+pub(super) fn validate_finalizer_domains(
     report: &mut Report,
     definition: &ResourceDefinition,
     object: &Value,
@@ -191,13 +200,13 @@ pub(super) fn finalizer_domains(
             &Path::Root.child("metadata"),
             &object["metadata"],
             "finalizers",
-            finalizer_domain,
+            validate_finalizer_domain,
         );
     }
 }
 
 /// Requires a domain in the name of a finalizer that Kubernetes does not define.
-pub(crate) fn finalizer_domain(report: &mut Report, path: &Path<'_>, name: &Value) {
+pub(crate) fn validate_finalizer_domain(report: &mut Report, path: &Path<'_>, name: &Value) {
     let name = name.as_str().unwrap_or_default();
     if !name.contains('/') && !["kubernetes", ORPHAN, FOREGROUND].contains(&name) {
         report.invalid(

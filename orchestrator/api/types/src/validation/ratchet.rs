@@ -1,10 +1,12 @@
-//! Validation ratcheting: an object that an earlier release accepted must remain updatable after a later release adds a validation rule.
+//! Validation ratcheting: an object that an earlier release accepted must remain updatable after a later release adds a
+//! validation rule.
 //!
-//! An update is allowed to keep any validation error that the stored object already has, so the object can still be changed, scaled and
-//! finalized.
+//! An update is allowed to keep any validation error that the stored object already has, so the object can still be
+//! changed, scaled and finalized.
 //!
-//! Controllers copy stored templates into new objects, and nodes may run an earlier release. A new rule that such writes could violate must
-//! therefore report its errors to [`Report::ratcheted`], which is enforced only for users' requests.
+//! Controllers copy stored templates into new objects, and nodes may run an earlier release. A new rule that such
+//! writes could violate must therefore report its errors to [`Report::ratcheted`], which is enforced only for users'
+//! requests.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +19,16 @@ use crate::resource::ResourceDefinition;
 pub(super) fn new_causes(
     report: Report,
     definition: &ResourceDefinition,
-    part: Option<&str>,
+    subresource: Option<&str>,
     old: &Value,
 ) -> Vec<Cause> {
     let mut causes = report.into_causes();
     if causes.is_empty() {
         return causes;
     }
+    // Each error of the stored object excuses one equal error of the update.
     let mut allowed = BTreeMap::<_, usize>::new();
-    for cause in stored_causes(definition, part, old) {
+    for cause in stored_causes(definition, subresource, old) {
         *allowed.entry(key(&cause)).or_default() += 1;
     }
     causes.retain(|cause| match allowed.get_mut(&key(cause)) {
@@ -38,13 +41,17 @@ pub(super) fn new_causes(
     causes
 }
 
-fn stored_causes(definition: &ResourceDefinition, part: Option<&str>, old: &Value) -> Vec<Cause> {
-    let (_, mut causes) = check(definition, part, old, Some(old)).into_parts();
+fn stored_causes(
+    definition: &ResourceDefinition,
+    subresource: Option<&str>,
+    old: &Value,
+) -> Vec<Cause> {
+    let (_, mut causes) = check(definition, subresource, old, Some(old)).into_parts();
     // The schema of a custom resource is ratcheted by value, as in Kubernetes.
     if !definition.forms[0].kind.schema.is_custom() {
         // Checking the object as a new one leaves out the rules that forbid an update as such.
         let mut report = check(definition, None, old, None);
-        if part == Some("status") {
+        if subresource == Some("status") {
             definition.rules.validate_status(&mut report, old);
         }
         causes.extend(report.into_parts().0);

@@ -68,12 +68,14 @@ impl Report {
         causes
     }
 
-    /// Returns the report for ratcheted rules, which objects stored by an earlier release may break; see [`super::ratchet`].
+    /// Returns the report for ratcheted rules, which objects stored by an earlier release may break; see
+    /// [`super::ratchet`].
     pub(crate) fn ratcheted(&mut self) -> &mut Self {
         self.ratcheted.get_or_insert_default()
     }
 
-    /// Returns the errors that always apply, and those that an update may keep if the stored object already has them (ratcheted errors).
+    /// Returns the errors that always apply, and those that an update may keep if the stored object already has them
+    /// (ratcheted errors).
     pub(super) fn into_parts(self) -> (Vec<Cause>, Vec<Cause>) {
         (self.causes, self.ratcheted.map(|report| report.into_causes()).unwrap_or_default())
     }
@@ -86,7 +88,11 @@ impl Report {
                 _ => format!("{path}: {detail}"),
             };
             self.warnings.push(
-                warning.chars().filter(|it| !it.is_control()).take(WARNING_CHARS_MAX).collect(),
+                warning
+                    .chars()
+                    .filter(|character| !character.is_control())
+                    .take(WARNING_CHARS_MAX)
+                    .collect(),
             );
         }
     }
@@ -144,20 +150,28 @@ impl Report {
     }
 
     pub(crate) fn required(&mut self, path: &Path<'_>, detail: &str) {
-        self.push(CauseReason::Required, path, with("Required value", detail));
+        self.push(CauseReason::Required, path, with_detail("Required value", detail));
     }
 
     pub(crate) fn forbidden(&mut self, path: &Path<'_>, detail: &str) {
-        self.push(CauseReason::Forbidden, path, with("Forbidden", detail));
+        self.push(CauseReason::Forbidden, path, with_detail("Forbidden", detail));
     }
 
     pub(crate) fn invalid(&mut self, path: &Path<'_>, value: impl Into<Value>, detail: &str) {
         let value: Value = value.into();
-        self.push(CauseReason::Invalid, path, with(&format!("Invalid value: {value}"), detail));
+        self.push(
+            CauseReason::Invalid,
+            path,
+            with_detail(&format!("Invalid value: {value}"), detail),
+        );
     }
 
     pub(crate) fn mistyped(&mut self, path: &Path<'_>, value: &Value, detail: &str) {
-        self.push(CauseReason::TypeInvalid, path, with(&format!("Invalid value: {value}"), detail));
+        self.push(
+            CauseReason::TypeInvalid,
+            path,
+            with_detail(&format!("Invalid value: {value}"), detail),
+        );
     }
 
     pub(crate) fn duplicate(&mut self, path: &Path<'_>, value: impl Into<Value>) {
@@ -175,19 +189,19 @@ impl Report {
         self.push(
             CauseReason::NotSupported,
             path,
-            with(&format!("Unsupported value: {value}"), &detail),
+            with_detail(&format!("Unsupported value: {value}"), &detail),
         );
     }
 
     pub(crate) fn too_long(&mut self, path: &Path<'_>, detail: &str) {
-        self.push(CauseReason::TooLong, path, with("Too long", detail));
+        self.push(CauseReason::TooLong, path, with_detail("Too long", detail));
     }
 
-    pub(crate) fn too_many(&mut self, path: &Path<'_>, actual: usize, most: usize) {
+    pub(crate) fn too_many(&mut self, path: &Path<'_>, actual: usize, max: usize) {
         self.push(
             CauseReason::TooMany,
             path,
-            format!("Too many: {actual}: must have at most {most} items"),
+            format!("Too many: {actual}: must have at most {max} items"),
         );
     }
 
@@ -283,7 +297,7 @@ impl Report {
     }
 }
 
-fn with(message: &str, detail: &str) -> String {
+fn with_detail(message: &str, detail: &str) -> String {
     if detail.is_empty() { message.to_owned() } else { format!("{message}: {detail}") }
 }
 

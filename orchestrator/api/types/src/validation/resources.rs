@@ -41,7 +41,7 @@ pub(crate) fn is_standard_for_quota(name: &str) -> bool {
 }
 
 /// Validates the name of any resource.
-pub(crate) fn any_name(report: &mut Report, path: &Path<'_>, name: &str) {
+pub(crate) fn validate_any_name(report: &mut Report, path: &Path<'_>, name: &str) {
     report.reasons(path, name, names::qualified_name(name));
     if !name.contains('/') && name != "storage" && !is_standard_for_quota(name) {
         report.invalid(path, name, "must be a standard resource type or fully qualified");
@@ -49,8 +49,8 @@ pub(crate) fn any_name(report: &mut Report, path: &Path<'_>, name: &str) {
 }
 
 /// Validates the name of a resource that a container can request.
-pub(crate) fn container_name(report: &mut Report, path: &Path<'_>, name: &str) {
-    any_name(report, path, name);
+pub(crate) fn validate_container_name(report: &mut Report, path: &Path<'_>, name: &str) {
+    validate_any_name(report, path, name);
     if !name.contains('/') && !name.starts_with(HUGE_PAGES) && !COMPUTE.contains(&name) {
         report.invalid(path, name, "must be a standard resource for containers");
     } else if !is_native(name) && !is_extended(name) {
@@ -59,7 +59,7 @@ pub(crate) fn container_name(report: &mut Report, path: &Path<'_>, name: &str) {
 }
 
 /// Validates a quantity of the resource `name`.
-pub(crate) fn amount(report: &mut Report, path: &Path<'_>, name: &str, amount: &Value) {
+pub(crate) fn validate_amount(report: &mut Report, path: &Path<'_>, name: &str, amount: &Value) {
     let Some(amount) = quantity::of(amount) else { return };
     if amount.is_negative() {
         report.invalid(path, amount.to_string(), "must be greater than or equal to 0");
@@ -69,7 +69,8 @@ pub(crate) fn amount(report: &mut Report, path: &Path<'_>, name: &str, amount: &
     }
 }
 
-/// Warns about quantities such as `500m` of memory, where `500M` was probably meant. `lists` are the fields of `object` to check.
+/// Warns about quantities such as `500m` of memory, where `500M` was probably meant. `lists` are the fields of `object`
+/// to check.
 pub(crate) fn warn_of_fractional_bytes(
     report: &mut Report,
     path: &Path<'_>,
@@ -78,7 +79,9 @@ pub(crate) fn warn_of_fractional_bytes(
 ) {
     for name in ["memory", "ephemeral-storage", "storage"] {
         for list in lists {
-            if let Some(amount) = quantity::of(&object[*list][name]).filter(|it| !it.is_whole()) {
+            if let Some(amount) =
+                quantity::of(&object[*list][name]).filter(|amount| !amount.is_whole())
+            {
                 let detail =
                     format!(r#"fractional byte value "{amount}" is invalid, must be an integer"#);
                 report.warn(&path.child(list).key(name), &detail);

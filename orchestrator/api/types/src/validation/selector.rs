@@ -6,8 +6,8 @@ use super::{Path, Report, items, metadata, text};
 use crate::names;
 
 /// Validates a LabelSelector object at any path.
-pub(crate) fn label_selector(report: &mut Report, path: &Path<'_>, object: &Value) {
-    metadata::labels(report, &path.child("matchLabels"), &object["matchLabels"]);
+pub(crate) fn validate_label_selector(report: &mut Report, path: &Path<'_>, object: &Value) {
+    metadata::validate_labels(report, &path.child("matchLabels"), &object["matchLabels"]);
     for (index, expression) in items(object, "matchExpressions").iter().enumerate() {
         let list = path.child("matchExpressions");
         let path = list.index(index);

@@ -4,7 +4,7 @@ use super::{Path, Report};
 use crate::names::{SUBDOMAIN_BYTES, dns_label};
 
 /// Validates a name such as `example.com/signer`.
-pub(crate) fn name(report: &mut Report, path: &Path<'_>, signer: &str) {
+pub(crate) fn validate_name(report: &mut Report, path: &Path<'_>, signer: &str) {
     if signer.is_empty() {
         return report.required(path, "");
     }
@@ -18,16 +18,16 @@ pub(crate) fn name(report: &mut Report, path: &Path<'_>, signer: &str) {
         if part.len() > SUBDOMAIN_BYTES {
             report.too_long(path, &format!("may not be more than {SUBDOMAIN_BYTES} bytes"));
         }
-        let wrong = |label: &str| {
+        let check_label = |label: &str| {
             let reason = dns_label(label).into_iter().next();
             reason.map(|reason| format!("validating label {label:?}: {reason}"))
         };
-        if let Some(reason) = part.split('.').find_map(wrong) {
+        if let Some(reason) = part.split('.').find_map(check_label) {
             report.invalid(path, part, &reason);
         }
     }
     if !domain.contains('.') {
-        let why = "should be a domain with at least two segments separated by dots";
-        report.invalid(path, domain, why);
+        let detail = "should be a domain with at least two segments separated by dots";
+        report.invalid(path, domain, detail);
     }
 }

@@ -15,11 +15,11 @@ const SECONDS_MAX: i64 = 1 << 32;
 pub fn request(request: &Value) -> Vec<Cause> {
     let mut report = Report::default();
     let value = at(request, &["spec", "expirationSeconds"]);
-    seconds(&mut report, &Path::Root.child("spec").child("expirationSeconds"), value);
+    validate_seconds(&mut report, &Path::Root.child("spec").child("expirationSeconds"), value);
     report.into_causes()
 }
 
-pub(crate) fn seconds(report: &mut Report, path: &Path<'_>, value: &Value) {
+pub(crate) fn validate_seconds(report: &mut Report, path: &Path<'_>, value: &Value) {
     match value.as_i64() {
         Some(seconds) if seconds < SECONDS_MIN => {
             report.invalid(path, seconds, "may not specify a duration less than 10 minutes");

@@ -41,9 +41,12 @@ impl Table {
         &TABLE
     }
 
+    /// Parses the version table. A line `[VERSION]` sets the release of the lines `[ungated|strict] TYPE: FIELD...`
+    /// after it.
     pub(super) fn parse(text: &'static str) -> Self {
-        let (mut table, mut since) = (Self::default(), Version::PRE_RELEASE);
-        for line in text.lines().filter(|it| !it.is_empty() && !it.starts_with('#')) {
+        let mut table = Self::default();
+        let mut since = Version::PRE_RELEASE;
+        for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let Some((head, words)) = line.split_once(": ") else {
                 since = Version::parse(line.trim_matches(['[', ']'])).expect("a [version] line");
                 continue;
@@ -67,7 +70,8 @@ impl Table {
 
 impl Entry {
     fn parse(word: &'static str, since: Version, enforcement: Enforcement) -> Self {
-        let (field, values) = word.split_once('=').map_or((word, None), |it| (it.0, Some(it.1)));
+        let (field, values) =
+            word.split_once('=').map_or((word, None), |(field, values)| (field, Some(values)));
         let (names, key) = field.split_once('[').unwrap_or((field, ""));
         let path = names.split('.').chain(key.strip_suffix(']')).collect();
         Self { field, path, values, since, enforcement }
@@ -81,8 +85,8 @@ impl Entry {
         }
         let Some(values) = self.values else { return true };
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        values
-            .split('|')
-            .any(|it| it.strip_suffix('*').map_or(text == it, |it| text.starts_with(it)))
+        values.split('|').any(|pattern| {
+            pattern.strip_suffix('*').map_or(text == pattern, |prefix| text.starts_with(prefix))
+        })
     }
 }

@@ -14,12 +14,14 @@ impl Version {
     const FIRST: Self = Self([0, 1, 0]);
     /// The first version whose nodes receive RuntimeClasses. Older nodes run every pod with the built-in runtime.
     pub const RUNTIME_HANDLERS: Self = Self([0, 2, 0]);
-    /// The first version whose API servers keep the status of a restored object, and reserve and replace objects for a restore.
+    /// The first version whose API servers keep the status of a restored object, and reserve and replace objects for a
+    /// restore.
     pub const RESERVATIONS: Self = Self([0, 4, 0]);
     /// The first version whose nodes take a snapshot without blocking writes for its copy.
     const COPY_ON_WRITE: Self = Self([0, 4, 0]);
 
-    /// Whether a machine that reports this version takes copy-on-write snapshots. Test images, which report no release, do.
+    /// Whether a machine that reports this version takes copy-on-write snapshots. Test images, which report no release,
+    /// do.
     #[must_use]
     pub fn has_copy_on_write(reported: &str) -> bool {
         Self::parse(reported)
@@ -35,14 +37,15 @@ impl Version {
     /// Parses a version, ignoring any suffix that starts with `+` or `-`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
-        let mut numbers = text.split(['+', '-']).next()?.split('.').map(|it| it.parse().ok());
+        let mut numbers =
+            text.split(['+', '-']).next()?.split('.').map(|number| number.parse().ok());
         Some(Self([numbers.next()??, numbers.next()??, numbers.next()??]))
     }
 
     /// Reads the `version` field of a JSON object. Numbers below the first release belong to test images.
-    fn of(object: &str) -> Option<Self> {
+    fn from_json(object: &str) -> Option<Self> {
         let [version] = pick(object, ["version"]);
-        Self::parse(version?.trim_matches('"')).filter(|it| *it >= Self::FIRST)
+        Self::parse(version?.trim_matches('"')).filter(|version| *version >= Self::FIRST)
     }
 }
 
@@ -59,28 +62,33 @@ impl fmt::Display for Version {
 pub struct MachineVersion {
     /// The version in the Machine's `status.version`.
     pub reported: Version,
-    /// The oldest version that the machine runs or may boot without being told to. Version requirements are checked against it.
+    /// The oldest version that the machine runs or may boot without being told to. Version requirements are checked
+    /// against it.
     pub supported: Version,
 }
 
 impl MachineVersion {
-    /// Reads the versions from a stored Machine without decoding all of it. `None` if it reports no release; such a machine never blocks a
-    /// version requirement.
+    /// Reads the versions from a stored Machine without decoding all of it. `None` if it reports no release; such a
+    /// machine never blocks a version requirement.
     #[must_use]
     pub fn of(machine: &[u8]) -> Option<Self> {
         fn fields<'a, const N: usize>(object: &'a str, names: [&str; N]) -> [&'a str; N] {
             pick(object, names).map(Option::unwrap_or_default)
         }
         let [spec, status] = fields(str::from_utf8(machine).ok()?, ["spec", "status"]);
-        let reported = Version::of(status)?;
-        let ([desired], [os]) = (fields(spec, ["os"]), fields(status, ["os"]));
+        let reported = Version::from_json(status)?;
+        let [desired] = fields(spec, ["os"]);
+        let [os] = fields(status, ["os"]);
         // Every release reports `status.os`.
         if reported == Version::FIRST && os.is_empty() {
             return Some(Self { reported, supported: Version::PRE_RELEASE });
         }
-        let [running, other] = fields(os, ["running", "other"]);
-        let fallback = Version::of(other).filter(|_| fields(running, ["blessed"]) != ["true"]);
-        let next = Version::of(desired).filter(|_| fields(desired, ["boot"]) == ["true"]);
+        let [running_slot, other_slot] = fields(os, ["running", "other"]);
+        // Until the running image has passed boot assessment, the machine may fall back to the other slot.
+        let is_blessed = fields(running_slot, ["blessed"]) == ["true"];
+        let fallback = if is_blessed { None } else { Version::from_json(other_slot) };
+        let boots_desired = fields(desired, ["boot"]) == ["true"];
+        let next = if boots_desired { Version::from_json(desired) } else { None };
         let supported = fallback.into_iter().chain(next).fold(reported, Ord::min);
         Some(Self { reported, supported })
     }

@@ -1,10 +1,11 @@
-//! Defaulting and validation shared by admission webhooks and policies: match rules, match conditions and `clientConfig`.
+//! Defaulting and validation shared by admission webhooks and policies: match rules, match conditions and
+//! `clientConfig`.
 
 use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use crate::validation::selector::label_selector;
+use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, items, text};
 use crate::{defaults, names};
 
@@ -28,24 +29,26 @@ pub(crate) fn set_defaults(matching: &mut Map<String, Value>, lists: &[&str]) {
 pub(crate) fn validate(report: &mut Report, path: &Path<'_>, matching: &Value, lists: &[&str]) {
     report.one_of(&path.child("matchPolicy"), &matching["matchPolicy"], &["Equivalent", "Exact"]);
     for field in ["namespaceSelector", "objectSelector"] {
-        label_selector(report, &path.child(field), &matching[field]);
+        validate_label_selector(report, &path.child(field), &matching[field]);
     }
     for list in lists {
-        for (index, it) in items(matching, list).iter().enumerate() {
-            rule(report, &path.child(list).index(index), it);
+        for (index, rule) in items(matching, list).iter().enumerate() {
+            validate_rule(report, &path.child(list).index(index), rule);
         }
     }
 }
 
-fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
-    for (field, all) in
+/// Validates one rule: the operations, API groups, versions, resources and scope that it matches.
+fn validate_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
+    for (field, description) in
         [("operations", "operations"), ("apiGroups", "API groups"), ("apiVersions", "API versions")]
     {
-        let (path, values) = (path.child(field), items(rule, field));
+        let path = path.child(field);
+        let values = items(rule, field);
         if values.is_empty() {
             report.required(&path, "");
-        } else if values.len() > 1 && values.iter().any(|it| it == "*") {
-            let detail = format!("if '*' is present, must not specify other {all}");
+        } else if values.len() > 1 && values.iter().any(|value| value == "*") {
+            let detail = format!("if '*' is present, must not specify other {description}");
             report.invalid(&path, values.to_vec(), &detail);
         }
     }
@@ -57,7 +60,7 @@ fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
             report.required(&path.child("apiVersions").index(index), "");
         }
     }
-    resources(report, &path.child("resources"), items(rule, "resources"));
+    validate_resources(report, &path.child("resources"), items(rule, "resources"));
     report.one_of(&path.child("scope"), &rule["scope"], &["*", "Cluster", "Namespaced"]);
     report.unique(path, rule, "resourceNames", None);
     report.each(path, rule, "resourceNames", |report, path, name| {
@@ -66,46 +69,50 @@ fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
 }
 
 /// Rejects resources that an earlier wildcard already covers.
-fn resources(report: &mut Report, path: &Path<'_>, listed: &[Value]) {
-    let all: Vec<&str> = listed.iter().filter_map(Value::as_str).collect();
-    if all.is_empty() {
+fn validate_resources(report: &mut Report, path: &Path<'_>, listed: &[Value]) {
+    let resources: Vec<&str> = listed.iter().filter_map(Value::as_str).collect();
+    if resources.is_empty() {
         report.required(path, "");
     }
-    let mut before = BTreeSet::new();
-    for (index, named) in all.iter().enumerate() {
-        if named.is_empty() {
+    let mut earlier = BTreeSet::new();
+    for (index, entry) in resources.iter().enumerate() {
+        if entry.is_empty() {
             report.required(&path.index(index), "");
         }
-        if let Some((resource, part)) = named.split_once('/') {
-            for star in [format!("{resource}/*"), format!("*/{part}")] {
-                if before.contains(star.as_str()) {
-                    let detail = format!("if '{star}' is present, must not specify {named}");
-                    report.invalid(&path.index(index), *named, &detail);
+        if let Some((resource, subresource)) = entry.split_once('/') {
+            for wildcard in [format!("{resource}/*"), format!("*/{subresource}")] {
+                if earlier.contains(wildcard.as_str()) {
+                    let detail = format!("if '{wildcard}' is present, must not specify {entry}");
+                    report.invalid(&path.index(index), *entry, &detail);
                 }
             }
         }
-        before.insert(*named);
+        earlier.insert(*entry);
     }
-    if all.len() > 1 && all.contains(&"*/*") {
+    if resources.len() > 1 && resources.contains(&"*/*") {
         let detail = "if '*/*' is present, must not specify other resources";
         report.invalid(path, listed.to_vec(), detail);
     }
     // Kubernetes checks only the last entry, and existing manifests rely on that.
-    if all.contains(&"*") && all.iter().rfind(|it| !it.contains('/')) != Some(&"*") {
+    if resources.contains(&"*")
+        && resources.iter().rfind(|resource| !resource.contains('/')) != Some(&"*")
+    {
         let detail = "if '*' is present, must not specify other resources without subresources";
         report.invalid(path, listed.to_vec(), detail);
     }
 }
 
 /// Validates the `matchConditions` under `path`. The API server compiles the expressions separately, in the CEL worker.
-pub(crate) fn conditions(report: &mut Report, path: &Path<'_>, owner: &Value) {
-    let (path, all) = (path.child("matchConditions"), items(owner, "matchConditions"));
-    if all.len() > CONDITIONS_MAX {
-        report.too_many(&path, all.len(), CONDITIONS_MAX);
+pub(crate) fn validate_conditions(report: &mut Report, path: &Path<'_>, owner: &Value) {
+    let path = path.child("matchConditions");
+    let conditions = items(owner, "matchConditions");
+    if conditions.len() > CONDITIONS_MAX {
+        report.too_many(&path, conditions.len(), CONDITIONS_MAX);
     }
     let mut seen = BTreeSet::new();
-    for (index, condition) in all.iter().enumerate() {
-        let (path, name) = (path.index(index), text(condition, "name"));
+    for (index, condition) in conditions.iter().enumerate() {
+        let path = path.index(index);
+        let name = text(condition, "name");
         if text(condition, "expression").trim().is_empty() {
             report.required(&path.child("expression"), "");
         }
@@ -125,16 +132,20 @@ pub(crate) fn set_client_defaults(owner: &mut Map<String, Value>) {
 }
 
 /// Validates the `clientConfig` under `path`.
-pub(crate) fn client_config(report: &mut Report, path: &Path<'_>, owner: &Value) {
-    let (path, config) = (path.child("clientConfig"), &owner["clientConfig"]);
+pub(crate) fn validate_client_config(report: &mut Report, path: &Path<'_>, owner: &Value) {
+    let path = path.child("clientConfig");
+    let config = &owner["clientConfig"];
     match (config["url"].as_str(), &config["service"]) {
-        (Some(text), Value::Null) => url(report, &path.child("url"), text),
-        (None, reference @ Value::Object(_)) => service(report, &path.child("service"), reference),
+        (Some(text), Value::Null) => validate_url(report, &path.child("url"), text),
+        (None, reference @ Value::Object(_)) => {
+            validate_service(report, &path.child("service"), reference);
+        }
         _ => report.required(&path, "exactly one of url or service is required"),
     }
 }
 
-fn url(report: &mut Report, path: &Path<'_>, url: &str) {
+/// Requires an HTTPS URL with a host, and without user information, query or fragment.
+fn validate_url(report: &mut Report, path: &Path<'_>, url: &str) {
     const FORM: &str = "; desired format: https://host[/path]";
     let Some(rest) = url.strip_prefix("https://") else {
         return report.invalid(path, url, &format!("'https' is the only allowed URL scheme{FORM}"));
@@ -145,7 +156,7 @@ fn url(report: &mut Report, path: &Path<'_>, url: &str) {
         (host.contains('@'), "user information is not permitted in the URL"),
         (rest.contains('#'), "fragments are not permitted in the URL"),
         (rest.contains('?'), "query parameters are not permitted in the URL"),
-        (!rest.bytes().all(|it| it.is_ascii_graphic()), "url must be a valid URL"),
+        (!rest.bytes().all(|byte| byte.is_ascii_graphic()), "url must be a valid URL"),
     ] {
         if is_wrong {
             report.invalid(path, url, detail);
@@ -153,7 +164,8 @@ fn url(report: &mut Report, path: &Path<'_>, url: &str) {
     }
 }
 
-fn service(report: &mut Report, path: &Path<'_>, service: &Value) {
+/// Validates the Service reference of a `clientConfig`, including its port and URL path.
+fn validate_service(report: &mut Report, path: &Path<'_>, service: &Value) {
     for field in ["name", "namespace"] {
         if text(service, field).is_empty() {
             report.required(&path.child(field), &format!("service {field} is required"));
@@ -163,19 +175,20 @@ fn service(report: &mut Report, path: &Path<'_>, service: &Value) {
     for reason in names::port_number(port) {
         report.invalid(&path.child("port"), port, &format!("port is not valid: {reason}"));
     }
-    let (path, url_path) = (path.child("path"), text(service, "path"));
+    let path = path.child("path");
+    let url_path = text(service, "path");
     if matches!(url_path, "" | "/") {
         return;
     }
-    let Some(steps) = url_path.strip_prefix('/') else {
+    let Some(segments) = url_path.strip_prefix('/') else {
         return report.invalid(&path, url_path, "must start with a '/'");
     };
-    for (index, step) in steps.strip_suffix('/').unwrap_or(steps).split('/').enumerate() {
-        if step.is_empty() {
+    for (index, segment) in segments.strip_suffix('/').unwrap_or(segments).split('/').enumerate() {
+        if segment.is_empty() {
             report.invalid(&path, url_path, &format!("segment[{index}] may not be empty"));
             continue;
         }
-        for reason in names::dns_subdomain(step) {
+        for reason in names::dns_subdomain(segment) {
             report.invalid(&path, url_path, &format!("segment[{index}]: {reason}"));
         }
     }

@@ -18,31 +18,38 @@ const PATCH_TYPES: [(&str, &str); 2] =
     [("ApplyConfiguration", "applyConfiguration"), ("JSONPatch", "jsonPatch")];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    let rules = Policy { list: "mutations", column: "Mutations", validate_own };
+    let rules = Policy { list: "mutations", column: "Mutations", validate_spec };
     let definition =
         cluster_scoped(ResourceDefinition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
     ResourceDefinition { merge_marks: MERGE, ..definition }
 }
 
-fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    no_deletions(report, &path.child("matchConstraints"), &spec["matchConstraints"]);
-    let again = path.child("reinvocationPolicy");
+/// Validates the fields that only a mutating policy has.
+fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    reject_deletions(report, &path.child("matchConstraints"), &spec["matchConstraints"]);
+    let policy_path = path.child("reinvocationPolicy");
     match text(spec, "reinvocationPolicy") {
-        "" => report.required(&again, ""),
-        _ => report.one_of(&again, &spec["reinvocationPolicy"], &["IfNeeded", "Never"]),
+        "" => report.required(&policy_path, ""),
+        _ => report.one_of(&policy_path, &spec["reinvocationPolicy"], &["IfNeeded", "Never"]),
     }
-    let (list, mutations) = (path.child("mutations"), items(spec, "mutations"));
+    let list = path.child("mutations");
+    let mutations = items(spec, "mutations");
     if mutations.is_empty() {
         report.required(&list, "mutations must contain at least one item");
     }
     for (index, mutation) in mutations.iter().enumerate() {
-        let (path, chosen) = (list.index(index), text(mutation, "patchType"));
-        report.one_of(&path.child("patchType"), &chosen.into(), &PATCH_TYPES.map(|(name, _)| name));
+        let path = list.index(index);
+        let patch_type = text(mutation, "patchType");
+        report.one_of(
+            &path.child("patchType"),
+            &patch_type.into(),
+            &PATCH_TYPES.map(|(name, _)| name),
+        );
         for (name, field) in PATCH_TYPES {
-            if name == chosen {
+            if name == patch_type {
                 require_non_blank(report, &path.child(field), &mutation[field], "expression");
             } else if !mutation[field].is_null() {
-                let detail = format!("must not be specified when patchType is {chosen}");
+                let detail = format!("must not be specified when patchType is {patch_type}");
                 report.forbidden(&path.child(field), &detail);
             }
         }
@@ -50,9 +57,11 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
 }
 
 /// Rejects DELETE rules, because a deletion has no object to mutate.
-pub(super) fn no_deletions(report: &mut Report, path: &Path<'_>, resources: &Value) {
+pub(super) fn reject_deletions(report: &mut Report, path: &Path<'_>, resources: &Value) {
     for (index, rule) in items(resources, "resourceRules").iter().enumerate() {
-        if let Some(delete) = items(rule, "operations").iter().find(|it| *it == "DELETE") {
+        if let Some(delete) =
+            items(rule, "operations").iter().find(|operation| *operation == "DELETE")
+        {
             let supported = ["*", "CONNECT", "CREATE", "UPDATE"];
             let rules = path.child("resourceRules");
             report.not_supported(&rules.index(index).child("operations"), delete, &supported);

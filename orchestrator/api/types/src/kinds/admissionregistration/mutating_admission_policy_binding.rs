@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::mutating_admission_policy::no_deletions;
+use super::mutating_admission_policy::reject_deletions;
 use super::validating_admission_policy::cluster_scoped;
 use super::validating_admission_policy_binding::Binding;
 use crate::GroupResource;
@@ -17,10 +17,10 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     cluster_scoped(ResourceDefinition::new(
         RESOURCE,
         "MutatingAdmissionPolicyBinding",
-        Binding { validate_own },
+        Binding { validate_spec },
     ))
 }
 
-fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    no_deletions(report, &path.child("matchResources"), &spec["matchResources"]);
+fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    reject_deletions(report, &path.child("matchResources"), &spec["matchResources"]);
 }

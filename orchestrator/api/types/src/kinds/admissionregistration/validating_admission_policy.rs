@@ -1,6 +1,7 @@
 //! ValidatingAdmissionPolicy: CEL expressions that a request must satisfy. A policy has no effect until it is bound.
 //!
-//! Also contains the code shared with mutating policies. The API server compiles the expressions separately, in the CEL worker.
+//! Also contains the code shared with mutating policies. The API server compiles the expressions separately, in the CEL
+//! worker.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +31,7 @@ const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
 const ANNOTATIONS_MAX: usize = 20;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    let rules = Policy { list: "validations", column: "Validations", validate_own };
+    let rules = Policy { list: "validations", column: "Validations", validate_spec };
     ResourceDefinition {
         subresources: vec![Subresource::status()],
         merge_marks: MERGE,
@@ -55,7 +56,7 @@ pub(super) struct Policy {
     pub(super) list: &'static str,
     pub(super) column: &'static str,
     /// Kind-specific validation of the spec.
-    pub(super) validate_own: fn(&mut Report, &Path<'_>, &Value),
+    pub(super) validate_spec: fn(&mut Report, &Path<'_>, &Value),
 }
 
 impl Rules for Policy {
@@ -72,31 +73,26 @@ impl Rules for Policy {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         report.one_of(&path.child("failurePolicy"), &spec["failurePolicy"], &["Fail", "Ignore"]);
         if !spec["paramKind"].is_null() {
-            let (path, kind) = (path.child("paramKind"), &spec["paramKind"]);
-            report.name(&path.child("apiVersion"), &kind["apiVersion"], |it| {
-                match it.split_once('/') {
-                    None => names::dns_1035_label(it),
-                    Some(("", version)) => names::dns_1035_label(version),
-                    Some((group, version)) => {
-                        [names::dns_subdomain(group), names::dns_1035_label(version)].concat()
-                    }
-                }
-            });
+            let path = path.child("paramKind");
+            let kind = &spec["paramKind"];
+            report.name(&path.child("apiVersion"), &kind["apiVersion"], check_api_version);
             report.name(&path.child("kind"), &kind["kind"], names::kind);
         }
-        let (place, constraints) = (path.child("matchConstraints"), &spec["matchConstraints"]);
+        let constraints_path = path.child("matchConstraints");
+        let constraints = &spec["matchConstraints"];
         if constraints.is_null() {
-            report.required(&place, "");
+            report.required(&constraints_path, "");
         } else if items(constraints, "resourceRules").is_empty() {
-            report.required(&place.child("resourceRules"), "");
+            report.required(&constraints_path.child("resourceRules"), "");
         }
-        matching::validate(report, &place, constraints, &RULES);
-        matching::conditions(report, &path, spec);
-        variables(report, &path.child("variables"), items(spec, "variables"));
-        (self.validate_own)(report, &path, spec);
+        matching::validate(report, &constraints_path, constraints, &RULES);
+        matching::validate_conditions(report, &path, spec);
+        validate_variables(report, &path.child("variables"), items(spec, "variables"));
+        (self.validate_spec)(report, &path, spec);
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -107,7 +103,8 @@ impl Rules for Policy {
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
-        let (path, status) = (Path::Root.child("status"), &object["status"]);
+        let path = Path::Root.child("status");
+        let status = &object["status"];
         report.standard_conditions(&path, status);
         report.each(
             &path.child("typeChecking"),
@@ -143,17 +140,30 @@ pub(super) fn require_non_blank(report: &mut Report, path: &Path<'_>, owner: &Va
     }
 }
 
-fn variables(report: &mut Report, path: &Path<'_>, all: &[Value]) {
-    let identifier = |name: &str| {
-        let is_one = name.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
-            && !name.starts_with(|it: char| it.is_ascii_digit())
-            && !CEL_KEYWORDS.split(' ').any(|keyword| keyword == name);
-        Vec::from_iter((!is_one).then(|| "name is not a valid CEL identifier".to_owned()))
-    };
+/// Returns the errors in a `version` or `group/version`.
+fn check_api_version(api_version: &str) -> Vec<String> {
+    match api_version.split_once('/') {
+        None => names::dns_1035_label(api_version),
+        Some(("", version)) => names::dns_1035_label(version),
+        Some((group, version)) => {
+            [names::dns_subdomain(group), names::dns_1035_label(version)].concat()
+        }
+    }
+}
+
+/// Returns the errors in the name of a CEL variable.
+fn check_identifier(name: &str) -> Vec<String> {
+    let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        && !name.starts_with(|first: char| first.is_ascii_digit())
+        && !CEL_KEYWORDS.split(' ').any(|keyword| keyword == name);
+    if is_valid { Vec::new() } else { vec!["name is not a valid CEL identifier".to_owned()] }
+}
+
+fn validate_variables(report: &mut Report, path: &Path<'_>, variables: &[Value]) {
     let mut seen = BTreeSet::new();
-    for (index, variable) in all.iter().enumerate() {
+    for (index, variable) in variables.iter().enumerate() {
         let path = path.index(index);
-        report.name(&path.child("name"), &variable["name"], identifier);
+        report.name(&path.child("name"), &variable["name"], check_identifier);
         if !seen.insert(text(variable, "name")) {
             report.duplicate(&path.child("name"), text(variable, "name"));
         }
@@ -161,8 +171,10 @@ fn variables(report: &mut Report, path: &Path<'_>, all: &[Value]) {
     }
 }
 
-fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let (validations, annotations) = (items(spec, "validations"), items(spec, "auditAnnotations"));
+/// Validates the fields that only a validating policy has: `validations` and `auditAnnotations`.
+fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let validations = items(spec, "validations");
+    let annotations = items(spec, "auditAnnotations");
     let list = path.child("validations");
     if validations.is_empty() && annotations.is_empty() {
         for field in ["validations", "auditAnnotations"] {
@@ -173,7 +185,8 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
         }
     }
     for (index, validation) in validations.iter().enumerate() {
-        let (path, message) = (list.index(index), text(validation, "message"));
+        let path = list.index(index);
+        let message = text(validation, "message");
         require_non_blank(report, &path, validation, "expression");
         if !message.is_empty() && message.trim().is_empty() {
             report.invalid(&path.child("message"), message, "must be non-empty if specified");
@@ -183,7 +196,8 @@ fn validate_own(report: &mut Report, path: &Path<'_>, spec: &Value) {
         }
         report.one_of(&path.child("reason"), &validation["reason"], &REASONS);
     }
-    let (list, mut seen) = (path.child("auditAnnotations"), BTreeSet::new());
+    let list = path.child("auditAnnotations");
+    let mut seen = BTreeSet::new();
     if annotations.len() > ANNOTATIONS_MAX {
         report.too_many(&list, annotations.len(), ANNOTATIONS_MAX);
     }

@@ -7,7 +7,7 @@ use super::matching;
 use super::validating_admission_policy::{RULES, cluster_scoped};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
-use crate::validation::selector::label_selector;
+use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, LabelSelector, names};
 
@@ -16,14 +16,14 @@ pub const RESOURCE: GroupResource =
     GroupResource::new("admissionregistration.k8s.io", "validatingadmissionpolicybindings");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    let rules = Binding { validate_own: actions };
+    let rules = Binding { validate_spec: validate_actions };
     cluster_scoped(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicyBinding", rules))
 }
 
 /// Defaulting and validation for both policy binding kinds.
 pub(super) struct Binding {
     /// Kind-specific validation of the spec.
-    pub(super) validate_own: fn(&mut Report, &Path<'_>, &Value),
+    pub(super) validate_spec: fn(&mut Report, &Path<'_>, &Value),
 }
 
 impl Rules for Binding {
@@ -34,13 +34,14 @@ impl Rules for Binding {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         report.name(&path.child("policyName"), &spec["policyName"], names::dns_subdomain);
         matching::validate(report, &path.child("matchResources"), &spec["matchResources"], &RULES);
         if !spec["paramRef"].is_null() {
-            parameters(report, &path.child("paramRef"), &spec["paramRef"]);
+            validate_parameters(report, &path.child("paramRef"), &spec["paramRef"]);
         }
-        (self.validate_own)(report, &path, spec);
+        (self.validate_spec)(report, &path, spec);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -55,45 +56,47 @@ impl Rules for Binding {
             (_, "") => LabelSelector::from_object(&reference["selector"])
                 .map(|selector| selector.to_string())
                 .unwrap_or_default(),
-            ("", named) => format!("*/{named}"),
-            (namespace, named) => format!("{namespace}/{named}"),
+            ("", name) => format!("*/{name}"),
+            (namespace, name) => format!("{namespace}/{name}"),
         };
         let policy = table::text(object, &["spec", "policyName"], "");
         vec![name(object), policy, parameters.into(), since_creation(object, now)]
     }
 }
 
-fn parameters(report: &mut Report, path: &Path<'_>, reference: &Value) {
+/// Validates a binding's `paramRef`.
+fn validate_parameters(report: &mut Report, path: &Path<'_>, reference: &Value) {
     match (text(reference, "name"), &reference["selector"]) {
         ("", Value::Null) => report.required(path, "one of name or selector must be specified"),
-        ("", selector) => label_selector(report, &path.child("selector"), selector),
+        ("", selector) => validate_label_selector(report, &path.child("selector"), selector),
         (name, Value::Null) => report.reasons(&path.child("name"), name, names::path_segment(name)),
         _ => report.forbidden(&path.child("name"), "name and selector are mutually exclusive"),
     }
     if !text(reference, "namespace").is_empty() {
         report.name(&path.child("namespace"), &reference["namespace"], names::dns_label);
     }
-    let (path, action) =
-        (path.child("parameterNotFoundAction"), &reference["parameterNotFoundAction"]);
+    let path = path.child("parameterNotFoundAction");
+    let action = &reference["parameterNotFoundAction"];
     if action.is_null() || action == "" {
         return report.required(&path, "");
     }
     report.one_of(&path, action, &["Allow", "Deny"]);
 }
 
-fn actions(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let (path, all) = (path.child("validationActions"), items(spec, "validationActions"));
-    if all.is_empty() {
+fn validate_actions(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let path = path.child("validationActions");
+    let actions = items(spec, "validationActions");
+    if actions.is_empty() {
         report.required(&path, "at least one validation action is required");
     }
     let mut seen = std::collections::BTreeSet::new();
-    for (index, action) in all.iter().enumerate() {
+    for (index, action) in actions.iter().enumerate() {
         report.one_of(&path.index(index), action, &["Audit", "Deny", "Warn"]);
         if !seen.insert(action.as_str().unwrap_or_default()) {
             report.duplicate(&path.index(index), action.clone());
         }
     }
     if seen.contains("Deny") && seen.contains("Warn") {
-        report.invalid(&path, all.to_vec(), "must not contain both Deny and Warn");
+        report.invalid(&path, actions.to_vec(), "must not contain both Deny and Warn");
     }
 }

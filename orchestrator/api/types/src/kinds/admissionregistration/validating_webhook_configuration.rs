@@ -1,5 +1,5 @@
-//! ValidatingWebhookConfiguration: admission webhooks that can reject a request. MutatingWebhookConfiguration reuses this defaulting and
-//! validation.
+//! ValidatingWebhookConfiguration: admission webhooks that can reject a request. MutatingWebhookConfiguration reuses
+//! this defaulting and validation.
 
 use std::collections::BTreeSet;
 
@@ -70,18 +70,20 @@ impl Rules for Webhooks {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (list, mut seen) = (Path::Root.child("webhooks"), BTreeSet::new());
+        let list = Path::Root.child("webhooks");
+        let mut seen = BTreeSet::new();
         for (index, webhook) in items(object, "webhooks").iter().enumerate() {
-            let (path, name) = (list.index(index), text(webhook, "name"));
-            report.name(&path.child("name"), &webhook["name"], fully_qualified);
+            let path = list.index(index);
+            let name = text(webhook, "name");
+            report.name(&path.child("name"), &webhook["name"], check_fully_qualified);
             if !name.is_empty() && !seen.insert(name) {
                 report.duplicate(&path.child("name"), name);
             }
             matching::validate(report, &path, webhook, &["rules"]);
-            matching::conditions(report, &path, webhook);
-            matching::client_config(report, &path, webhook);
-            call_options(report, &path, webhook);
-            review_versions(report, &path.child("admissionReviewVersions"), webhook);
+            matching::validate_conditions(report, &path, webhook);
+            matching::validate_client_config(report, &path, webhook);
+            validate_call_options(report, &path, webhook);
+            validate_review_versions(report, &path.child("admissionReviewVersions"), webhook);
         }
     }
 
@@ -94,7 +96,7 @@ impl Rules for Webhooks {
     }
 }
 
-fn fully_qualified(name: &str) -> Vec<String> {
+fn check_fully_qualified(name: &str) -> Vec<String> {
     let mut reasons = names::dns_subdomain(name);
     if name.split('.').count() < 3 {
         reasons.push("should be a domain with at least three segments separated by dots".into());
@@ -102,7 +104,8 @@ fn fully_qualified(name: &str) -> Vec<String> {
     reasons
 }
 
-fn call_options(report: &mut Report, path: &Path<'_>, webhook: &Value) {
+/// Validates a webhook's failure policy, reinvocation policy, side effects and timeout.
+fn validate_call_options(report: &mut Report, path: &Path<'_>, webhook: &Value) {
     for (field, supported) in [
         ("failurePolicy", ["Fail", "Ignore"]),
         ("reinvocationPolicy", ["IfNeeded", "Never"]),
@@ -113,16 +116,19 @@ fn call_options(report: &mut Report, path: &Path<'_>, webhook: &Value) {
     if webhook["sideEffects"].is_null() {
         report.required(&path.child("sideEffects"), "must specify one of None, NoneOnDryRun");
     }
-    if let Some(seconds) = webhook["timeoutSeconds"].as_i64().filter(|it| !(1..=30).contains(it)) {
+    if let Some(seconds) =
+        webhook["timeoutSeconds"].as_i64().filter(|seconds| !(1..=30).contains(seconds))
+    {
         let detail = "the timeout value must be between 1 and 30 seconds";
         report.invalid(&path.child("timeoutSeconds"), seconds, detail);
     }
 }
 
-fn review_versions(report: &mut Report, path: &Path<'_>, webhook: &Value) {
-    let (versions, known) = (items(webhook, "admissionReviewVersions"), REVIEW_VERSIONS.join(", "));
+fn validate_review_versions(report: &mut Report, path: &Path<'_>, webhook: &Value) {
+    let versions = items(webhook, "admissionReviewVersions");
+    let supported = REVIEW_VERSIONS.join(", ");
     if versions.is_empty() {
-        return report.required(path, &format!("must specify one of {known}"));
+        return report.required(path, &format!("must specify one of {supported}"));
     }
     let mut seen = BTreeSet::new();
     for (index, version) in versions.iter().filter_map(Value::as_str).enumerate() {
@@ -132,7 +138,11 @@ fn review_versions(report: &mut Report, path: &Path<'_>, webhook: &Value) {
         }
     }
     if !REVIEW_VERSIONS.iter().any(|version| seen.contains(version)) {
-        report.invalid(path, versions.to_vec(), &format!("must include at least one of {known}"));
+        report.invalid(
+            path,
+            versions.to_vec(),
+            &format!("must include at least one of {supported}"),
+        );
     }
 }
 

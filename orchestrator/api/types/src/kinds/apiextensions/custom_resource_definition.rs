@@ -1,7 +1,7 @@
 //! CustomResourceDefinition (CRD): a user-defined API kind. [`crate::crd`] builds the served resources from it.
 //!
-//! `status.storedVersions` lists every version in which objects were ever stored. Versions are added automatically, and removed by a client
-//! that has migrated all objects.
+//! `status.storedVersions` lists every version in which objects were ever stored. Versions are added automatically, and
+//! removed by a client that has migrated all objects.
 
 mod extensions;
 mod schema;
@@ -38,7 +38,7 @@ struct CustomResourceDefinition;
 impl Rules for CustomResourceDefinition {
     fn set_defaults(&self, object: &mut Value) {
         let spec = child_mut(map_of(object), "spec");
-        if spec.get("preserveUnknownFields").is_some_and(|it| *it == false) {
+        if spec.get("preserveUnknownFields").is_some_and(|value| *value == false) {
             spec.remove("preserveUnknownFields");
         }
         let names = child_mut(spec, "names");
@@ -62,11 +62,11 @@ impl Rules for CustomResourceDefinition {
     fn prepare_create(&self, object: &mut Value) {
         let status = json!({"acceptedNames": {"kind": "", "plural": ""}});
         map_of(object).insert("status".to_owned(), status);
-        note_stored_version(object);
+        record_stored_version(object);
     }
 
     fn prepare_update(&self, new: &mut Value, _: &Value) {
-        note_stored_version(new);
+        record_stored_version(new);
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -75,7 +75,7 @@ impl Rules for CustomResourceDefinition {
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let status = Path::Root.child("status");
-        validation::kind_names(
+        validation::validate_kind_names(
             report,
             &status.child("acceptedNames"),
             &object["status"]["acceptedNames"],
@@ -92,7 +92,7 @@ impl Rules for CustomResourceDefinition {
     }
 }
 
-fn note_stored_version(object: &mut Value) {
+fn record_stored_version(object: &mut Value) {
     let mut versions = list_at(object, &["spec", "versions"]).iter();
     let Some(version) = versions.find(|version| version["storage"] == true) else { return };
     let name = Value::from(text(version, "name"));

@@ -1,5 +1,5 @@
-//! APIService: registers the server for an API group version (API aggregation). Requests are proxied to its Service. An APIService without
-//! a Service is local and purely informational.
+//! APIService: registers the server for an API group version (API aggregation). Requests are proxied to its Service. An
+//! APIService without a Service is local and purely informational.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -19,7 +19,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("apiregistration.k8s.io",
 pub const AVAILABLE: &str = "Available";
 /// The Available reason and message of a local APIService.
 pub const LOCAL: (&str, &str) = ("Local", "Local APIServices are always available");
-/// The only built-in group that an aggregated API server may replace. In Kubernetes it is an add-on, whose manifests register it.
+/// The only built-in group that an aggregated API server may replace. In Kubernetes it is an add-on, whose manifests
+/// register it.
 pub const REPLACEABLE: &str = "metrics.k8s.io";
 
 const MERGE: &[MergeMarker] = &[("APIServiceStatus", "conditions", by("type"))];
@@ -42,17 +43,21 @@ pub fn key(group: &str, version: &str) -> ObjectKey {
     ObjectKey::new(RESOURCE, "", format!("{version}.{group}"))
 }
 
-/// Whether Podium always serves a group version itself, regardless of registrations, because its components depend on it.
+/// Whether Podium always serves a group version itself, regardless of registrations, because its components depend on
+/// it.
 #[must_use]
 pub fn is_reserved(group: &str, version: &str) -> bool {
     let mut served = kinds::served().iter();
-    group != REPLACEABLE && served.any(|it| it.kind.group == group && it.kind.version == version)
+    group != REPLACEABLE
+        && served.any(|resource| resource.kind.group == group && resource.kind.version == version)
 }
 
 /// The condition [`AVAILABLE`] of an object.
 #[must_use]
 pub fn availability(object: &Value) -> Option<&Value> {
-    list_at(object, &["status", "conditions"]).iter().find(|it| it["type"] == AVAILABLE)
+    list_at(object, &["status", "conditions"])
+        .iter()
+        .find(|condition| condition["type"] == AVAILABLE)
 }
 
 struct ApiService;
@@ -80,13 +85,17 @@ impl Rules for ApiService {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
-        let (group, version) = (text(spec, "group"), text(spec, "version"));
-        let wanted = key(group, version).name;
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
+        let group = text(spec, "group");
+        let version = text(spec, "version");
+        let expected_name = key(group, version).name;
         for field in ["name", "generateName"] {
-            if let Some(name) = object["metadata"][field].as_str().filter(|it| *it != wanted) {
-                let why = format!("must be spec.version+\".\"+spec.group: {wanted:?}");
-                report.invalid(&Path::Root.child("metadata").child(field), name, &why);
+            if let Some(name) =
+                object["metadata"][field].as_str().filter(|name| *name != expected_name)
+            {
+                let detail = format!("must be spec.version+\".\"+spec.group: {expected_name:?}");
+                report.invalid(&Path::Root.child("metadata").child(field), name, &detail);
             }
         }
         if !group.is_empty() {
@@ -95,20 +104,20 @@ impl Rules for ApiService {
             report.required(&path.child("group"), "only v1 may have an empty group");
         }
         report.reasons(&path.child("version"), version, names::dns_1035_label(version));
-        for (field, most) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
+        for (field, max) in [("groupPriorityMinimum", 20_000), ("versionPriority", 1000)] {
             let priority = spec[field].as_i64().unwrap_or_default();
-            if !(1..=most).contains(&priority) {
-                let why = format!("must be positive and less than {most}");
-                report.invalid(&path.child(field), priority, &why);
+            if !(1..=max).contains(&priority) {
+                let detail = format!("must be positive and less than {max}");
+                report.invalid(&path.child(field), priority, &detail);
             }
         }
         // With another name, the group or version is a mistake that is reported above.
-        let is_named = object["metadata"]["name"] == *wanted;
+        let is_named = object["metadata"]["name"] == *expected_name;
         if is_named && !spec["service"].is_null() && is_reserved(group, version) {
-            let why = "this version of this group is served by Podium itself";
-            report.forbidden(&path.child("service"), why);
+            let detail = "this version of this group is served by Podium itself";
+            report.forbidden(&path.child("service"), detail);
         }
-        server(report, &path, spec);
+        validate_server(report, &path, spec);
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
@@ -116,8 +125,8 @@ impl Rules for ApiService {
         let path = path.child("conditions");
         for (index, condition) in list_at(object, &["status", "conditions"]).iter().enumerate() {
             let status = text(condition, "status").into();
-            let known = ["True", "False", "Unknown"];
-            report.one_of(&path.index(index).child("status"), &status, &known);
+            let supported = ["True", "False", "Unknown"];
+            report.one_of(&path.index(index).child("status"), &status, &supported);
         }
     }
 
@@ -135,32 +144,34 @@ impl Rules for ApiService {
             Value::Null => "Local".to_owned(),
             service => format!("{}/{}", text(service, "namespace"), text(service, "name")),
         };
-        let available =
-            match availability(object).map(|it| (text(it, "status"), text(it, "reason"))) {
-                None => "Unknown".to_owned(),
-                Some((status @ "True", _) | (status, "")) => status.to_owned(),
-                Some((status, reason)) => format!("{status} ({reason})"),
-            };
+        let available = match availability(object)
+            .map(|condition| (text(condition, "status"), text(condition, "reason")))
+        {
+            None => "Unknown".to_owned(),
+            Some((status @ "True", _) | (status, "")) => status.to_owned(),
+            Some((status, reason)) => format!("{status} ({reason})"),
+        };
         vec![name(object), service.into(), available.into(), since_creation(object, now)]
     }
 }
 
 /// Validates the Service reference and the TLS settings.
-fn server(report: &mut Report, path: &Path<'_>, spec: &Value) {
+fn validate_server(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let has_bundle = !text(spec, "caBundle").is_empty();
     let skips_verification = bool_at(spec, &["insecureSkipTLSVerify"]);
-    let (service, skip) = (&spec["service"], path.child("insecureSkipTLSVerify"));
+    let service = &spec["service"];
+    let skip_path = path.child("insecureSkipTLSVerify");
     if service.is_null() {
         if has_bundle {
             report.forbidden(&path.child("caBundle"), "local APIs may not have a caBundle");
         }
         if skips_verification {
-            report.invalid(&skip, true, "local APIs may not have insecureSkipTLSVerify");
+            report.invalid(&skip_path, true, "local APIs may not have insecureSkipTLSVerify");
         }
         return;
     }
     if has_bundle && skips_verification {
-        report.invalid(&skip, true, "may not be true if caBundle is present");
+        report.invalid(&skip_path, true, "may not be true if caBundle is present");
     }
     let path = path.child("service");
     for field in ["namespace", "name"] {

@@ -45,12 +45,17 @@ impl Rules for ControllerRevision {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let revision = number(object, &["revision"]);
-        vec![name(object), Value::from(controller(object)), revision, since_creation(object, now)]
+        vec![
+            name(object),
+            Value::from(format_controller(object)),
+            revision,
+            since_creation(object, now),
+        ]
     }
 }
 
 /// Formats the object's controller for a table, such as `statefulset.apps/web`.
-fn controller(object: &Value) -> String {
+fn format_controller(object: &Value) -> String {
     let Some(owner) = object::controller_of(object) else { return NONE.to_owned() };
     let kind = owner.kind.to_lowercase();
     match owner.api_version.split_once('/') {

@@ -47,6 +47,7 @@ struct DaemonSet;
 /// The annotation that counts changes of the template. Ansible reads it to roll back.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
+/// Reads [`TEMPLATE_GENERATION`]. Clients can write the annotation, so an invalid value restarts the count at 1.
 fn read_template_generation(object: &Value) -> i64 {
     annotation(object, TEMPLATE_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(1).max(1)
 }
@@ -64,7 +65,7 @@ impl Rules for DaemonSet {
             absent(rolling, "maxUnavailable", 1);
             absent(rolling, "maxSurge", 0);
         }
-        pod::template_defaults(child_mut(spec, "template"));
+        pod::set_template_defaults(child_mut(spec, "template"));
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -89,18 +90,24 @@ impl Rules for DaemonSet {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         workload::warn_of_template(report, object, old, "spec.template");
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         feature_annotations::validate(report, object, &[ROLL_ON_CHANGE]);
         workload::validate(report, "daemonset", spec);
-        workload::reserved_labels(report, spec, &[REVISION]);
+        workload::forbid_reserved_labels(report, spec, &[REVISION]);
         report.not_negative(&path.child("revisionHistoryLimit"), &spec["revisionHistoryLimit"]);
-        let (path, strategy) = (path.child("updateStrategy"), &spec["updateStrategy"]);
+        let path = path.child("updateStrategy");
+        let strategy = &spec["updateStrategy"];
         report.one_of(&path, &strategy["type"], &["RollingUpdate", "OnDelete"]);
         if strategy["type"] == "RollingUpdate" {
-            rolling_update(report, &path.child("rollingUpdate"), &strategy["rollingUpdate"]);
+            validate_rolling_update(
+                report,
+                &path.child("rollingUpdate"),
+                &strategy["rollingUpdate"],
+            );
         }
         if let Some(old) = old {
-            workload::immutable_selector(report, object, old);
+            workload::forbid_selector_change(report, object, old);
         }
     }
 
@@ -114,7 +121,7 @@ impl Rules for DaemonSet {
 
     fn columns(&self) -> Vec<Column> {
         let mut columns = vec![NAME];
-        columns.extend(COUNTS.map(|(heading, _, what)| integer(heading, what)));
+        columns.extend(COUNTS.map(|(heading, _, description)| integer(heading, description)));
         columns.extend([string("Node Selector", "Labels that select the nodes."), AGE]);
         columns.extend(workload::template_columns());
         columns
@@ -131,16 +138,16 @@ impl Rules for DaemonSet {
 }
 
 /// Validates `rollingUpdate`. Exactly one of `maxUnavailable` and `maxSurge` must be nonzero.
-fn rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
-    let [unavailable, surge] = ["maxUnavailable", "maxSurge"].map(|field| {
-        workload::bounded_amount(report, &path.child(field), &rolling[field]);
-        !workload::is_none(&rolling[field])
+fn validate_rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
+    let [has_unavailable, has_surge] = ["maxUnavailable", "maxSurge"].map(|field| {
+        workload::validate_bounded_amount(report, &path.child(field), &rolling[field]);
+        !workload::is_zero(&rolling[field])
             && rolling[field].as_str().is_none_or(|text| text.ends_with('%'))
     });
-    if unavailable && surge {
+    if has_unavailable && has_surge {
         let detail = "may not be set when maxUnavailable is non-zero";
         report.invalid(&path.child("maxSurge"), rolling["maxSurge"].clone(), detail);
-    } else if !unavailable && !surge {
+    } else if !has_unavailable && !has_surge {
         report.required(&path.child("maxUnavailable"), "cannot be 0 when maxSurge is 0");
     }
 }

@@ -44,7 +44,7 @@ impl Rules for Deployment {
             absent(rolling, "maxUnavailable", "25%");
             absent(rolling, "maxSurge", "25%");
         }
-        pod::template_defaults(child_mut(spec, "template"));
+        pod::set_template_defaults(child_mut(spec, "template"));
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -65,7 +65,7 @@ impl Rules for Deployment {
         let features = [ROLL_ON_CHANGE, ROLL_BACK, ROLL_BACK_MONITOR, REBALANCE];
         feature_annotations::validate(report, object, &features);
         workload::validate(report, "deployment", spec);
-        strategy(report, &path.child("strategy"), &spec["strategy"]);
+        validate_strategy(report, &path.child("strategy"), &spec["strategy"]);
         report.not_negative(&path.child("revisionHistoryLimit"), &spec["revisionHistoryLimit"]);
         if let Some(deadline) = i64_at(spec, &["progressDeadlineSeconds"]) {
             report.not_negative(
@@ -81,7 +81,7 @@ impl Rules for Deployment {
             }
         }
         if let Some(old) = old {
-            workload::immutable_selector(report, object, old);
+            workload::forbid_selector_change(report, object, old);
         }
     }
 
@@ -94,14 +94,14 @@ impl Rules for Deployment {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let own = [
+        let columns = [
             NAME,
             string("Ready", "Number of ready pods out of the desired number."),
             string("Up-to-date", "Number of pods with the current template."),
             string("Available", "Number of available pods."),
             AGE,
         ];
-        own.into_iter().chain(workload::template_columns()).collect()
+        columns.into_iter().chain(workload::template_columns()).collect()
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
@@ -122,7 +122,7 @@ impl Rules for Deployment {
     }
 }
 
-fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
+fn validate_strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
     let rolling = &strategy["rollingUpdate"];
     match text(strategy, "type") {
         "Recreate" if !rolling.is_null() => {
@@ -136,16 +136,17 @@ fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
                 "this should be defaulted and never be nil",
             );
         }
-        "RollingUpdate" => rolling_update(report, &path.child("rollingUpdate"), rolling),
+        "RollingUpdate" => validate_rolling_update(report, &path.child("rollingUpdate"), rolling),
         _ => report.not_supported(path, &strategy["type"], &["Recreate", "RollingUpdate"]),
     }
 }
 
-fn rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
-    let (unavailable, surge) = (&rolling["maxUnavailable"], &rolling["maxSurge"]);
-    workload::bounded_amount(report, &path.child("maxUnavailable"), unavailable);
-    workload::amount(report, &path.child("maxSurge"), surge);
-    if workload::is_none(unavailable) && workload::is_none(surge) {
+fn validate_rolling_update(report: &mut Report, path: &Path<'_>, rolling: &Value) {
+    let unavailable = &rolling["maxUnavailable"];
+    let surge = &rolling["maxSurge"];
+    workload::validate_bounded_amount(report, &path.child("maxUnavailable"), unavailable);
+    workload::validate_amount(report, &path.child("maxSurge"), surge);
+    if workload::is_zero(unavailable) && workload::is_zero(surge) {
         let detail = "may not be 0 when `maxSurge` is 0";
         report.invalid(&path.child("maxUnavailable"), unavailable.clone(), detail);
     }

@@ -33,7 +33,7 @@ impl Rules for ReplicaSet {
     fn set_defaults(&self, object: &mut Value) {
         let spec = child_mut(map_of(object), "spec");
         absent(spec, "replicas", 1);
-        pod::template_defaults(child_mut(spec, "template"));
+        pod::set_template_defaults(child_mut(spec, "template"));
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -45,7 +45,7 @@ impl Rules for ReplicaSet {
         workload::warn_of_template(report, object, old, "spec.template");
         workload::validate(report, "replica set", &object["spec"]);
         if let Some(old) = old {
-            workload::immutable_selector(report, object, old);
+            workload::forbid_selector_change(report, object, old);
         }
     }
 
@@ -54,14 +54,14 @@ impl Rules for ReplicaSet {
     }
 
     fn columns(&self) -> Vec<Column> {
-        let own = [
+        let columns = [
             NAME,
             integer("Desired", "Desired number of pods."),
             integer("Current", "Current number of pods."),
             integer("Ready", "Number of ready pods."),
             AGE,
         ];
-        own.into_iter().chain(workload::template_columns()).collect()
+        columns.into_iter().chain(workload::template_columns()).collect()
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {

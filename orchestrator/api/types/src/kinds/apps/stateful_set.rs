@@ -45,8 +45,8 @@ impl Rules for StatefulSet {
         absent(spec, "revisionHistoryLimit", 10);
         absent(spec, "serviceName", "");
         text_or(spec, "podManagementPolicy", "OrderedReady");
-        for occasion in RETENTION_FIELDS {
-            text_or(child_mut(spec, RETENTION), occasion, "Retain");
+        for field in RETENTION_FIELDS {
+            text_or(child_mut(spec, RETENTION), field, "Retain");
         }
         let strategy = child_mut(spec, "updateStrategy");
         if strategy.get("type").is_none_or(|kind| kind == "") {
@@ -57,7 +57,7 @@ impl Rules for StatefulSet {
             absent(rolling, "partition", 0);
             absent(rolling, "maxUnavailable", 1);
         }
-        pod::template_defaults(child_mut(spec, "template"));
+        pod::set_template_defaults(child_mut(spec, "template"));
         for template in each(spec, CLAIMS) {
             template.insert("apiVersion".to_owned(), json!("v1"));
             template.insert("kind".to_owned(), json!("PersistentVolumeClaim"));
@@ -76,10 +76,11 @@ impl Rules for StatefulSet {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         workload::warn_of_template(report, object, old, "spec.template");
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         feature_annotations::validate(report, object, &[ROLL_ON_CHANGE]);
-        workload::validate(report, "statefulset", &with_claims(spec));
-        workload::reserved_labels(report, spec, &[REVISION, POD_NAME, POD_INDEX]);
+        workload::validate(report, "statefulset", &add_claim_volumes(spec));
+        workload::forbid_reserved_labels(report, spec, &[REVISION, POD_NAME, POD_INDEX]);
         let policy = &spec["podManagementPolicy"];
         if policy != "OrderedReady" && policy != "Parallel" {
             report.invalid(
@@ -93,14 +94,14 @@ impl Rules for StatefulSet {
                 "a negative value retains all historical revisions; a value >= 0 is recommended";
             report.warn(&path.child("revisionHistoryLimit"), detail);
         }
-        strategy(report, &path.child("updateStrategy"), &spec["updateStrategy"]);
-        host_names(report, object);
-        for occasion in RETENTION_FIELDS {
-            let policy = &spec[RETENTION][occasion];
-            report.one_of(&path.child(RETENTION).child(occasion), policy, &["Retain", "Delete"]);
+        validate_strategy(report, &path.child("updateStrategy"), &spec["updateStrategy"]);
+        validate_host_names(report, object);
+        for field in RETENTION_FIELDS {
+            let policy = &spec[RETENTION][field];
+            report.one_of(&path.child(RETENTION).child(field), policy, &["Retain", "Delete"]);
         }
         let Some(old) = old else {
-            return claims(report, &path.child(CLAIMS), items(spec, CLAIMS));
+            return validate_claim_templates(report, &path.child(CLAIMS), items(spec, CLAIMS));
         };
         for field in ["selector", "serviceName", "podManagementPolicy"] {
             if spec[field] != old["spec"][field] {
@@ -137,7 +138,7 @@ impl Rules for StatefulSet {
     }
 }
 
-fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
+fn validate_strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
     if !matches!(text(strategy, "type"), "RollingUpdate" | "OnDelete") {
         return report.invalid(
             path,
@@ -145,28 +146,35 @@ fn strategy(report: &mut Report, path: &Path<'_>, strategy: &Value) {
             "type must be 'RollingUpdate' or 'OnDelete'",
         );
     }
-    let (path, rolling) = (path.child("rollingUpdate"), &strategy["rollingUpdate"]);
+    let path = path.child("rollingUpdate");
+    let rolling = &strategy["rollingUpdate"];
     if !rolling.is_null() && strategy["type"] != "RollingUpdate" {
         report.invalid(&path, rolling.clone(), "only allowed for updateStrategy 'RollingUpdate'");
     }
     report.not_negative(&path.child("partition"), &rolling["partition"]);
-    let (path, unavailable) = (path.child("maxUnavailable"), &rolling["maxUnavailable"]);
-    workload::bounded_amount(report, &path, unavailable);
-    if workload::is_none(unavailable) {
+    let path = path.child("maxUnavailable");
+    let unavailable = &rolling["maxUnavailable"];
+    workload::validate_bounded_amount(report, &path, unavailable);
+    if workload::is_zero(unavailable) {
         report.invalid(&path, unavailable.clone(), "cannot be 0");
     }
 }
 
-fn claims(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
+fn validate_claim_templates(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
     for (index, template) in templates.iter().enumerate() {
-        let (path, meta) = (list.index(index), &template["metadata"]);
+        let path = list.index(index);
+        let meta = &template["metadata"];
         let meta_path = path.child("metadata");
         report.name(&meta_path.child("name"), &meta["name"], names::dns_label);
-        if templates.iter().take(index).any(|it| object::name(it) == object::name(template)) {
+        if templates
+            .iter()
+            .take(index)
+            .any(|earlier| object::name(earlier) == object::name(template))
+        {
             report.duplicate(&meta_path.child("name"), object::name(template));
         }
-        metadata::labels(report, &meta_path.child("labels"), &meta["labels"]);
-        metadata::annotations(report, &meta_path.child("annotations"), meta);
+        metadata::validate_labels(report, &meta_path.child("labels"), &meta["labels"]);
+        metadata::validate_annotations(report, &meta_path.child("annotations"), meta);
         claim::validate_spec(report, &path.child("spec"), &template["spec"]);
         resources::warn_of_fractional_bytes(
             report,
@@ -178,28 +186,31 @@ fn claims(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
 }
 
 /// Adds a volume to the pod template for each volumeClaimTemplate, since containers may mount them.
-fn with_claims(spec: &Value) -> Value {
-    let names = || items(spec, CLAIMS).iter().map(object::name).filter(|it| !it.is_empty());
-    let mut whole = spec.clone();
+fn add_claim_volumes(spec: &Value) -> Value {
+    let claim_names =
+        || items(spec, CLAIMS).iter().map(object::name).filter(|name| !name.is_empty());
+    let mut extended = spec.clone();
     // The controller overwrites these fields.
-    if let Some(Value::Object(pod)) = whole.pointer_mut("/template/spec") {
+    if let Some(Value::Object(pod)) = extended.pointer_mut("/template/spec") {
         pod.remove("hostname");
         pod.remove("subdomain");
     }
-    if names().next().is_some() {
-        let own = items(&spec["template"]["spec"], "volumes").iter();
-        let own = own.filter(|volume| names().all(|name| volume["name"] != name)).cloned();
-        let claimed =
-            names().map(|it| json!({"name": it, "persistentVolumeClaim": {"claimName": it}}));
-        let pod = child_mut(child_mut(map_of(&mut whole), "template"), "spec");
-        pod.insert("volumes".to_owned(), own.chain(claimed).collect());
+    if claim_names().next().is_some() {
+        let declared = items(&spec["template"]["spec"], "volumes").iter();
+        let declared =
+            declared.filter(|volume| claim_names().all(|name| volume["name"] != name)).cloned();
+        let claimed = claim_names()
+            .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        let pod = child_mut(child_mut(map_of(&mut extended), "template"), "spec");
+        pod.insert("volumes".to_owned(), declared.chain(claimed).collect());
     }
-    whole
+    extended
 }
 
 /// Validates the pods' hostnames, which have the form `NAME-ORDINAL.SERVICE`.
-fn host_names(report: &mut Report, set: &Value) {
-    let (path, spec) = (Path::Root.child("spec"), at(set, &["spec"]));
+fn validate_host_names(report: &mut Report, set: &Value) {
+    let path = Path::Root.child("spec");
+    let spec = at(set, &["spec"]);
     let service = text(spec, "serviceName");
     if !service.is_empty() {
         report.reasons(&path.child("serviceName"), service, names::dns_label(service));
@@ -210,5 +221,5 @@ fn host_names(report: &mut Report, set: &Value) {
         .as_i64()
         .unwrap_or_default()
         .saturating_add(spec["replicas"].as_i64().unwrap_or_default());
-    workload::numbered_hosts(report, object::name(set), end);
+    workload::validate_numbered_hosts(report, object::name(set), end);
 }

@@ -56,15 +56,15 @@ impl Rules for Autoscaler {
             spec.insert("metrics".to_owned(), json!([cpu_at(&json!(80))]));
         }
         let Some(Value::Object(behavior)) = spec.get_mut("behavior") else { return };
-        let by =
+        let policy =
             |unit: &str, value: i32| json!({"type": unit, "value": value, "periodSeconds": 15});
         let up = child_mut(behavior, "scaleUp");
         absent(up, "stabilizationWindowSeconds", 0);
         absent(up, "selectPolicy", "Max");
-        absent(up, "policies", json!([by("Pods", 4), by("Percent", 100)]));
+        absent(up, "policies", json!([policy("Pods", 4), policy("Percent", 100)]));
         let down = child_mut(behavior, "scaleDown");
         absent(down, "selectPolicy", "Max");
-        absent(down, "policies", json!([by("Percent", 100)]));
+        absent(down, "policies", json!([policy("Percent", 100)]));
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -72,7 +72,7 @@ impl Rules for Autoscaler {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        validation::autoscaler(report, object);
+        validation::validate_autoscaler(report, object);
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
@@ -96,8 +96,9 @@ impl Rules for Autoscaler {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let scaled = &object["spec"]["scaleTargetRef"];
         let metrics = list_at(object, &["spec", "metrics"]).iter().enumerate();
-        let targets =
-            metrics.map(|(index, it)| target(it, &object["status"]["currentMetrics"][index]));
+        let targets = metrics.map(|(index, metric)| {
+            format_target(metric, &object["status"]["currentMetrics"][index])
+        });
         vec![
             name(object),
             format!("{}/{}", text(scaled, "kind"), text(scaled, "name")).into(),
@@ -123,9 +124,10 @@ fn source_field(metric: &Value) -> Option<&'static str> {
 }
 
 /// Formats a metric's current and target value for a table, such as `cpu: 12%/50%` or `3/10 (avg)`.
-fn target(metric: &Value, status: &Value) -> String {
+fn format_target(metric: &Value, status: &Value) -> String {
     let source = source_field(metric).unwrap_or_default();
-    let (target, current) = (&metric[source]["target"], &status[source]["current"]);
+    let target = &metric[source]["target"];
+    let current = &status[source]["current"];
     let field = match text(target, "type") {
         "Utilization" => "averageUtilization",
         "Value" => "value",

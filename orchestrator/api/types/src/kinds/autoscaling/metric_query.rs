@@ -1,5 +1,5 @@
-//! Queries from the HorizontalPodAutoscaler controller to the API server, for data that is neither in the controllers' cache nor reported
-//! by the nodes: custom and external metrics, and the scale of custom resources.
+//! Queries from the HorizontalPodAutoscaler controller to the API server, for data that is neither in the controllers'
+//! cache nor reported by the nodes: custom and external metrics, and the scale of custom resources.
 
 use crate::ObjectKey;
 

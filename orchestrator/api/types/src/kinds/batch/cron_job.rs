@@ -20,7 +20,8 @@ pub use schedule::{Schedule, ScheduleError, named_zone};
 /// The API resource `cronjobs.batch`.
 pub const RESOURCE: GroupResource = GroupResource::new("batch", "cronjobs");
 
-/// Maximum length of a CronJob's name. The names of its Jobs are eleven characters longer and must be valid label values.
+/// Maximum length of a CronJob's name. The names of its Jobs are eleven characters longer and must be valid label
+/// values.
 const LONGEST_NAME: usize = 52;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -41,7 +42,7 @@ impl Rules for CronJob {
         absent(spec, "successfulJobsHistoryLimit", 3);
         absent(spec, "failedJobsHistoryLimit", 1);
         let job = child_mut(child_mut(spec, "jobTemplate"), "spec");
-        pod::template_defaults(child_mut(job, "template"));
+        pod::set_template_defaults(child_mut(job, "template"));
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -59,7 +60,8 @@ impl Rules for CronJob {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         workload::warn_of_pod_names(report, object, old);
         workload::warn_of_template(report, object, old, "spec.jobTemplate.spec.template");
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         if text(spec, "schedule").is_empty() {
             report.required(&path.child("schedule"), "");
         } else if let Err(error) =
@@ -75,11 +77,11 @@ impl Rules for CronJob {
         {
             report.not_negative(&path.child(field), &spec[field]);
         }
-        template(report, &path.child("jobTemplate"), spec["jobTemplate"].clone());
+        validate_template(report, &path.child("jobTemplate"), spec["jobTemplate"].clone());
     }
 
     fn columns(&self) -> Vec<Column> {
-        let own = [
+        let columns = [
             NAME,
             string("Schedule", "Cron schedule."),
             string("Timezone", "Time zone of the schedule."),
@@ -88,36 +90,45 @@ impl Rules for CronJob {
             string("Last Schedule", "Time since the last scheduled run."),
             AGE,
         ];
-        own.into_iter().chain(workload::template_columns()).collect()
+        columns.into_iter().chain(workload::template_columns()).collect()
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let last = time_of(at(object, &["status", "lastScheduleTime"]));
-        let own = [
+        let last_run = time_of(at(object, &["status", "lastScheduleTime"]));
+        let cells = [
             table::name(object),
             table::text(object, &["spec", "schedule"], ""),
             table::text(object, &["spec", "timeZone"], NONE),
             json!(if bool_at(object, &["spec", "suspend"]) { "True" } else { "False" }),
             json!(list_at(object, &["status", "active"]).len()),
-            last.map_or(json!(NONE), |last| json!(since(Some(last), now))),
+            last_run.map_or(json!(NONE), |last_run| json!(since(Some(last_run), now))),
             since_creation(object, now),
         ];
         let template = workload::template_cells(at(object, &["spec", "jobTemplate"]));
-        own.into_iter().chain(template).collect()
+        cells.into_iter().chain(template).collect()
     }
 }
 
 /// Validates the Job template when the CronJob is written, rather than when the first Job is due.
-fn template(report: &mut Report, path: &Path<'_>, mut job: Value) {
-    let head = path.child("metadata");
-    metadata::labels(report, &head.child("labels"), at(&job, &["metadata", "labels"]));
-    metadata::annotations(report, &head.child("annotations"), at(&job, &["metadata"]));
+fn validate_template(report: &mut Report, path: &Path<'_>, mut job: Value) {
+    let metadata_path = path.child("metadata");
+    metadata::validate_labels(
+        report,
+        &metadata_path.child("labels"),
+        at(&job, &["metadata", "labels"]),
+    );
+    metadata::validate_annotations(
+        report,
+        &metadata_path.child("annotations"),
+        at(&job, &["metadata"]),
+    );
     // An indexed template must state its completions. Setting parallelism prevents their default.
     if job["spec"]["completionMode"] == "Indexed" && job["spec"]["completions"].is_null() {
         job["spec"]["parallelism"] = json!(1);
     }
     Job.set_defaults(&mut job);
-    let (path, spec) = (path.child("spec"), &job["spec"]);
+    let path = path.child("spec");
+    let spec = &job["spec"];
     if bool_at(spec, &["manualSelector"]) {
         report.not_supported(
             &path.child("manualSelector"),

@@ -19,7 +19,7 @@ use crate::validation::Report;
 use crate::{GroupResource, workload};
 
 pub use indexes::Indexes;
-pub(super) use validation::spec as validate_spec;
+pub(super) use validation::validate_spec;
 
 /// The API resource `jobs.batch`.
 pub const RESOURCE: GroupResource = GroupResource::new("batch", "jobs");
@@ -52,8 +52,8 @@ impl Rules for Job {
             absent(spec, "completions", 1);
         }
         absent(spec, "parallelism", 1);
-        let tries = if spec.contains_key("backoffLimitPerIndex") { i32::MAX } else { 6 };
-        absent(spec, "backoffLimit", tries);
+        let backoff_limit = if spec.contains_key("backoffLimitPerIndex") { i32::MAX } else { 6 };
+        absent(spec, "backoffLimit", backoff_limit);
         absent(spec, "completionMode", "NonIndexed");
         absent(spec, "suspend", false);
         absent(spec, "manualSelector", false);
@@ -64,16 +64,19 @@ impl Rules for Job {
             absent(spec, "podReplacementPolicy", "Failed");
         }
         absent(spec, "podReplacementPolicy", "TerminatingOrFailed");
-        pod::template_defaults(child_mut(spec, "template"));
+        pod::set_template_defaults(child_mut(spec, "template"));
         workload::inherit_labels(object);
     }
 
+    /// Resets the status and, unless the selector is manual, generates the selector and the pod labels from the Job's
+    /// UID and name.
     fn prepare_create(&self, object: &mut Value) {
         map_of(object).insert("status".to_owned(), json!({}));
         if bool_at(object, &["spec", "manualSelector"]) {
             return;
         }
-        let (name, uid) = (object::name(object).to_owned(), object::uid(object).to_owned());
+        let name = object::name(object).to_owned();
+        let uid = object::uid(object).to_owned();
         let spec = child_mut(map_of(object), "spec");
         absent(child_mut(child_mut(spec, "selector"), "matchLabels"), UID, &*uid);
         let labels = child_mut(child_mut(child_mut(spec, "template"), "metadata"), "labels");
@@ -90,9 +93,9 @@ impl Rules for Job {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         workload::warn_of_pod_names(report, object, old);
         workload::warn_of_template(report, object, old, "spec.template");
-        validation::job(report, object, old);
+        validation::validate_job(report, object, old);
         if let Some(old) = old {
-            validation::update(report, object, old);
+            validation::validate_update(report, object, old);
         }
     }
 
@@ -101,44 +104,44 @@ impl Rules for Job {
     }
 
     fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
-        status::update(report.ratcheted(), object, old);
+        status::validate_update(report.ratcheted(), object, old);
     }
 
     fn columns(&self) -> Vec<Column> {
-        let own = [
+        let columns = [
             NAME,
             string("Status", "Status of the Job."),
             string("Completions", "Number of succeeded pods out of the required completions."),
             string("Duration", "Run time of the Job."),
             AGE,
         ];
-        own.into_iter().chain(workload::template_columns()).collect()
+        columns.into_iter().chain(workload::template_columns()).collect()
     }
 
     fn cells(&self, job: &Value, now: Timestamp) -> Vec<Value> {
         let time = |field| time_of(at(job, &["status", field]));
         let end = time("completionTime").unwrap_or(now);
-        let took = time("startTime").map(|start| since(Some(start), end)).unwrap_or_default();
-        let done = number(job, &["status", "succeeded"]);
+        let duration = time("startTime").map(|start| since(Some(start), end)).unwrap_or_default();
+        let succeeded = number(job, &["status", "succeeded"]);
         let completions =
             match (i64_at(job, &["spec", "completions"]), i64_at(job, &["spec", "parallelism"])) {
-                (Some(all), _) => format!("{done}/{all}"),
-                (None, Some(workers @ 2..)) => format!("{done}/1 of {workers}"),
-                (None, _) => format!("{done}/1"),
+                (Some(required), _) => format!("{succeeded}/{required}"),
+                (None, Some(workers @ 2..)) => format!("{succeeded}/1 of {workers}"),
+                (None, _) => format!("{succeeded}/1"),
             };
         let age = since_creation(job, now);
-        let own = [name(job), state(job).into(), completions.into(), took.into(), age];
-        own.into_iter().chain(workload::template_cells(job)).collect()
+        let cells = [name(job), state(job).into(), completions.into(), duration.into(), age];
+        cells.into_iter().chain(workload::template_cells(job)).collect()
     }
 }
 
 fn state(job: &Value) -> &'static str {
-    let holds = |word: &&str| match *word {
+    let applies = |state: &&str| match *state {
         "Terminating" => object::deletion_timestamp(job).is_some(),
-        word => condition(job, word) == Some(true),
+        state => condition(job, state) == Some(true),
     };
     ["Complete", "Failed", "Terminating", "Suspended", "FailureTarget", "SuccessCriteriaMet"]
         .into_iter()
-        .find(holds)
+        .find(applies)
         .unwrap_or("Running")
 }

@@ -4,8 +4,8 @@
 //!  create: request, signer, requester ──► approval: Approved or Denied ──► status: the certificate, or Failed
 //! ```
 //!
-//! The requester, the approver and the signer each write their own part, and cannot modify the other parts. This module validates the
-//! object; the API server's admission checks the DER content.
+//! The requester, the approver and the signer each write their own part, and cannot modify the other parts. This module
+//! validates the object; the API server's admission checks the DER content.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -88,20 +88,23 @@ impl Rules for CertificateSigningRequest {
         keep(map_of(new), old, "spec");
     }
 
+    /// Limits an update to the client's part. An approver writes only conditions and annotations, and a signer cannot
+    /// change the approval.
     fn prepare_subresource(&self, part: &str, new: &mut Value, old: &Value) {
         let submitted = list_at(new, &["status", "conditions"]).to_vec();
         let conditions = if part == APPROVAL {
-            let mut whole = old.clone();
-            keep(metadata_mut(&mut whole), at(new, &["metadata"]), "annotations");
-            *new = whole;
+            let mut approved = old.clone();
+            keep(metadata_mut(&mut approved), at(new, &["metadata"]), "annotations");
+            *new = approved;
             submitted
         } else {
             merge_signer_conditions(submitted, list_at(old, &["status", "conditions"]))
         };
         let status = child_mut(map_of(new), "status");
         status.remove("conditions");
-        status
-            .extend((!conditions.is_empty()).then(|| ("conditions".to_owned(), conditions.into())));
+        if !conditions.is_empty() {
+            status.insert("conditions".to_owned(), conditions.into());
+        }
     }
 
     fn name_errors(&self, name: &str) -> Vec<String> {
@@ -118,20 +121,20 @@ impl Rules for CertificateSigningRequest {
                 "PEM block type must be CERTIFICATE REQUEST",
             );
         }
-        usages(report, &path.child("usages"), items(spec, "usages"));
+        validate_usages(report, &path.child("usages"), items(spec, "usages"));
         match str_at(spec, &["signerName"]).unwrap_or_default() {
             legacy @ "kubernetes.io/legacy-unknown" => {
-                let why = "the legacy signerName is not allowed via this API version";
-                report.invalid(&path.child("signerName"), legacy, why);
+                let detail = "the legacy signerName is not allowed via this API version";
+                report.invalid(&path.child("signerName"), legacy, detail);
             }
-            name => signer::name(report, &path.child("signerName"), name),
+            name => signer::validate_name(report, &path.child("signerName"), name),
         }
         if i64_at(spec, &["expirationSeconds"]).is_some_and(|seconds| seconds < SECONDS_MIN) {
-            let why = "may not specify a duration less than 600 seconds (10 minutes)";
+            let detail = "may not specify a duration less than 600 seconds (10 minutes)";
             report.invalid(
                 &path.child("expirationSeconds"),
                 spec["expirationSeconds"].clone(),
-                why,
+                detail,
             );
         }
     }
@@ -139,26 +142,30 @@ impl Rules for CertificateSigningRequest {
     fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
         let status = Path::Root.child("status");
         let path = status.child("conditions");
-        conditions(report, &path, list_at(object, &["status", "conditions"]));
+        validate_conditions(report, &path, list_at(object, &["status", "conditions"]));
         for kind in [APPROVED, DENIED, FAILED] {
             let count = |object| {
-                let all = list_at(object, &["status", "conditions"]).iter();
-                all.filter(|it| it["type"] == kind).count()
+                let conditions = list_at(object, &["status", "conditions"]).iter();
+                conditions.filter(|condition| condition["type"] == kind).count()
             };
             if count(object) < count(old) {
-                let why = format!("updates may not remove a condition of type {kind:?}");
-                report.forbidden(&path, &why);
+                let detail = format!("updates may not remove a condition of type {kind:?}");
+                report.forbidden(&path, &detail);
             }
         }
         let certificate = |object| str_at(object, &["status", "certificate"]).unwrap_or_default();
-        let (has, had) = (certificate(object), certificate(old));
-        if had.is_empty() && !has.is_empty() && !super::pem::is_encoded_bundle(has) {
-            let why = "must contain at least one CERTIFICATE PEM block";
-            report.invalid(&status.child("certificate"), super::pem::OMITTED, why);
+        let new_certificate = certificate(object);
+        let old_certificate = certificate(old);
+        if old_certificate.is_empty()
+            && !new_certificate.is_empty()
+            && !super::pem::is_encoded_bundle(new_certificate)
+        {
+            let detail = "must contain at least one CERTIFICATE PEM block";
+            report.invalid(&status.child("certificate"), super::pem::OMITTED, detail);
         }
-        if !had.is_empty() && has != had {
-            let why = "updates may not modify existing certificate content";
-            report.forbidden(&status.child("certificate"), why);
+        if !old_certificate.is_empty() && new_certificate != old_certificate {
+            let detail = "updates may not modify existing certificate content";
+            report.forbidden(&status.child("certificate"), detail);
         }
     }
 
@@ -183,40 +190,47 @@ impl Rules for CertificateSigningRequest {
             text(object, &["spec", "signerName"], NONE),
             text(object, &["spec", "username"], ""),
             lifetime.unwrap_or_else(|| NONE.to_owned()).into(),
-            state(object).into(),
+            format_state(object).into(),
         ]
     }
 }
 
 /// Merges the conditions from a signer's status update, which may omit or repeat the approval but cannot change it.
 fn merge_signer_conditions(submitted: Vec<Value>, old: &[Value]) -> Vec<Value> {
-    let same =
-        |all: &[Value], it: &Value| all.iter().find(|one| one["type"] == it["type"]).cloned();
-    let is_verdict = |it: &Value| it["type"] == APPROVED || it["type"] == DENIED;
-    let omitted = old.iter().filter(|it| is_verdict(it) && same(&submitted, it).is_none()).cloned();
-    let mut conditions: Vec<Value> = omitted.collect();
+    let find_same_type = |conditions: &[Value], condition: &Value| {
+        conditions.iter().find(|other| other["type"] == condition["type"]).cloned()
+    };
+    let is_approval =
+        |condition: &Value| condition["type"] == APPROVED || condition["type"] == DENIED;
+    let omitted = old
+        .iter()
+        .filter(|stored| is_approval(stored) && find_same_type(&submitted, stored).is_none());
+    let mut conditions: Vec<Value> = omitted.cloned().collect();
     for condition in submitted {
-        let verdict = is_verdict(&condition);
-        conditions.extend(if verdict { same(old, &condition) } else { Some(condition) });
+        if is_approval(&condition) {
+            conditions.extend(find_same_type(old, &condition));
+        } else {
+            conditions.push(condition);
+        }
     }
     conditions
 }
 
 /// Formats a request's state for a table, such as `Approved,Issued`.
-fn state(object: &Value) -> String {
-    let is = |kind: &str| condition(object, kind) == Some(true);
-    let verdict = match (is(DENIED), is(APPROVED)) {
+fn format_state(object: &Value) -> String {
+    let has_condition = |kind: &str| condition(object, kind) == Some(true);
+    let verdict = match (has_condition(DENIED), has_condition(APPROVED)) {
         (true, _) => DENIED,
         (false, true) => APPROVED,
         (false, false) => "Pending",
     };
-    let failed = if is(FAILED) { ",Failed" } else { "" };
+    let failed = if has_condition(FAILED) { ",Failed" } else { "" };
     let certificate = str_at(object, &["status", "certificate"]).unwrap_or_default();
     let issued = if certificate.is_empty() { "" } else { ",Issued" };
     format!("{verdict}{failed}{issued}")
 }
 
-fn usages(report: &mut Report, path: &Path<'_>, usages: &[Value]) {
+fn validate_usages(report: &mut Report, path: &Path<'_>, usages: &[Value]) {
     if usages.is_empty() {
         report.required(path, "");
     }
@@ -229,7 +243,7 @@ fn usages(report: &mut Report, path: &Path<'_>, usages: &[Value]) {
     }
 }
 
-fn conditions(report: &mut Report, path: &Path<'_>, conditions: &[Value]) {
+fn validate_conditions(report: &mut Report, path: &Path<'_>, conditions: &[Value]) {
     let mut seen = BTreeSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
@@ -246,10 +260,10 @@ fn conditions(report: &mut Report, path: &Path<'_>, conditions: &[Value]) {
                 report.one_of(&path.child("status"), &condition["status"], &supported);
             }
         }
-        let other = if kind == APPROVED { DENIED } else { APPROVED };
-        if [APPROVED, DENIED].contains(&kind) && seen.contains(other) {
-            let why = "Approved and Denied conditions are mutually exclusive";
-            report.invalid(&path.child("type"), kind, why);
+        let opposite = if kind == APPROVED { DENIED } else { APPROVED };
+        if [APPROVED, DENIED].contains(&kind) && seen.contains(opposite) {
+            let detail = "Approved and Denied conditions are mutually exclusive";
+            report.invalid(&path.child("type"), kind, detail);
         }
         if !seen.insert(kind) {
             report.duplicate(&path.child("type"), kind);
@@ -298,7 +312,7 @@ mod tests {
         assert_eq!(signed["status"]["conditions"], Value::Null, "whoever signs does not approve");
         let (signed, _) = write("status", &approved_now, &json!({"certificate": "AA=="}));
         assert_eq!(signed, request(&good(), &certificate));
-        assert_eq!(state(&signed), "Approved,Issued");
+        assert_eq!(format_state(&signed), "Approved,Issued");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! ClusterTrustBundle: CA certificates that pods can trust, optionally linked to a signer (KEP-3257).
 //!
-//! The name of a signer's bundle must start with the signer's name, so that other users cannot take it. This module validates the object;
-//! the API server's admission checks that the certificates are CAs.
+//! The name of a signer's bundle must start with the signer's name, so that other users cannot take it. This module
+//! validates the object; the API server's admission checks that the certificates are CAs.
 
 use std::collections::BTreeMap;
 
@@ -54,16 +54,17 @@ impl Rules for ClusterTrustBundle {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         let signer = text(spec, "signerName");
         match old {
             Some(old) => {
                 let before = text(&old["spec"], "signerName");
                 report.immutable(&path.child("signerName"), &signer.into(), &before.into());
             }
-            None => belongs(report, object::name(object), signer),
+            None => validate_name_prefix(report, object::name(object), signer),
         }
-        anchors(report, &path.child("trustBundle"), text(spec, "trustBundle"));
+        validate_anchors(report, &path.child("trustBundle"), text(spec, "trustBundle"));
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -76,8 +77,9 @@ impl Rules for ClusterTrustBundle {
 }
 
 /// Checks that the bundle's name matches its signer.
-fn belongs(report: &mut Report, name: &str, signer: &str) {
-    let (metadata, spec) = (Path::Root.child("metadata"), Path::Root.child("spec"));
+fn validate_name_prefix(report: &mut Report, name: &str, signer: &str) {
+    let metadata = Path::Root.child("metadata");
+    let spec = Path::Root.child("spec");
     if signer.is_empty() {
         if name.contains(':') {
             report.invalid(
@@ -88,30 +90,33 @@ fn belongs(report: &mut Report, name: &str, signer: &str) {
         }
         return;
     }
-    signer::name(report, &spec.child("signerName"), signer);
+    signer::validate_name(report, &spec.child("signerName"), signer);
     let prefix = prefix(signer);
     if !name.starts_with(&prefix) {
-        let why = format!("must begin with {prefix:?}, which is derived from signerName");
-        report.invalid(&metadata.child("name"), name, &why);
+        let detail = format!("must begin with {prefix:?}, which is derived from signerName");
+        report.invalid(&metadata.child("name"), name, &detail);
     }
 }
 
-fn anchors(report: &mut Report, path: &Path<'_>, bundle: &str) {
+/// Requires a PEM bundle of distinct certificates.
+fn validate_anchors(report: &mut Report, path: &Path<'_>, bundle: &str) {
     if bundle.len() > BUNDLE_BYTES {
         return report.too_long(path, &format!("may not be more than {BUNDLE_BYTES} bytes"));
     }
-    let all = match pem::read(bundle) {
-        Ok(all) if all.is_empty() => return report.required(path, "must hold a certificate"),
-        Ok(all) => all,
+    let anchors = match pem::read(bundle) {
+        Ok(anchors) if anchors.is_empty() => {
+            return report.required(path, "must hold a certificate");
+        }
+        Ok(anchors) => anchors,
         Err(error) => return report.invalid(path, pem::OMITTED, &error.to_string()),
     };
     let mut seen = BTreeMap::new();
-    for (index, anchor) in all.iter().enumerate() {
-        if let Some(before) = seen.insert(anchor, index) {
+    for (index, anchor) in anchors.iter().enumerate() {
+        if let Some(earlier) = seen.insert(anchor, index) {
             return report.invalid(
                 path,
                 pem::OMITTED,
-                &format!("block {index} repeats block {before}"),
+                &format!("block {index} repeats block {earlier}"),
             );
         }
     }

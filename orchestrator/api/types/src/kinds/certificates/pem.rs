@@ -30,21 +30,23 @@ pub enum PemError {
 /// # Errors
 /// At the first block that is not a certificate.
 pub fn read(text: &str) -> Result<Vec<Vec<u8>>, PemError> {
-    let (mut all, mut lines) = (Vec::new(), text.lines().map(str::trim));
+    let mut certificates = Vec::new();
+    let mut lines = text.lines().map(str::trim);
     while let Some(first) = lines.find(|line| line.starts_with("-----BEGIN ")) {
         if first != BEGIN {
-            return Err(PemError::Label(all.len()));
+            return Err(PemError::Label(certificates.len()));
         }
-        let mut letters = String::new();
+        let mut encoded = String::new();
         loop {
-            match lines.next().ok_or(PemError::Open(all.len()))? {
+            match lines.next().ok_or(PemError::Open(certificates.len()))? {
                 END => break,
-                line => letters.push_str(line),
+                line => encoded.push_str(line),
             }
         }
-        all.push(STANDARD.decode(letters).map_err(|_| PemError::Content(all.len()))?);
+        certificates
+            .push(STANDARD.decode(encoded).map_err(|_| PemError::Content(certificates.len()))?);
     }
-    Ok(all)
+    Ok(certificates)
 }
 
 /// Encodes certificates as strict PEM, with no text between them.
@@ -58,8 +60,8 @@ pub fn write(certificates: impl IntoIterator<Item = Vec<u8>>) -> String {
 
 /// Reports whether a base64 field holds at least one certificate and no other PEM block.
 pub(crate) fn is_encoded_bundle(field: &str) -> bool {
-    let bytes = STANDARD.decode(field).unwrap_or_default();
-    read(&String::from_utf8_lossy(&bytes)).is_ok_and(|all| !all.is_empty())
+    let Ok(bytes) = STANDARD.decode(field) else { return false };
+    read(&String::from_utf8_lossy(&bytes)).is_ok_and(|certificates| !certificates.is_empty())
 }
 #[cfg(test)]
 mod tests {

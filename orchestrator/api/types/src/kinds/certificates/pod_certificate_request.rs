@@ -1,11 +1,12 @@
-//! PodCertificateRequest: a node's request to a signer for a pod certificate, with a key that the node generated (KEP-4317).
+//! PodCertificateRequest: a node's request to a signer for a pod certificate, with a key that the node generated
+//! (KEP-4317).
 //!
 //! ```text
 //!  created by the node: key, pod, signer ──► status, set once: Issued with the chain and its times, or Denied, or Failed
 //! ```
 //!
-//! There is no approval step. This module validates the object; the API server's admission checks that the pod belongs to the node, and the
-//! DER content of the request and the chain.
+//! There is no approval step. This module validates the object; the API server's admission checks that the pod belongs
+//! to the node, and the DER content of the request and the chain.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -56,16 +57,16 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 
 /// Validates the fields that a pod's `podCertificate` source shares with a request.
 pub(crate) fn validate_source(report: &mut Report, path: &Path<'_>, source: &Value) {
-    signer::name(report, &path.child("signerName"), text(source, "signerName"));
+    signer::validate_name(report, &path.child("signerName"), text(source, "signerName"));
     if let Some(seconds) = source["maxExpirationSeconds"].as_i64() {
         let field = path.child("maxExpirationSeconds");
-        let most = find_seconds_max(source);
+        let max = find_seconds_max(source);
         if seconds < SECONDS_MIN {
-            let why = format!("if provided, maxExpirationSeconds must be >= {SECONDS_MIN}");
-            report.invalid(&field, seconds, &why);
-        } else if seconds > most {
-            let why = format!("if provided, maxExpirationSeconds must be <= {most}");
-            report.invalid(&field, seconds, &why);
+            let detail = format!("if provided, maxExpirationSeconds must be >= {SECONDS_MIN}");
+            report.invalid(&field, seconds, &detail);
+        } else if seconds > max {
+            let detail = format!("if provided, maxExpirationSeconds must be <= {max}");
+            report.invalid(&field, seconds, &detail);
         }
     }
     validate_annotations(report, path, source, "userAnnotations");
@@ -73,13 +74,13 @@ pub(crate) fn validate_source(report: &mut Report, path: &Path<'_>, source: &Val
 
 /// Validates a request's signer, lifetime and user annotations.
 fn validate_parameters(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    signer::name(report, &path.child("signerName"), text(spec, "signerName"));
-    let most = find_seconds_max(spec);
+    signer::validate_name(report, &path.child("signerName"), text(spec, "signerName"));
+    let max = find_seconds_max(spec);
     if let Some(seconds) = spec["maxExpirationSeconds"].as_i64()
-        && !(SECONDS_MIN..=most).contains(&seconds)
+        && !(SECONDS_MIN..=max).contains(&seconds)
     {
-        let why = format!("must be in the range [{SECONDS_MIN}, {most}]");
-        report.invalid(&path.child("maxExpirationSeconds"), seconds, &why);
+        let detail = format!("must be in the range [{SECONDS_MIN}, {max}]");
+        report.invalid(&path.child("maxExpirationSeconds"), seconds, &detail);
     }
     validate_annotations(report, path, spec, "unverifiedUserAnnotations");
 }
@@ -91,9 +92,10 @@ fn find_seconds_max(parameters: &Value) -> i64 {
     if is_reserved { SECONDS_DAY } else { SECONDS_MAX }
 }
 
-fn validate_annotations(report: &mut Report, path: &Path<'_>, parameters: &Value, notes: &str) {
-    let (path, mut bytes) = (path.child(notes), 0);
-    for (key, value) in entries(parameters, notes) {
+fn validate_annotations(report: &mut Report, path: &Path<'_>, parameters: &Value, field: &str) {
+    let path = path.child(field);
+    let mut bytes = 0;
+    for (key, value) in entries(parameters, field) {
         report.reasons(&path, key, names::qualified_name(&key.to_lowercase()));
         if !key.contains('/') {
             report.invalid(&path, key, "must have a domain prefix, as in 'example.com/name'");
@@ -118,7 +120,8 @@ impl Rules for PodCertificateRequest {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         if let Some(old) = old {
             return report.immutable(&path, spec, &old["spec"]);
         }
@@ -133,13 +136,14 @@ impl Rules for PodCertificateRequest {
         }
         // Four base64 characters encode three bytes.
         if text(spec, "stubPKCS10Request").len() / 4 * 3 > REQUEST_BYTES {
-            let why = format!("may not be more than {REQUEST_BYTES} bytes");
-            report.too_long(&path.child("stubPKCS10Request"), &why);
+            let detail = format!("may not be more than {REQUEST_BYTES} bytes");
+            report.too_long(&path.child("stubPKCS10Request"), &detail);
         }
     }
 
     fn validate_subresource(&self, report: &mut Report, _: &str, object: &Value, old: &Value) {
-        let (path, status) = (Path::Root.child("status"), &object["status"]);
+        let path = Path::Root.child("status");
+        let status = &object["status"];
         if !list_at(old, &["status", "conditions"]).is_empty() {
             if *status != old["status"] {
                 report.forbidden(
@@ -149,7 +153,7 @@ impl Rules for PodCertificateRequest {
             }
             return;
         }
-        conditions(report, &path.child("conditions"), items(status, "conditions"));
+        validate_conditions(report, &path.child("conditions"), items(status, "conditions"));
         let is_issued = condition(object, ISSUED) == Some(true);
         for field in ISSUE {
             match (is_issued, text(status, field).is_empty()) {
@@ -161,11 +165,11 @@ impl Rules for PodCertificateRequest {
             }
         }
         if text(status, "certificateChain").len() > CHAIN_BYTES {
-            let why = format!("may not be more than {CHAIN_BYTES} bytes");
-            report.too_long(&path.child("certificateChain"), &why);
+            let detail = format!("may not be more than {CHAIN_BYTES} bytes");
+            report.too_long(&path.child("certificateChain"), &detail);
         }
-        let most = object["spec"]["maxExpirationSeconds"].as_i64().unwrap_or(SECONDS_DAY);
-        times(report, &path, status, most);
+        let max_seconds = object["spec"]["maxExpirationSeconds"].as_i64().unwrap_or(SECONDS_DAY);
+        validate_times(report, &path, status, max_seconds);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -200,7 +204,7 @@ impl Rules for PodCertificateRequest {
 }
 
 /// Allows at most one terminal condition.
-fn conditions(report: &mut Report, list: &Path<'_>, conditions: &[Value]) {
+fn validate_conditions(report: &mut Report, list: &Path<'_>, conditions: &[Value]) {
     if conditions.len() > 1 {
         report.too_many(list, conditions.len(), 1);
     }
@@ -216,24 +220,25 @@ fn conditions(report: &mut Report, list: &Path<'_>, conditions: &[Value]) {
     }
 }
 
-fn times(report: &mut Report, path: &Path<'_>, status: &Value, most_seconds: i64) {
+/// Checks the certificate's lifetime, and that the refresh time lies well inside it.
+fn validate_times(report: &mut Report, path: &Path<'_>, status: &Value, max_seconds: i64) {
     let second = |field: &str| time_of(&status[field]).map(Timestamp::as_second);
     let [Some(from), Some(refresh), Some(until)] =
         ["notBefore", "beginRefreshAt", "notAfter"].map(second)
     else {
         return;
     };
-    if !(SECONDS_MIN..=most_seconds).contains(&until.saturating_sub(from)) {
-        let why = format!("must be {SECONDS_MIN} to {most_seconds} seconds after notBefore");
-        report.invalid(&path.child("notAfter"), text(status, "notAfter"), &why);
+    if !(SECONDS_MIN..=max_seconds).contains(&until.saturating_sub(from)) {
+        let detail = format!("must be {SECONDS_MIN} to {max_seconds} seconds after notBefore");
+        report.invalid(&path.child("notAfter"), text(status, "notAfter"), &detail);
     }
     if !(from.saturating_add(MARGIN_SECONDS)..=until.saturating_sub(MARGIN_SECONDS))
         .contains(&refresh)
     {
-        let why = format!(
+        let detail = format!(
             "must be between notBefore and notAfter, and at least {MARGIN_SECONDS} seconds from both"
         );
-        report.invalid(&path.child("beginRefreshAt"), text(status, "beginRefreshAt"), &why);
+        report.invalid(&path.child("beginRefreshAt"), text(status, "beginRefreshAt"), &detail);
     }
 }
 

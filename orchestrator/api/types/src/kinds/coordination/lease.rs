@@ -14,7 +14,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("coordination.k8s.io", "l
 
 /// The Lease in `kube-system` that identifies the cluster's leader.
 pub const LEADER: &str = "podium-leader";
-/// Annotation on the leader's Lease that describes the controllers' backlog. It is present only while the controllers are overloaded.
+/// Annotation on the leader's Lease that describes the controllers' backlog. It is present only while the controllers
+/// are overloaded.
 pub const BEHIND: &str = "podium.dev/behind";
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -45,7 +45,7 @@ impl Rules for ConfigMap {
             report.too_long(&root, &format!("may not be more than {CONTENT_BYTES} bytes"));
         }
         if let Some(old) = old {
-            immutable(report, object, old);
+            validate_immutable(report, object, old);
         }
     }
 
@@ -59,7 +59,7 @@ impl Rules for ConfigMap {
 }
 
 /// Rejects a change of type, and changes to an object that is marked immutable.
-pub(super) fn immutable(report: &mut Report, new: &Value, old: &Value) {
+pub(super) fn validate_immutable(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     report.immutable(&root.child("type"), at(new, &["type"]), at(old, &["type"]));
     if !bool_at(old, &["immutable"]) {

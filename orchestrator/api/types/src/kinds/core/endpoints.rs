@@ -1,5 +1,5 @@
-//! Endpoints: the legacy predecessor of EndpointSlice, kept for clients that still use it. For a Service with a selector, it is derived
-//! from the slices. For a Service without one, user-written Endpoints are mirrored into slices.
+//! Endpoints: the legacy predecessor of EndpointSlice, kept for clients that still use it. For a Service with a
+//! selector, it is derived from the slices. For a Service without one, user-written Endpoints are mirrored into slices.
 
 use std::net::IpAddr;
 
@@ -43,12 +43,12 @@ impl Rules for Endpoints {
             }
             for field in lists {
                 for (index, address) in items(subset, field).iter().enumerate() {
-                    one_address(report, &path.child(field).index(index), address);
+                    validate_address(report, &path.child(field).index(index), address);
                 }
             }
             let ports = items(subset, "ports");
             for (index, port) in ports.iter().enumerate() {
-                one_port(report, &path.child("ports").index(index), port, ports.len() > 1);
+                validate_port(report, &path.child("ports").index(index), port, ports.len() > 1);
             }
         }
     }
@@ -58,14 +58,17 @@ impl Rules for Endpoints {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![name(object), Value::from(ready(object)), since_creation(object, now)]
+        vec![name(object), Value::from(format_ready(object)), since_creation(object, now)]
     }
 }
 
-fn one_address(report: &mut Report, path: &Path<'_>, address: &Value) {
-    let (own, value) = (path.child("ip"), text(address, "ip"));
-    if let Some(why) = ip::address(report, &own, value).and_then(names::special_address) {
-        report.invalid(&own, value, why);
+fn validate_address(report: &mut Report, path: &Path<'_>, address: &Value) {
+    let ip_path = path.child("ip");
+    let value = text(address, "ip");
+    if let Some(detail) =
+        ip::validate_address(report, &ip_path, value).and_then(names::special_address)
+    {
+        report.invalid(&ip_path, value, detail);
     }
     if !text(address, "hostname").is_empty() {
         report.syntax(&path.child("hostname"), &address["hostname"], names::dns_label);
@@ -77,7 +80,7 @@ fn one_address(report: &mut Report, path: &Path<'_>, address: &Value) {
     );
 }
 
-fn one_port(report: &mut Report, path: &Path<'_>, port: &Value, name_required: bool) {
+fn validate_port(report: &mut Report, path: &Path<'_>, port: &Value, name_required: bool) {
     let name = text(port, "name");
     if !name.is_empty() {
         report.reasons(&path.child("name"), name, names::dns_label(name));
@@ -97,14 +100,14 @@ fn one_port(report: &mut Report, path: &Path<'_>, port: &Value, name_required: b
 }
 
 /// Formats the ready endpoints for a table, such as `10.0.0.1:80,10.0.0.2:80 + 7 more...`.
-fn ready(object: &Value) -> String {
-    let mut all = Vec::new();
+fn format_ready(object: &Value) -> String {
+    let mut endpoints = Vec::new();
     for subset in list_at(object, &["subsets"]) {
         let addresses = items(subset, "addresses").iter().map(|address| text(address, "ip"));
         let addresses: Vec<&str> = addresses.collect();
         let ports = items(subset, "ports");
         if ports.is_empty() {
-            all.extend(addresses.iter().map(|address| (*address).to_owned()));
+            endpoints.extend(addresses.iter().map(|address| (*address).to_owned()));
         }
         for port in ports {
             let port = i64_at(port, &["port"]).unwrap_or_default();
@@ -112,17 +115,18 @@ fn ready(object: &Value) -> String {
                 true => format!("[{address}]:{port}"),
                 false => format!("{address}:{port}"),
             };
-            all.extend(addresses.iter().map(print));
+            endpoints.extend(addresses.iter().map(print));
         }
     }
-    let shown = all[..all.len().min(SHOWN)].join(",");
-    match all.len().saturating_sub(SHOWN) {
+    let shown = endpoints[..endpoints.len().min(SHOWN)].join(",");
+    match endpoints.len().saturating_sub(SHOWN) {
         0 => or_none(&shown),
         more => format!("{shown} + {more} more..."),
     }
 }
 
-/// Builds the Endpoints of the Service through which pods reach the API server. Its EndpointSlice is created separately.
+/// Builds the Endpoints of the Service through which pods reach the API server. Its EndpointSlice is created
+/// separately.
 #[must_use]
 pub fn of_servers(name: &str, labels: Value, servers: &[IpAddr], port: u16) -> Value {
     let mut labels = labels;

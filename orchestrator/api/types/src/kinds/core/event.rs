@@ -22,28 +22,30 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "events");
 const ABOUT: [&str; 7] =
     ["kind", "namespace", "name", "uid", "apiVersion", "resourceVersion", "fieldPath"];
 
+/// Defines Event in both API groups, each with its own selectable fields.
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    let about = |field: &str| {
+    let object_fields = |field: &str| {
         ABOUT.map(|part| Field::path(format!("{field}.{part}"))).into_iter().collect::<Vec<_>>()
     };
-    let mut core = about("involvedObject");
-    core.extend(["reason", "reportingComponent", "type"].map(Field::path));
-    core.push(Field::read_by("source", source_of));
+    let mut core_fields = object_fields("involvedObject");
+    core_fields.extend(["reason", "reportingComponent", "type"].map(Field::path));
+    core_fields.push(Field::read_by("source", source_of));
     let mut definition =
-        ResourceDefinition::new(RESOURCE, "Event", Event).short(&["ev"]).selectable(core);
-    let mut fields = about("regarding");
-    fields.extend(["reason", "reportingController", "type"].map(Field::path));
+        ResourceDefinition::new(RESOURCE, "Event", Event).short(&["ev"]).selectable(core_fields);
+    let mut events_group_fields = object_fields("regarding");
+    events_group_fields.extend(["reason", "reportingController", "type"].map(Field::path));
     definition.forms.push(ServedVersion {
         kind: Arc::new(Kind::built_in("events.k8s.io", "v1", "Event")),
         conversion: Some(Conversion { from_storage: from_core, to_storage: to_core }),
-        fields,
+        fields: events_group_fields,
     });
     definition
 }
 
 /// The reporting component. Older clients set it in `source`.
 fn source_of(event: &Value, _: &str) -> String {
-    let component = str_at(event, &["source", "component"]).filter(|it| !it.is_empty());
+    let component =
+        str_at(event, &["source", "component"]).filter(|component| !component.is_empty());
     let component = component.or_else(|| str_at(event, &["reportingComponent"]));
     component.unwrap_or_default().to_owned()
 }
@@ -51,24 +53,27 @@ fn source_of(event: &Value, _: &str) -> String {
 struct Event;
 
 impl Rules for Event {
-    /// Allows colons, because clients derive an Event's name from its object's name, and names of RBAC objects may contain them.
+    /// Allows colons, because clients derive an Event's name from its object's name, and names of RBAC objects may
+    /// contain them.
     fn name_errors(&self, name: &str) -> Vec<String> {
         names::path_segment(name)
     }
 
-    /// Validates an Event. Only one with an `eventTime` must follow the conventions of `events.k8s.io`, because older clients use the
-    /// fields in many ways.
+    /// Validates an Event. Only one with an `eventTime` must follow the conventions of `events.k8s.io`, because older
+    /// clients use the fields in many ways.
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, is_structured) = (Path::Root, !object["eventTime"].is_null());
-        let (about, own) = (text(&object["involvedObject"], "namespace"), namespace_of(object));
-        let fits = match about {
-            "" => own == namespace::DEFAULT || own == namespace::SYSTEM,
-            _ => about == own,
+        let path = Path::Root;
+        let is_structured = !object["eventTime"].is_null();
+        let involved_namespace = text(&object["involvedObject"], "namespace");
+        let event_namespace = namespace_of(object);
+        let is_same_namespace = match involved_namespace {
+            "" => event_namespace == namespace::DEFAULT || event_namespace == namespace::SYSTEM,
+            _ => involved_namespace == event_namespace,
         };
-        if !fits {
+        if !is_same_namespace {
             report.invalid(
                 &path.child("involvedObject.namespace"),
-                about,
+                involved_namespace,
                 "does not match event.namespace",
             );
         }
@@ -125,10 +130,11 @@ impl Rules for Event {
 /// Applies the stricter rules of `events.k8s.io`, where only an Event's series and metadata can change.
 fn validate_events_group(report: &mut Report, event: &Value, old: Option<&Value>) {
     const DEPRECATED: [&str; 4] = ["firstTimestamp", "lastTimestamp", "count", "source"];
-    let (path, series) = (Path::Root, &event["series"]);
+    let path = Path::Root;
+    let series = &event["series"];
     report.each(&path.child("metadata"), &event["metadata"], "finalizers", |report, path, name| {
         if old.is_none_or(|old| !items(&old["metadata"], "finalizers").contains(name)) {
-            metadata::finalizer_domain(report, path, name);
+            metadata::validate_finalizer_domain(report, path, name);
         }
     });
     if !series.is_null() && old.is_none_or(|old| old["series"] != *series) {
@@ -154,11 +160,9 @@ fn validate_events_group(report: &mut Report, event: &Value, old: Option<&Value>
             "reportingComponent",
             "reportingInstance",
         ];
-        for field in fields
-            .into_iter()
-            .chain(DEPRECATED)
-            .filter(|it| *it == "related" || !is_unset(&event[*it]) || !is_unset(&old[*it]))
-        {
+        for field in fields.into_iter().chain(DEPRECATED).filter(|field| {
+            *field == "related" || !is_unset(&event[*field]) || !is_unset(&old[*field])
+        }) {
             report.immutable(&path.child(field), &event[field], &old[field]);
         }
         return;
@@ -173,22 +177,22 @@ fn validate_events_group(report: &mut Report, event: &Value, old: Option<&Value>
     if !matches!(text(event, "type"), "Normal" | "Warning") {
         report.invalid(&path.child("type"), text(event, "type"), "must be Normal or Warning");
     }
-    for field in DEPRECATED.into_iter().filter(|it| !is_unset(&event[*it])) {
+    for field in DEPRECATED.into_iter().filter(|field| !is_unset(&event[*field])) {
         report.invalid(&path.child(field), "", "needs to be unset");
     }
 }
 
 fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
-    let moment = |path: &[&str]| str_at(object, path).and_then(time::parse_time);
-    let made = moment(&["eventTime"]);
-    let first = moment(&["firstTimestamp"]).or(made);
+    let time_at = |path: &[&str]| str_at(object, path).and_then(time::parse_time);
+    let event_time = time_at(&["eventTime"]);
+    let first = time_at(&["firstTimestamp"]).or(event_time);
     let last =
-        moment(&["series", "lastObservedTime"]).or_else(|| moment(&["lastTimestamp"])).or(first);
+        time_at(&["series", "lastObservedTime"]).or_else(|| time_at(&["lastTimestamp"])).or(first);
     let count = i64_at(object, &["series", "count"])
         .or_else(|| i64_at(object, &["count"]))
         .filter(|count| *count != 0);
     let kind = str_at(object, &["involvedObject", "kind"]).unwrap_or_default().to_lowercase();
-    let about = match str_at(object, &["involvedObject", "name"]).unwrap_or_default() {
+    let involved = match str_at(object, &["involvedObject", "name"]).unwrap_or_default() {
         "" => kind,
         name => format!("{kind}/{name}"),
     };
@@ -196,9 +200,9 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
         Value::from(since(last, now)),
         text_cell(object, &["type"], ""),
         text_cell(object, &["reason"], ""),
-        Value::from(about),
+        Value::from(involved),
         text_cell(object, &["involvedObject", "fieldPath"], ""),
-        Value::from(source(object)),
+        Value::from(format_source(object)),
         Value::from(str_at(object, &["message"]).unwrap_or_default().trim()),
         Value::from(since(first, now)),
         Value::from(count.unwrap_or(1)),
@@ -207,13 +211,13 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
 }
 
 /// Formats an Event's source for a table, such as `kubelet, node1`.
-fn source(event: &Value) -> String {
-    let either = |path: &[&str], other: &str| {
-        let given = str_at(event, path).filter(|text| !text.is_empty());
-        given.or_else(|| str_at(event, &[other])).unwrap_or_default().to_owned()
+fn format_source(event: &Value) -> String {
+    let first_set = |path: &[&str], other: &str| {
+        let value = str_at(event, path).filter(|text| !text.is_empty());
+        value.or_else(|| str_at(event, &[other])).unwrap_or_default().to_owned()
     };
-    let component = either(&["source", "component"], "reportingComponent");
-    let host = either(&["source", "host"], "reportingInstance");
+    let component = first_set(&["source", "component"], "reportingComponent");
+    let host = first_set(&["source", "host"], "reportingInstance");
     if host.is_empty() { component } else { format!("{component}, {host}") }
 }
 
@@ -232,7 +236,7 @@ const RENAMED: [(&str, &str); 7] = [
 #[must_use]
 pub fn to_core(event: &Value) -> Value {
     let mut core = convert(event, "v1", |name| {
-        RENAMED.iter().find(|(_, theirs)| *theirs == name).map(|(core, _)| *core)
+        RENAMED.iter().find(|(_, renamed)| *renamed == name).map(|(core, _)| *core)
     });
     if derive_event_time(&core).is_some_and(|time| core["eventTime"] == time) {
         crate::object::map_of(&mut core).remove("eventTime");
@@ -243,18 +247,21 @@ pub fn to_core(event: &Value) -> Value {
 /// Converts a core/v1 Event to `events.k8s.io/v1`.
 #[must_use]
 pub fn from_core(event: &Value) -> Value {
-    let renamed =
-        |name: &str| RENAMED.iter().find(|(core, _)| *core == name).map(|(_, theirs)| *theirs);
-    let mut converted = convert(event, "events.k8s.io/v1", renamed);
-    if let Some(time) = derive_event_time(event).filter(|_| event["eventTime"].is_null()) {
+    let rename =
+        |name: &str| RENAMED.iter().find(|(core, _)| *core == name).map(|(_, renamed)| *renamed);
+    let mut converted = convert(event, "events.k8s.io/v1", rename);
+    if event["eventTime"].is_null()
+        && let Some(time) = derive_event_time(event)
+    {
         converted["eventTime"] = time.into();
     }
     converted
 }
 
-/// The schema of `events.k8s.io` requires `eventTime`, and the Python client fails a whole list for one Event without it. Events from a
-/// recorder, which sets `source` and `reportingInstance`, therefore show their first timestamp there. An added microsecond tells it from an
-/// `eventTime` that the client set to the same second, which the conversion back must keep.
+/// The schema of `events.k8s.io` requires `eventTime`, and the Python client fails a whole list for one Event without
+/// it. Events from a recorder, which sets `source` and `reportingInstance`, therefore show their first timestamp there.
+/// An added microsecond tells it from an `eventTime` that the client set to the same second, which the conversion back
+/// must keep.
 fn derive_event_time(event: &Value) -> Option<String> {
     let first = time::parse_time(text(event, "firstTimestamp"))?;
     let first = first.checked_add(std::time::Duration::from_micros(1)).ok()?;

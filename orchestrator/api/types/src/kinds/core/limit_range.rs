@@ -8,7 +8,7 @@ use crate::defaults::{each, round_quantities};
 use crate::names;
 use crate::object::{child_mut, list_at, map_of, str_at};
 use crate::quantity::Quantity;
-use crate::requirements::{HUGE_PAGES, ResourceAmounts, amounts};
+use crate::requirements::{HUGE_PAGES, amounts};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, name};
 use crate::validation::{Path, Report, entries, resources, text};
@@ -29,11 +29,12 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct LimitRange;
 
 impl Rules for LimitRange {
-    /// For containers, the default limit falls back to max, and the default request to the default limit or else to min.
+    /// For containers, the default limit falls back to max, and the default request to the default limit or else to
+    /// min.
     fn set_defaults(&self, object: &mut Value) {
         for limit in each(child_mut(map_of(object), "spec"), "limits") {
             round_quantities(limit, &LISTS);
-            if limit.get("type").is_some_and(|of| of == "Container") {
+            if limit.get("type").is_some_and(|limit_type| limit_type == "Container") {
                 fill(limit, "default", "max");
                 fill(limit, "defaultRequest", "default");
                 fill(limit, "defaultRequest", "min");
@@ -47,12 +48,12 @@ impl Rules for LimitRange {
         let mut seen: Vec<&str> = Vec::new();
         for (index, limit) in list_at(object, &["spec", "limits"]).iter().enumerate() {
             let path = list.index(index);
-            let of = text(limit, "type");
-            if seen.contains(&of) {
-                report.duplicate(&path.child("type"), of);
+            let limit_type = text(limit, "type");
+            if seen.contains(&limit_type) {
+                report.duplicate(&path.child("type"), limit_type);
             }
-            seen.push(of);
-            one(report, &path, of, limit);
+            seen.push(limit_type);
+            validate_limit(report, &path, limit_type, limit);
         }
     }
 
@@ -75,47 +76,65 @@ fn fill(limit: &mut Map<String, Value>, field: &str, from: &str) {
     }
 }
 
-fn one(report: &mut Report, path: &Path<'_>, of: &str, limit: &Value) {
-    report.reasons(&path.child("type"), of, names::qualified_name(of));
-    if !of.contains('/') && !["Container", "PersistentVolumeClaim", "Pod"].contains(&of) {
-        report.invalid(&path.child("type"), of, "must be a standard limit type or fully qualified");
+/// Validates one item of `spec.limits`.
+fn validate_limit(report: &mut Report, path: &Path<'_>, limit_type: &str, limit: &Value) {
+    report.reasons(&path.child("type"), limit_type, names::qualified_name(limit_type));
+    if !limit_type.contains('/')
+        && !["Container", "PersistentVolumeClaim", "Pod"].contains(&limit_type)
+    {
+        report.invalid(
+            &path.child("type"),
+            limit_type,
+            "must be a standard limit type or fully qualified",
+        );
     }
-    let check_name = if of == "Pod" || of == "Container" {
-        resources::container_name
+    let check_name = if limit_type == "Pod" || limit_type == "Container" {
+        resources::validate_container_name
     } else {
-        resources::any_name
+        resources::validate_any_name
     };
     for list in LISTS {
         entries(limit, list)
             .for_each(|(name, _)| check_name(report, &path.child(list).key(name), name));
     }
-    if of == "PersistentVolumeClaim"
+    if limit_type == "PersistentVolumeClaim"
         && limit["min"]["storage"].is_null()
         && limit["max"]["storage"].is_null()
     {
         report
             .required(&path.child("limits"), "either minimum or maximum storage value is required");
     }
-    let known: Vec<(&str, &str, ResourceAmounts)> =
-        ORDER.iter().map(|(field, words)| (*field, *words, amounts(&limit[*field]))).collect();
-    if of == "Pod" {
+    if limit_type == "Pod" {
         for field in ["default", "defaultRequest"] {
             if !limit[field].is_null() {
                 report.forbidden(&path.child(field), "may not be specified when `type` is 'Pod'");
             }
         }
     }
-    for (index, (field, words, lower)) in known.iter().enumerate() {
-        for (upper_field, other, upper) in &known[index + 1..] {
+    validate_order(report, path, limit);
+    validate_overcommit(report, path, limit);
+}
+
+/// Checks that each resource's amounts ascend as in [`ORDER`].
+fn validate_order(report: &mut Report, path: &Path<'_>, limit: &Value) {
+    let bounds = ORDER.map(|(field, label)| (field, label, amounts(&limit[field])));
+    for (index, (field, lower_label, lower)) in bounds.iter().enumerate() {
+        for (upper_field, upper_label, upper) in &bounds[index + 1..] {
             // A default outside the bounds is the error, not the bound.
             let field = if *field == "min" && *upper_field != "max" { upper_field } else { field };
             for (name, low) in lower {
                 let Some(high) = upper.get(name).filter(|high| *low > **high) else { continue };
-                let detail = format!("{words} value {low} is greater than {other} value {high}");
+                let detail =
+                    format!("{lower_label} value {low} is greater than {upper_label} value {high}");
                 report.invalid(&path.child(field).key(name), low.to_string(), &detail);
             }
         }
     }
+}
+
+/// Checks the gap between requests and limits: the defaults of resources that cannot be overcommitted, and
+/// `maxLimitRequestRatio`.
+fn validate_overcommit(report: &mut Report, path: &Path<'_>, limit: &Value) {
     let [min, requests, limits, max] = ORDER.map(|(field, _)| amounts(&limit[field]));
     for (name, request) in requests {
         let is_exact = !resources::is_native(&name) || name.starts_with(HUGE_PAGES);

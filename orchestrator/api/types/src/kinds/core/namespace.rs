@@ -25,22 +25,25 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "namespaces");
 /// The annotation that makes a namespace a tenant and sets its fair-share weight relative to other tenants.
 pub const WEIGHT: &str = "podium.dev/weight";
 
-/// The annotation of `kube-system` that holds the cluster's eviction delay: seconds from a node's last heartbeat until its pods are evicted.
+/// The annotation of `kube-system` that holds the cluster's eviction delay: seconds from a node's last heartbeat until
+/// its pods are evicted.
 pub const NODE_EVICTION_SECONDS: &str = "podium.dev/node-eviction-seconds";
 
 /// Parses a value of [`NODE_EVICTION_SECONDS`].
 #[must_use]
 pub fn parse_eviction_delay(seconds: &str) -> Option<Duration> {
-    seconds.parse().ok().filter(|it| (5..=3600).contains(it)).map(Duration::from_secs)
+    seconds.parse().ok().filter(|seconds| (5..=3600).contains(seconds)).map(Duration::from_secs)
 }
 
-/// The annotation of `kube-system` that gives pods with state longer delays, unless [`NODE_EVICTION_SECONDS`] is set explicitly.
+/// The annotation of `kube-system` that gives pods with state longer delays, unless [`NODE_EVICTION_SECONDS`] is set
+/// explicitly.
 pub const NODE_EVICTION_DEFAULTS: &str = "podium.dev/node-eviction-defaults";
 /// The usual value of [`NODE_EVICTION_DEFAULTS`].
 pub const STANDARD_DEFAULTS: &str = "standard";
 /// The value of [`NODE_EVICTION_DEFAULTS`] under which [`CLOUD_EVICTION_SECONDS`] does not count as explicit.
 pub const CLOUD_DEFAULTS: &str = "cloud";
-/// The default delay on clouds: twice the 30 s for which they pause a VM during host maintenance, which leaves time to reconnect.
+/// The default delay on clouds: twice the 30 s for which they pause a VM during host maintenance, which leaves time to
+/// reconnect.
 pub const CLOUD_EVICTION_SECONDS: u32 = 60;
 
 /// The times from a node's last heartbeat until its pods are evicted. Each is at least as long as the one before.
@@ -68,12 +71,14 @@ impl EvictionDelays {
         const FIVE_MINUTES: Duration = Duration::from_secs(300);
         let defaults = annotation(NODE_EVICTION_DEFAULTS);
         let delay = annotation(NODE_EVICTION_SECONDS).and_then(parse_eviction_delay);
-        let is_default = |delay: Duration| {
+        let is_cloud_default = |delay: Duration| {
             defaults == Some(CLOUD_DEFAULTS) && delay.as_secs() == u64::from(CLOUD_EVICTION_SECONDS)
         };
+        // An explicit delay applies to all pods. Otherwise some pods get longer ones.
         let uniform = Self::uniform(delay.unwrap_or_default());
+        let is_explicit = !delay.is_none_or(is_cloud_default);
         match defaults {
-            _ if !delay.is_none_or(is_default) => uniform,
+            _ if is_explicit => uniform,
             None => Self { cold_start: FIVE_MINUTES, ..uniform },
             Some(_) => Self {
                 stateful: uniform.stateful.max(STATEFUL),
@@ -143,7 +148,7 @@ impl Rules for Namespace {
             );
         }
         let delay = object::annotation(object, NODE_EVICTION_SECONDS);
-        if let Some(delay) = delay.filter(|it| parse_eviction_delay(it).is_none()) {
+        if let Some(delay) = delay.filter(|delay| parse_eviction_delay(delay).is_none()) {
             report.invalid(
                 &root.child("metadata").child("annotations").key(NODE_EVICTION_SECONDS),
                 delay,
@@ -168,10 +173,12 @@ impl Rules for Namespace {
         let path = root.child("spec");
         let path = path.child("finalizers");
         for name in items(at(object, &["spec"]), "finalizers") {
-            finalizer(report, &path, name);
+            validate_finalizer(report, &path, name);
         }
     }
 
+    /// Validates the finalizers in an update of `finalize`, or else the phase, which must agree with
+    /// `deletionTimestamp`.
     fn validate_subresource(&self, report: &mut Report, part: &str, object: &Value, _: &Value) {
         let report = report.ratcheted();
         if part == "finalize" {
@@ -179,10 +186,10 @@ impl Rules for Namespace {
                 &Path::Root.child("spec"),
                 &object["spec"],
                 "finalizers",
-                finalizer,
+                validate_finalizer,
             );
         }
-        let (phase, state) = match object::deletion_timestamp(object) {
+        let (phase, timestamp_state) = match object::deletion_timestamp(object) {
             None => ("Active", "empty"),
             Some(_) => ("Terminating", "not empty"),
         };
@@ -190,7 +197,7 @@ impl Rules for Namespace {
             report.invalid(
                 &Path::Root.child("status.Phase"),
                 object["status"]["phase"].clone(),
-                &format!("may only be '{phase}' if `deletionTimestamp` is {state}"),
+                &format!("may only be '{phase}' if `deletionTimestamp` is {timestamp_state}"),
             );
         }
     }
@@ -204,13 +211,14 @@ impl Rules for Namespace {
     }
 }
 
+/// Adds the finalizer `kubernetes` to a namespace that is not being deleted.
 fn keep_finalizer(object: &mut Value) {
     let spec = child_mut(map_of(object), "spec");
-    let has = spec
+    let has_finalizer = spec
         .get("finalizers")
         .and_then(Value::as_array)
         .is_some_and(|list| list.iter().any(|name| name == "kubernetes"));
-    if !has && object::deletion_timestamp(object).is_none() {
+    if !has_finalizer && object::deletion_timestamp(object).is_none() {
         let spec = child_mut(map_of(object), "spec");
         match spec.get_mut("finalizers") {
             Some(Value::Array(list)) => list.push("kubernetes".into()),
@@ -221,9 +229,9 @@ fn keep_finalizer(object: &mut Value) {
     }
 }
 
-fn finalizer(report: &mut Report, path: &Path<'_>, name: &Value) {
+fn validate_finalizer(report: &mut Report, path: &Path<'_>, name: &Value) {
     report.syntax(path, name, names::qualified_name);
-    metadata::finalizer_domain(report.ratcheted(), path, name);
+    metadata::validate_finalizer_domain(report.ratcheted(), path, name);
 }
 
 #[cfg(test)]

@@ -46,7 +46,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 /// Whether the node has the label [`BEHIND_NAT`].
 #[must_use]
 pub fn is_behind_nat(node: &k8s_openapi::api::core::v1::Node) -> bool {
-    node.metadata.labels.as_ref().and_then(|it| it.get(BEHIND_NAT)).is_some_and(|it| it == "true")
+    let labels = node.metadata.labels.as_ref();
+    labels.and_then(|labels| labels.get(BEHIND_NAT)).is_some_and(|value| value == "true")
 }
 
 struct Node;
@@ -68,7 +69,8 @@ impl Rules for Node {
         }
     }
 
-    /// If the client sends only one of `podCIDR` and `podCIDRs`, keeps the stored value of the other, which the client may not know.
+    /// If the client sends only one of `podCIDR` and `podCIDRs`, keeps the stored value of the other, which the client
+    /// may not know.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         for [field, other] in [["podCIDR", "podCIDRs"], ["podCIDRs", "podCIDR"]] {
             if new["spec"][field].is_null() && !new["spec"][other].is_null() {
@@ -78,14 +80,15 @@ impl Rules for Node {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        taints(report, object);
-        range::pod_ranges(report, object);
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        validate_taints(report, object);
+        range::validate_pod_ranges(report, object);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         let ranges: Vec<_> = items(spec, "podCIDRs").iter().filter_map(Value::as_str).collect();
-        ip::one_per_family(report.ratcheted(), &path.child("podCIDRs"), &ranges);
+        ip::require_one_per_family(report.ratcheted(), &path.child("podCIDRs"), &ranges);
         let first = text(spec, "podCIDR");
         if !first.is_empty() && ranges.first() != Some(&first) {
-            ip::cidr(report.ratcheted(), &path.child("podCIDRs").index(0), first);
+            ip::validate_cidr(report.ratcheted(), &path.child("podCIDRs").index(0), first);
         }
         if !text(spec, "externalID").is_empty() {
             report.warn(
@@ -93,22 +96,22 @@ impl Rules for Node {
                 "this field is deprecated, and is unused by Kubernetes",
             );
         }
-        capacity(report.ratcheted(), &object["status"]);
+        validate_capacity(report.ratcheted(), &object["status"]);
         if let Some(old) = old {
-            immutable(report, object, old);
+            validate_immutable(report, object, old);
         }
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
-        capacity(report.ratcheted(), &object["status"]);
+        validate_capacity(report.ratcheted(), &object["status"]);
         let mut addresses = BTreeSet::new();
         report.ratcheted().each(
             &Path::Root.child("status"),
             &object["status"],
             "addresses",
-            |report, path, it| {
-                if !addresses.insert((text(it, "type"), text(it, "address"))) {
-                    report.duplicate(path, it.clone());
+            |report, path, address| {
+                if !addresses.insert((text(address, "type"), text(address, "address"))) {
+                    report.duplicate(path, address.clone());
                 }
             },
         );
@@ -134,16 +137,16 @@ impl Rules for Node {
     }
 }
 
-fn capacity(report: &mut Report, status: &Value) {
+fn validate_capacity(report: &mut Report, status: &Value) {
     let path = Path::Root.child("status");
     for list in ["capacity", "allocatable"] {
         for (name, amount) in entries(status, list) {
-            resources::amount(report, &path.child(list).child(name), name, amount);
+            resources::validate_amount(report, &path.child(list).child(name), name, amount);
         }
     }
 }
 
-fn taints(report: &mut Report, object: &Value) {
+fn validate_taints(report: &mut Report, object: &Value) {
     let root = Path::Root;
     let path = root.child("spec");
     let spec = at(object, &["spec"]);
@@ -151,7 +154,8 @@ fn taints(report: &mut Report, object: &Value) {
     for (index, taint) in items(spec, "taints").iter().enumerate() {
         let list = path.child("taints");
         let path = list.index(index);
-        let (key, effect) = (text(taint, "key"), text(taint, "effect"));
+        let key = text(taint, "key");
+        let effect = text(taint, "effect");
         report.reasons(&path.child("key"), key, names::qualified_name(key));
         let value = text(taint, "value");
         report.reasons(&path.child("value"), value, names::label_value(value));
@@ -167,7 +171,8 @@ fn taints(report: &mut Report, object: &Value) {
     }
 }
 
-fn immutable(report: &mut Report, new: &Value, old: &Value) {
+/// Rejects changes to the pod CIDRs, the provider ID and the external ID. The first two may be set once.
+fn validate_immutable(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     let spec = root.child("spec");
     // Release 0.2.0 may have stored only `podCIDR`.
@@ -177,12 +182,14 @@ fn immutable(report: &mut Report, new: &Value, old: &Value) {
         Value::Object(fields)
     });
     for field in ["podCIDRs", "providerID"] {
-        let (new, old) = (&new_spec[field], &old_spec[field]);
-        let set = !old.is_null() && old != "" && old.as_array().is_none_or(|list| !list.is_empty());
+        let new = &new_spec[field];
+        let old = &old_spec[field];
+        let was_set =
+            !old.is_null() && old != "" && old.as_array().is_none_or(|list| !list.is_empty());
         // A running cluster can be converted to dual-stack.
-        let gains = matches!((new.as_array(), old.as_array()),
+        let adds_family = matches!((new.as_array(), old.as_array()),
             (Some(new), Some(old)) if new.len() == 2 && new.starts_with(old) && new[0] != new[1]);
-        if set && new != old && !gains {
+        if was_set && new != old && !adds_family {
             let detail = format!("node updates may not change {field} except from \"\" to valid");
             report.forbidden(&spec.child(field), &detail);
         }
@@ -206,18 +213,18 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![
         name(object),
         Value::from(status),
-        Value::from(roles(object)),
+        Value::from(format_roles(object)),
         since_creation(object, now),
         text_cell(object, &["status", "nodeInfo", "kubeletVersion"], ""),
-        Value::from(address(object, "InternalIP")),
-        Value::from(address(object, "ExternalIP")),
+        Value::from(find_address(object, "InternalIP")),
+        Value::from(find_address(object, "ExternalIP")),
         info("osImage"),
         info("kernelVersion"),
         info("containerRuntimeVersion"),
     ]
 }
 
-fn roles(node: &Value) -> String {
+fn format_roles(node: &Value) -> String {
     let role = |(key, value): (&str, &str)| match key.strip_prefix(ROLE_PREFIX) {
         Some(role) if !role.is_empty() => Some(role.to_owned()),
         None if key == "kubernetes.io/role" && !value.is_empty() => Some(value.to_owned()),
@@ -229,10 +236,10 @@ fn roles(node: &Value) -> String {
     or_none(&roles.join(","))
 }
 
-fn address(node: &Value, kind: &str) -> String {
+fn find_address(node: &Value, kind: &str) -> String {
     let mut addresses = list_at(node, &["status", "addresses"]).iter();
-    let found = addresses.find(|address| str_at(address, &["type"]) == Some(kind));
-    or_none(found.and_then(|address| str_at(address, &["address"])).unwrap_or_default())
+    let matching = addresses.find(|address| str_at(address, &["type"]) == Some(kind));
+    or_none(matching.and_then(|address| str_at(address, &["address"])).unwrap_or_default())
 }
 
 /// Fills in `podCIDR` from `podCIDRs`, or the reverse.

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::persistent_volume_claim::{
-    phase, short_modes, size, validate_shared, warn_of_class_annotation,
+    phase, short_modes, validate_shared, validate_size, warn_of_class_annotation,
 };
 use super::pod::{validate_host_path, validate_node_selector, warn_of_node_terms};
 use crate::defaults::{absent, round_quantities, text as text_or};
@@ -75,10 +75,11 @@ impl Rules for Volume {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         validate_shared(report, &path, spec);
         if let Some(storage) = spec["capacity"].get("storage") {
-            size(report, &path.child("capacity").key("storage"), storage);
+            validate_size(report, &path.child("capacity").key("storage"), storage);
         } else if entries(spec, "capacity").next().is_none() {
             report.required(&path.child("capacity"), "");
             report.not_supported(&path.child("capacity"), &Value::Null, &["storage"]);
@@ -93,8 +94,8 @@ impl Rules for Volume {
             ),
             _ => report.one_of(&path.child(POLICY), &spec[POLICY], &["Delete", "Retain"]),
         }
-        source(report, &path, spec);
-        affinity(report, &path.child("nodeAffinity"), spec);
+        validate_source(report, &path, spec);
+        validate_affinity(report, &path.child("nodeAffinity"), spec);
         let class = "volumeAttributesClassName";
         if spec[class] == "" {
             report.ratcheted().required(&path.child(class), "an empty string is disallowed");
@@ -112,32 +113,8 @@ impl Rules for Volume {
             );
         }
         warn_of_class_annotation(report, object);
-        let Some(old) = old.map(|old| &old["spec"]) else { return };
-        if spec[class].is_null() && !text(old, class).is_empty() {
-            report.ratcheted().forbidden(&path.child(class), "may not be removed");
-        }
-        for field in SOURCES {
-            // The Secret for expansion may be added after creation.
-            let mut source = spec[field].clone();
-            if let Some(fields) =
-                source.as_object_mut().filter(|_| old[field][SECRETS[0]].is_null())
-            {
-                fields.remove(SECRETS[0]);
-            }
-            if source != old[field] {
-                report.forbidden(
-                    &path.child("persistentvolumesource"),
-                    &format!("spec.{field} is immutable after creation"),
-                );
-            }
-        }
-        report.immutable(&path.child("volumeMode"), &spec["volumeMode"], &old["volumeMode"]);
-        if !old["nodeAffinity"].is_null() {
-            report.immutable(
-                &path.child("nodeAffinity"),
-                &spec["nodeAffinity"],
-                &old["nodeAffinity"],
-            );
+        if let Some(old) = old {
+            validate_update(report, &path, spec, &old["spec"]);
         }
     }
 
@@ -178,7 +155,35 @@ impl Rules for Volume {
     }
 }
 
-fn source(report: &mut Report, path: &Path<'_>, spec: &Value) {
+/// Rejects changes to the immutable parts of a spec.
+fn validate_update(report: &mut Report, path: &Path<'_>, spec: &Value, old: &Value) {
+    let class = "volumeAttributesClassName";
+    if spec[class].is_null() && !text(old, class).is_empty() {
+        report.ratcheted().forbidden(&path.child(class), "may not be removed");
+    }
+    for field in SOURCES {
+        // The Secret for expansion may be added after creation.
+        let mut source = spec[field].clone();
+        if old[field][SECRETS[0]].is_null()
+            && let Some(fields) = source.as_object_mut()
+        {
+            fields.remove(SECRETS[0]);
+        }
+        if source != old[field] {
+            report.forbidden(
+                &path.child("persistentvolumesource"),
+                &format!("spec.{field} is immutable after creation"),
+            );
+        }
+    }
+    report.immutable(&path.child("volumeMode"), &spec["volumeMode"], &old["volumeMode"]);
+    if !old["nodeAffinity"].is_null() {
+        report.immutable(&path.child("nodeAffinity"), &spec["nodeAffinity"], &old["nodeAffinity"]);
+    }
+}
+
+/// Requires exactly one supported volume source, and settings that suit it.
+fn validate_source(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let fields = spec.as_object().into_iter().flatten();
     let mut sources = fields.filter(|(field, _)| !GENERAL.contains(&field.as_str()));
     let Some((kind, source)) = sources.next() else {
@@ -191,14 +196,14 @@ fn source(report: &mut Report, path: &Path<'_>, spec: &Value) {
             report.not_yet(&path.child(other));
         }
     }
-    let own = path.child(kind);
+    let source_path = path.child(kind);
     match kind.as_str() {
-        "csi" => csi(report, &own, source),
-        "hostPath" | "local" => validate_host_path(report, &own, source),
-        "nfs" => validate_nfs(report, &own, source),
+        "csi" => validate_csi(report, &source_path, source),
+        "hostPath" | "local" => validate_host_path(report, &source_path, source),
+        "nfs" => validate_nfs(report, &source_path, source),
         _ => {
             let detail = format!("not supported by Podium yet; {} are", SOURCES.join(", "));
-            report.forbidden(&own, &detail);
+            report.forbidden(&source_path, &detail);
         }
     }
     if kind == "hostPath" && !items(spec, "mountOptions").is_empty() {
@@ -222,13 +227,14 @@ fn source(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-fn csi(report: &mut Report, path: &Path<'_>, source: &Value) {
+fn validate_csi(report: &mut Report, path: &Path<'_>, source: &Value) {
     report.driver_name(path, source, "driver");
     if text(source, "volumeHandle").is_empty() {
         report.required(&path.child("volumeHandle"), "");
     }
     for field in SECRETS.into_iter().filter(|field| source[*field].is_object()) {
-        let (path, secret) = (path.child(field), &source[field]);
+        let path = path.child(field);
+        let secret = &source[field];
         report.name(&path.child("name"), &secret["name"], names::dns_subdomain);
         report.name(&path.child("namespace"), &secret["namespace"], names::dns_label);
     }
@@ -238,7 +244,9 @@ fn csi(report: &mut Report, path: &Path<'_>, source: &Value) {
 pub(crate) fn validate_nfs(report: &mut Report, path: &Path<'_>, source: &Value) {
     // The server name is passed to the kernel in a comma-separated option list.
     report.name(&path.child("server"), &source["server"], |server| {
-        let is_plain = server.chars().all(|it| it.is_ascii_alphanumeric() || ".-_:[]".contains(it));
+        let is_plain = server
+            .chars()
+            .all(|character| character.is_ascii_alphanumeric() || ".-_:[]".contains(character));
         Vec::from_iter((!is_plain).then(|| "must be a host name or an address".to_owned()))
     });
     report.required_syntax(&path.child("path"), &source["path"], |directory| {
@@ -246,7 +254,7 @@ pub(crate) fn validate_nfs(report: &mut Report, path: &Path<'_>, source: &Value)
     });
 }
 
-fn affinity(report: &mut Report, path: &Path<'_>, spec: &Value) {
+fn validate_affinity(report: &mut Report, path: &Path<'_>, spec: &Value) {
     match (&spec["nodeAffinity"], &spec["nodeAffinity"]["required"]) {
         (Value::Null, _) if spec["local"].is_object() => {
             report.required(path, "Local volume requires node affinity");

@@ -9,7 +9,7 @@ use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::storage::{self, ACCESS_MODES, CLAIM_PROTECTION, CLASS_BETA};
 use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
-use crate::validation::selector::label_selector;
+use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, entries, items, resources, text};
 use crate::{GroupResource, names, quantity};
 
@@ -66,15 +66,16 @@ impl Rules for Claim {
             &["requests"],
         );
         if let Some(old) = old {
-            changes(report, object, old);
+            validate_update(report, object, old);
         }
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
-        let (path, status) = (Path::Root.child("status"), &object["status"]);
+        let path = Path::Root.child("status");
+        let status = &object["status"];
         for field in ["capacity", "allocatedResources"] {
             for (name, amount) in entries(status, field) {
-                not_negative(report, &path.child(field).key(name), amount);
+                require_not_negative(report, &path.child(field).key(name), amount);
             }
         }
         let report = report.ratcheted();
@@ -132,15 +133,16 @@ pub(crate) fn spec_defaults(spec: &mut Map<String, Value>) {
 /// Validates the spec of a PVC or a PVC template.
 pub(crate) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     validate_shared(report, path, spec);
-    label_selector(report, &path.child("selector"), &spec["selector"]);
+    validate_label_selector(report, &path.child("selector"), &spec["selector"]);
     let request = at(spec, &["resources", "requests", "storage"]);
-    size(report, &path.child("resources").key("storage"), request);
+    validate_size(report, &path.child("resources").key("storage"), request);
     for field in ["dataSource", "dataSourceRef"] {
         if spec[field].is_object() {
-            data_source(report, &path.child(field), &spec[field]);
+            validate_data_source(report, &path.child(field), &spec[field]);
         }
     }
-    let (source, reference) = (&spec["dataSource"], &spec["dataSourceRef"]);
+    let source = &spec["dataSource"];
+    let reference = &spec["dataSourceRef"];
     let differs = |field: &&str| text(source, field) != text(reference, field);
     if source.is_object()
         && reference.is_object()
@@ -152,7 +154,8 @@ pub(crate) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) 
 
 /// Validates the fields common to PVCs and PersistentVolumes.
 pub(super) fn validate_shared(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let (list, modes) = (path.child("accessModes"), items(spec, "accessModes"));
+    let list = path.child("accessModes");
+    let modes = items(spec, "accessModes");
     if modes.is_empty() {
         report.required(&list, "at least 1 access mode is required");
     }
@@ -182,7 +185,7 @@ pub(super) fn warn_of_class_annotation(report: &mut Report, object: &Value) {
 }
 
 /// Requires a positive storage quantity.
-pub(super) fn size(report: &mut Report, path: &Path<'_>, amount: &Value) {
+pub(super) fn validate_size(report: &mut Report, path: &Path<'_>, amount: &Value) {
     match quantity::of(amount) {
         None => report.required(path, ""),
         Some(size) if size.is_negative() || size.is_zero() => {
@@ -193,13 +196,13 @@ pub(super) fn size(report: &mut Report, path: &Path<'_>, amount: &Value) {
 }
 
 /// Rejects a negative quantity, if one is set.
-pub(crate) fn not_negative(report: &mut Report, path: &Path<'_>, amount: &Value) {
+pub(crate) fn require_not_negative(report: &mut Report, path: &Path<'_>, amount: &Value) {
     if quantity::of(amount).is_some_and(crate::Quantity::is_negative) {
         report.invalid(path, amount.clone(), "must be greater than or equal to 0");
     }
 }
 
-fn data_source(report: &mut Report, path: &Path<'_>, source: &Value) {
+fn validate_data_source(report: &mut Report, path: &Path<'_>, source: &Value) {
     report.name(&path.child("name"), &source["name"], names::path_segment);
     report.name(&path.child("kind"), &source["kind"], |_| Vec::new());
     if !text(source, "apiGroup").is_empty() {
@@ -218,10 +221,12 @@ fn data_source(report: &mut Report, path: &Path<'_>, source: &Value) {
     }
 }
 
-/// Validates an update. The volume and class can be set once, size and attributes can change while bound, and everything else is immutable.
-fn changes(report: &mut Report, new: &Value, old: &Value) {
-    let (path, is_bound) = (Path::Root.child("spec"), old["status"]["phase"] == "Bound");
-    let fixed = |claim: &Value| {
+/// Validates an update. The volume and class can be set once, size and attributes can change while bound, and
+/// everything else is immutable.
+fn validate_update(report: &mut Report, new: &Value, old: &Value) {
+    let path = Path::Root.child("spec");
+    let is_bound = old["status"]["phase"] == "Bound";
+    let immutable_part = |claim: &Value| {
         let mut spec = claim["spec"].clone();
         let fields = map_of(&mut spec);
         if text(&old["spec"], "volumeName").is_empty() {
@@ -236,28 +241,34 @@ fn changes(report: &mut Report, new: &Value, old: &Value) {
         }
         spec
     };
-    if fixed(new) != fixed(old) {
+    if immutable_part(new) != immutable_part(old) {
         let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
         report.forbidden(&path, detail);
     }
     // After a failed expansion, the request may be lowered as long as it stays above the actual capacity.
-    let has = quantity::of(at(old, &["status", "capacity", "storage"]));
-    let wants = storage::requested(new);
-    let is_too_small =
-        has.map_or(is_bound || wants <= quantity::Quantity::ZERO, |has| wants <= has);
-    if wants < storage::requested(old) && is_too_small {
-        let (resources, detail) =
-            (path.child("resources"), "field can not be less than status.capacity");
+    let capacity = quantity::of(at(old, &["status", "capacity", "storage"]));
+    let requested = storage::requested(new);
+    let is_too_small = capacity
+        .map_or(is_bound || requested <= quantity::Quantity::ZERO, |capacity| {
+            requested <= capacity
+        });
+    if requested < storage::requested(old) && is_too_small {
+        let resources = path.child("resources");
+        let detail = "field can not be less than status.capacity";
         report.forbidden(&resources.child("requests").child("storage"), detail);
     }
     let has_attributes_class = !text(&old["status"], "currentVolumeAttributesClassName").is_empty();
-    let names_one = |claim: &Value| !text(&claim["spec"], ATTRIBUTES).is_empty();
-    if has_attributes_class && names_one(old) && !names_one(new) {
+    let names_class = |claim: &Value| !text(&claim["spec"], ATTRIBUTES).is_empty();
+    if has_attributes_class && names_class(old) && !names_class(new) {
         report.forbidden(&path.child(ATTRIBUTES), "may not be removed once a class is applied");
     }
-    let older = |claim| at(claim, &["metadata", "annotations", CLASS_BETA]);
+    let beta_class = |claim| at(claim, &["metadata", "annotations", CLASS_BETA]);
     let metadata = Path::Root.child("metadata");
-    report.immutable(&metadata.child("annotations").key(CLASS_BETA), older(new), older(old));
+    report.immutable(
+        &metadata.child("annotations").key(CLASS_BETA),
+        beta_class(new),
+        beta_class(old),
+    );
 }
 
 /// The phase of a claim or a volume, as tables show it.
@@ -271,7 +282,7 @@ pub(super) fn phase(object: &Value) -> Value {
 /// Abbreviates access modes for a table, such as `RWO,RWX`.
 pub(super) fn short_modes(holder: &Value) -> Value {
     let modes = items(holder, "accessModes");
-    let short = ACCESS_MODES.iter().filter(|(mode, _)| modes.iter().any(|it| it == mode));
+    let short = ACCESS_MODES.iter().filter(|(mode, _)| modes.iter().any(|listed| listed == mode));
     short.map(|(_, short)| *short).collect::<Vec<_>>().join(",").into()
 }
 
@@ -279,7 +290,9 @@ pub(super) fn short_modes(holder: &Value) -> Value {
 fn sync_data_sources(claim: &mut Value) {
     let spec = child_mut(map_of(claim), "spec");
     let source = spec.get("dataSource").or_else(|| spec.get("dataSourceRef")).cloned();
-    if let Some(source) = source.filter(|it| it.is_object() && it["namespace"].is_null()) {
+    if let Some(source) =
+        source.filter(|source| source.is_object() && source["namespace"].is_null())
+    {
         absent(spec, "dataSource", source.clone());
         absent(spec, "dataSourceRef", source);
     }

@@ -24,12 +24,10 @@ use crate::strategy::keep;
 use crate::table::{AGE, Column, NAME, string};
 use crate::validation::Report;
 
-pub(crate) use defaults::template as template_defaults;
-pub(crate) use validation::{
-    host_path as validate_host_path, node_selector as validate_node_selector,
-};
-pub(crate) use validation::{template as validate_template, tolerations as validate_tolerations};
-pub(crate) use warnings::{node_terms as warn_of_node_terms, template as warn_of_template};
+pub(crate) use defaults::set_template_defaults;
+pub(crate) use validation::{validate_host_path, validate_node_selector};
+pub(crate) use validation::{validate_template, validate_tolerations};
+pub(crate) use warnings::{warn_of_node_terms, warn_of_template};
 
 /// The API resource `pods`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "pods");
@@ -81,12 +79,15 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         returns_deleted: true,
         counts_generations: true,
         merge_marks: MERGE,
-        ..ResourceDefinition::new(RESOURCE, "Pod", Pod).short(&["po"]).in_all().selectable(fields())
+        ..ResourceDefinition::new(RESOURCE, "Pod", Pod)
+            .short(&["po"])
+            .in_all()
+            .selectable(selectable_fields())
     }
 }
 
 fn subresources() -> Vec<Subresource> {
-    let part = |name, kind: Option<Kind>, verbs, action| Subresource {
+    let subresource = |name, kind: Option<Kind>, verbs, action| Subresource {
         name,
         kind: kind.map(Arc::new),
         verbs,
@@ -95,23 +96,23 @@ fn subresources() -> Vec<Subresource> {
     let binding = Some(Kind::built_in("", "v1", "Binding"));
     let eviction = Some(Kind::built_in("policy", "v1", "Eviction"));
     vec![
-        part("attach", None, STREAM, Action::Attach),
-        part("binding", binding, &[Verb::Create], Action::Bind),
-        part(EPHEMERAL_CONTAINERS, None, Verb::PART, Action::Part),
-        part("eviction", eviction, &[Verb::Create], Action::Evict),
-        part("exec", None, STREAM, Action::Exec),
-        part("log", None, &[Verb::Get], Action::Log),
-        part("portforward", None, STREAM, Action::PortForward),
+        subresource("attach", None, STREAM, Action::Attach),
+        subresource("binding", binding, &[Verb::Create], Action::Bind),
+        subresource(EPHEMERAL_CONTAINERS, None, Verb::PART, Action::Part),
+        subresource("eviction", eviction, &[Verb::Create], Action::Evict),
+        subresource("exec", None, STREAM, Action::Exec),
+        subresource("log", None, &[Verb::Get], Action::Log),
+        subresource("portforward", None, STREAM, Action::PortForward),
         Subresource::proxy(Action::PodProxy),
-        part(RESIZE, None, Verb::PART, Action::Part),
+        subresource(RESIZE, None, Verb::PART, Action::Part),
         Subresource::status(),
     ]
 }
 
-fn fields() -> Vec<Field> {
-    let addresses = |pod: &Value, _: &str| {
+fn selectable_fields() -> Vec<Field> {
+    let read_addresses = |pod: &Value, _: &str| {
         let addresses = list_at(pod, &["status", "podIPs"]).iter();
-        addresses.filter_map(|it| it.get("ip")?.as_str()).collect::<Vec<_>>().join(",")
+        addresses.filter_map(|entry| entry.get("ip")?.as_str()).collect::<Vec<_>>().join(",")
     };
     vec![
         Field::path("spec.nodeName"),
@@ -121,7 +122,7 @@ fn fields() -> Vec<Field> {
         Field::flag("spec.hostNetwork"),
         Field::path("status.phase"),
         Field::path("status.podIP"),
-        Field::read_by("status.podIPs", addresses),
+        Field::read_by("status.podIPs", read_addresses),
         Field::path("status.nominatedNodeName"),
     ]
 }
@@ -134,7 +135,7 @@ impl Rules for Pod {
     }
 
     fn set_defaults(&self, object: &mut Value) {
-        defaults::pod(object);
+        defaults::set_pod_defaults(object);
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -150,7 +151,8 @@ impl Rules for Pod {
         label_keys::merge_into_selectors(object);
     }
 
-    /// Keeps the fields that the Priority admission plugin set at creation, because the manifest in a `kubectl replace` lacks them.
+    /// Keeps the fields that the Priority admission plugin set at creation, because the manifest in a `kubectl replace`
+    /// lacks them.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         for field in ["priority", "preemptionPolicy"] {
             if new["spec"][field].is_null() {
@@ -164,24 +166,26 @@ impl Rules for Pod {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        validation::pod(report, object);
+        validation::validate_pod(report, object);
         match old {
-            Some(old) => validation::update(report, object, old),
+            Some(old) => validation::validate_update(report, object, old),
             None => {
-                validation::create(report, object);
-                warnings::pod(report, object);
+                validation::validate_create(report, object);
+                warnings::warn_of_pod(report, object);
             }
         }
     }
 
     fn validate_subresource(&self, report: &mut Report, part: &str, object: &Value, old: &Value) {
         match part {
-            EPHEMERAL_CONTAINERS => validation::ephemeral::update(report, object, old),
-            RESIZE => validation::resize::update(report, object, old),
-            "status" => return validation::status::update(report.ratcheted(), object, old),
+            EPHEMERAL_CONTAINERS => validation::ephemeral::validate_update(report, object, old),
+            RESIZE => validation::resize::validate_update(report, object, old),
+            "status" => {
+                return validation::status::validate_update(report.ratcheted(), object, old);
+            }
             _ => return,
         }
-        validation::pod(report, object);
+        validation::validate_pod(report, object);
     }
 
     fn columns(&self) -> Vec<Column> {

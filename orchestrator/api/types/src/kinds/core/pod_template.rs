@@ -27,7 +27,7 @@ struct PodTemplate;
 impl Rules for PodTemplate {
     fn set_defaults(&self, object: &mut Value) {
         let template = child_mut(map_of(object), "template");
-        pod::template_defaults(template);
+        pod::set_template_defaults(template);
     }
 
     fn changes_generation(&self, new: &Value, old: &Value) -> bool {

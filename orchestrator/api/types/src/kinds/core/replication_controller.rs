@@ -30,8 +30,9 @@ pub fn as_replica_set(object: &Value) -> Value {
 }
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    let replicas =
-        |it: &Value, _: &str| i64_at(it, &["status", "replicas"]).unwrap_or_default().to_string();
+    let replicas = |controller: &Value, _: &str| {
+        i64_at(controller, &["status", "replicas"]).unwrap_or_default().to_string()
+    };
     ResourceDefinition {
         subresources: workload::subresources(),
         deletion: Deletion::Orphaning,
@@ -69,7 +70,8 @@ impl Rules for ReplicationController {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         workload::warn_of_pod_names(report, object, old);
         workload::warn_of_template(report, object, old, "spec.template");
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         for field in ["replicas", "minReadySeconds"] {
             report.not_negative(&path.child(field), &spec[field]);
         }
@@ -85,7 +87,12 @@ impl Rules for ReplicationController {
                 "`selector` does not match template `labels`",
             );
         }
-        workload::long_running_template(report, &path.child("template"), None, &spec["template"]);
+        workload::validate_long_running_template(
+            report,
+            &path.child("template"),
+            None,
+            &spec["template"],
+        );
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {

@@ -59,8 +59,8 @@ impl Rules for ResourceQuota {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let path = Path::Root.child("spec");
         let spec = at(object, &["spec"]);
-        quantities(report, &path.child("hard"), spec, "hard");
-        scopes(report, &path, spec);
+        validate_quantities(report, &path.child("hard"), spec, "hard");
+        validate_scopes(report, &path, spec);
         let Some(old) = old else { return warn_of_requests_above_limits(report, spec) };
         let set = |spec| items(spec, "scopes").iter().map(Value::as_str).collect::<BTreeSet<_>>();
         if set(spec) != set(&old["spec"]) {
@@ -71,7 +71,7 @@ impl Rules for ResourceQuota {
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let path = Path::Root.child("status");
         for field in ["hard", "used"] {
-            quantities(report, &path.child(field), at(object, &["status"]), field);
+            validate_quantities(report, &path.child(field), at(object, &["status"]), field);
         }
     }
 
@@ -87,37 +87,38 @@ impl Rules for ResourceQuota {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let used = amounts(at(object, &["status", "used"]));
         let hard = amounts(at(object, &["status", "hard"]));
-        let list = |limits: bool| {
-            let wanted = hard.iter().filter(|(name, _)| name.starts_with("limits.") == limits);
-            let each = wanted.map(|(name, hard)| {
+        let format_usage = |is_limit: bool| {
+            let selected = hard.iter().filter(|(name, _)| name.starts_with("limits.") == is_limit);
+            let entries = selected.map(|(name, hard)| {
                 let used = used.get(name).copied().unwrap_or(Quantity::ZERO);
                 format!("{name}: {used}/{hard}")
             });
-            Value::from(each.collect::<Vec<_>>().join(", "))
+            Value::from(entries.collect::<Vec<_>>().join(", "))
         };
-        vec![name(object), list(false), list(true), since_creation(object, now)]
+        vec![name(object), format_usage(false), format_usage(true), since_creation(object, now)]
     }
 }
 
-fn quantities(report: &mut Report, path: &Path<'_>, object: &Value, field: &str) {
+fn validate_quantities(report: &mut Report, path: &Path<'_>, object: &Value, field: &str) {
     for (name, amount) in entries(object, field) {
         let path = path.key(name);
         report.reasons(&path, name, names::qualified_name(name));
         if !name.contains('/') && !resources::is_standard_for_quota(name) {
             report.ratcheted().invalid(&path, name, "must be a standard resource for quota");
         }
-        resources::amount(report.ratcheted(), &path, name, amount);
+        resources::validate_amount(report.ratcheted(), &path, name, amount);
     }
 }
 
+/// Warns if the quota for a resource's requests exceeds the quota for its limits.
 fn warn_of_requests_above_limits(report: &mut Report, spec: &Value) {
     let hard = amounts(&spec["hard"]);
     for resource in ["cpu", "memory", "ephemeral-storage"] {
         let request = hard
             .get_key_value(&format!("requests.{resource}"))
             .or_else(|| hard.get_key_value(resource));
-        if let (Some((name, request)), Some(limit)) =
-            (request, hard.get(&format!("limits.{resource}")))
+        if let Some((name, request)) = request
+            && let Some(limit) = hard.get(&format!("limits.{resource}"))
             && request > limit
         {
             let limit = format!("limits.{resource} ({limit})");
@@ -129,20 +130,24 @@ fn warn_of_requests_above_limits(report: &mut Report, spec: &Value) {
     }
 }
 
-fn scopes(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let (list, given) = (path.child("scopes"), items(spec, "scopes"));
-    given.iter().for_each(|scope| scope_name(report, &list, scope));
-    scope_set(report, &list, &given.iter().filter_map(Value::as_str).collect(), spec);
-    let (list, expressions) = (
-        path.child("scopeSelector.matchExpressions"),
-        list_at(spec, &["scopeSelector", "matchExpressions"]),
+fn validate_scopes(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let list = path.child("scopes");
+    let scopes = items(spec, "scopes");
+    scopes.iter().for_each(|scope| validate_scope_name(report, &list, scope));
+    validate_scope_set(report, &list, &scopes.iter().filter_map(Value::as_str).collect(), spec);
+    let list = path.child("scopeSelector.matchExpressions");
+    let expressions = list_at(spec, &["scopeSelector", "matchExpressions"]);
+    expressions.iter().for_each(|expression| validate_scope_expression(report, &list, expression));
+    validate_scope_set(
+        report,
+        &list,
+        &expressions.iter().map(|expression| text(expression, "scopeName")).collect(),
+        spec,
     );
-    expressions.iter().for_each(|it| expression_of_scope(report, &list, it));
-    scope_set(report, &list, &expressions.iter().map(|it| text(it, "scopeName")).collect(), spec);
 }
 
-fn scope_name(report: &mut Report, path: &Path<'_>, scope: &Value) {
-    if !SCOPES.iter().any(|it| scope == it) {
+fn validate_scope_name(report: &mut Report, path: &Path<'_>, scope: &Value) {
+    if !SCOPES.iter().any(|supported| scope == supported) {
         report.invalid(
             path,
             scope.clone(),
@@ -152,11 +157,11 @@ fn scope_name(report: &mut Report, path: &Path<'_>, scope: &Value) {
 }
 
 /// Rejects scopes that exclude each other, or that do not apply to a limited resource.
-fn scope_set(report: &mut Report, path: &Path<'_>, scopes: &BTreeSet<&str>, spec: &Value) {
-    for pair in OPPOSITES.iter().filter(|pair| pair.iter().all(|it| scopes.contains(it))) {
+fn validate_scope_set(report: &mut Report, path: &Path<'_>, scopes: &BTreeSet<&str>, spec: &Value) {
+    for pair in OPPOSITES.iter().filter(|pair| pair.iter().all(|scope| scopes.contains(scope))) {
         report.invalid(path, pair.as_slice(), "conflicting scopes");
     }
-    for scope in SCOPES.into_iter().filter(|it| scopes.contains(it)) {
+    for scope in SCOPES.into_iter().filter(|scope| scopes.contains(scope)) {
         for (name, _) in
             entries(spec, "hard").filter(|(name, _)| resources::is_standard_for_quota(name))
         {
@@ -179,9 +184,10 @@ fn scope_set(report: &mut Report, path: &Path<'_>, scopes: &BTreeSet<&str>, spec
     }
 }
 
-fn expression_of_scope(report: &mut Report, path: &Path<'_>, expression: &Value) {
-    scope_name(report, &path.child("scopeName"), &expression["scopeName"]);
-    let (operator, values) = (text(expression, "operator"), items(expression, "values"));
+fn validate_scope_expression(report: &mut Report, path: &Path<'_>, expression: &Value) {
+    validate_scope_name(report, &path.child("scopeName"), &expression["scopeName"]);
+    let operator = text(expression, "operator");
+    let values = items(expression, "values");
     let scope = text(expression, "scopeName");
     if SCOPES.contains(&scope)
         && !matches!(scope, "PriorityClass" | "VolumeAttributesClass")

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use super::config_map::{CONTENT_BYTES, decoded_bytes, immutable};
+use super::config_map::{CONTENT_BYTES, decoded_bytes, validate_immutable};
 use crate::GroupResource;
 use crate::defaults::text as text_or;
 use crate::names;
@@ -52,13 +52,13 @@ impl Rules for Secret {
         if bytes > CONTENT_BYTES {
             report.too_long(&data, &format!("may not be more than {CONTENT_BYTES} bytes"));
         }
-        let has = |key: &str| object.get("data").is_some_and(|data| data.get(key).is_some());
-        let needed: &[&str] = match text(object, "type") {
+        let has_key = |key: &str| object.get("data").is_some_and(|data| data.get(key).is_some());
+        let required_keys: &[&str] = match text(object, "type") {
             "kubernetes.io/dockerconfigjson" => &[".dockerconfigjson"],
             "kubernetes.io/dockercfg" => &[".dockercfg"],
             "kubernetes.io/tls" => &["tls.crt", "tls.key"],
             "kubernetes.io/ssh-auth" => &["ssh-privatekey"],
-            "kubernetes.io/basic-auth" if !has("username") && !has("password") => {
+            "kubernetes.io/basic-auth" if !has_key("username") && !has_key("password") => {
                 report.required(&data.key("username"), "");
                 &["password"]
             }
@@ -71,12 +71,12 @@ impl Rules for Secret {
             }
             _ => &[],
         };
-        for key in needed.iter().filter(|key| !has(key)) {
+        for key in required_keys.iter().filter(|key| !has_key(key)) {
             report.required(&data.key(key), "");
         }
-        contents(report.ratcheted(), object, needed);
+        validate_contents(report.ratcheted(), object, required_keys);
         if let Some(old) = old {
-            immutable(report, object, old);
+            validate_immutable(report, object, old);
         }
     }
 
@@ -95,10 +95,11 @@ impl Rules for Secret {
 }
 
 /// Checks the format of the entries that the Secret's type requires. Errors never quote their values.
-fn contents(report: &mut Report, secret: &Value, keys: &[&str]) {
+fn validate_contents(report: &mut Report, secret: &Value, keys: &[&str]) {
     let data = Path::Root.child("data");
     for key in keys {
         let Some(encoded) = secret["data"][*key].as_str() else { continue };
+        // Decoding has rejected invalid base64. It would count as an empty value here.
         let bytes = base64::engine::general_purpose::STANDARD.decode(encoded).unwrap_or_default();
         match *key {
             ".dockerconfigjson" | ".dockercfg"

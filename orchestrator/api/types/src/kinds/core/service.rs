@@ -20,7 +20,7 @@ use crate::table::{AGE, Column, NAME, string};
 use crate::validation::Report;
 
 pub use external::{SOURCE_RANGES, needs_health_port, source_range};
-pub(crate) use validation::port_or_name;
+pub(crate) use validation::validate_port_or_name;
 
 /// The API resource `services`.
 pub const RESOURCE: GroupResource = GroupResource::new("", "services");
@@ -44,7 +44,7 @@ struct Service;
 
 impl Rules for Service {
     fn set_defaults(&self, object: &mut Value) {
-        defaults::service(object);
+        defaults::set_defaults(object);
         external::default_modes(object);
     }
 
@@ -67,11 +67,11 @@ impl Rules for Service {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        validation::service(report, object);
+        validation::validate_service(report, object);
         external::validate(report, object, old);
         ip_families::validate(report, object, old);
         if let Some(old) = old {
-            validation::update(report, object, old);
+            validation::validate_update(report, object, old);
         }
     }
 

@@ -53,13 +53,14 @@ impl Rules for EndpointSlice {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        endpoints(report, object);
-        ports(report, object);
+        validate_endpoints(report, object);
+        validate_ports(report, object);
         if old.is_none() && object["addressType"] == "FQDN" {
             report.warn(&Path::Root.child("spec.addressType"), "FQDN endpoints are deprecated");
         }
         if let Some(old) = old {
-            let (new, old) = (at(object, &["addressType"]), at(old, &["addressType"]));
+            let new = at(object, &["addressType"]);
+            let old = at(old, &["addressType"]);
             report.immutable(&Path::Root.child("addressType"), new, old);
         }
     }
@@ -79,7 +80,7 @@ impl Rules for EndpointSlice {
     }
 }
 
-fn endpoints(report: &mut Report, object: &Value) {
+fn validate_endpoints(report: &mut Report, object: &Value) {
     let root = Path::Root;
     let kind = text(object, "addressType");
     if kind.is_empty() {
@@ -106,16 +107,16 @@ fn endpoints(report: &mut Report, object: &Value) {
         }
         for (index, address) in addresses.iter().filter_map(Value::as_str).enumerate() {
             let path = path.child("addresses");
-            address_of(report, &path.index(index), kind, address);
+            validate_address(report, &path.index(index), kind, address);
         }
         let report = report.ratcheted();
         report.syntax_if_set(&path.child("hostname"), &endpoint["hostname"], names::dns_label);
         report.syntax_if_set(&path.child("nodeName"), &endpoint["nodeName"], names::dns_subdomain);
-        hints(report, &path.child("hints"), &endpoint["hints"]);
+        validate_hints(report, &path.child("hints"), &endpoint["hints"]);
     }
 }
 
-fn hints(report: &mut Report, path: &Path<'_>, hints: &Value) {
+fn validate_hints(report: &mut Report, path: &Path<'_>, hints: &Value) {
     for list in ["forNodes", "forZones"] {
         let rule = if list == "forNodes" { names::dns_subdomain } else { names::label_value };
         report.max_items(path, hints, list, HINTS);
@@ -126,11 +127,11 @@ fn hints(report: &mut Report, path: &Path<'_>, hints: &Value) {
     }
 }
 
-fn address_of(report: &mut Report, path: &Path<'_>, kind: &str, address: &str) {
-    if let Some(why) = address.parse().ok().and_then(names::special_address) {
-        report.invalid(path, address, why);
+fn validate_address(report: &mut Report, path: &Path<'_>, address_type: &str, address: &str) {
+    if let Some(detail) = address.parse().ok().and_then(names::special_address) {
+        report.invalid(path, address, detail);
     }
-    match (kind, address.parse::<IpAddr>()) {
+    match (address_type, address.parse::<IpAddr>()) {
         ("IPv4", Ok(IpAddr::V4(_))) => {}
         ("IPv6", Ok(IpAddr::V6(_))) => {
             report.ratcheted().reasons(path, address, names::ip_address(address));
@@ -151,7 +152,7 @@ fn address_of(report: &mut Report, path: &Path<'_>, kind: &str, address: &str) {
     }
 }
 
-fn ports(report: &mut Report, object: &Value) {
+fn validate_ports(report: &mut Report, object: &Value) {
     let root = Path::Root;
     let list = root.child("ports");
     let ports = items(object, "ports");
@@ -199,13 +200,13 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![
         name(object),
         text_cell(object, &["addressType"], NONE),
-        Value::from(first_few(&ports)),
-        Value::from(first_few(&addresses)),
+        Value::from(format_truncated(&ports)),
+        Value::from(format_truncated(&addresses)),
         since_creation(object, now),
     ]
 }
 
-fn first_few(texts: &[String]) -> String {
+fn format_truncated(texts: &[String]) -> String {
     if texts.is_empty() {
         return UNSET.to_owned();
     }

@@ -1,8 +1,8 @@
 //! The default FlowSchemas and PriorityLevelConfigurations, and validation shared by both kinds.
 //!
-//! `exempt` and `catch-all` are mandatory and immutable, as in Kubernetes. The others use Kubernetes' names and values and may be changed
-//! by an administrator. The defaults for components that run in the same process as Podium's API server, such as the controllers, are
-//! omitted.
+//! `exempt` and `catch-all` are mandatory and immutable, as in Kubernetes. The others use Kubernetes' names and values
+//! and may be changed by an administrator. The defaults for components that run in the same process as Podium's API
+//! server, such as the controllers, are omitted.
 
 use serde_json::{Value, json};
 
@@ -21,8 +21,8 @@ const API_VERSION: &str = "flowcontrol.apiserver.k8s.io/v1";
 /// All default objects with their keys, priority levels first.
 #[must_use]
 pub fn objects() -> Vec<(ObjectKey, Value)> {
-    let levels = levels().map(|it| (object::key_of(priority_level::RESOURCE, &it), it));
-    let schemas = schemas().map(|it| (object::key_of(flow_schema::RESOURCE, &it), it));
+    let levels = levels().map(|level| (object::key_of(priority_level::RESOURCE, &level), level));
+    let schemas = schemas().map(|schema| (object::key_of(flow_schema::RESOURCE, &schema), schema));
     levels.into_iter().chain(schemas).collect()
 }
 
@@ -32,13 +32,14 @@ pub fn is_mandatory(name: &str) -> bool {
     [EXEMPT, CATCH_ALL].contains(&name)
 }
 
+/// The default PriorityLevelConfigurations.
 pub(super) fn levels() -> [Value; 6] {
     let level = |name: &str, spec: Value| json!({"apiVersion": API_VERSION, "kind": "PriorityLevelConfiguration", "metadata": {"name": name}, "spec": spec});
     let limited = |name, shares: u8, lendable: u8, response: Value| {
         let limited = json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable, "limitResponse": response});
         level(name, json!({"type": "Limited", "limited": limited}))
     };
-    let queue = |queues: u8, hand: u8| json!({"type": "Queue", "queuing": {"queues": queues, "handSize": hand, "queueLengthLimit": 50}});
+    let queue = |queues: u8, hand_size: u8| json!({"type": "Queue", "queuing": {"queues": queues, "handSize": hand_size, "queueLengthLimit": 50}});
     let exempt = json!({"nominalConcurrencyShares": 0, "lendablePercent": 0});
     [
         level(EXEMPT, json!({"type": "Exempt", "exempt": exempt})),
@@ -50,9 +51,10 @@ pub(super) fn levels() -> [Value; 6] {
     ]
 }
 
+/// The default FlowSchemas.
 pub(super) fn schemas() -> [Value; 6] {
     let group = |name: &&str| json!({"kind": "Group", "group": {"name": name}});
-    let everything = |groups: &[&str]| {
+    let match_all = |groups: &[&str]| {
         json!({
             "subjects": groups.iter().map(group).collect::<Value>(),
             "resourceRules": [{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "clusterScope": true, "namespaces": ["*"]}],
@@ -65,14 +67,14 @@ pub(super) fn schemas() -> [Value; 6] {
             "verbs": ["get", "create", "update"], "apiGroups": ["coordination.k8s.io"], "resources": ["leases"], "namespaces": ["*"],
         }],
     });
-    let everybody = ["system:unauthenticated", "system:authenticated"];
+    let all_users = ["system:unauthenticated", "system:authenticated"];
     [
-        schema(EXEMPT, EXEMPT, 1, &everything(&["system:masters"])),
+        schema(EXEMPT, EXEMPT, 1, &match_all(&["system:masters"])),
         schema("workload-leader-election", "leader-election", 200, &leases),
-        schema("system-nodes", "system", 500, &everything(&["system:nodes"])),
-        schema("service-accounts", "workload-low", 9000, &everything(&["system:serviceaccounts"])),
-        schema("global-default", "global-default", 9900, &everything(&everybody)),
-        schema(CATCH_ALL, CATCH_ALL, 10_000, &everything(&everybody)),
+        schema("system-nodes", "system", 500, &match_all(&["system:nodes"])),
+        schema("service-accounts", "workload-low", 9000, &match_all(&["system:serviceaccounts"])),
+        schema("global-default", "global-default", 9900, &match_all(&all_users)),
+        schema(CATCH_ALL, CATCH_ALL, 10_000, &match_all(&all_users)),
     ]
 }
 
@@ -84,10 +86,13 @@ fn schema(name: &str, level: &str, precedence: u16, rule: &Value) -> Value {
     json!({"apiVersion": API_VERSION, "kind": "FlowSchema", "metadata": {"name": name}, "spec": spec})
 }
 
-/// If the object has the name of a mandatory object in `all`, requires it to have that object's spec.
-pub(super) fn check_fixed(report: &mut Report, object: &Value, all: &[Value]) {
+/// If the object has the name of a mandatory object in `defaults`, requires it to have that object's spec.
+pub(super) fn check_fixed(report: &mut Report, object: &Value, defaults: &[Value]) {
     let name = object::name(object);
-    if all.iter().any(|it| object::name(it) == name && it["spec"] != object["spec"]) {
+    if defaults
+        .iter()
+        .any(|default| object::name(default) == name && default["spec"] != object["spec"])
+    {
         let detail = format!("spec of '{name}' must equal the fixed value");
         report.invalid(&Path::Root.child("spec"), object["spec"].clone(), &detail);
     }
@@ -96,7 +101,8 @@ pub(super) fn check_fixed(report: &mut Report, object: &Value, all: &[Value]) {
 /// Requires unique condition types.
 pub(super) fn check_conditions(report: &mut Report, object: &Value) {
     let status = Path::Root.child("status");
-    let (path, mut seen) = (status.child("conditions"), std::collections::BTreeSet::new());
+    let path = status.child("conditions");
+    let mut seen = std::collections::BTreeSet::new();
     for (index, condition) in list_at(object, &["status", "conditions"]).iter().enumerate() {
         match text(condition, "type") {
             "" => report.required(&path.index(index).child("type"), "must not be empty"),

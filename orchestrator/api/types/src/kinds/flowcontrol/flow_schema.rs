@@ -46,9 +46,10 @@ impl Rules for FlowSchema {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         let precedence = spec["matchingPrecedence"].as_i64().unwrap_or_default();
-        let why = match precedence {
+        let detail = match precedence {
             ..=0 => Some("must be a positive value"),
             1 if object::name(object) != EXEMPT => {
                 Some("only the schema named 'exempt' may have matchingPrecedence 1")
@@ -56,19 +57,19 @@ impl Rules for FlowSchema {
             1..=LAST_PRECEDENCE => None,
             _ => Some("must not be greater than 10000"),
         };
-        if let Some(why) = why {
-            report.invalid(&path.child("matchingPrecedence"), precedence, why);
+        if let Some(detail) = detail {
+            report.invalid(&path.child("matchingPrecedence"), precedence, detail);
         }
         if !spec["distinguisherMethod"].is_null() {
             let method = json!(text(&spec["distinguisherMethod"], "type"));
-            let known = ["ByNamespace", "ByUser"];
-            report.one_of(&path.child("distinguisherMethod").child("type"), &method, &known);
+            let supported = ["ByNamespace", "ByUser"];
+            report.one_of(&path.child("distinguisherMethod").child("type"), &method, &supported);
         }
         let level = path.child("priorityLevelConfiguration");
-        let named = &spec["priorityLevelConfiguration"]["name"];
-        report.name(&level.child("name"), named, names::dns_subdomain);
-        for (index, it) in items(spec, "rules").iter().enumerate() {
-            rule(report, &path.child("rules").index(index), it);
+        let level_name = &spec["priorityLevelConfiguration"]["name"];
+        report.name(&level.child("name"), level_name, names::dns_subdomain);
+        for (index, rule) in items(spec, "rules").iter().enumerate() {
+            validate_rule(report, &path.child("rules").index(index), rule);
         }
         if builtin::is_mandatory(object::name(object)) {
             builtin::check_fixed(report, object, &builtin::schemas());
@@ -107,76 +108,91 @@ impl Rules for FlowSchema {
     }
 }
 
-fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
+fn validate_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
     if items(rule, "subjects").is_empty() {
         report.required(&path.child("subjects"), "subjects must contain at least one value");
     }
-    for (index, it) in items(rule, "subjects").iter().enumerate() {
-        subject(report, &path.child("subjects").index(index), it);
+    for (index, subject) in items(rule, "subjects").iter().enumerate() {
+        validate_subject(report, &path.child("subjects").index(index), subject);
     }
-    let (on_objects, on_paths) = (items(rule, "resourceRules"), items(rule, "nonResourceRules"));
-    if on_objects.is_empty() && on_paths.is_empty() {
+    let resource_rules = items(rule, "resourceRules");
+    let non_resource_rules = items(rule, "nonResourceRules");
+    if resource_rules.is_empty() && non_resource_rules.is_empty() {
         let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
         report.required(path, detail);
     }
-    for (index, it) in on_objects.iter().enumerate() {
-        resource_rule(report, &path.child("resourceRules").index(index), it);
+    for (index, resource_rule) in resource_rules.iter().enumerate() {
+        validate_resource_rule(report, &path.child("resourceRules").index(index), resource_rule);
     }
-    for (index, it) in on_paths.iter().enumerate() {
-        path_rule(report, &path.child("nonResourceRules").index(index), it);
+    for (index, non_resource_rule) in non_resource_rules.iter().enumerate() {
+        validate_non_resource_rule(
+            report,
+            &path.child("nonResourceRules").index(index),
+            non_resource_rule,
+        );
     }
 }
 
-fn subject(report: &mut Report, path: &Path<'_>, subject: &Value) {
+/// Requires a subject to have the field that belongs to its kind, and no other.
+fn validate_subject(report: &mut Report, path: &Path<'_>, subject: &Value) {
     let kinds = [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
     let kind = text(subject, "kind");
-    if kinds.iter().all(|(known, _)| *known != kind) {
-        return report.not_supported(&path.child("kind"), &json!(kind), &kinds.map(|it| it.0));
+    if kinds.iter().all(|(name, _)| *name != kind) {
+        return report.not_supported(
+            &path.child("kind"),
+            &json!(kind),
+            &kinds.map(|(name, _)| name),
+        );
     }
-    for (of, field) in kinds {
-        let (path, who) = (path.child(field), &subject[field]);
-        match (of == kind, who.is_null()) {
+    for (candidate, field) in kinds {
+        let path = path.child(field);
+        let details = &subject[field];
+        match (candidate == kind, details.is_null()) {
             (false, true) => {}
             (false, false) => {
-                let detail = format!("{field} is forbidden when subject kind is not '{of}'");
+                let detail = format!("{field} is forbidden when subject kind is not '{candidate}'");
                 report.forbidden(&path, &detail);
             }
             (true, true) => {
-                report.required(&path, &format!("{field} is required when subject kind is '{of}'"));
+                report.required(
+                    &path,
+                    &format!("{field} is required when subject kind is '{candidate}'"),
+                );
             }
-            (true, false) if of == "ServiceAccount" => {
-                if who["name"] != "*" {
-                    report.name(&path.child("name"), &who["name"], names::dns_subdomain);
+            (true, false) if candidate == "ServiceAccount" => {
+                if details["name"] != "*" {
+                    report.name(&path.child("name"), &details["name"], names::dns_subdomain);
                 }
-                report.name(&path.child("namespace"), &who["namespace"], names::dns_label);
+                report.name(&path.child("namespace"), &details["namespace"], names::dns_label);
             }
-            (true, false) => report.name(&path.child("name"), &who["name"], |_| Vec::new()),
+            (true, false) => report.name(&path.child("name"), &details["name"], |_| Vec::new()),
         }
     }
 }
 
-fn verbs(report: &mut Report, path: &Path<'_>, rule: &Value) {
-    if named(report, path, rule, "verbs").iter().any(|verb| !VERBS.contains(verb)) {
+fn validate_verbs(report: &mut Report, path: &Path<'_>, rule: &Value) {
+    if validate_list(report, path, rule, "verbs").iter().any(|verb| !VERBS.contains(verb)) {
         report.not_supported(&path.child("verbs"), &rule["verbs"], &VERBS);
     }
 }
 
-fn resource_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
-    verbs(report, path, rule);
-    named(report, path, rule, "apiGroups");
-    named(report, path, rule, "resources");
+fn validate_resource_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
+    validate_verbs(report, path, rule);
+    validate_list(report, path, rule, "apiGroups");
+    validate_list(report, path, rule, "resources");
     if bool_at(rule, &["clusterScope"]) && items(rule, "namespaces").is_empty() {
         return;
     }
-    for (index, name) in named(report, path, rule, "namespaces").into_iter().enumerate() {
+    for (index, name) in validate_list(report, path, rule, "namespaces").into_iter().enumerate() {
         report.reasons(&path.child("namespaces").index(index), name, names::dns_label(name));
     }
 }
 
-fn path_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
-    verbs(report, path, rule);
-    for (index, url) in named(report, path, rule, "nonResourceURLs").into_iter().enumerate() {
-        let why = if !url.starts_with('/') {
+fn validate_non_resource_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
+    validate_verbs(report, path, rule);
+    for (index, url) in validate_list(report, path, rule, "nonResourceURLs").into_iter().enumerate()
+    {
+        let detail = if !url.starts_with('/') {
             "must start with slash"
         } else if url.contains(' ') {
             "must not contain white-space"
@@ -187,22 +203,28 @@ fn path_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
         } else {
             continue;
         };
-        report.invalid(&path.child("nonResourceURLs").index(index), url, why);
+        report.invalid(&path.child("nonResourceURLs").index(index), url, detail);
     }
 }
 
-/// Validates a list that must not be empty and may contain `*` only as its sole entry. Returns its entries, or an empty list for `*`.
-fn named<'a>(report: &mut Report, path: &Path<'_>, rule: &'a Value, field: &str) -> Vec<&'a str> {
-    let all: Vec<&str> = items(rule, field).iter().filter_map(Value::as_str).collect();
-    if all.is_empty() {
+/// Validates a list that must not be empty and may contain `*` only as its sole entry. Returns its entries, or an empty
+/// list for `*`.
+fn validate_list<'a>(
+    report: &mut Report,
+    path: &Path<'_>,
+    rule: &'a Value,
+    field: &str,
+) -> Vec<&'a str> {
+    let entries: Vec<&str> = items(rule, field).iter().filter_map(Value::as_str).collect();
+    if entries.is_empty() {
         report.required(&path.child(field), &format!("{field} must contain at least one value"));
     }
-    if !all.contains(&"*") {
-        return all;
+    if !entries.contains(&"*") {
+        return entries;
     }
-    if all.len() > 1 {
+    if entries.len() > 1 {
         let detail = format!("if '*' is present, must not specify other {field}");
-        report.invalid(&path.child(field), all, &detail);
+        report.invalid(&path.child(field), entries, &detail);
     }
     Vec::new()
 }

@@ -1,5 +1,5 @@
-//! PriorityLevelConfiguration (API Priority and Fairness): a share of the API server's concurrency, and whether excess requests are queued
-//! or rejected.
+//! PriorityLevelConfiguration (API Priority and Fairness): a share of the API server's concurrency, and whether excess
+//! requests are queued or rejected.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -21,8 +21,8 @@ const MERGE: &[MergeMarker] = &[("PriorityLevelConfigurationStatus", "conditions
 const QUEUING: &str = "/spec/limited/limitResponse/queuing";
 /// Maximum number of queues, as in Kubernetes. A queue takes no memory while it is not used.
 const MOST_QUEUES: i64 = 10_000_000;
-/// Maximum bits of entropy that choosing a flow's queues may need. Shuffle sharding derives them from one hash, which is uniform only up to
-/// this size.
+/// Maximum bits of entropy that choosing a flow's queues may need. Shuffle sharding derives them from one hash, which
+/// is uniform only up to this size.
 const HAND_BITS: f64 = 60.0;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -61,33 +61,41 @@ impl Rules for PriorityLevel {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         let kind = text(spec, "type");
         if (object::name(object) == EXEMPT) != (kind == "Exempt") {
             let detail = "must be 'Exempt' if and only if `name` is 'exempt'";
             report.invalid(&path.child("type"), kind, detail);
         }
-        let (own, other) = match kind {
+        let (type_field, other_field) = match kind {
             "Exempt" => ("exempt", "limited"),
             "Limited" => ("limited", "exempt"),
             _ => return report.one_of(&path.child("type"), &json!(kind), &["Exempt", "Limited"]),
         };
-        if !spec[other].is_null() {
-            report.forbidden(&path.child(other), &format!("must be nil if the type is {kind}"));
+        if !spec[other_field].is_null() {
+            report
+                .forbidden(&path.child(other_field), &format!("must be nil if the type is {kind}"));
         }
-        let (path, part) = (path.child(own), &spec[own]);
+        let path = path.child(type_field);
+        let settings = &spec[type_field];
         for field in ["nominalConcurrencyShares", "borrowingLimitPercent"] {
-            report.not_negative(&path.child(field), &part[field]);
+            report.not_negative(&path.child(field), &settings[field]);
         }
-        if let Some(percent) = part["lendablePercent"].as_i64().filter(|it| !(0..=100).contains(it))
+        if let Some(percent) =
+            settings["lendablePercent"].as_i64().filter(|percent| !(0..=100).contains(percent))
         {
             let detail = "must be between 0 and 100, inclusive";
             report.invalid(&path.child("lendablePercent"), percent, detail);
         }
-        match (kind, part.is_null()) {
+        match (kind, settings.is_null()) {
             ("Limited", true) => report.required(&path, "must not be empty when type is Limited"),
             ("Limited", false) => {
-                response(report, &path.child("limitResponse"), &part["limitResponse"]);
+                validate_limit_response(
+                    report,
+                    &path.child("limitResponse"),
+                    &settings["limitResponse"],
+                );
             }
             _ => {}
         }
@@ -126,39 +134,46 @@ impl Rules for PriorityLevel {
     }
 }
 
-fn response(report: &mut Report, path: &Path<'_>, response: &Value) {
-    let (within, queuing) = (path.child("queuing"), &response["queuing"]);
+fn validate_limit_response(report: &mut Report, path: &Path<'_>, response: &Value) {
+    let queuing_path = path.child("queuing");
+    let queuing = &response["queuing"];
     match (text(response, "type"), queuing.is_null()) {
         ("Reject", true) => {}
         ("Reject", false) => {
-            report.forbidden(&within, "must be nil if limited.limitResponse.type is not Queue");
+            report
+                .forbidden(&queuing_path, "must be nil if limited.limitResponse.type is not Queue");
         }
         ("Queue", true) => {
-            report.required(&within, "must not be empty if limited.limitResponse.type is Queue");
+            report.required(
+                &queuing_path,
+                "must not be empty if limited.limitResponse.type is Queue",
+            );
         }
-        ("Queue", false) => queues(report, &within, queuing),
+        ("Queue", false) => validate_queuing(report, &queuing_path, queuing),
         (other, _) => {
             report.not_supported(&path.child("type"), &json!(other), &["Queue", "Reject"]);
         }
     }
 }
 
-fn queues(report: &mut Report, path: &Path<'_>, queuing: &Value) {
+/// Checks that the number of queues and the hand size allow shuffle sharding.
+fn validate_queuing(report: &mut Report, path: &Path<'_>, queuing: &Value) {
     for field in ["queues", "handSize", "queueLengthLimit"] {
         report.positive(&path.child(field), &queuing[field]);
     }
-    let [queues, hand] = ["queues", "handSize"].map(|it| queuing[it].as_i64().unwrap_or_default());
-    let bits = ((queues as f64).log2() * hand as f64).ceil();
+    let [queues, hand_size] =
+        ["queues", "handSize"].map(|field| queuing[field].as_i64().unwrap_or_default());
+    let bits = ((queues as f64).log2() * hand_size as f64).ceil();
     if queues > MOST_QUEUES {
         let detail = format!("must not be greater than {MOST_QUEUES}");
         report.invalid(&path.child("queues"), queues, &detail);
-    } else if hand > queues {
+    } else if hand_size > queues {
         let detail = format!("should not be greater than queues ({queues})");
-        report.invalid(&path.child("handSize"), hand, &detail);
+        report.invalid(&path.child("handSize"), hand_size, &detail);
     } else if bits > HAND_BITS {
         let detail = format!(
-            "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {HAND_BITS}"
+            "required entropy bits of deckSize {queues} and handSize {hand_size} should not be greater than {HAND_BITS}"
         );
-        report.invalid(&path.child("handSize"), hand, &detail);
+        report.invalid(&path.child("handSize"), hand_size, &detail);
     }
 }

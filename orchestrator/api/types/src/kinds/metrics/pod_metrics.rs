@@ -22,7 +22,8 @@ pub fn of(pod: &Value, summary: &Summary) -> Option<Value> {
     let stats = summary.pods.iter().find(|stats| stats.pod_ref.uid == uid(pod))?;
     let mut metrics = stats.containers.first()?.load.head("PodMetrics", pod);
     let containers = stats.containers.iter();
-    let containers = containers.map(|it| Some(json!({"name": it.name, "usage": it.load.usage()?})));
+    let containers = containers
+        .map(|container| Some(json!({"name": container.name, "usage": container.load.usage()?})));
     metrics["containers"] = containers.collect::<Option<Value>>()?;
     let claims = stats
         .volume

@@ -1,7 +1,7 @@
 //! Node statistics in the format of the kubelet's `/stats/summary`. All other metrics formats are derived from it.
 //!
-//! Counters are cumulative since the start of the node, pod or container. During an upgrade, consecutive Podium releases read each other's
-//! summaries, so fields may only be added.
+//! Counters are cumulative since the start of the node, pod or container. During an upgrade, consecutive Podium
+//! releases read each other's summaries, so fields may only be added.
 
 #![allow(missing_docs, reason = "the fields are kubelet's, and carry their units")]
 
@@ -159,7 +159,8 @@ parts! {
 impl Load {
     /// The usage in metrics API format.
     pub(super) fn usage(&self) -> Option<Value> {
-        let (nanos, kibibytes) = (self.cpu.usage_nano_cores?, self.memory.working_set_bytes / 1024);
+        let nanos = self.cpu.usage_nano_cores?;
+        let kibibytes = self.memory.working_set_bytes / 1024;
         Some(json!({"cpu": format!("{nanos}n"), "memory": format!("{kibibytes}Ki")}))
     }
 
@@ -206,7 +207,8 @@ pub(super) fn cells(metrics: &Value, parts: &[Value]) -> Vec<Value> {
     ]
 }
 
-/// The annotation of NodeMetrics and PodMetrics with the used and total bytes of STATE, under the name `state`, or of each PVC.
+/// The annotation of NodeMetrics and PodMetrics with the used and total bytes of STATE, under the name `state`, or of
+/// each PVC.
 pub const DISK_USAGE: &str = "podium.dev/disk-usage";
 
 pub(super) fn annotate_disks<'a>(

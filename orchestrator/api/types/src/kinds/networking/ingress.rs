@@ -45,44 +45,46 @@ impl Rules for Ingress {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (root, spec) = (Path::Root, &object["spec"]);
+        let root = Path::Root;
+        let spec = &object["spec"];
         let path = root.child("spec");
         if let Some(class) = spec["ingressClassName"].as_str() {
             report.reasons(&path.child("ingressClassName"), class, names::dns_subdomain(class));
-            let other = object::annotation(object, CLASS_ANNOTATION).filter(|it| *it != class);
+            let other = object::annotation(object, CLASS_ANNOTATION)
+                .filter(|annotated| *annotated != class);
             if let (Some(other), None) = (other, old) {
-                let why = "must match `ingressClassName` when both are specified";
-                report.invalid(&root.child("annotations").child(CLASS_ANNOTATION), other, why);
+                let detail = "must match `ingressClassName` when both are specified";
+                report.invalid(&root.child("annotations").child(CLASS_ANNOTATION), other, detail);
             }
         }
         if old.is_none() && spec["ingressClassName"].is_null() && class_of(object).is_some() {
             report.warn(&root, &format!("annotation {CLASS_ANNOTATION:?} is deprecated, please use 'spec.ingressClassName' instead"));
         }
         if spec["defaultBackend"].is_object() {
-            backend(report, &path.child("defaultBackend"), &spec["defaultBackend"]);
+            validate_backend(report, &path.child("defaultBackend"), &spec["defaultBackend"]);
         } else if items(spec, "rules").is_empty() {
-            let why = "either `defaultBackend` or `rules` must be specified";
-            report.invalid(&path, spec.clone(), why);
+            let detail = "either `defaultBackend` or `rules` must be specified";
+            report.invalid(&path, spec.clone(), detail);
         }
         for (index, item) in items(spec, "rules").iter().enumerate() {
-            rule(report, &path.child("rules").index(index), item);
+            validate_rule(report, &path.child("rules").index(index), item);
         }
         for (index, item) in items(spec, "tls").iter().enumerate() {
-            tls(report, &path.child("tls").index(index), item);
+            validate_tls(report, &path.child("tls").index(index), item);
         }
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let root = Path::Root;
         let list = root.child("status.loadBalancer.ingress");
-        for (index, point) in points(object).iter().enumerate() {
+        for (index, entry) in load_balancer_ingresses(object).iter().enumerate() {
             let path = list.index(index);
-            if let Some(address) = point["ip"].as_str().filter(|it| !it.is_empty()) {
+            if let Some(address) = entry["ip"].as_str().filter(|address| !address.is_empty()) {
                 ip::parse(report, &path.child("ip"), address);
                 ip::warn_if_not_canonical(report, &path, address);
             }
-            if let Some(name) = point["hostname"].as_str().filter(|it| !it.is_empty()) {
-                host(report, &path.child("hostname"), name);
+            if let Some(name) = entry["hostname"].as_str().filter(|name| !name.is_empty()) {
+                validate_host(report, &path.child("hostname"), name);
             }
         }
     }
@@ -104,10 +106,13 @@ impl Rules for Ingress {
         let hosts = match hosts.len() {
             0 => "*".to_owned(),
             1..=HOSTS_SHOWN => hosts.join(","),
-            all => format!("{} + {} more...", hosts[..HOSTS_SHOWN].join(","), all - HOSTS_SHOWN),
+            count => {
+                format!("{} + {} more...", hosts[..HOSTS_SHOWN].join(","), count - HOSTS_SHOWN)
+            }
         };
-        let addresses = points(object).iter();
-        let addresses = addresses.filter_map(|it| it["ip"].as_str().or(it["hostname"].as_str()));
+        let addresses = load_balancer_ingresses(object).iter();
+        let addresses =
+            addresses.filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str()));
         let addresses = addresses.collect::<Vec<_>>().join(",");
         let ports = if items(&object["spec"], "tls").is_empty() { "80" } else { "80, 443" };
         let class = table::text(object, &["spec", "ingressClassName"], "<none>");
@@ -116,11 +121,11 @@ impl Rules for Ingress {
     }
 }
 
-fn points(ingress: &Value) -> &[Value] {
+fn load_balancer_ingresses(ingress: &Value) -> &[Value] {
     list_at(ingress, &["status", "loadBalancer", "ingress"])
 }
 
-fn host(report: &mut Report, path: &Path<'_>, name: &str) {
+fn validate_host(report: &mut Report, path: &Path<'_>, name: &str) {
     if name.parse::<IpAddr>().is_ok() {
         report.invalid(path, name, "must be a DNS name, not an IP address");
     } else {
@@ -132,7 +137,7 @@ fn wildcard_subdomain(name: &str) -> Vec<String> {
     names::dns_subdomain(name.strip_prefix("*.").unwrap_or(name))
 }
 
-fn tls(report: &mut Report, path: &Path<'_>, tls: &Value) {
+fn validate_tls(report: &mut Report, path: &Path<'_>, tls: &Value) {
     for (index, name) in items(tls, "hosts").iter().enumerate() {
         report.syntax(&path.child("hosts").index(index), name, wildcard_subdomain);
     }
@@ -142,55 +147,60 @@ fn tls(report: &mut Report, path: &Path<'_>, tls: &Value) {
     }
 }
 
-fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
+fn validate_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
     if !text(rule, "host").is_empty() {
-        host(report, &path.child("host"), text(rule, "host"));
+        validate_host(report, &path.child("host"), text(rule, "host"));
     }
-    let (list, paths) = (path.child("http.paths"), items(&rule["http"], "paths"));
+    let list = path.child("http.paths");
+    let paths = items(&rule["http"], "paths");
     if rule["http"].is_object() && paths.is_empty() {
         report.required(&list, "");
     }
     for (index, item) in paths.iter().enumerate() {
         let path = list.index(index);
-        http_path(report, &path, item);
+        validate_http_path(report, &path, item);
         if item["pathType"].is_string() {
-            backend(report, &path.child("backend"), &item["backend"]);
+            validate_backend(report, &path.child("backend"), &item["backend"]);
         }
     }
 }
 
-fn http_path(report: &mut Report, path: &Path<'_>, item: &Value) {
-    let Some(kind) = item["pathType"].as_str() else {
+/// Validates the `pathType` and `path` of an HTTP rule.
+fn validate_http_path(report: &mut Report, path: &Path<'_>, item: &Value) {
+    let Some(path_type) = item["pathType"].as_str() else {
         return report.required(&path.child("pathType"), "pathType must be specified");
     };
-    let kinds = ["Exact", "ImplementationSpecific", "Prefix"];
-    report.one_of(&path.child("pathType"), &item["pathType"], &kinds);
-    let (field, value, is_free) = (path.child("path"), text(item, "path"), kind == kinds[1]);
-    if !(value.starts_with('/') || is_free && value.is_empty()) {
+    let path_types = ["Exact", "ImplementationSpecific", "Prefix"];
+    report.one_of(&path.child("pathType"), &item["pathType"], &path_types);
+    let field = path.child("path");
+    let value = text(item, "path");
+    let is_implementation_specific = path_type == "ImplementationSpecific";
+    if !(value.starts_with('/') || is_implementation_specific && value.is_empty()) {
         report.invalid(&field, value, "must be an absolute path");
     }
-    if is_free {
+    if is_implementation_specific {
         return;
     }
-    for part in ["//", "/./", "/../", "%2f", "%2F"].iter().filter(|it| value.contains(**it)) {
+    for part in ["//", "/./", "/../", "%2f", "%2F"].iter().filter(|part| value.contains(**part)) {
         report.invalid(&field, value, &format!("must not contain '{part}'"));
     }
-    for end in ["/..", "/."].iter().filter(|it| value.ends_with(**it)) {
+    for end in ["/..", "/."].iter().filter(|end| value.ends_with(**end)) {
         report.invalid(&field, value, &format!("cannot end with '{end}'"));
     }
 }
 
-fn backend(report: &mut Report, path: &Path<'_>, backend: &Value) {
-    let (service, resource) = (&backend["service"], &backend["resource"]);
+fn validate_backend(report: &mut Report, path: &Path<'_>, backend: &Value) {
+    let service = &backend["service"];
+    let resource = &backend["resource"];
     match (service.is_object(), resource.is_object()) {
         (true, true) => report.invalid(path, "", "cannot set both resource and service backends"),
         (false, false) => report.invalid(path, "", "resource or service backend is required"),
-        (false, true) => reference(report, &path.child("resource"), resource),
-        (true, false) => service_port(report, path, service),
+        (false, true) => validate_reference(report, &path.child("resource"), resource),
+        (true, false) => validate_service_backend(report, path, service),
     }
 }
 
-fn service_port(report: &mut Report, path: &Path<'_>, service: &Value) {
+fn validate_service_backend(report: &mut Report, path: &Path<'_>, service: &Value) {
     match text(service, "name") {
         "" => report.required(&path.child("service.name"), ""),
         name => report.reasons(&path.child("service.name"), name, names::dns_label(name)),
@@ -199,8 +209,8 @@ fn service_port(report: &mut Report, path: &Path<'_>, service: &Value) {
     match (text(port, "name"), port["number"].as_i64().unwrap_or_default()) {
         ("", 0) => report.required(path, "port name or number is required"),
         ("", number) => {
-            for why in names::port_number(number) {
-                report.invalid(&path.child("service.port.number"), number, &why);
+            for detail in names::port_number(number) {
+                report.invalid(&path.child("service.port.number"), number, &detail);
             }
         }
         (name, 0) => report.reasons(&path.child("service.port.name"), name, names::port_name(name)),
@@ -209,7 +219,7 @@ fn service_port(report: &mut Report, path: &Path<'_>, service: &Value) {
 }
 
 /// Validates a typed object reference (`apiGroup`, `kind` and `name`).
-pub(super) fn reference(report: &mut Report, path: &Path<'_>, reference: &Value) {
+pub(super) fn validate_reference(report: &mut Report, path: &Path<'_>, reference: &Value) {
     if let Some(group) = reference["apiGroup"].as_str() {
         report.reasons(&path.child("apiGroup"), group, names::dns_subdomain(group));
     }

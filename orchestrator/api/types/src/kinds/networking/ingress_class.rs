@@ -45,16 +45,11 @@ impl Rules for IngressClass {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (root, spec) = (Path::Root, &object["spec"]);
+        let root = Path::Root;
+        let spec = &object["spec"];
         let path = root.child("spec");
-        let (field, controller) = (path.child("controller"), text(spec, "controller"));
-        let is_path = |(domain, path): (&str, &str)| {
-            names::dns_subdomain(domain).is_empty()
-                && !path.is_empty()
-                && path
-                    .chars()
-                    .all(|it| it.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(it))
-        };
+        let field = path.child("controller");
+        let controller = text(spec, "controller");
         if let Some(old) = old {
             report.immutable(&field, &spec["controller"], &old["spec"]["controller"]);
         }
@@ -63,12 +58,12 @@ impl Rules for IngressClass {
         }
         if controller.is_empty() {
             report.required(&field, "");
-        } else if !controller.split_once('/').is_some_and(is_path) {
-            let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
-            report.invalid(&field, controller, why);
+        } else if !is_domain_prefixed_path(controller) {
+            let detail = "must be a domain-prefixed path (such as \"acme.io/foo\")";
+            report.invalid(&field, controller, detail);
         }
         if spec["parameters"].is_object() {
-            parameters(report, &path.child("parameters"), &spec["parameters"]);
+            validate_parameters(report, &path.child("parameters"), &spec["parameters"]);
         }
     }
 
@@ -94,8 +89,17 @@ impl Rules for IngressClass {
     }
 }
 
-fn parameters(report: &mut Report, path: &Path<'_>, parameters: &Value) {
-    super::ingress::reference(report, path, parameters);
+fn is_domain_prefixed_path(text: &str) -> bool {
+    let Some((domain, path)) = text.split_once('/') else { return false };
+    names::dns_subdomain(domain).is_empty()
+        && !path.is_empty()
+        && path.chars().all(|character| {
+            character.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(character)
+        })
+}
+
+fn validate_parameters(report: &mut Report, path: &Path<'_>, parameters: &Value) {
+    super::ingress::validate_reference(report, path, parameters);
     report.one_of(&path.child("scope"), &parameters["scope"], &["Cluster", "Namespace"]);
     let field = path.child("namespace");
     match (text(parameters, "scope"), parameters["namespace"].as_str()) {

@@ -1,6 +1,7 @@
 //! IPAddress: records the exclusive owner of an IP address. The object's name is the address.
 //!
-//! Every Service cluster IP has one for as long as it is assigned. A user-created IPAddress reserves the address from Services.
+//! Every Service cluster IP has one for as long as it is assigned. A user-created IPAddress reserves the address from
+//! Services.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -77,13 +78,14 @@ impl Rules for IpAddress {
     }
 
     fn cells(&self, object: &Value, _: Timestamp) -> Vec<Value> {
-        vec![name(object), Value::from(parent(object).unwrap_or_else(|| NONE.to_owned()))]
+        vec![name(object), Value::from(format_parent(object).unwrap_or_else(|| NONE.to_owned()))]
     }
 }
 
 /// Formats the parent reference for a table, such as `services/default/kubernetes`.
-fn parent(object: &Value) -> Option<String> {
-    let part = |field| str_at(object, &["spec", "parentRef", field]).filter(|it| !it.is_empty());
+fn format_parent(object: &Value) -> Option<String> {
+    let part =
+        |field| str_at(object, &["spec", "parentRef", field]).filter(|value| !value.is_empty());
     let mut parent = part("resource")?.to_lowercase();
     if let Some(group) = part("group") {
         parent = format!("{parent}.{group}");

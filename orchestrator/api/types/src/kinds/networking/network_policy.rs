@@ -27,12 +27,14 @@ pub fn block(cidr: &str) -> Option<RangeInclusive<IpAddr>> {
     let prefix = u32::from(prefix.parse::<u8>().ok()?);
     match address.parse().ok()? {
         IpAddr::V4(address) if prefix <= 32 => {
-            let (bits, rest) = (address.to_bits(), u32::MAX.checked_shr(prefix).unwrap_or(0));
-            Some(IpAddr::V4((bits & !rest).into())..=IpAddr::V4((bits | rest).into()))
+            let bits = address.to_bits();
+            let host_mask = u32::MAX.checked_shr(prefix).unwrap_or(0);
+            Some(IpAddr::V4((bits & !host_mask).into())..=IpAddr::V4((bits | host_mask).into()))
         }
         IpAddr::V6(address) if prefix <= 128 && address.to_ipv4_mapped().is_none() => {
-            let (bits, rest) = (address.to_bits(), u128::MAX.checked_shr(prefix).unwrap_or(0));
-            Some(IpAddr::V6((bits & !rest).into())..=IpAddr::V6((bits | rest).into()))
+            let bits = address.to_bits();
+            let host_mask = u128::MAX.checked_shr(prefix).unwrap_or(0);
+            Some(IpAddr::V6((bits & !host_mask).into())..=IpAddr::V6((bits | host_mask).into()))
         }
         IpAddr::V4(_) | IpAddr::V6(_) => None,
     }
@@ -51,7 +53,8 @@ impl Rules for NetworkPolicy {
     fn set_defaults(&self, object: &mut Value) {
         let spec = child_mut(map_of(object), "spec");
         spec.entry("podSelector").or_insert_with(|| json!({}));
-        let has = |list| spec.get(list).and_then(Value::as_array).is_some_and(|it| !it.is_empty());
+        let has =
+            |list| spec.get(list).and_then(Value::as_array).is_some_and(|items| !items.is_empty());
         if !has("policyTypes") {
             let types =
                 if has("egress") { json!(["Ingress", "Egress"]) } else { json!(["Ingress"]) };
@@ -68,25 +71,26 @@ impl Rules for NetworkPolicy {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let path = Path::Root.child("spec");
         let spec = at(object, &["spec"]);
-        selector::label_selector(report, &path.child("podSelector"), &spec["podSelector"]);
+        selector::validate_label_selector(report, &path.child("podSelector"), &spec["podSelector"]);
         for (direction, peers) in DIRECTIONS {
             let list = path.child(direction);
             for (index, rule) in items(spec, direction).iter().enumerate() {
                 let path = list.index(index);
-                for (index, one) in items(rule, "ports").iter().enumerate() {
-                    port(report, &path.child("ports").index(index), one);
+                for (index, port) in items(rule, "ports").iter().enumerate() {
+                    validate_port(report, &path.child("ports").index(index), port);
                 }
-                for (index, one) in items(rule, peers).iter().enumerate() {
-                    peer(report, &path.child(peers).index(index), one);
+                for (index, peer) in items(rule, peers).iter().enumerate() {
+                    validate_peer(report, &path.child(peers).index(index), peer);
                 }
             }
         }
-        let (path, types) = (path.child("policyTypes"), items(spec, "policyTypes"));
+        let path = path.child("policyTypes");
+        let types = items(spec, "policyTypes");
         if types.len() > 2 {
             report.invalid(&path, types.to_vec(), "may not specify more than two policyTypes");
         }
-        for (index, one) in types.iter().enumerate() {
-            report.one_of(&path.index(index), one, &["Ingress", "Egress"]);
+        for (index, policy_type) in types.iter().enumerate() {
+            report.one_of(&path.index(index), policy_type, &["Ingress", "Egress"]);
         }
     }
 
@@ -100,14 +104,15 @@ impl Rules for NetworkPolicy {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let pods = LabelSelector::from_object(at(object, &["spec", "podSelector"]));
-        let pods = pods.map(|it| it.to_string()).unwrap_or_default();
+        let pods = pods.map(|selector| selector.to_string()).unwrap_or_default();
         vec![name(object), or_none(&pods).into(), since_creation(object, now)]
     }
 }
 
-fn port(report: &mut Report, path: &Path<'_>, port: &Value) {
+fn validate_port(report: &mut Report, path: &Path<'_>, port: &Value) {
     report.one_of(&path.child("protocol"), &port["protocol"], &["SCTP", "TCP", "UDP"]);
-    let (first, last) = (&port["port"], port["endPort"].as_i64());
+    let first = &port["port"];
+    let last = port["endPort"].as_i64();
     if let Some(name) = first.as_str() {
         report.reasons(&path.child("port"), name, names::port_name(name));
     }
@@ -126,35 +131,37 @@ fn port(report: &mut Report, path: &Path<'_>, port: &Value) {
     report.invalid(&path.child("endPort"), last, detail);
 }
 
-fn peer(report: &mut Report, path: &Path<'_>, peer: &Value) {
+fn validate_peer(report: &mut Report, path: &Path<'_>, peer: &Value) {
     let selectors = ["podSelector", "namespaceSelector"];
     for field in selectors {
-        selector::label_selector(report, &path.child(field), &peer[field]);
+        selector::validate_label_selector(report, &path.child(field), &peer[field]);
     }
-    let selects = selectors.iter().any(|field| !peer[*field].is_null());
-    match (selects, &peer["ipBlock"]) {
+    let has_selector = selectors.iter().any(|field| !peer[*field].is_null());
+    match (has_selector, &peer["ipBlock"]) {
         (false, Value::Null) => report.required(path, "must specify a peer"),
         (true, Value::Null) => {}
         (true, _) => report.forbidden(path, "may not specify both ipBlock and another peer"),
-        (false, addresses) => ip_block(report, &path.child("ipBlock"), addresses),
+        (false, addresses) => validate_ip_block(report, &path.child("ipBlock"), addresses),
     }
 }
 
-fn ip_block(report: &mut Report, path: &Path<'_>, addresses: &Value) {
+fn validate_ip_block(report: &mut Report, path: &Path<'_>, ip_block: &Value) {
     const FORM: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
-    let cidr = text(addresses, "cidr");
+    let cidr = text(ip_block, "cidr");
     if cidr.is_empty() {
         return report.required(&path.child("cidr"), "");
     }
-    let Some(whole) = block(cidr) else { return report.invalid(&path.child("cidr"), cidr, FORM) };
-    ip::cidr(report, &path.child("cidr"), cidr);
-    for (index, except) in items(addresses, "except").iter().enumerate() {
+    let Some(range) = block(cidr) else { return report.invalid(&path.child("cidr"), cidr, FORM) };
+    ip::validate_cidr(report, &path.child("cidr"), cidr);
+    for (index, except) in items(ip_block, "except").iter().enumerate() {
         let detail = match except.as_str().and_then(block) {
             None => FORM,
-            Some(part)
-                if part != whole && whole.contains(part.start()) && whole.contains(part.end()) =>
+            Some(excepted)
+                if excepted != range
+                    && range.contains(excepted.start())
+                    && range.contains(excepted.end()) =>
             {
-                ip::cidr(
+                ip::validate_cidr(
                     report,
                     &path.child("except").index(index),
                     except.as_str().unwrap_or_default(),

@@ -1,5 +1,6 @@
-//! ServiceCIDR: a range for Service cluster IPs. The one named `kubernetes` comes from the machine config, and more can be added. A
-//! finalizer, set at creation, keeps a deleted range until no Service uses it; no new addresses are allocated from it meanwhile.
+//! ServiceCIDR: a range for Service cluster IPs. The one named `kubernetes` comes from the machine config, and more can
+//! be added. A finalizer, set at creation, keeps a deleted range until no Service uses it; no new addresses are
+//! allocated from it meanwhile.
 //!
 //! The first IPv6 ServiceCIDR enables IPv6 in the cluster, and sets the pods' IPv6 range with [`POD_CIDR`].
 
@@ -23,8 +24,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ser
 pub const DEFAULT: &str = "kubernetes";
 /// The finalizer that is removed once no address in the range is in use.
 pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// The annotation with the pods' IPv6 range, in which each pod's address is the [`Cidr::embed_ipv4`] of its IPv4 address. Only one
-/// ServiceCIDR has this annotation, and keeps it permanently.
+/// The annotation with the pods' IPv6 range, in which each pod's address is the [`Cidr::embed_ipv4`] of its IPv4
+/// address. Only one ServiceCIDR has this annotation, and keeps it permanently.
 pub const POD_CIDR: &str = "podium.dev/pod-cidr";
 
 const MERGE: &[MergeMarker] = &[("ServiceCIDRStatus", "conditions", by("type"))];
@@ -72,17 +73,17 @@ impl Rules for ServiceCidr {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        pods(report, object, old);
+        validate_pod_range(report, object, old);
         let root = Path::Root;
         let path = root.child("spec");
         let path = path.child("cidrs");
         let cidrs = list_at(object, &["spec", "cidrs"]);
         if let Some(old) = old {
-            let before = list_at(old, &["spec", "cidrs"]);
-            if cidrs.len() != before.len() {
-                return report.immutable(&path, &Value::from(cidrs), &Value::from(before));
+            let old_cidrs = list_at(old, &["spec", "cidrs"]);
+            if cidrs.len() != old_cidrs.len() {
+                return report.immutable(&path, &Value::from(cidrs), &Value::from(old_cidrs));
             }
-            for (index, (new, old)) in cidrs.iter().zip(before).enumerate() {
+            for (index, (new, old)) in cidrs.iter().zip(old_cidrs).enumerate() {
                 report.immutable(&path.index(index), new, old);
             }
             return;
@@ -91,12 +92,12 @@ impl Rules for ServiceCidr {
             report.required(&path, "at least one CIDR required");
         }
         for (index, text) in cidrs.iter().filter_map(Value::as_str).enumerate() {
-            range(report, &path.index(index), text);
+            validate_range(report, &path.index(index), text);
         }
-        let of_ipv6 = ranges(object).filter(|range| range.is_ipv6()).count();
-        if of_ipv6 > 1 || ranges(object).count() - of_ipv6 > 1 {
-            let why = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
-            report.invalid(&path, cidrs.to_vec(), why);
+        let ipv6_count = ranges(object).filter(|range| range.is_ipv6()).count();
+        if ipv6_count > 1 || ranges(object).count() - ipv6_count > 1 {
+            let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
+            report.invalid(&path, cidrs.to_vec(), detail);
         }
     }
 
@@ -111,7 +112,8 @@ impl Rules for ServiceCidr {
     }
 }
 
-fn pods(report: &mut Report, object: &Value, old: Option<&Value>) {
+/// Validates the annotation [`POD_CIDR`], which cannot change after creation.
+fn validate_pod_range(report: &mut Report, object: &Value, old: Option<&Value>) {
     let path = Path::Root.child("metadata");
     let path = path.child("annotations");
     let path = path.key(POD_CIDR);
@@ -122,16 +124,17 @@ fn pods(report: &mut Report, object: &Value, old: Option<&Value>) {
     }
     let Some(text) = text else { return };
     if pod_range_of(text).is_none() {
-        let why = "must be an IPv6 CIDR with a prefix of at most 96 bits, (e.g. fd00:10:244::/64)";
-        report.invalid(&path, text, why);
+        let detail =
+            "must be an IPv6 CIDR with a prefix of at most 96 bits, (e.g. fd00:10:244::/64)";
+        report.invalid(&path, text, detail);
     } else if !ranges(object).any(Cidr::is_ipv6) {
         report.forbidden(&path, "requires an IPv6 CIDR in spec.cidrs");
     } else {
-        range(report, &path, text);
+        validate_range(report, &path, text);
     }
 }
 
-fn range(report: &mut Report, path: &Path<'_>, text: &str) {
+fn validate_range(report: &mut Report, path: &Path<'_>, text: &str) {
     match text.parse::<Cidr>() {
         Ok(cidr) if is_special(cidr) => {
             report.invalid(path, text, "must contain only global or unique local addresses");
@@ -141,13 +144,14 @@ fn range(report: &mut Report, path: &Path<'_>, text: &str) {
             report.invalid(path, text, &format!("must be in canonical form (\"{cidr}\")"));
         }
         Err(_) => {
-            let why = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64), of at least 4 addresses";
-            report.invalid(path, text, why);
+            let detail = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64), of at least 4 addresses";
+            report.invalid(path, text, detail);
         }
     }
 }
 
-/// Whether an IPv6 range extends beyond 2000::/3 and fc00::/7, into space such as loopback, link-local and multicast (RFC 4291).
+/// Whether an IPv6 range extends beyond 2000::/3 and fc00::/7, into space such as loopback, link-local and multicast
+/// (RFC 4291).
 fn is_special(range: Cidr) -> bool {
     let block = |first: u16, prefix| Cidr::new(IpAddr::from([first, 0, 0, 0, 0, 0, 0, 0]), prefix);
     range.is_ipv6() && !block(0x2000, 3).contains(range) && !block(0xfc00, 7).contains(range)

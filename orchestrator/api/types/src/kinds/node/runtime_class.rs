@@ -30,20 +30,21 @@ impl Rules for RuntimeClass {
         if let Some(old) = old {
             report.immutable(&path, &object["handler"], &old["handler"]);
         }
-        let (path, overhead) =
-            (Path::Root.child("overhead"), || entries(&object["overhead"], "podFixed"));
+        let path = Path::Root.child("overhead");
+        let overhead = || entries(&object["overhead"], "podFixed");
         for (name, amount) in overhead() {
             let map = path.child("podFixed");
-            resources::container_name(report, &map.key(name), name);
-            resources::amount(report, &map.key(name), name, amount);
+            resources::validate_container_name(report, &map.key(name), name);
+            resources::validate_amount(report, &map.key(name), name, amount);
         }
         if overhead().any(|(name, _)| name.starts_with("hugepages-"))
             && !overhead().any(|(name, _)| name == "cpu" || name == "memory")
         {
             report.forbidden(&path, "HugePages require cpu or memory");
         }
-        let (path, scheduling) = (Path::Root.child("scheduling"), &object["scheduling"]);
-        metadata::labels(report, &path.child("nodeSelector"), &scheduling["nodeSelector"]);
+        let path = Path::Root.child("scheduling");
+        let scheduling = &object["scheduling"];
+        metadata::validate_labels(report, &path.child("nodeSelector"), &scheduling["nodeSelector"]);
         for notice in
             entries(scheduling, "nodeSelector").filter_map(|(key, _)| deprecated_node_label(key))
         {

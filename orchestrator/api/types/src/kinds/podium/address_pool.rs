@@ -17,7 +17,7 @@ use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, integer, name, since_creation, string};
-use crate::validation::selector::label_selector;
+use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, items, text};
 
 pub use publication::{PUBLISHED, Publication};
@@ -39,7 +39,8 @@ pub const ADDRESS_ASSIGNED: &str = "podium.dev/AddressGiven";
 const SPANS_MAX: usize = 64;
 /// Maximum number of BGP communities. With this many, a route still fits easily in one BGP message.
 const COMMUNITIES_MAX: usize = 32;
-/// Ranges that contain no host addresses: "this network", loopback, link-local, multicast and reserved, and IPv4-mapped IPv6.
+/// Ranges that contain no host addresses: "this network", loopback, link-local, multicast and reserved, and IPv4-mapped
+/// IPv6.
 const SPECIAL: [&str; 7] =
     ["0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/3", "::/80", "fe80::/10", "ff00::/8"];
 
@@ -146,7 +147,8 @@ impl Rules for PoolRules {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         let mut spans = Vec::new();
         if spec["nodeAddresses"] != true {
             spans = check_spans(report, &path.child("addresses"), items(spec, "addresses"));
@@ -157,12 +159,14 @@ impl Rules for PoolRules {
             );
         }
         for field in ["namespaceSelector", "serviceSelector", "nodeSelector"] {
-            label_selector(report, &path.child(field), &spec[field]);
+            validate_label_selector(report, &path.child(field), &spec[field]);
         }
         check_ports(report, &path.child("ports"), spec);
         check_announcement(report, &path, spec);
-        let is_own = |address: IpAddr| spans.iter().any(|span| span.contains(address));
-        if let Some(api) = spec["apiAddress"].as_str().filter(|it| !it.parse().is_ok_and(is_own)) {
+        let is_in_pool = |address: IpAddr| spans.iter().any(|span| span.contains(address));
+        if let Some(api) =
+            spec["apiAddress"].as_str().filter(|address| !address.parse().is_ok_and(is_in_pool))
+        {
             report.invalid(&path.child("apiAddress"), api, "must be one of the pool's addresses");
         }
     }
@@ -209,22 +213,25 @@ fn check_ports(report: &mut Report, path: &Path<'_>, spec: &Value) {
 }
 
 /// Validates the ranges and returns the valid ones.
-fn check_spans(report: &mut Report, path: &Path<'_>, written: &[Value]) -> Vec<AddressRange> {
-    if written.is_empty() {
+fn check_spans(report: &mut Report, path: &Path<'_>, entries: &[Value]) -> Vec<AddressRange> {
+    if entries.is_empty() {
         report.required(path, "at least one address or range is required");
-    } else if written.len() > SPANS_MAX {
-        report.too_many(path, written.len(), SPANS_MAX);
+    } else if entries.len() > SPANS_MAX {
+        report.too_many(path, entries.len(), SPANS_MAX);
     }
     let mut spans: Vec<AddressRange> = Vec::new();
-    for (index, text) in written.iter().take(SPANS_MAX).enumerate() {
-        let (path, text) = (path.index(index), text.as_str().unwrap_or_default());
+    for (index, text) in entries.iter().take(SPANS_MAX).enumerate() {
+        let path = path.index(index);
+        let text = text.as_str().unwrap_or_default();
         let mut special = SPECIAL.into_iter().filter_map(AddressRange::network);
         match text.parse::<AddressRange>() {
             Err(error) => report.invalid(&path, text, &error.to_string()),
-            Ok(span) if special.any(|it| it.overlaps(span)) => {
+            Ok(span) if special.any(|reserved| reserved.overlaps(span)) => {
                 report.invalid(&path, text, "must not contain special-purpose addresses such as loopback, link-local or multicast");
             }
-            Ok(span) if spans.iter().any(|it| it.overlaps(span)) => report.duplicate(&path, text),
+            Ok(span) if spans.iter().any(|earlier| earlier.overlaps(span)) => {
+                report.duplicate(&path, text);
+            }
             Ok(span) => spans.push(span),
         }
     }
@@ -234,16 +241,17 @@ fn check_spans(report: &mut Report, path: &Path<'_>, written: &[Value]) -> Vec<A
 /// Validates the announcement settings of an AddressPool or an Announcement.
 pub(super) fn check_announcement(report: &mut Report, path: &Path<'_>, spec: &Value) {
     report.one_of(&path.child("announce"), &spec["announce"], &["BGP", "Link"]);
-    let (path, communities) = (path.child("communities"), items(spec, "communities"));
+    let path = path.child("communities");
+    let communities = items(spec, "communities");
     if communities.len() > COMMUNITIES_MAX {
         report.too_many(&path, communities.len(), COMMUNITIES_MAX);
     } else if !communities.is_empty() && text(spec, "announce") != "BGP" {
         report.forbidden(&path, "may only be set when `announce` is BGP");
     }
-    for (index, written) in communities.iter().enumerate() {
-        if written.as_str().and_then(community).is_none() {
+    for (index, entry) in communities.iter().enumerate() {
+        if entry.as_str().and_then(community).is_none() {
             let detail = "must be two numbers below 65536 (64512:100), no-export or no-advertise";
-            report.invalid(&path.index(index), written.clone(), detail);
+            report.invalid(&path.index(index), entry.clone(), detail);
         }
     }
 }

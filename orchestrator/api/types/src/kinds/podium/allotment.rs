@@ -1,8 +1,8 @@
-//! Allotment (`podium.dev/v1`, cluster-scoped): a request to a node to allocate storage for one volume or snapshot. It takes the place of a
-//! CSI CreateVolume call for Podium's built-in storage drivers.
+//! Allotment (`podium.dev/v1`, cluster-scoped): a request to a node to allocate storage for one volume or snapshot. It
+//! takes the place of a CSI CreateVolume call for Podium's built-in storage drivers.
 //!
-//! The controllers write the desired state in the spec, and one node reports the status. The object's name is the volume or snapshot handle
-//! in the PersistentVolume or VolumeSnapshotContent. The phases are:
+//! The controllers write the desired state in the spec, and one node reports the status. The object's name is the
+//! volume or snapshot handle in the PersistentVolume or VolumeSnapshotContent. The phases are:
 //!
 //! ```text
 //!   (none) ◄──► Refused ──► Ready ◄──► Lost           any of them, once `erase` is set ──► Erased
@@ -32,8 +32,8 @@ pub const LOCAL_DRIVER: &str = "local.podium.dev";
 /// The name of the built-in driver whose volumes are directories on an NFS server.
 pub const NFS_DRIVER: &str = "nfs.podium.dev";
 
-/// The annotation of an Allotment or ReplicatedVolume that requests a full file system check at the next mount. Each new value is a
-/// new request.
+/// The annotation of an Allotment or ReplicatedVolume that requests a full file system check at the next mount. Each
+/// new value is a new request.
 pub const REPAIR_REQUEST: &str = "podium.dev/repair";
 
 /// The immutable spec fields.
@@ -71,8 +71,9 @@ pub struct AllotmentSpec {
     pub nfs: Option<AllotmentServer>,
     /// `namespace/name` of the PVC that this storage was created for, or that it is a snapshot of.
     pub claim: String,
-    /// The UID of the PVC or VolumeSnapshotContent that requested the Allotment, until a PersistentVolume or that content references it. If
-    /// the requester is deleted before then, nothing has been written, and the Allotment is deleted too.
+    /// The UID of the PVC or VolumeSnapshotContent that requested the Allotment, until a PersistentVolume or that
+    /// content references it. If the requester is deleted before then, nothing has been written, and the Allotment is
+    /// deleted too.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub made_for: String,
     /// Requests erasure of the data.
@@ -176,14 +177,19 @@ struct AllotmentRules;
 
 impl Rules for AllotmentRules {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         if text(spec, "nodeName").is_empty() {
             report.required(&path.child("nodeName"), "");
         }
         report.not_negative(&path.child("bytes"), &spec["bytes"]);
         let Some(old) = old.map(|old| at(old, &["spec"])) else { return };
-        let place = spec.get("nfs").is_none().then_some("nodeName");
-        for field in IMMUTABLE.into_iter().chain(place).filter(|it| spec.get(it) != old.get(it)) {
+        let node_field = spec.get("nfs").is_none().then_some("nodeName");
+        for field in IMMUTABLE
+            .into_iter()
+            .chain(node_field)
+            .filter(|field| spec.get(field) != old.get(field))
+        {
             report.forbidden(&path.child(field), "may not change");
         }
         if bool_at(old, &["erase"]) && !bool_at(spec, &["erase"]) {
@@ -192,7 +198,8 @@ impl Rules for AllotmentRules {
     }
 
     fn validate_status(&self, report: &mut Report, object: &Value) {
-        let (path, status) = (Path::Root.child("status"), &object["status"]);
+        let path = Path::Root.child("status");
+        let status = &object["status"];
         report.not_negative(&path.child("bytes"), &status["bytes"]);
         if let Some(phase) = status.get("phase") {
             report.one_of(&path.child("phase"), phase, &["Refused", "Ready", "Lost", "Erased"]);

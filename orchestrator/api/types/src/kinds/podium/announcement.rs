@@ -1,5 +1,5 @@
-//! Announcement (`podium.dev/v1`, cluster-scoped): an allocated load balancer IP address, its owner, and the nodes that advertise it by
-//! ARP, NDP or BGP. The load balancer controller writes it, and every node reads it.
+//! Announcement (`podium.dev/v1`, cluster-scoped): an allocated load balancer IP address, its owner, and the nodes that
+//! advertise it by ARP, NDP or BGP. The load balancer controller writes it, and every node reads it.
 //!
 //! The name is the address in canonical form, so an address cannot be assigned twice.
 //!
@@ -62,8 +62,8 @@ pub struct AnnouncedService {
     pub uid: String,
 }
 
-/// The ways in which a node can advertise load balancer addresses. A node that reports none is assigned no addresses: it is shutting down,
-/// or runs a release that does not support AddressPools.
+/// The ways in which a node can advertise load balancer addresses. A node that reports none is assigned no addresses:
+/// it is shutting down, or runs a release that does not support AddressPools.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AnnounceCapabilities {
@@ -118,7 +118,8 @@ impl Rules for AnnouncementRules {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         check_announcement(report, &path, spec);
         let nodes = items(spec, "nodes").len();
         if text(spec, "announce") == "Link" && nodes > 1 {

@@ -25,8 +25,8 @@ pub const CLUSTER: &str = "cluster";
 
 const LEVELS: [&str; 4] = ["None", "Metadata", "Request", "RequestResponse"];
 const STAGES: [&str; 4] = ["RequestReceived", "ResponseStarted", "ResponseComplete", "Panic"];
-/// File backend settings: field, default and maximum. The default of 50 MiB holds about 70,000 events and fits the smallest disk. The
-/// number of files is limited because reading the log keeps them all open.
+/// File backend settings: field, default and maximum. The default of 50 MiB holds about 70,000 events and fits the
+/// smallest disk. The number of files is limited because reading the log keeps them all open.
 const FILES: [(&str, i64, i64); 2] = [("maxSize", 10, 1024), ("maxBackups", 4, 30)];
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -55,16 +55,18 @@ impl Rules for AuditLog {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         check_policy(report, &path.child("policy"), &spec["policy"]);
         if sinks(spec).is_empty() {
             report.required(&path, "at least one of file, webhook and machineLog must be set");
         }
         let file = path.child("file");
-        for (field, _, most) in FILES {
-            if let Some(number) = spec["file"][field].as_i64().filter(|it| !(1..=most).contains(it))
+        for (field, _, max) in FILES {
+            if let Some(number) =
+                spec["file"][field].as_i64().filter(|number| !(1..=max).contains(number))
             {
-                report.invalid(&file.child(field), number, &format!("must be from 1 to {most}"));
+                report.invalid(&file.child(field), number, &format!("must be from 1 to {max}"));
             }
         }
         if let Some(webhook) = spec.get("webhook") {
@@ -86,20 +88,21 @@ impl Rules for AuditLog {
 }
 
 fn sinks(spec: &Value) -> Vec<&'static str> {
-    let all = ["file", "webhook", "machineLog"].into_iter();
-    all.filter(|sink| spec[*sink].is_object() || spec[*sink] == true).collect()
+    let fields = ["file", "webhook", "machineLog"].into_iter();
+    fields.filter(|sink| spec[*sink].is_object() || spec[*sink] == true).collect()
 }
 
 fn check_policy(report: &mut Report, path: &Path<'_>, policy: &Value) {
     report.one_of(&path.child("apiVersion"), &policy["apiVersion"], &["audit.k8s.io/v1"]);
     report.one_of(&path.child("kind"), &policy["kind"], &["Policy"]);
     check_stages(report, path, policy);
-    let (of_rules, rules) = (path.child("rules"), items(policy, "rules"));
+    let rules_path = path.child("rules");
+    let rules = items(policy, "rules");
     if rules.is_empty() {
-        report.required(&of_rules, "at least one rule is required; otherwise nothing is logged");
+        report.required(&rules_path, "at least one rule is required; otherwise nothing is logged");
     }
     for (index, rule) in rules.iter().enumerate() {
-        let path = of_rules.index(index);
+        let path = rules_path.index(index);
         match &rule["level"] {
             Value::Null => report.required(&path.child("level"), ""),
             level => report.one_of(&path.child("level"), level, &LEVELS),
@@ -110,9 +113,9 @@ fn check_policy(report: &mut Report, path: &Path<'_>, policy: &Value) {
     }
 }
 
-fn check_stages(report: &mut Report, path: &Path<'_>, of: &Value) {
+fn check_stages(report: &mut Report, path: &Path<'_>, owner: &Value) {
     let path = path.child("omitStages");
-    for (index, stage) in items(of, "omitStages").iter().enumerate() {
+    for (index, stage) in items(owner, "omitStages").iter().enumerate() {
         report.one_of(&path.index(index), stage, &STAGES);
     }
 }
@@ -125,8 +128,8 @@ fn check_paths(report: &mut Report, path: &Path<'_>, rule: &Value) {
     }
     for (index, url) in urls.iter().enumerate() {
         let url = url.as_str().unwrap_or_default();
-        let front = url.strip_suffix('*').unwrap_or(url);
-        if url != "*" && (!front.starts_with('/') || front.contains('*')) {
+        let prefix = url.strip_suffix('*').unwrap_or(url);
+        if url != "*" && (!prefix.starts_with('/') || prefix.contains('*')) {
             let detail = "must begin with a slash, and may have a * only at its end";
             report.invalid(&path.index(index), url, detail);
         }
@@ -135,7 +138,8 @@ fn check_paths(report: &mut Report, path: &Path<'_>, rule: &Value) {
 
 fn check_resources(report: &mut Report, path: &Path<'_>, groups: &[Value]) {
     for (index, resources) in groups.iter().enumerate() {
-        let (path, group) = (path.index(index), text(resources, "group"));
+        let path = path.index(index);
+        let group = text(resources, "group");
         if !matches!(group, "" | "*") {
             report.reasons(&path.child("group"), group, names::dns_subdomain(group));
         }
@@ -146,6 +150,7 @@ fn check_resources(report: &mut Report, path: &Path<'_>, groups: &[Value]) {
     }
 }
 
+/// Validates the `clientConfig` of the audit webhook.
 fn check_client(report: &mut Report, path: &Path<'_>, config: &Value) {
     report.exactly_one(path, config, &["url", "service"]);
     if let Some(url) = config["url"].as_str() {
@@ -160,11 +165,12 @@ fn check_client(report: &mut Report, path: &Path<'_>, config: &Value) {
                 report.invalid(&path.child("port"), port, &reason);
             }
         }
-        let place = text(service, "path");
-        if !place.is_empty() && !place.starts_with('/') {
-            report.invalid(&path.child("path"), place, "must begin with a slash");
+        let url_path = text(service, "path");
+        if !url_path.is_empty() && !url_path.starts_with('/') {
+            report.invalid(&path.child("path"), url_path, "must begin with a slash");
         }
     }
+    // Decoding has rejected invalid base64.
     let bundle = STANDARD.decode(text(config, "caBundle")).unwrap_or_default();
     if !bundle.is_empty() {
         check_ca_bundle(report, &path.child("caBundle"), &String::from_utf8_lossy(&bundle));

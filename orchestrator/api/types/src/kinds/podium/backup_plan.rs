@@ -23,8 +23,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "backupplan
 
 /// The name of the cluster's only BackupPlan.
 pub const CLUSTER: &str = "cluster";
-/// The condition types of a BackupPlan. They report on the last backup to the bucket, on its restore test, on the copies of the cluster
-/// state that workers keep, and on pruning.
+/// The condition types of a BackupPlan. They report on the last backup to the bucket, on its restore test, on the
+/// copies of the cluster state that workers keep, and on pruning.
 pub const CONDITIONS: [&str; 4] = ["BackedUp", "Rehearsed", "WorkersKeep", "Pruned"];
 /// The names of those tasks in the status and in metrics.
 pub const TASKS: [&str; 4] = ["backup", "rehearsal", "workers", "prune"];
@@ -198,7 +198,8 @@ impl Rules for BackupPlanRules {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         for (field, _) in SCHEDULES {
             if let Err(error) = Schedule::parse(text(spec, field), None) {
                 report.invalid(&path.child(field), text(spec, field), &error.to_string());
@@ -252,8 +253,8 @@ impl Rules for BackupPlanRules {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let conditions = list_at(object, &["status", "conditions"]);
         let status_cell = |kind: &str| {
-            let found = conditions.iter().find(|it| it["type"] == kind);
-            table::text(found.unwrap_or(&Value::Null), &["status"], "<none>")
+            let condition = conditions.iter().find(|condition| condition["type"] == kind);
+            table::text(condition.unwrap_or(&Value::Null), &["status"], "<none>")
         };
         let [backed_up, rehearsed, workers, pruned] = CONDITIONS.map(status_cell);
         let latest = table::text(object, &["status", "latest"], "<none>");

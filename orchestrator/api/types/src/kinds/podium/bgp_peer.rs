@@ -13,7 +13,7 @@ use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, integer, name, since_creation, string};
-use crate::validation::selector::label_selector;
+use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
 
@@ -21,8 +21,8 @@ use crate::{GroupResource, names};
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "bgppeers");
 
 const PORT: u16 = 179;
-/// Default BGP hold time. The protocol's minimum of 3 seconds overloads some routers' CPUs, and the customary 90 seconds would mean a long
-/// outage after a failure.
+/// Default BGP hold time. The protocol's minimum of 3 seconds overloads some routers' CPUs, and the customary 90
+/// seconds would mean a long outage after a failure.
 const HOLD_SECONDS: u16 = 9;
 /// The reserved placeholder for a four-byte ASN in a two-byte field (RFC 6793).
 const AS_TRANS: i64 = 23_456;
@@ -106,9 +106,14 @@ impl Rules for PeerRules {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         let is_host = |address: IpAddr| match address {
-            IpAddr::V6(it) if it.is_unicast_link_local() || it.to_ipv4_mapped().is_some() => false,
+            IpAddr::V6(address)
+                if address.is_unicast_link_local() || address.to_ipv4_mapped().is_some() =>
+            {
+                false
+            }
             _ => !address.is_unspecified() && !address.is_multicast(),
         };
         let address = text(spec, "address");
@@ -130,7 +135,7 @@ impl Rules for PeerRules {
         if !(3..=i64::from(u16::MAX)).contains(&hold) {
             report.invalid(&path.child("holdSeconds"), hold, "must be from 3 to 65535");
         }
-        label_selector(report, &path.child("nodeSelector"), &spec["nodeSelector"]);
+        validate_label_selector(report, &path.child("nodeSelector"), &spec["nodeSelector"]);
     }
 
     fn columns(&self) -> Vec<Column> {
@@ -145,7 +150,7 @@ impl Rules for PeerRules {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let sessions = list_at(object, &["status", "sessions"]);
-        let established = sessions.iter().filter(|it| it["established"] == true).count();
+        let established = sessions.iter().filter(|session| session["established"] == true).count();
         vec![
             name(object),
             table::text(object, &["spec", "address"], ""),

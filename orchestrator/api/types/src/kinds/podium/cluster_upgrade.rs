@@ -1,6 +1,7 @@
 //! ClusterUpgrade (`podium.dev/v1`, cluster-scoped): the desired OS version of all machines.
 //!
-//! It is a singleton named `cluster`. A rollback sets another version on the same object, so there are never several upgrades to order.
+//! It is a singleton named `cluster`. A rollback sets another version on the same object, so there are never several
+//! upgrades to order.
 //!
 //! The rollout is in `podium_controllers::machines::cluster_upgrade`, and the node installs the image.
 
@@ -35,7 +36,8 @@ pub const DAYS: [&str; 7] = ["Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun"];
 pub const ARCHITECTURES: [&str; 2] = ["amd64", "arm64"];
 /// The default maxUnavailable.
 const DEFAULT_MAX_UNAVAILABLE: i32 = 1;
-/// Default soak time on the first machine for a version from a release channel. A full day includes both night and peak load.
+/// Default soak time on the first machine for a version from a release channel. A full day includes both night and peak
+/// load.
 const WAIT_HOURS: i32 = 24;
 /// Longer versions would need other file names on the boot partition, which could not be renamed in a single write.
 const VERSION_BYTES: usize = 10;
@@ -80,9 +82,13 @@ impl Rules for ClusterUpgradeRules {
         let path = Path::Root.child("spec");
         let spec = at(object, &["spec"]);
         check_release(report, &path, spec);
-        let most = &spec["maxUnavailable"];
-        if most.as_i64().is_some_and(|most| most < 1) {
-            report.invalid(&path.child("maxUnavailable"), most.clone(), "must be greater than 0");
+        let max_unavailable = &spec["maxUnavailable"];
+        if max_unavailable.as_i64().is_some_and(|max_unavailable| max_unavailable < 1) {
+            report.invalid(
+                &path.child("maxUnavailable"),
+                max_unavailable.clone(),
+                "must be greater than 0",
+            );
         }
         if let Some(channel) = spec.get("channel") {
             check_channel(report, &path.child("channel"), channel);
@@ -115,9 +121,10 @@ impl Rules for ClusterUpgradeRules {
 
 /// Requires the version and either one image or one for each architecture. With a channel, all may be omitted.
 fn check_release(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let (version, image) = (text(spec, "version"), &spec["image"]);
+    let version = text(spec, "version");
+    let image = &spec["image"];
     let has_image = !text(image, "digest").is_empty();
-    let architectures = spec["architectures"].as_object().filter(|all| !all.is_empty());
+    let architectures = spec["architectures"].as_object().filter(|releases| !releases.is_empty());
     if version.is_empty() && !has_image && architectures.is_none() && spec.get("channel").is_some()
     {
         return;
@@ -132,15 +139,17 @@ fn check_release(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if has_image {
         report.forbidden(&path.child("image"), "may not be set together with architectures");
     }
-    let (path, mut digests) = (path.child("architectures"), Vec::new());
+    let path = path.child("architectures");
+    let mut digests = Vec::new();
     for (name, release) in architectures {
         report.one_of(&path, &Value::from(name.as_str()), &ARCHITECTURES);
         let path = path.key(name);
         check_version(report, &path, text(release, "version"));
-        let (of_image, digest) = (path.child("image"), text(&release["image"], "digest"));
-        check_image(report, &of_image, &release["image"]);
+        let image_path = path.child("image");
+        let digest = text(&release["image"], "digest");
+        check_image(report, &image_path, &release["image"]);
         if !digest.is_empty() && digests.contains(&digest) {
-            report.duplicate(&of_image.child("digest"), digest);
+            report.duplicate(&image_path.child("digest"), digest);
         }
         digests.push(digest);
     }
@@ -153,25 +162,26 @@ fn check_version(report: &mut Report, parent: &Path<'_>, version: &str) {
     }
 }
 
-fn check_image(report: &mut Report, of_image: &Path<'_>, image: &Value) {
+fn check_image(report: &mut Report, image_path: &Path<'_>, image: &Value) {
     let digest = text(image, "digest");
     if digest.is_empty() {
-        report.required(&of_image.child("digest"), "the version alone does not identify the image");
+        report
+            .required(&image_path.child("digest"), "the version alone does not identify the image");
     } else if !is_digest(digest) {
         let detail = "must be sha256: and 64 hexadecimal digits in lower case";
-        report.invalid(&of_image.child("digest"), digest, detail);
+        report.invalid(&image_path.child("digest"), digest, detail);
     }
     let signature = text(image, "signature");
-    let bytes = STANDARD.decode(signature).unwrap_or_default().len();
-    if !signature.is_empty() && bytes != SIGNATURE_BYTES {
+    let is_signature = STANDARD.decode(signature).is_ok_and(|bytes| bytes.len() == SIGNATURE_BYTES);
+    if !signature.is_empty() && !is_signature {
         let detail = "must be an Ed25519 signature of 64 bytes in base64";
-        report.invalid(&of_image.child("signature"), signature, detail);
+        report.invalid(&image_path.child("signature"), signature, detail);
     }
     let url = text(image, "url");
     if !url.is_empty() {
-        check_url(report, &of_image.child("url"), url);
+        check_url(report, &image_path.child("url"), url);
         if !text(image, "reference").is_empty() {
-            report.forbidden(&of_image.child("reference"), "may not be set together with url");
+            report.forbidden(&image_path.child("reference"), "may not be set together with url");
         }
     }
 }
@@ -292,7 +302,8 @@ pub struct OsWindow {
 pub struct ClusterUpgradeStatus {
     /// The spec generation that this status refers to.
     pub observed_generation: i64,
-    /// The rollback target: the version that most of the machines to be upgraded ran when this generation was first observed.
+    /// The rollback target: the version that most of the machines to be upgraded ran when this generation was first
+    /// observed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<OsRelease>,
     /// The rollback target of each CPU architecture. Set only in a cluster that has several.
@@ -336,11 +347,11 @@ impl ClusterUpgradeSpec {
     /// The entries of `architectures`, each with its effective version.
     #[must_use]
     pub fn releases_by_architecture(&self) -> BTreeMap<String, OsRelease> {
-        let mut all = self.architectures.clone();
-        for release in all.values_mut().filter(|release| release.version.is_empty()) {
+        let mut releases = self.architectures.clone();
+        for release in releases.values_mut().filter(|release| release.version.is_empty()) {
             release.version.clone_from(&self.version);
         }
-        all
+        releases
     }
 
     /// Whether machines should boot the version rather than only stage it.

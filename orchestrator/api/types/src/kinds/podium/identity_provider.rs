@@ -1,7 +1,8 @@
-//! IdentityProvider (`podium.dev/v1`, cluster-scoped): an OpenID Connect (OIDC) provider whose ID tokens the API server accepts.
+//! IdentityProvider (`podium.dev/v1`, cluster-scoped): an OpenID Connect (OIDC) provider whose ID tokens the API server
+//! accepts.
 //!
-//! The spec corresponds to one `jwt` entry in Kubernetes' AuthenticationConfiguration. Kubernetes reads that from a file on each server,
-//! whereas this object applies to all API servers at once.
+//! The spec corresponds to one `jwt` entry in Kubernetes' AuthenticationConfiguration. Kubernetes reads that from a
+//! file on each server, whereas this object applies to all API servers at once.
 //!
 //! Token verification is in `podium_api::authentication::oidc`.
 
@@ -42,10 +43,12 @@ struct IdentityProvider;
 
 impl Rules for IdentityProvider {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         check_issuer(report, &path.child("issuer"), &spec["issuer"]);
         check_mappings(report, &path.child("claimMappings"), &spec["claimMappings"]);
-        let (rules, mut seen) = (path.child("claimValidationRules"), BTreeSet::new());
+        let rules = path.child("claimValidationRules");
+        let mut seen = BTreeSet::new();
         for (index, rule) in items(spec, "claimValidationRules").iter().enumerate() {
             let path = rules.index(index);
             if reject_unsupported(report, &path, rule, &["expression", "message"]) {
@@ -92,16 +95,17 @@ fn check_issuer(report: &mut Report, path: &Path<'_>, issuer: &Value) {
     if !discovery.is_empty() {
         check_url(report, &path.child("discoveryURL"), discovery);
     }
-    let authority = text(issuer, "certificateAuthority");
-    if !authority.is_empty() {
-        check_ca_bundle(report, &path.child("certificateAuthority"), authority);
+    let ca_bundle = text(issuer, "certificateAuthority");
+    if !ca_bundle.is_empty() {
+        check_ca_bundle(report, &path.child("certificateAuthority"), ca_bundle);
     }
-    let (of_audiences, audiences) = (path.child("audiences"), items(issuer, "audiences"));
+    let audiences_path = path.child("audiences");
+    let audiences = items(issuer, "audiences");
     if audiences.is_empty() {
-        report.required(&of_audiences, "at least one audience is required; otherwise tokens for any other application would be accepted");
+        report.required(&audiences_path, "at least one audience is required; otherwise tokens for any other application would be accepted");
     }
     for (index, _) in audiences.iter().enumerate().filter(|(_, audience)| *audience == "") {
-        report.required(&of_audiences.index(index), "");
+        report.required(&audiences_path.index(index), "");
     }
     let policy = path.child("audienceMatchPolicy");
     match text(issuer, "audienceMatchPolicy") {
@@ -116,11 +120,13 @@ fn check_issuer(report: &mut Report, path: &Path<'_>, issuer: &Value) {
 
 fn check_mappings(report: &mut Report, path: &Path<'_>, mappings: &Value) {
     for field in ["username", "groups", "uid"] {
-        let (path, mapping) = (path.child(field), &mappings[field]);
+        let path = path.child(field);
+        let mapping = &mappings[field];
         if reject_unsupported(report, &path, mapping, &["expression"]) {
             continue;
         }
-        let (has_claim, prefix) = (!text(mapping, "claim").is_empty(), text(mapping, "prefix"));
+        let has_claim = !text(mapping, "claim").is_empty();
+        let prefix = text(mapping, "prefix");
         if !has_claim && (field == "username" || !prefix.is_empty()) {
             report.required(&path.child("claim"), "");
         } else if has_claim && field != "uid" && mapping["prefix"].is_null() {
@@ -143,12 +149,12 @@ fn check_mappings(report: &mut Report, path: &Path<'_>, mappings: &Value) {
 pub(super) fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
     let rest = url.strip_prefix("https://").unwrap_or_default();
     let host = rest.split('/').next().unwrap_or_default();
-    let is_odd = |letter: char| !letter.is_ascii_graphic() || "?#".contains(letter);
+    let is_forbidden = |character: char| !character.is_ascii_graphic() || "?#".contains(character);
     if url.is_empty() {
         report.required(path, "");
     } else if host.is_empty() {
         report.invalid(path, url, "must begin with https:// and a host");
-    } else if host.contains('@') || url.contains(is_odd) {
+    } else if host.contains('@') || url.contains(is_forbidden) {
         report.invalid(path, url, "may not have a user, a query, a fragment or spaces");
     }
 }
@@ -156,7 +162,7 @@ pub(super) fn check_url(report: &mut Report, path: &Path<'_>, url: &str) {
 /// Validates a PEM CA bundle.
 pub(super) fn check_ca_bundle(report: &mut Report, path: &Path<'_>, text: &str) {
     match pem::read(text) {
-        Ok(found) if found.is_empty() => {
+        Ok(certificates) if certificates.is_empty() => {
             report.invalid(path, pem::OMITTED, "must contain at least one PEM certificate");
         }
         Ok(_) => {}

@@ -1,8 +1,8 @@
-//! JoinToken (`podium.dev/v1`, cluster-scoped): allows machines to join the cluster, limited by time and number of uses (the counterpart of
-//! a kubeadm bootstrap token).
+//! JoinToken (`podium.dev/v1`, cluster-scoped): allows machines to join the cluster, limited by time and number of uses
+//! (the counterpart of a kubeadm bootstrap token).
 //!
-//! The object holds no secret. The token given to machines is an Ed25519 private key, and the object holds only the public key. The token
-//! named [`FOUNDING`] has no key and represents `cluster.token` from the machine config.
+//! The object holds no secret. The token given to machines is an Ed25519 private key, and the object holds only the
+//! public key. The token named [`FOUNDING`] has no key and represents `cluster.token` from the machine config.
 //!
 //! The proof of possession is in `podium_peer`, and the join transaction is in `podium_api::pipeline`.
 
@@ -22,9 +22,11 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "jointokens
 pub const FOUNDING: &str = "founding";
 /// The Machine label that holds the name of the token with which the machine joined.
 pub const LABEL: &str = "podium.dev/join-token";
-/// A value of `spec.right`: machines that join with the token run pods, and become Raft voters only if an administrator allows it.
+/// A value of `spec.right`: machines that join with the token run pods, and become Raft voters only if an administrator
+/// allows it.
 pub const WORKER: &str = "Worker";
-/// A value of `spec.right`: machines that join with the token may be promoted to Raft voters, which gives them all cluster state.
+/// A value of `spec.right`: machines that join with the token may be promoted to Raft voters, which gives them all
+/// cluster state.
 pub const VOTER: &str = "Voter";
 /// Length of a token's key: 32 bytes in base64.
 const KEY_LETTERS: usize = 44;
@@ -109,7 +111,8 @@ impl Rules for JoinToken {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         let key = path.child("publicKey");
         match (object::name(object) == FOUNDING, str_at(spec, &["publicKey"])) {
             (true, Some(_)) => report.forbidden(
@@ -154,5 +157,6 @@ impl Rules for JoinToken {
 
 fn is_key(text: &str) -> bool {
     let is_digit = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '+' | '/');
-    text.len() == KEY_LETTERS && text.strip_suffix('=').is_some_and(|it| it.chars().all(is_digit))
+    text.len() == KEY_LETTERS
+        && text.strip_suffix('=').is_some_and(|digits| digits.chars().all(is_digit))
 }

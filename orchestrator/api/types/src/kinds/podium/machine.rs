@@ -1,7 +1,7 @@
 //! Machine (`podium.dev/v1`, cluster-scoped): the host behind the Node of the same name.
 //!
-//! The spec holds the connection details that other machines need, and the status is self-reported. Pod scheduling and capacity are
-//! described by the Node.
+//! The spec holds the connection details that other machines need, and the status is self-reported. Pod scheduling and
+//! capacity are described by the Node.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -31,13 +31,15 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "machines")
 /// The annotation with which an administrator gives up the rollback in exchange for a store feature level.
 pub const STORE_LEVEL: &str = "podium.dev/store-level";
 
-/// Machine annotation with the comma-separated addresses at which a voter has verified the machine's key. Nodes do not write it.
+/// Machine annotation with the comma-separated addresses at which a voter has verified the machine's key. Nodes do not
+/// write it.
 pub const PROVEN_ADDRESSES: &str = "podium.dev/proven-addresses";
 
 /// Machine annotation that requests a store encryption key with at least this key number.
 pub const STORE_KEY: &str = "podium.dev/store-key";
 
-/// Annotation of a Node that was cordoned for a reboot. Its value is a boot ID; the Node is uncordoned once it reports another.
+/// Annotation of a Node that was cordoned for a reboot. Its value is a boot ID; the Node is uncordoned once it reports
+/// another.
 pub const CORDONED_IN_BOOT: &str = "podium.dev/cordoned-in-boot";
 
 /// The name prefix of the Events in `kube-system` about machines that may not join. The machine's name follows.
@@ -45,10 +47,12 @@ pub const JOIN_REFUSED: &str = "join-refused.";
 
 const MERGE: &[MergeMarker] = &[("MachineStatus", "conditions", by("type"))];
 
-/// The annotation that the API server keeps on a Machine whose `spec.voting` was unset, because it may have had the store.
+/// The annotation that the API server keeps on a Machine whose `spec.voting` was unset, because it may have had the
+/// store.
 pub const WAS_ELIGIBLE: &str = "podium.dev/was-eligible";
 
-/// The annotation of a dead voter that is expelled only to be reinstalled. Its join tokens can be renewed, as after a deletion.
+/// The annotation of a dead voter that is expelled only to be reinstalled. Its join tokens can be renewed, as after a
+/// deletion.
 pub const REINSTALL: &str = "podium.dev/reinstall";
 
 /// Whether a Machine is permanently banned.
@@ -69,23 +73,23 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 }
 
 fn subresources() -> Vec<Subresource> {
-    let part = |name, verbs, action| Subresource { name, kind: None, verbs, action };
+    let subresource = |name, verbs, action| Subresource { name, kind: None, verbs, action };
     vec![
-        part("audit", &[Verb::Get], Action::MachineAudit),
-        part("capture", &[Verb::Get], Action::MachineCapture),
-        part("config", &[Verb::Create, Verb::Get, Verb::Update], Action::MachineConfig),
-        part(
+        subresource("audit", &[Verb::Get], Action::MachineAudit),
+        subresource("capture", &[Verb::Get], Action::MachineCapture),
+        subresource("config", &[Verb::Create, Verb::Get, Verb::Update], Action::MachineConfig),
+        subresource(
             "containerimages",
             &[Verb::Create, Verb::Delete, Verb::Get],
             Action::MachineContainerImages,
         ),
-        part("drops", &[Verb::Get], Action::MachineDrops),
-        part("image", &[Verb::Create], Action::MachineImage),
-        part("inspect", &[Verb::Get], Action::MachineInspect),
-        part("log", &[Verb::Get], Action::MachineLog),
-        part("power", &[Verb::Create], Action::MachinePower),
-        part("report", &[Verb::Get], Action::MachineReport),
-        part("reset", &[Verb::Create], Action::MachineReset),
+        subresource("drops", &[Verb::Get], Action::MachineDrops),
+        subresource("image", &[Verb::Create], Action::MachineImage),
+        subresource("inspect", &[Verb::Get], Action::MachineInspect),
+        subresource("log", &[Verb::Get], Action::MachineLog),
+        subresource("power", &[Verb::Create], Action::MachinePower),
+        subresource("report", &[Verb::Get], Action::MachineReport),
+        subresource("reset", &[Verb::Create], Action::MachineReset),
         Subresource::status(),
     ]
 }
@@ -116,7 +120,7 @@ impl Rules for MachineRules {
                 "must be an address and a port, (e.g. 10.9.8.7:51820)",
             );
         }
-        range::pod_ranges(report, object);
+        range::validate_pod_ranges(report, object);
         if let Some(voting) = spec.get("voting") {
             report.one_of(&path.child("voting"), voting, &VoterEligibility::NAMES);
         }
@@ -151,15 +155,15 @@ impl Rules for MachineRules {
 }
 
 fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
-    let is_new = at(object, &["spec", "newcomer"]).is_object();
+    let is_pending = at(object, &["spec", "newcomer"]).is_object();
     let ready = match condition(object, "Ready") {
         Some(true) => "True",
         Some(false) => "False",
-        None if !is_new => "Unknown",
+        None if !is_pending => "Unknown",
         None if bool_at(object, &["spec", "newcomer", "approved"]) => "Approved",
         None => "WaitsForApproval",
     };
-    let first = list_at(object, &["status", "addresses"])
+    let address = list_at(object, &["status", "addresses"])
         .first()
         .and_then(|address| str_at(address, &["address"]))
         .or_else(|| str_at(object, &["spec", "newcomer", "address"]));
@@ -168,17 +172,18 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
         .iter()
         .filter_map(|phase| i64_at(phase, &["durationMilliseconds"]))
         .fold(0, i64::saturating_add);
-    let boot = if phases.is_empty() { UNKNOWN.to_owned() } else { format!("{milliseconds}ms") };
-    let booted = str_at(object, &["status", "bootedAt"]).and_then(time::parse_time);
+    let boot_time =
+        if phases.is_empty() { UNKNOWN.to_owned() } else { format!("{milliseconds}ms") };
+    let booted_at = str_at(object, &["status", "bootedAt"]).and_then(time::parse_time);
     vec![
         name(object),
         Value::from(ready),
         Value::from(bool_at(object, &["status", "voter"])),
         text_cell(object, &["status", "version"], UNKNOWN),
-        Value::from(or_none(first.unwrap_or_default())),
-        Value::from(since(booted, now)),
+        Value::from(or_none(address.unwrap_or_default())),
+        Value::from(since(booted_at, now)),
         since_creation(object, now),
-        Value::from(boot),
+        Value::from(boot_time),
         text_cell(object, &["status", "kernel"], UNKNOWN),
     ]
 }
@@ -197,13 +202,14 @@ impl Machine {
     #[must_use]
     pub fn claimed_addresses(&self) -> BTreeSet<IpAddr> {
         let listed = self.status.iter().flat_map(|status| &status.addresses);
-        let endpoint = self.spec.endpoint.iter().filter_map(|it| it.parse::<SocketAddr>().ok());
-        let listed = listed.filter_map(|it| it.address.parse().ok());
-        listed.chain(endpoint.map(|it| it.ip())).collect()
+        let endpoint =
+            self.spec.endpoint.iter().filter_map(|endpoint| endpoint.parse::<SocketAddr>().ok());
+        let listed = listed.filter_map(|entry| entry.address.parse().ok());
+        listed.chain(endpoint.map(|socket| socket.ip())).collect()
     }
 
-    /// The addresses at which a voter has verified the machine's key ([`PROVEN_ADDRESSES`]). `None` if it has never been verified; earlier
-    /// releases did not verify addresses.
+    /// The addresses at which a voter has verified the machine's key ([`PROVEN_ADDRESSES`]). `None` if it has never
+    /// been verified; earlier releases did not verify addresses.
     #[must_use]
     pub fn proven_addresses(&self) -> Option<BTreeSet<IpAddr>> {
         let text = self.metadata.annotations.as_ref()?.get(PROVEN_ADDRESSES)?;
@@ -216,8 +222,8 @@ impl Machine {
         self.status.as_ref().is_some_and(|status| status.voter == Some(true))
     }
 
-    /// Whether an address that the machine reports counts as verified. A voter's addresses always do, since it could write the annotation
-    /// itself.
+    /// Whether an address that the machine reports counts as verified. A voter's addresses always do, since it could
+    /// write the annotation itself.
     #[must_use]
     pub fn has_proven(&self, address: IpAddr) -> bool {
         self.is_voter() || self.proven_addresses().is_none_or(|proven| proven.contains(&address))
@@ -228,7 +234,8 @@ impl Machine {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct MachineSpec {
-    /// Public identity key (SubjectPublicKeyInfo in DER, base64). The holder of the private key authenticates as this machine.
+    /// Public identity key (SubjectPublicKeyInfo in DER, base64). The holder of the private key authenticates as this
+    /// machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub identity_key: Option<String>,
     /// WireGuard public key of the overlay interface (base64).
@@ -262,8 +269,8 @@ impl MachineSpec {
     }
 }
 
-/// A machine that is waiting for approval to join: the cluster booted it over the network, or its join token requires approval. All fields
-/// except `approved` are untrusted input.
+/// A machine that is waiting for approval to join: the cluster booted it over the network, or its join token requires
+/// approval. All fields except `approved` are untrusted input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PendingMachine {
@@ -273,7 +280,8 @@ pub struct PendingMachine {
     pub fingerprint: String,
     /// Self-reported hardware description.
     pub hardware: String,
-    /// Whether the machine may receive the cluster's secrets. The approval applies only to the key with the recorded fingerprint.
+    /// Whether the machine may receive the cluster's secrets. The approval applies only to the key with the recorded
+    /// fingerprint.
     pub approved: bool,
     /// Why the machine rejected the secrets after an earlier approval.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -436,9 +444,9 @@ impl<'de> Deserialize<'de> for Machine {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let SerializedMachine { api_version, kind, metadata, spec, status } =
             SerializedMachine::deserialize(deserializer)?;
-        let expected = |found: &str, ours: &str| found.is_empty() || found == ours;
-        if !expected(&api_version, <Self as k8s_openapi::Resource>::API_VERSION)
-            || !expected(&kind, <Self as k8s_openapi::Resource>::KIND)
+        let is_expected = |actual: &str, supported: &str| actual.is_empty() || actual == supported;
+        if !is_expected(&api_version, <Self as k8s_openapi::Resource>::API_VERSION)
+            || !is_expected(&kind, <Self as k8s_openapi::Resource>::KIND)
         {
             return Err(serde::de::Error::custom(format_args!(
                 "expected podium.dev/v1 Machine, found {api_version} {kind}"

@@ -1,4 +1,5 @@
-//! MachineConfigPatch (`podium.dev/v1`, cluster-scoped): a change that the leader applies once to the config of each selected machine.
+//! MachineConfigPatch (`podium.dev/v1`, cluster-scoped): a change that the leader applies once to the config of each
+//! selected machine.
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -74,7 +75,8 @@ struct PatchRules;
 
 impl Rules for PatchRules {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         if !text(spec, "secretName").is_empty() {
             if text(spec, "secretDigest").is_empty() {
                 report.required(&path.child("secretDigest"), "");

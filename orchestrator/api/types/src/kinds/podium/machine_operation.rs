@@ -119,7 +119,8 @@ struct OperationRules;
 
 impl Rules for OperationRules {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         if !["Reboot", "Shutdown"].contains(&text(spec, "action")) {
             report.invalid(
                 &path.child("action"),

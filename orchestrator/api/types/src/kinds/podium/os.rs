@@ -1,4 +1,5 @@
-//! Types for a machine's desired OS version and the status of its OS upgrade, shared by the Machine and ClusterUpgrade kinds.
+//! Types for a machine's desired OS version and the status of its OS upgrade, shared by the Machine and ClusterUpgrade
+//! kinds.
 
 use serde::{Deserialize, Serialize};
 
@@ -119,7 +120,7 @@ impl OsRelease {
 pub(super) fn version_numbers(text: &str) -> Option<[u16; 3]> {
     let number = |part: &str| {
         let is_plain = part == "0" || !part.starts_with(['0', '+']);
-        part.parse::<u16>().ok().filter(|_| is_plain)
+        if is_plain { part.parse::<u16>().ok() } else { None }
     };
     let mut parts = text.split('.').map(number);
     let numbers = [parts.next()??, parts.next()??, parts.next()??];

@@ -1,8 +1,9 @@
 //! Person (`podium.dev/v1`, cluster-scoped): an API user who authenticates with a client certificate.
 //!
-//! The certificate contains the Person's UID and is accepted only while the Person exists, so deleting the object revokes it. Permissions
-//! come from RoleBindings and ClusterRoleBindings for the user of the same name, or for one of `spec.groups`. The kind is not called User
-//! because Kubernetes, which has no user objects, already uses `users` in RBAC rules.
+//! The certificate contains the Person's UID and is accepted only while the Person exists, so deleting the object
+//! revokes it. Permissions come from RoleBindings and ClusterRoleBindings for the user of the same name, or for one of
+//! `spec.groups`. The kind is not called User because Kubernetes, which has no user objects, already uses `users` in
+//! RBAC rules.
 
 use serde_json::Value;
 
@@ -21,7 +22,8 @@ const ADMINISTRATOR: &str = "admin";
 const SYSTEM_PREFIX: &str = "system:";
 /// The prefixes of groups whose membership the cluster decides, such as `system:masters` and `podium:internal`.
 const RESERVED_GROUP_PREFIXES: [&str; 2] = [SYSTEM_PREFIX, "podium:"];
-/// Each request copies its user's groups and matches them against role bindings, so their number and length are bounded.
+/// Each request copies its user's groups and matches them against role bindings, so their number and length are
+/// bounded.
 const GROUPS_MAX: usize = 64;
 const GROUP_BYTES_MAX: usize = 253;
 
@@ -31,16 +33,27 @@ pub fn groups(person: &Value) -> impl Iterator<Item = &str> {
     listed.filter(|group| check_group(group).is_ok())
 }
 
-fn check_group(group: &str) -> Result<(), &'static str> {
+/// Why a Person cannot be in a group.
+#[derive(Debug, thiserror::Error)]
+enum GroupError {
+    #[error("groups that start with system: or podium: are reserved for the cluster")]
+    Reserved,
+    #[error("must have 1 to 253 bytes and no control characters")]
+    Malformed,
+    #[error("must not start or end with a space")]
+    SurroundingSpace,
+}
+
+fn check_group(group: &str) -> Result<(), GroupError> {
     if RESERVED_GROUP_PREFIXES.iter().any(|prefix| group.starts_with(prefix)) {
-        return Err("groups that start with system: or podium: are reserved for the cluster");
+        return Err(GroupError::Reserved);
     }
     if group.is_empty() || group.len() > GROUP_BYTES_MAX || group.contains(char::is_control) {
-        return Err("must have 1 to 253 bytes and no control characters");
+        return Err(GroupError::Malformed);
     }
     // An aggregated API server receives groups as header values, whose surrounding spaces are dropped.
     if group != group.trim() {
-        return Err("must not start or end with a space");
+        return Err(GroupError::SurroundingSpace);
     }
     Ok(())
 }
@@ -82,8 +95,8 @@ impl Rules for Person {
         }
         for (index, group) in groups.iter().enumerate() {
             let group = group.as_str().unwrap_or_default();
-            if let Err(detail) = check_group(group) {
-                report.invalid(&path.index(index), group, detail);
+            if let Err(error) = check_group(group) {
+                report.invalid(&path.index(index), group, &error.to_string());
             }
         }
     }

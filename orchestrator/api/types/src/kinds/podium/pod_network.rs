@@ -1,6 +1,8 @@
-//! PodNetwork (`podium.dev/v1`, cluster-scoped): an optional singleton that expands the cluster CIDR from which nodes get their pod CIDRs.
+//! PodNetwork (`podium.dev/v1`, cluster-scoped): an optional singleton that expands the cluster CIDR from which nodes
+//! get their pod CIDRs.
 //!
-//! It must contain the machine config's CIDR, so the network remains a single prefix and existing addresses keep their meaning.
+//! It must contain the machine config's CIDR, so the network remains a single prefix and existing addresses keep their
+//! meaning.
 //!
 //! Containment and overlap checks depend on the cluster and are in `podium_api`.
 
@@ -72,14 +74,14 @@ impl Rules for PodNetwork {
         let spec = Path::Root.child("spec");
         let path = spec.child("cidr");
         let text = str_at(object, &["spec", "cidr"]).unwrap_or_default();
-        let is_fit = |it: &Cidr| !it.is_ipv6() && it.prefix() >= SHORTEST_PREFIX;
-        match cidr(object).filter(is_fit) {
+        let is_allowed = |network: &Cidr| !network.is_ipv6() && network.prefix() >= SHORTEST_PREFIX;
+        match cidr(object).filter(is_allowed) {
             None if text.is_empty() => {
                 report.required(&path, "must specify the pod network (e.g. 10.192.0.0/10)");
             }
             None => {
-                let why = "must be an IPv4 CIDR no larger than a /8 (e.g. 10.192.0.0/10)";
-                report.invalid(&path, text, why);
+                let detail = "must be an IPv4 CIDR no larger than a /8 (e.g. 10.192.0.0/10)";
+                report.invalid(&path, text, detail);
             }
             Some(cidr) if cidr.to_string() == text => {}
             Some(cidr) => {

@@ -1,5 +1,5 @@
-//! PodRoster (`podium.dev/v1`, cluster-scoped): a summary of one node's pods, with just the data that other nodes need to match them
-//! against NetworkPolicies.
+//! PodRoster (`podium.dev/v1`, cluster-scoped): a summary of one node's pods, with just the data that other nodes need
+//! to match them against NetworkPolicies.
 //!
 //! A controller writes one PodRoster per node while the cluster has at least one NetworkPolicy. Nodes only read them.
 //!

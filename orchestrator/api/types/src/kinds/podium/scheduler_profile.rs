@@ -1,8 +1,9 @@
-//! SchedulerProfile (`podium.dev/v1`, cluster-scoped): scheduler settings for the pods whose `schedulerName` is the profile's name (the
-//! counterpart of KubeSchedulerConfiguration).
+//! SchedulerProfile (`podium.dev/v1`, cluster-scoped): scheduler settings for the pods whose `schedulerName` is the
+//! profile's name (the counterpart of KubeSchedulerConfiguration).
 //!
-//! It is an API object rather than a file, because Podium has no component config files and the scheduler may run on any control-plane
-//! machine. Extender fields have their Kubernetes names, except that the address is given as for a webhook.
+//! It is an API object rather than a file, because Podium has no component config files and the scheduler may run on
+//! any control-plane machine. Extender fields have their Kubernetes names, except that the address is given as for a
+//! webhook.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use serde_json::Value;
 
 use crate::defaults::{absent, each, text as text_or};
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use crate::kinds::admissionregistration::matching::{client_config, set_client_defaults};
+use crate::kinds::admissionregistration::matching::{set_client_defaults, validate_client_config};
 use crate::object::{child_mut, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, string};
@@ -44,7 +45,8 @@ pub struct SchedulerProfile {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SchedulerProfileSpec {
-    /// The scoring strategy. [`MOST_ALLOCATED`] prefers the most allocated node, and any other value the least allocated.
+    /// The scoring strategy. [`MOST_ALLOCATED`] prefers the most allocated node, and any other value the least
+    /// allocated.
     pub strategy: String,
     pub weights: Weights,
     /// The scheduler extenders, in the order in which they are called.
@@ -69,7 +71,8 @@ pub struct Weights {
     pub images: i64,
 }
 
-/// The default scoring weights, similar to Kubernetes': taints weigh most, and explicit pod affinity outweighs default spreading.
+/// The default scoring weights, similar to Kubernetes': taints weigh most, and explicit pod affinity outweighs default
+/// spreading.
 impl Default for Weights {
     fn default() -> Self {
         Self { taints: 3, node_affinity: 2, pod_affinity: 3, spread: 2, resources: 1, images: 1 }
@@ -116,11 +119,11 @@ impl Extender {
     /// The timeout of one call to the extender.
     #[must_use]
     pub fn timeout(&self) -> Duration {
-        timeout(&self.http_timeout).unwrap_or(TIMEOUT_MAX)
+        parse_timeout(&self.http_timeout).unwrap_or(TIMEOUT_MAX)
     }
 }
 
-fn timeout(text: &str) -> Option<Duration> {
+fn parse_timeout(text: &str) -> Option<Duration> {
     let time = Duration::try_from(text.parse::<SignedDuration>().ok()?).ok()?;
     (!time.is_zero() && time <= TIMEOUT_MAX).then_some(time)
 }
@@ -148,18 +151,20 @@ impl Rules for ProfileRules {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         let strategies = [LEAST_ALLOCATED, MOST_ALLOCATED];
         report.one_of(&path.child("strategy"), &spec["strategy"], &strategies);
-        for (part, value) in entries(spec, "weights") {
-            weight(report, &path.child("weights").child(part), value, 0);
+        for (component, value) in entries(spec, "weights") {
+            validate_weight(report, &path.child("weights").child(component), value, 0);
         }
-        let (path, all) = (path.child("extenders"), items(spec, "extenders"));
-        if all.len() > EXTENDERS_MAX {
-            return report.too_many(&path, all.len(), EXTENDERS_MAX);
+        let path = path.child("extenders");
+        let extenders = items(spec, "extenders");
+        if extenders.len() > EXTENDERS_MAX {
+            return report.too_many(&path, extenders.len(), EXTENDERS_MAX);
         }
-        for (index, it) in all.iter().enumerate() {
-            extender(report, &path.index(index), it, &all[..index]);
+        for (index, extender) in extenders.iter().enumerate() {
+            validate_extender(report, &path.index(index), extender, &extenders[..index]);
         }
     }
 
@@ -173,7 +178,8 @@ impl Rules for ProfileRules {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let extenders = list_at(object, &["spec", "extenders"]).iter().map(|it| text(it, "name"));
+        let extenders =
+            list_at(object, &["spec", "extenders"]).iter().map(|extender| text(extender, "name"));
         vec![
             name(object),
             table::text(object, &["spec", "strategy"], ""),
@@ -183,44 +189,41 @@ impl Rules for ProfileRules {
     }
 }
 
-fn weight(report: &mut Report, path: &Path<'_>, value: &Value, least: i64) {
-    if let Some(number) = value.as_i64().filter(|it| !(least..=WEIGHT_MAX).contains(it)) {
-        report.invalid(
-            path,
-            number,
-            &format!("must be between {least} and {WEIGHT_MAX}, inclusive"),
-        );
+fn validate_weight(report: &mut Report, path: &Path<'_>, value: &Value, min: i64) {
+    if let Some(number) = value.as_i64().filter(|number| !(min..=WEIGHT_MAX).contains(number)) {
+        report.invalid(path, number, &format!("must be between {min} and {WEIGHT_MAX}, inclusive"));
     }
 }
 
-fn extender(report: &mut Report, path: &Path<'_>, it: &Value, before: &[Value]) {
-    report.name(&path.child("name"), &it["name"], names::dns_subdomain);
-    if before.iter().any(|other| other["name"] == it["name"]) {
-        report.duplicate(&path.child("name"), it["name"].clone());
+/// Validates an extender. `earlier` are the extenders before it in the list.
+fn validate_extender(report: &mut Report, path: &Path<'_>, extender: &Value, earlier: &[Value]) {
+    report.name(&path.child("name"), &extender["name"], names::dns_subdomain);
+    if earlier.iter().any(|other| other["name"] == extender["name"]) {
+        report.duplicate(&path.child("name"), extender["name"].clone());
     }
-    client_config(report, path, it);
-    if VERBS.iter().all(|verb| text(it, verb).is_empty()) {
+    validate_client_config(report, path, extender);
+    if VERBS.iter().all(|verb| text(extender, verb).is_empty()) {
         report.required(path, &format!("one of {} must be set", VERBS.join(", ")));
     }
-    for verb in VERBS.into_iter().filter(|verb| !is_path(text(it, verb))) {
-        report.invalid(&path.child(verb), it[verb].clone(), "must be part of a URL path");
+    for verb in VERBS.into_iter().filter(|verb| !is_path(text(extender, verb))) {
+        report.invalid(&path.child(verb), extender[verb].clone(), "must be part of a URL path");
     }
-    let binds = |it: &Value| !text(it, "bindVerb").is_empty();
-    if binds(it) && before.iter().any(binds) {
+    let binds = |extender: &Value| !text(extender, "bindVerb").is_empty();
+    if binds(extender) && earlier.iter().any(binds) {
         report.forbidden(&path.child("bindVerb"), "only one extender can implement bind");
     }
-    weight(report, &path.child("weight"), &it["weight"], 1);
-    if timeout(text(it, "httpTimeout")).is_none() {
+    validate_weight(report, &path.child("weight"), &extender["weight"], 1);
+    if parse_timeout(text(extender, "httpTimeout")).is_none() {
         let detail = "must be a duration of at most 30s, such as 500ms";
-        report.invalid(&path.child("httpTimeout"), it["httpTimeout"].clone(), detail);
+        report.invalid(&path.child("httpTimeout"), extender["httpTimeout"].clone(), detail);
     }
-    for (index, resource) in items(it, "managedResources").iter().enumerate() {
-        let all = path.child("managedResources");
-        report.name(&all.index(index).child("name"), &resource["name"], extended_resource);
+    for (index, resource) in items(extender, "managedResources").iter().enumerate() {
+        let list = path.child("managedResources");
+        report.name(&list.index(index).child("name"), &resource["name"], check_extended_resource);
     }
 }
 
-fn extended_resource(name: &str) -> Vec<String> {
+fn check_extended_resource(name: &str) -> Vec<String> {
     if name.contains('/') && !name.contains("kubernetes.io/") {
         return names::qualified_name(name);
     }

@@ -1,4 +1,5 @@
-//! StubDomain (`podium.dev/v1`, cluster-scoped): a DNS domain whose queries from pods are forwarded to specific nameservers.
+//! StubDomain (`podium.dev/v1`, cluster-scoped): a DNS domain whose queries from pods are forwarded to specific
+//! nameservers.
 //!
 //! The object's name is the domain, so two objects cannot conflict.
 //!
@@ -27,7 +28,7 @@ const PORT: u16 = 53;
 /// A StubDomain's nameservers, in order.
 #[must_use]
 pub fn nameservers(object: &Value) -> Vec<SocketAddr> {
-    written(object).filter_map(nameserver).collect()
+    nameserver_entries(object).filter_map(parse_nameserver).collect()
 }
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
@@ -58,7 +59,7 @@ impl Rules for StubDomain {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let spec = Path::Root.child("spec");
         let path = spec.child("nameservers");
-        match written(object).count() {
+        match nameserver_entries(object).count() {
             0 => report.required(
                 &path,
                 &format!("must list at least one nameserver for {}", object::name(object)),
@@ -67,8 +68,8 @@ impl Rules for StubDomain {
             _ => {}
         }
         let mut seen = Vec::new();
-        for (index, text) in written(object).enumerate() {
-            match nameserver(text) {
+        for (index, text) in nameserver_entries(object).enumerate() {
+            match parse_nameserver(text) {
                 None => {
                     let detail = "must be a unicast IP address with an optional port (192.0.2.1, 192.0.2.1:8600, [2001:db8::1]:53)";
                     report.invalid(&path.index(index), text, detail);
@@ -86,16 +87,16 @@ impl Rules for StubDomain {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        let servers = written(object).collect::<Vec<_>>().join(",");
+        let servers = nameserver_entries(object).collect::<Vec<_>>().join(",");
         vec![name(object), servers.into(), since_creation(object, now)]
     }
 }
 
-fn written(object: &Value) -> impl Iterator<Item = &str> {
-    list_at(object, &["spec", "nameservers"]).iter().map(|it| it.as_str().unwrap_or_default())
+fn nameserver_entries(object: &Value) -> impl Iterator<Item = &str> {
+    list_at(object, &["spec", "nameservers"]).iter().map(|entry| entry.as_str().unwrap_or_default())
 }
 
-fn nameserver(text: &str) -> Option<SocketAddr> {
+fn parse_nameserver(text: &str) -> Option<SocketAddr> {
     let plain = || text.parse::<IpAddr>().ok().map(|address| SocketAddr::new(address, PORT));
     let server: SocketAddr = text.parse().ok().or_else(plain)?;
     (server.port() != 0 && !server.ip().is_unspecified() && !server.ip().is_multicast())

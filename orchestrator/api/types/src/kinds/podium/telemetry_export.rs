@@ -51,7 +51,8 @@ impl Rules for TelemetryExport {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), at(object, &["spec"]));
+        let path = Path::Root.child("spec");
+        let spec = at(object, &["spec"]);
         if spec["otlp"].is_null() && spec["syslog"].is_null() {
             report.required(&path, "at least one of otlp and syslog must be set");
         }
@@ -114,12 +115,14 @@ pub(super) fn check_receiver(
     receiver: &Value,
     schemes: &[&str],
 ) {
-    let (endpoint, field) = (text(receiver, "endpoint"), path.child("endpoint"));
+    let endpoint = text(receiver, "endpoint");
+    let field = path.child("endpoint");
     if endpoint.is_empty() {
         report.required(&field, "");
-    } else if let Err(reason) = check_endpoint(endpoint, schemes) {
-        report.invalid(&field, endpoint, &reason);
+    } else if let Err(error) = check_endpoint(endpoint, schemes) {
+        report.invalid(&field, endpoint, &error.to_string());
     }
+    // Decoding has rejected invalid base64.
     let bundle = STANDARD.decode(text(receiver, "caBundle")).unwrap_or_default();
     if bundle.is_empty() {
         return;
@@ -131,25 +134,46 @@ pub(super) fn check_receiver(
     }
 }
 
-fn check_endpoint(endpoint: &str, schemes: &[&str]) -> Result<(), String> {
-    let found = endpoint.split_once("://").filter(|(scheme, _)| schemes.contains(scheme));
-    let (scheme, rest) = found.ok_or(format!("must begin with {}://", schemes.join(":// or ")))?;
-    if rest.contains(|letter: char| !letter.is_ascii_graphic() || "?#@\\".contains(letter)) {
-        return Err("may not have a user, a query, a fragment or spaces".to_owned());
+#[derive(Debug, thiserror::Error)]
+enum EndpointError<'a> {
+    #[error("must begin with {}://", supported.join(":// or "))]
+    Scheme { supported: &'a [&'a str] },
+    #[error("may not have a user, a query, a fragment or spaces")]
+    ForbiddenCharacter,
+    #[error("must name a host")]
+    Host,
+    #[error("port must be from 1 to 65535")]
+    Port,
+    #[error("must have a port, and no path")]
+    NotHostAndPort,
+}
+
+/// Checks an endpoint of the form `scheme://host[:port][/path]`. Only HTTP endpoints may omit the port or have a path.
+fn check_endpoint<'a>(endpoint: &str, schemes: &'a [&'a str]) -> Result<(), EndpointError<'a>> {
+    let Some((scheme, rest)) =
+        endpoint.split_once("://").filter(|(scheme, _)| schemes.contains(scheme))
+    else {
+        return Err(EndpointError::Scheme { supported: schemes });
+    };
+    if rest.contains(|character: char| !character.is_ascii_graphic() || "?#@\\".contains(character))
+    {
+        return Err(EndpointError::ForbiddenCharacter);
     }
-    let (authority, below) = rest.split_once('/').unwrap_or((rest, ""));
-    let named = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
-    let (host, port) = named.map_or((authority, None), |(host, port)| (host, Some(port)));
-    let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let is_address = address.is_some_and(|it| it.parse::<std::net::Ipv6Addr>().is_ok());
-    if !is_address && !names::dns_subdomain(&host.to_ascii_lowercase()).is_empty() {
-        return Err("must name a host".to_owned());
+    let (authority, url_path) = rest.split_once('/').unwrap_or((rest, ""));
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
+        _ => (authority, None),
+    };
+    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let is_ipv6 = bracketed.is_some_and(|address| address.parse::<std::net::Ipv6Addr>().is_ok());
+    if !is_ipv6 && !names::dns_subdomain(&host.to_ascii_lowercase()).is_empty() {
+        return Err(EndpointError::Host);
     }
     if port.is_some_and(|port| !port.parse::<u16>().is_ok_and(|port| port > 0)) {
-        return Err("port must be from 1 to 65535".to_owned());
+        return Err(EndpointError::Port);
     }
-    if !scheme.starts_with("http") && (port.is_none() || !below.is_empty()) {
-        return Err("must have a port, and no path".to_owned());
+    if !scheme.starts_with("http") && (port.is_none() || !url_path.is_empty()) {
+        return Err(EndpointError::NotHostAndPort);
     }
     Ok(())
 }

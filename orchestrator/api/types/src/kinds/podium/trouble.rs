@@ -1,7 +1,8 @@
-//! Trouble (`podium.dev/v1`): a read-only diagnosis of another object, with the problem, its cause and a remedy. `podium why` and the
-//! dashboard show Troubles.
+//! Trouble (`podium.dev/v1`): a read-only diagnosis of another object, with the problem, its cause and a remedy.
+//! `podium why` and the dashboard show Troubles.
 //!
-//! Troubles are not stored; `podium_diagnostics` computes them on read. Those about cluster-scoped objects are in `kube-system`.
+//! Troubles are not stored; `podium_diagnostics` computes them on read. Those about cluster-scoped objects are in
+//! `kube-system`.
 
 use jiff::Timestamp;
 use serde_json::Value;

@@ -45,19 +45,22 @@ impl Rules for PodDisruptionBudget {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let path = Path::Root.child("spec");
         let spec = at(object, &["spec"]);
-        let (least, most) = (&spec["minAvailable"], &spec["maxUnavailable"]);
-        if !least.is_null() && !most.is_null() {
+        let min_available = &spec["minAvailable"];
+        let max_unavailable = &spec["maxUnavailable"];
+        if !min_available.is_null() && !max_unavailable.is_null() {
             let detail = "minAvailable and maxUnavailable cannot be both set";
             report.invalid(&path, spec.clone(), detail);
         }
-        for (field, amount) in [("minAvailable", least), ("maxUnavailable", most)] {
-            workload::amount(report, &path.child(field), amount);
+        for (field, amount) in
+            [("minAvailable", min_available), ("maxUnavailable", max_unavailable)]
+        {
+            workload::validate_amount(report, &path.child(field), amount);
             if int_or_string::percentage(amount).is_some_and(|percent| percent > 100) {
                 let detail = "must not be greater than 100%";
                 report.invalid(&path.child(field), amount.clone(), detail);
             }
         }
-        selector::label_selector(report, &path.child("selector"), &spec["selector"]);
+        selector::validate_label_selector(report, &path.child("selector"), &spec["selector"]);
         report.one_of(
             &path.child("unhealthyPodEvictionPolicy"),
             &spec["unhealthyPodEvictionPolicy"],

@@ -1,7 +1,7 @@
 //! ClusterRole (RBAC): permissions that apply cluster-wide or in any namespace where the role is bound.
 //!
-//! A role with an `aggregationRule` collects the rules of the roles that match its label selectors ([`gather`]). This lets the author of a
-//! new kind extend `view`, `edit` and `admin`.
+//! A role with an `aggregationRule` collects the rules of the roles that match its label selectors ([`gather`]). This
+//! lets the author of a new kind extend `view`, `edit` and `admin`.
 
 use jiff::Timestamp;
 use k8s_openapi::api::rbac::v1::ClusterRole;
@@ -47,9 +47,9 @@ impl Rules for ClusterRoleRules {
             let detail = "at least one clusterRoleSelector required if aggregationRule is non-nil";
             report.required(&path, detail);
         }
-        for (index, one) in selectors.iter().enumerate() {
+        for (index, selector) in selectors.iter().enumerate() {
             let errors_before = report.count();
-            selector::label_selector(report, &path.index(index), one);
+            selector::validate_label_selector(report, &path.index(index), selector);
             if report.count() > errors_before {
                 report.invalid(&path.index(index), Value::Null, "invalid label selector.");
             }
@@ -65,16 +65,16 @@ impl Rules for ClusterRoleRules {
     }
 }
 
-/// Computes an aggregated role's deduplicated rules, ordered by selector and then by role name. `all` must be sorted by name. Returns
-/// `None` for a role without aggregation.
+/// Computes an aggregated role's deduplicated rules, ordered by selector and then by role name. `roles` must be sorted
+/// by name. Returns `None` for a role without aggregation.
 pub fn gather<'a>(
     role: &ClusterRole,
-    all: impl Iterator<Item = &'a ClusterRole> + Clone,
+    roles: impl Iterator<Item = &'a ClusterRole> + Clone,
 ) -> Option<Vec<PolicyRule>> {
     let selectors = role.aggregation_rule.as_ref()?.cluster_role_selectors.as_deref();
     let mut rules: Vec<PolicyRule> = Vec::new();
     for selector in selectors.unwrap_or_default() {
-        let others = all.clone().filter(|other| other.metadata.name != role.metadata.name);
+        let others = roles.clone().filter(|other| other.metadata.name != role.metadata.name);
         for rule in
             others.filter(|other| selects(selector, other)).flat_map(|other| &other.rules).flatten()
         {

@@ -50,7 +50,8 @@ impl Rules for Binding {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, role) = (Path::Root.child("roleRef"), &object["roleRef"]);
+        let path = Path::Root.child("roleRef");
+        let role = &object["roleRef"];
         if text(role, "apiGroup") != GROUP {
             report.not_supported(&path.child("apiGroup"), &role["apiGroup"], &[GROUP]);
         }
@@ -67,7 +68,7 @@ impl Rules for Binding {
         }
         let subjects = Path::Root.child("subjects");
         for (index, subject) in items(object, "subjects").iter().enumerate() {
-            self.subject(report, &subjects.index(index), subject);
+            self.validate_subject(report, &subjects.index(index), subject);
         }
     }
 
@@ -88,16 +89,17 @@ impl Rules for Binding {
             name(object),
             json!(format!("{}/{}", text(role, "kind"), text(role, "name"))),
             since_creation(object, now),
-            json!(subjects(object, "User")),
-            json!(subjects(object, "Group")),
-            json!(subjects(object, "ServiceAccount")),
+            json!(format_subjects(object, "User")),
+            json!(format_subjects(object, "Group")),
+            json!(format_subjects(object, "ServiceAccount")),
         ]
     }
 }
 
 impl Binding {
-    fn subject(&self, report: &mut Report, path: &Path<'_>, subject: &Value) {
-        let (name, group) = (text(subject, "name"), text(subject, "apiGroup"));
+    fn validate_subject(&self, report: &mut Report, path: &Path<'_>, subject: &Value) {
+        let name = text(subject, "name");
+        let group = text(subject, "apiGroup");
         if name.is_empty() {
             report.required(&path.child("name"), "");
         }
@@ -118,26 +120,26 @@ impl Binding {
                 report.not_supported(&path.child("apiGroup"), &json!(group), &[GROUP]);
             }
             other => {
-                let known = ["Group", "ServiceAccount", "User"];
-                report.not_supported(&path.child("kind"), &json!(other), &known);
+                let supported = ["Group", "ServiceAccount", "User"];
+                report.not_supported(&path.child("kind"), &json!(other), &supported);
             }
         }
     }
 }
 
 /// Formats the subjects of one kind for a table: `a, b` or `namespace/name`.
-fn subjects(binding: &Value, kind: &str) -> String {
-    let mut all = String::new();
+fn format_subjects(binding: &Value, kind: &str) -> String {
+    let mut formatted = String::new();
     for subject in items(binding, "subjects").iter().filter(|subject| text(subject, "kind") == kind)
     {
-        if !all.is_empty() {
-            all.push_str(", ");
+        if !formatted.is_empty() {
+            formatted.push_str(", ");
         }
         if kind == "ServiceAccount" {
             // Writing to a string does not fail.
-            let _ = write!(all, "{}/", text(subject, "namespace"));
+            let _ = write!(formatted, "{}/", text(subject, "namespace"));
         }
-        all.push_str(text(subject, "name"));
+        formatted.push_str(text(subject, "name"));
     }
-    all
+    formatted
 }

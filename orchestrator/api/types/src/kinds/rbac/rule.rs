@@ -1,7 +1,7 @@
 //! RBAC PolicyRule matching, coverage comparison and validation.
 //!
-//! `*` matches all verbs, groups, resources or paths. `*/scale` matches that subresource of every resource, and `/healthz/*` matches every
-//! path with that prefix.
+//! `*` matches all verbs, groups, resources or paths. `*/scale` matches that subresource of every resource, and
+//! `/healthz/*` matches every path with that prefix.
 
 use std::collections::BTreeMap;
 
@@ -30,48 +30,52 @@ pub struct ResourceAccess<'a> {
 /// Whether a rule allows a resource request.
 #[must_use]
 pub fn allows(rule: &PolicyRule, request: ResourceAccess<'_>) -> bool {
-    let resource = |of: &String| {
-        of == ALL
-            || match request.subresource {
-                "" => of == request.resource,
-                part => of.split_once('/').is_some_and(|(resource, of)| {
-                    of == part && (resource == request.resource || resource == ALL)
-                }),
-            }
-    };
     let names = listed(&rule.resource_names);
     has_or_all(&rule.verbs, request.verb)
         && has_or_all(listed(&rule.api_groups), request.group)
-        && listed(&rule.resources).iter().any(resource)
+        && listed(&rule.resources).iter().any(|pattern| matches_resource(pattern, &request))
         && (names.is_empty() || has(names, request.name))
+}
+
+/// Whether an entry of a rule's `resources`, such as `pods`, `pods/log` or `*/scale`, matches a request.
+fn matches_resource(pattern: &str, request: &ResourceAccess<'_>) -> bool {
+    if pattern == ALL {
+        return true;
+    }
+    if request.subresource.is_empty() {
+        return pattern == request.resource;
+    }
+    pattern.split_once('/').is_some_and(|(resource, subresource)| {
+        subresource == request.subresource && (resource == request.resource || resource == ALL)
+    })
 }
 
 /// Whether a rule allows a non-resource request.
 #[must_use]
 pub fn allows_path(rule: &PolicyRule, verb: &str, path: &str) -> bool {
     has_or_all(&rule.verbs, verb)
-        && listed(&rule.non_resource_urls).iter().any(|of| includes_path(of, path))
+        && listed(&rule.non_resource_urls).iter().any(|pattern| includes_path(pattern, path))
 }
 
-/// Returns the permissions in `wanted` that `held` does not cover, compacted into few rules.
+/// Returns the permissions in `requested` that `held` does not cover, compacted into few rules.
 #[must_use]
-pub fn missing(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
-    let atoms = wanted.iter().flat_map(atoms);
+pub fn missing(held: &[PolicyRule], requested: &[PolicyRule]) -> Vec<PolicyRule> {
+    let atoms = requested.iter().flat_map(atoms);
     let missing = atoms.filter(|atom| !held.iter().any(|rule| covers(rule, atom)));
-    let mut verbs = BTreeMap::<_, Vec<String>>::new();
+    let mut verbs_by_target = BTreeMap::<_, Vec<String>>::new();
     for atom in missing {
         let [verb] = atom.verbs.as_slice() else { continue };
-        let parts = [atom.api_groups, atom.resources, atom.resource_names, atom.non_resource_urls];
-        let of = verbs.entry(parts).or_default();
-        if !of.contains(verb) {
-            of.push(verb.clone());
+        let target = [atom.api_groups, atom.resources, atom.resource_names, atom.non_resource_urls];
+        let target_verbs = verbs_by_target.entry(target).or_default();
+        if !target_verbs.contains(verb) {
+            target_verbs.push(verb.clone());
         }
     }
-    let together = verbs.into_iter().map(|(parts, verbs)| {
-        let [api_groups, resources, resource_names, non_resource_urls] = parts;
+    let rules = verbs_by_target.into_iter().map(|(target, verbs)| {
+        let [api_groups, resources, resource_names, non_resource_urls] = target;
         PolicyRule { verbs, api_groups, resources, resource_names, non_resource_urls }
     });
-    together.collect()
+    rules.collect()
 }
 
 /// A rule in one line, as Kubernetes writes it: `{APIGroups:[""], Resources:["pods"], Verbs:["get" "list"]}`.
@@ -102,43 +106,46 @@ pub fn listed(part: &Option<Vec<String>>) -> &[String] {
     part.as_deref().unwrap_or_default()
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|it| it == wanted)
+fn has(list: &[String], value: &str) -> bool {
+    list.iter().any(|entry| entry == value)
 }
 
-fn has_or_all(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|it| it == wanted || it == ALL)
+fn has_or_all(list: &[String], value: &str) -> bool {
+    list.iter().any(|entry| entry == value || entry == ALL)
 }
 
-fn includes_path(of: &str, path: &str) -> bool {
-    of == path || of.ends_with(ALL) && path.starts_with(of.trim_end_matches(ALL))
+fn includes_path(pattern: &str, path: &str) -> bool {
+    pattern == path || pattern.ends_with(ALL) && path.starts_with(pattern.trim_end_matches(ALL))
 }
 
 /// An upper bound on the memory that [`missing`] needs for this rule, which grows with the product of its list lengths.
 #[must_use]
 pub fn bytes_to_compare(rule: &PolicyRule) -> usize {
     let parts = [&rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls];
-    let (mut atoms, mut each) = (1_usize, 2 * size_of::<PolicyRule>());
+    let mut atoms = 1_usize;
+    let mut atom_bytes = 2 * size_of::<PolicyRule>();
     for part in parts.into_iter().map(listed).chain([rule.verbs.as_slice()]) {
         atoms = atoms.saturating_mul(part.len().max(1));
-        each += part.iter().map(String::len).max().unwrap_or_default();
+        atom_bytes += part.iter().map(String::len).max().unwrap_or_default();
     }
-    atoms.saturating_mul(each)
+    atoms.saturating_mul(atom_bytes)
 }
 
 /// Splits a rule into minimal rules (atoms), each with one verb and one target.
 fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
-    let one = |text: &String| Some(vec![text.clone()]);
+    let single = |text: &String| Some(vec![text.clone()]);
     let mut atoms = Vec::new();
     for verb in &rule.verbs {
         let verbs = vec![verb.clone()];
         for url in listed(&rule.non_resource_urls) {
-            let (verbs, non_resource_urls) = (verbs.clone(), one(url));
+            let verbs = verbs.clone();
+            let non_resource_urls = single(url);
             atoms.push(PolicyRule { verbs, non_resource_urls, ..PolicyRule::default() });
         }
         for group in listed(&rule.api_groups) {
             for resource in listed(&rule.resources) {
-                let (api_groups, resources) = (one(group), one(resource));
+                let api_groups = single(group);
+                let resources = single(resource);
                 let atom = PolicyRule {
                     verbs: verbs.clone(),
                     api_groups,
@@ -147,11 +154,12 @@ fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
                 };
                 match listed(&rule.resource_names) {
                     [] => atoms.push(atom),
-                    names => atoms.extend(
-                        names
-                            .iter()
-                            .map(|name| PolicyRule { resource_names: one(name), ..atom.clone() }),
-                    ),
+                    names => {
+                        atoms.extend(names.iter().map(|name| PolicyRule {
+                            resource_names: single(name),
+                            ..atom.clone()
+                        }));
+                    }
                 }
             }
         }
@@ -161,23 +169,25 @@ fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
 
 /// Whether a rule allows everything that `atom`, a rule with one verb and one target, allows.
 fn covers(rule: &PolicyRule, atom: &PolicyRule) -> bool {
-    let covers_all = |of: &Option<Vec<String>>, covers: &dyn Fn(&str) -> bool| {
-        listed(of).iter().all(|wanted| covers(wanted))
+    let resources = listed(&rule.resources);
+    let urls = listed(&rule.non_resource_urls);
+    let covers_resource = |resource: &String| {
+        let wildcard = resource.split_once('/').map(|(_, subresource)| format!("*/{subresource}"));
+        has_or_all(resources, resource)
+            || wildcard.is_some_and(|wildcard| has(resources, &wildcard))
     };
-    let (resources, urls) = (listed(&rule.resources), listed(&rule.non_resource_urls));
-    let resource = |wanted: &str| {
-        let part_of_all = wanted.split_once('/').map(|(_, part)| format!("*/{part}"));
-        has_or_all(resources, wanted) || part_of_all.is_some_and(|part| has(resources, &part))
-    };
+    // An empty list of names stands for all objects.
     let names = listed(&rule.resource_names);
-    let name = |wanted: &str| names.is_empty() || has(names, wanted);
-    let all_names = names.is_empty() || !listed(&atom.resource_names).is_empty();
+    let atom_names = listed(&atom.resource_names);
+    let covers_names = names.is_empty()
+        || (!atom_names.is_empty() && atom_names.iter().all(|name| has(names, name)));
     atom.verbs.iter().all(|verb| has_or_all(&rule.verbs, verb))
-        && covers_all(&atom.api_groups, &|group| has_or_all(listed(&rule.api_groups), group))
-        && covers_all(&atom.resources, &resource)
-        && covers_all(&atom.resource_names, &name)
-        && all_names
-        && covers_all(&atom.non_resource_urls, &|url| urls.iter().any(|of| includes_path(of, url)))
+        && listed(&atom.api_groups).iter().all(|group| has_or_all(listed(&rule.api_groups), group))
+        && listed(&atom.resources).iter().all(covers_resource)
+        && covers_names
+        && listed(&atom.non_resource_urls)
+            .iter()
+            .all(|url| urls.iter().any(|pattern| includes_path(pattern, url)))
 }
 
 /// Validates a role's rules. A namespaced role cannot have non-resource URLs.
@@ -200,7 +210,8 @@ pub(super) fn validate(report: &mut Report, role: &Value, in_namespace: bool) {
             }
             continue;
         }
-        let (urls, path) = (&rule["nonResourceURLs"], path.child("nonResourceURLs"));
+        let urls = &rule["nonResourceURLs"];
+        let path = path.child("nonResourceURLs");
         if in_namespace {
             let detail = "namespaced rules cannot apply to non-resource URLs";
             report.invalid(&path, urls.clone(), detail);

@@ -1,4 +1,5 @@
-//! DeviceClass (Dynamic Resource Allocation, DRA): a named set of similar devices, from which ResourceClaims request devices.
+//! DeviceClass (Dynamic Resource Allocation, DRA): a named set of similar devices, from which ResourceClaims request
+//! devices.
 
 use serde_json::Value;
 
@@ -27,10 +28,11 @@ struct DeviceClass;
 
 impl Rules for DeviceClass {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
-        selectors(report, &path, spec);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
+        validate_selectors(report, &path, spec);
         report.max_items(&path, spec, "config", LIST_MAX);
-        report.each(&path, spec, "config", configuration);
+        report.each(&path, spec, "config", validate_configuration);
         if let Some(name) = spec["extendedResourceName"].as_str() {
             let is_extended = name.contains('/')
                 && !name.contains("kubernetes.io/")
@@ -47,10 +49,11 @@ impl Rules for DeviceClass {
 }
 
 /// Requires a CEL expression in each selector of a class or a request.
-pub(super) fn selectors(report: &mut Report, path: &Path<'_>, owner: &Value) {
+pub(super) fn validate_selectors(report: &mut Report, path: &Path<'_>, owner: &Value) {
     report.max_items(path, owner, "selectors", LIST_MAX);
     report.each(path, owner, "selectors", |report, path, selector| {
-        let (path, cel) = (path.child("cel"), &selector["cel"]);
+        let path = path.child("cel");
+        let cel = &selector["cel"];
         if cel.is_null() {
             report.required(&path, "");
         } else if text(cel, "expression").is_empty() {
@@ -61,14 +64,14 @@ pub(super) fn selectors(report: &mut Report, path: &Path<'_>, owner: &Value) {
 }
 
 /// Validates a driver configuration in a class, a claim or an allocation.
-pub(super) fn configuration(report: &mut Report, path: &Path<'_>, config: &Value) {
+pub(super) fn validate_configuration(report: &mut Report, path: &Path<'_>, config: &Value) {
     let path = path.child("opaque");
     let Some(opaque) = config.get("opaque") else { return report.required(&path, "") };
-    driver(report, &path, opaque);
-    opaque_data(report, &path.child("parameters"), &opaque["parameters"]);
+    validate_driver(report, &path, opaque);
+    validate_opaque_data(report, &path.child("parameters"), &opaque["parameters"]);
 }
 
-pub(super) fn opaque_data(report: &mut Report, path: &Path<'_>, data: &Value) {
+pub(super) fn validate_opaque_data(report: &mut Report, path: &Path<'_>, data: &Value) {
     if data.is_null() {
         report.required(path, "");
     } else if !data.is_object() {
@@ -79,6 +82,6 @@ pub(super) fn opaque_data(report: &mut Report, path: &Path<'_>, data: &Value) {
 }
 
 /// Validates the field `driver` of `owner`.
-pub(super) fn driver(report: &mut Report, path: &Path<'_>, owner: &Value) {
+pub(super) fn validate_driver(report: &mut Report, path: &Path<'_>, owner: &Value) {
     report.driver_name(path, owner, "driver");
 }

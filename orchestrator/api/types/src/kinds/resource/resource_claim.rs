@@ -5,8 +5,8 @@ mod status;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use super::device_class::{LIST_MAX, configuration, selectors};
-use super::resource_slice::device::{TAINT_EFFECTS, attribute_name};
+use super::device_class::{LIST_MAX, validate_configuration, validate_selectors};
+use super::resource_slice::device::{TAINT_EFFECTS, validate_attribute_name};
 use crate::defaults::{each, nonzero, text as text_or};
 use crate::object::{child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
@@ -36,7 +36,8 @@ impl Rules for ResourceClaim {
         spec_defaults(child_mut(map_of(object), "spec"));
         if let Some(Value::Object(devices)) = object.pointer_mut("/status/allocation/devices") {
             for result in each(devices, "results") {
-                each(result, "tolerations").for_each(|it| text_or(it, "operator", "Equal"));
+                each(result, "tolerations")
+                    .for_each(|toleration| text_or(toleration, "operator", "Equal"));
             }
         }
     }
@@ -73,22 +74,28 @@ impl Rules for ResourceClaim {
 }
 
 pub(super) fn spec_defaults(spec: &mut Map<String, Value>) {
-    let one_device = |choice: &mut Map<String, Value>| {
-        each(choice, "tolerations").for_each(|it| text_or(it, "operator", "Equal"));
-        text_or(choice, "allocationMode", "ExactCount");
-        if choice["allocationMode"] == "ExactCount" {
-            nonzero(choice, "count", 1);
+    let set_request_defaults = |request: &mut Map<String, Value>| {
+        each(request, "tolerations")
+            .for_each(|toleration| text_or(toleration, "operator", "Equal"));
+        text_or(request, "allocationMode", "ExactCount");
+        if request["allocationMode"] == "ExactCount" {
+            nonzero(request, "count", 1);
         }
     };
     for request in each(child_mut(spec, "devices"), "requests") {
-        request.get_mut("exactly").and_then(Value::as_object_mut).into_iter().for_each(one_device);
-        each(request, "firstAvailable").for_each(one_device);
+        request
+            .get_mut("exactly")
+            .and_then(Value::as_object_mut)
+            .into_iter()
+            .for_each(set_request_defaults);
+        each(request, "firstAvailable").for_each(set_request_defaults);
     }
 }
 
 pub(super) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let (path, devices) = (path.child("devices"), &spec["devices"]);
-    named(report, &path, devices, "requests");
+    let path = path.child("devices");
+    let devices = &spec["devices"];
+    validate_names(report, &path, devices, "requests");
     report.each(&path, devices, "requests", |report, path, request| {
         if request.get("exactly").is_some() && request.get("firstAvailable").is_some() {
             report.invalid(path, Value::Null, "exactly one of exactly, firstAvailable must be set");
@@ -96,25 +103,25 @@ pub(super) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) 
             report.exactly_one(path, request, &["exactly", "firstAvailable"]);
         }
         if let Some(exactly) = request.get("exactly") {
-            choice(report, &path.child("exactly"), exactly);
+            validate_device_request(report, &path.child("exactly"), exactly);
         }
-        named(report, path, request, "firstAvailable");
+        validate_names(report, path, request, "firstAvailable");
         report.max_items(path, request, "firstAvailable", 8);
-        report.each(path, request, "firstAvailable", choice);
+        report.each(path, request, "firstAvailable", validate_device_request);
     });
     for list in ["requests", "constraints", "config"] {
         report.max_items(&path, devices, list, LIST_MAX);
     }
-    report.each(&path, devices, "constraints", constraint);
-    report.each(&path, devices, "config", configuration);
+    report.each(&path, devices, "constraints", validate_constraint);
+    report.each(&path, devices, "config", validate_configuration);
     for list in ["constraints", "config"] {
-        report.each(&path, devices, list, |report, path, it| {
-            request_references(report, path, it, spec);
+        report.each(&path, devices, list, |report, path, item| {
+            validate_request_references(report, path, item, spec);
         });
     }
 }
 
-fn constraint(report: &mut Report, path: &Path<'_>, constraint: &Value) {
+fn validate_constraint(report: &mut Report, path: &Path<'_>, constraint: &Value) {
     let fields = ["matchAttribute", "distinctAttribute"];
     report.exactly_one(path, constraint, &fields);
     for field in fields {
@@ -123,7 +130,7 @@ fn constraint(report: &mut Report, path: &Path<'_>, constraint: &Value) {
             report.required(&path.child(field), "");
             continue;
         }
-        attribute_name(report, &path.child(field), name);
+        validate_attribute_name(report, &path.child(field), name);
         if !name.contains('/') {
             report.invalid(&path.child(field), name, "must include a domain");
         }
@@ -131,21 +138,22 @@ fn constraint(report: &mut Report, path: &Path<'_>, constraint: &Value) {
 }
 
 /// Validates the field `requests` of a constraint or a configuration.
-fn request_references(report: &mut Report, path: &Path<'_>, owner: &Value, spec: &Value) {
+fn validate_request_references(report: &mut Report, path: &Path<'_>, owner: &Value, spec: &Value) {
     report.max_items(path, owner, "requests", LIST_MAX);
     report.unique(path, owner, "requests", None);
     report.each(path, owner, "requests", |report, path, name| {
-        request_reference(report, path, name, spec);
+        validate_request_reference(report, path, name, spec);
     });
 }
 
-fn request_reference(report: &mut Report, path: &Path<'_>, name: &Value, spec: &Value) {
+/// Requires `name` to be a request of the claim, or `request/subrequest` with one of its `firstAvailable` alternatives.
+fn validate_request_reference(report: &mut Report, path: &Path<'_>, name: &Value, spec: &Value) {
     let name = name.as_str().unwrap_or_default();
     let mut levels = name.splitn(2, '/').zip(["requests", "firstAvailable"]);
-    let found = levels.try_fold(&spec["devices"], |parent, (name, list)| {
-        items(parent, list).iter().take(LIST_MAX).find(|it| it["name"] == name)
+    let request = levels.try_fold(&spec["devices"], |parent, (name, list)| {
+        items(parent, list).iter().take(LIST_MAX).find(|request| request["name"] == name)
     });
-    if found.is_none() {
+    if request.is_none() {
         report.invalid(
             path,
             name,
@@ -154,7 +162,7 @@ fn request_reference(report: &mut Report, path: &Path<'_>, name: &Value, spec: &
     }
 }
 
-fn toleration(report: &mut Report, path: &Path<'_>, toleration: &Value) {
+fn validate_toleration(report: &mut Report, path: &Path<'_>, toleration: &Value) {
     report.syntax_if_set(&path.child("key"), &toleration["key"], names::qualified_name);
     report.one_of(&path.child("operator"), &toleration["operator"], &["Equal", "Exists"]);
     report.one_of(&path.child("effect"), &toleration["effect"], &TAINT_EFFECTS);
@@ -168,24 +176,29 @@ fn toleration(report: &mut Report, path: &Path<'_>, toleration: &Value) {
     }
 }
 
-fn choice(report: &mut Report, path: &Path<'_>, choice: &Value) {
-    report.name(&path.child("deviceClassName"), &choice["deviceClassName"], names::dns_subdomain);
-    report.one_of(&path.child("allocationMode"), &choice["allocationMode"], &["All", "ExactCount"]);
-    report.positive(&path.child("count"), &choice["count"]);
-    if choice["allocationMode"] == "All" && !choice["count"].is_null() {
+/// Validates the `exactly` of a request, or one of its `firstAvailable` alternatives.
+fn validate_device_request(report: &mut Report, path: &Path<'_>, request: &Value) {
+    report.name(&path.child("deviceClassName"), &request["deviceClassName"], names::dns_subdomain);
+    report.one_of(
+        &path.child("allocationMode"),
+        &request["allocationMode"],
+        &["All", "ExactCount"],
+    );
+    report.positive(&path.child("count"), &request["count"]);
+    if request["allocationMode"] == "All" && !request["count"].is_null() {
         report.invalid(
             &path.child("count"),
-            choice["count"].clone(),
+            request["count"].clone(),
             "must not be specified when allocationMode is 'All'",
         );
     }
-    report.each(path, choice, "tolerations", toleration);
-    selectors(report, path, choice);
-    report.not_yet_if_set(path, choice, "derivedAttributes");
+    report.each(path, request, "tolerations", validate_toleration);
+    validate_selectors(report, path, request);
+    report.not_yet_if_set(path, request, "derivedAttributes");
 }
 
 /// Requires a unique name on each list item.
-pub(super) fn named(report: &mut Report, path: &Path<'_>, owner: &Value, list: &str) {
+pub(super) fn validate_names(report: &mut Report, path: &Path<'_>, owner: &Value, list: &str) {
     report.unique(path, owner, list, Some("name"));
     report.each(path, owner, list, |report, path, item| {
         let check = if list == "sharedCounters" { Report::name } else { Report::syntax };

@@ -27,7 +27,7 @@ impl Rules for Template {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let path = Path::Root.child("spec");
-        template_metadata(report, &path.child("metadata"), &object["spec"]["metadata"]);
+        validate_template_metadata(report, &path.child("metadata"), &object["spec"]["metadata"]);
         match old {
             Some(old) => report.immutable(&path, &object["spec"], &old["spec"]),
             None => validate_spec(report, &path.child("spec"), &object["spec"]["spec"]),
@@ -35,9 +35,9 @@ impl Rules for Template {
     }
 }
 
-fn template_metadata(report: &mut Report, path: &Path<'_>, template: &Value) {
-    metadata::labels(report, &path.child("labels"), &template["labels"]);
-    metadata::annotations(report, &path.child("annotations"), template);
+fn validate_template_metadata(report: &mut Report, path: &Path<'_>, template: &Value) {
+    metadata::validate_labels(report, &path.child("labels"), &template["labels"]);
+    metadata::validate_annotations(report, &path.child("annotations"), template);
     for (field, value) in template.as_object().into_iter().flatten() {
         if !value.is_null() && field != "labels" && field != "annotations" {
             report.forbidden(&path.child(field), "cannot be set");

@@ -5,8 +5,8 @@ pub(super) mod device;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::device_class::driver;
-use super::resource_claim::named;
+use super::device_class::validate_driver;
+use super::resource_claim::validate_names;
 use crate::kinds::core::pod;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::selector::Field;
@@ -35,9 +35,10 @@ struct ResourceSlice;
 
 impl Rules for ResourceSlice {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
-        driver(report, &path, spec);
-        node_selection(report, &path, spec, &NODE_SELECTION_FIELDS);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
+        validate_driver(report, &path, spec);
+        validate_node_selection(report, &path, spec, &NODE_SELECTION_FIELDS);
         let terms = items(&spec["nodeSelector"], "nodeSelectorTerms");
         if !spec["nodeSelector"].is_null() && terms.len() != 1 {
             report.invalid(
@@ -47,14 +48,14 @@ impl Rules for ResourceSlice {
             );
         }
         for (list, max) in [("devices", 128), ("sharedCounters", 8)] {
-            named(report, &path, spec, list);
+            validate_names(report, &path, spec, list);
             report.max_items(&path, spec, list, max);
         }
-        report.each(&path, spec, "sharedCounters", device::counters);
+        report.each(&path, spec, "sharedCounters", device::validate_counters);
         report.each(&path, spec, "devices", |report, path, device| {
             let fields = &NODE_SELECTION_FIELDS[..3];
             if spec["perDeviceNodeSelection"] == true {
-                node_selection(report, path, device, fields);
+                validate_node_selection(report, path, device, fields);
             } else if fields.iter().any(|field| !device[field].is_null()) {
                 report.invalid(
                     path,
@@ -65,7 +66,7 @@ impl Rules for ResourceSlice {
             device::validate(report, path, device);
         });
         let pool = path.child("pool");
-        pool_name(report, &pool, &spec["pool"], "name");
+        validate_pool_name(report, &pool, &spec["pool"], "name");
         report.not_negative(&pool.child("generation"), &spec["pool"]["generation"]);
         let count = spec["pool"]["resourceSliceCount"].as_i64().unwrap_or_default();
         report.positive(&pool.child("resourceSliceCount"), &count.into());
@@ -97,17 +98,18 @@ impl Rules for ResourceSlice {
     }
 }
 
-pub(super) fn pool_name(report: &mut Report, path: &Path<'_>, owner: &Value, field: &str) {
+pub(super) fn validate_pool_name(report: &mut Report, path: &Path<'_>, owner: &Value, field: &str) {
     let parts = |name: &str| name.split('/').flat_map(names::dns_subdomain).collect();
     report.name(&path.child(field), &owner[field], parts);
     report.max_bytes(path, owner, field, names::SUBDOMAIN_BYTES);
 }
 
-fn node_selection(report: &mut Report, path: &Path<'_>, owner: &Value, fields: &[&str]) {
+/// Requires exactly one of `fields` to select nodes. `false` and an empty string select none.
+fn validate_node_selection(report: &mut Report, path: &Path<'_>, owner: &Value, fields: &[&str]) {
     report.exactly_one(path, owner, fields);
-    let is_zero = |field: &&str| owner[*field] == false || owner[*field] == "";
-    if fields.iter().any(is_zero)
-        && fields.iter().all(|field| is_zero(field) || owner[*field].is_null())
+    let is_unset = |field: &&str| owner[*field] == false || owner[*field] == "";
+    if fields.iter().any(is_unset)
+        && fields.iter().all(|field| is_unset(field) || owner[*field].is_null())
     {
         report.required(path, "must select nodes");
     }

@@ -38,9 +38,9 @@ impl Rules for PriorityClass {
         let root = Path::Root;
         let value = i64_at(object, &["value"]).unwrap_or_default();
         if object::name(object).starts_with(SYSTEM_PREFIX) {
-            if let Err(why) = check_system(object, value) {
+            if let Err(error) = check_system(object, value) {
                 let detail = format!(
-                    "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system use only. error: {why}"
+                    "priority class names with '{SYSTEM_PREFIX}' prefix are reserved for system use only. error: {error}"
                 );
                 report.forbidden(&root.child("metadata").child("name"), &detail);
             }
@@ -86,17 +86,28 @@ impl Rules for PriorityClass {
     }
 }
 
+/// Why a class may not have the system prefix.
+#[derive(Debug, thiserror::Error)]
+enum SystemClassError<'a> {
+    #[error("{name} is not a known system priority class")]
+    Unknown { name: &'a str },
+    #[error("value of {name} PriorityClass must be {expected}")]
+    Value { name: &'a str, expected: i64 },
+    #[error("globalDefault of {name} PriorityClass must be false")]
+    GlobalDefault { name: &'a str },
+}
+
 /// Allows the system prefix only for the built-in classes, with their fixed values.
-fn check_system(object: &Value, value: i64) -> Result<(), String> {
+fn check_system(object: &Value, value: i64) -> Result<(), SystemClassError<'_>> {
     let name = object::name(object);
-    let Some((_, known)) = SYSTEM.iter().find(|(known, _)| *known == name) else {
-        return Err(format!("{name} is not a known system priority class"));
+    let Some(&(_, expected)) = SYSTEM.iter().find(|(system_name, _)| *system_name == name) else {
+        return Err(SystemClassError::Unknown { name });
     };
-    if value != *known {
-        return Err(format!("value of {name} PriorityClass must be {known}"));
+    if value != expected {
+        return Err(SystemClassError::Value { name, expected });
     }
     if bool_at(object, &["globalDefault"]) {
-        return Err(format!("globalDefault of {name} PriorityClass must be false"));
+        return Err(SystemClassError::GlobalDefault { name });
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use crate::defaults::absent;
 use crate::object::{bool_at, child_mut, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::table::{AGE, Column, NAME, UNSET, name, or_none, since_creation, string};
-use crate::validation::token::seconds;
+use crate::validation::token::validate_seconds;
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
@@ -46,11 +46,12 @@ impl Rules for Driver {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         let policies = ["File", "None", "ReadWriteOnceWithFSType"];
         report.one_of(&path.child("fsGroupPolicy"), &spec["fsGroupPolicy"], &policies);
         let period = "nodeAllocatableUpdatePeriodSeconds";
-        if let Some(seconds) = spec[period].as_i64().filter(|it| *it < 10) {
+        if let Some(seconds) = spec[period].as_i64().filter(|seconds| *seconds < 10) {
             report.invalid(
                 &path.child(period),
                 seconds,
@@ -60,11 +61,17 @@ impl Rules for Driver {
         for mode in items(spec, MODES) {
             report.one_of(&path.child(MODES), mode, &["Ephemeral", "Persistent"]);
         }
-        let (list, requests) = (path.child("tokenRequests"), items(spec, "tokenRequests"));
+        let list = path.child("tokenRequests");
+        let requests = items(spec, "tokenRequests");
         for (index, request) in requests.iter().enumerate() {
-            let (path, audience) = (list.index(index), text(request, "audience"));
-            seconds(report, &path.child("expirationSeconds"), &request["expirationSeconds"]);
-            if requests.iter().take(index).any(|it| text(it, "audience") == audience) {
+            let path = list.index(index);
+            let audience = text(request, "audience");
+            validate_seconds(
+                report,
+                &path.child("expirationSeconds"),
+                &request["expirationSeconds"],
+            );
+            if requests.iter().take(index).any(|earlier| text(earlier, "audience") == audience) {
                 report.duplicate(&path.child("audience"), audience);
             }
         }
@@ -107,7 +114,7 @@ impl Rules for Driver {
         let spec = &object["spec"];
         let flag = |field| Value::from(bool_at(spec, &[field]));
         let audiences: Vec<_> =
-            items(spec, "tokenRequests").iter().map(|it| text(it, "audience")).collect();
+            items(spec, "tokenRequests").iter().map(|request| text(request, "audience")).collect();
         let modes: Vec<_> = items(spec, MODES).iter().filter_map(Value::as_str).collect();
         vec![
             name(object),

@@ -42,19 +42,20 @@ impl Rules for Drivers {
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let spec = Path::Root.child("spec");
-        let (list, drivers) = (spec.child("drivers"), items(&object["spec"], "drivers"));
-        let before = old.map(|old| items(&old["spec"], "drivers")).unwrap_or_default();
+        let list = spec.child("drivers");
+        let drivers = items(&object["spec"], "drivers");
+        let old_drivers = old.map(|old| items(&old["spec"], "drivers")).unwrap_or_default();
         for (index, driver) in drivers.iter().enumerate() {
             let path = list.index(index);
-            one(report, &path, driver);
+            validate_driver(report, &path, driver);
             let is_same = |other: &&Value| other["name"] == driver["name"];
             if drivers.iter().take(index).any(|other| is_same(&other)) {
                 report.duplicate(&path.child("name"), text(driver, "name"));
             }
             // Existing attachments use this ID.
-            if let Some(before) = before.iter().find(is_same) {
-                report.immutable(&path.child("nodeID"), &driver["nodeID"], &before["nodeID"]);
-                if items(driver, "topologyKeys") != items(before, "topologyKeys") {
+            if let Some(old_driver) = old_drivers.iter().find(is_same) {
+                report.immutable(&path.child("nodeID"), &driver["nodeID"], &old_driver["nodeID"]);
+                if items(driver, "topologyKeys") != items(old_driver, "topologyKeys") {
                     report.ratcheted().invalid(&list, driver.clone(), "topologyKeys is immutable");
                 }
             }
@@ -71,7 +72,7 @@ impl Rules for Drivers {
     }
 }
 
-fn one(report: &mut Report, path: &Path<'_>, driver: &Value) {
+fn validate_driver(report: &mut Report, path: &Path<'_>, driver: &Value) {
     report.driver_name(path, driver, "name");
     report.name(&path.child("nodeID"), &driver["nodeID"], |id| {
         let reason = || format!("must be {NODE_ID_BYTES_MAX} characters or less");

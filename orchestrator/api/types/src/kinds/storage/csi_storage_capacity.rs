@@ -3,10 +3,12 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::kinds::core::persistent_volume_claim::not_negative;
+use crate::kinds::core::persistent_volume_claim::require_not_negative;
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, UNSET, name, string, text};
-use crate::validation::selector::{deprecated_node_label, label_selector, warn_of_node_label};
+use crate::validation::selector::{
+    deprecated_node_label, validate_label_selector, warn_of_node_label,
+};
 use crate::validation::{Path, Report, entries};
 use crate::{GroupResource, names};
 
@@ -30,10 +32,11 @@ impl Rules for Capacity {
             &object["storageClassName"],
             names::dns_subdomain,
         );
-        let (path, topology) = (root.child("nodeTopology"), &object["nodeTopology"]);
-        label_selector(report, &path, topology);
-        report.each(&path, topology, "matchExpressions", |report, path, it| {
-            warn_of_node_label(report, path, it, "key");
+        let path = root.child("nodeTopology");
+        let topology = &object["nodeTopology"];
+        validate_label_selector(report, &path, topology);
+        report.each(&path, topology, "matchExpressions", |report, path, expression| {
+            warn_of_node_label(report, path, expression, "key");
         });
         for (key, _) in entries(topology, "matchLabels") {
             if let Some(notice) = deprecated_node_label(key) {
@@ -41,7 +44,7 @@ impl Rules for Capacity {
             }
         }
         for field in ["capacity", "maximumVolumeSize"] {
-            not_negative(report, &root.child(field), &object[field]);
+            require_not_negative(report, &root.child(field), &object[field]);
         }
         let Some(old) = old else { return };
         for field in ["nodeTopology", "storageClassName"] {

@@ -38,7 +38,7 @@ impl Rules for StorageClass {
         let root = Path::Root;
         let lower = |name: &str| names::qualified_name(&name.to_lowercase());
         report.name(&root.child("provisioner"), &object["provisioner"], lower);
-        parameters(report, object);
+        validate_parameters(report, object);
         report.one_of(
             &root.child("reclaimPolicy"),
             &object["reclaimPolicy"],
@@ -48,7 +48,7 @@ impl Rules for StorageClass {
         report.one_of(&root.child("volumeBindingMode"), &object["volumeBindingMode"], &modes);
         report.unique(&root, object, "allowedTopologies", Some("matchLabelExpressions"));
         for (index, term) in items(object, "allowedTopologies").iter().enumerate() {
-            topology(report, &root.child("allowedTopologies").index(index), term);
+            validate_topology(report, &root.child("allowedTopologies").index(index), term);
         }
         let Some(old) = old else { return };
         forbid_updates(report, object, old, &["parameters", "provisioner", "reclaimPolicy"]);
@@ -81,17 +81,17 @@ impl Rules for StorageClass {
 }
 
 /// Validates the driver parameters of a StorageClass or a VolumeAttributesClass.
-pub(super) fn parameters(report: &mut Report, class: &Value) {
+pub(super) fn validate_parameters(report: &mut Report, class: &Value) {
     let path = Path::Root.child("parameters");
-    let all = || entries(class, "parameters");
-    if all().count() > PARAMETERS_MAX {
-        report.too_many(&path, all().count(), PARAMETERS_MAX);
+    let pairs = || entries(class, "parameters");
+    if pairs().count() > PARAMETERS_MAX {
+        report.too_many(&path, pairs().count(), PARAMETERS_MAX);
     }
-    if all().any(|(key, _)| key.is_empty()) {
+    if pairs().any(|(key, _)| key.is_empty()) {
         report.invalid(&path, "", "field can not be empty.");
     }
     let bytes: usize =
-        all().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum();
+        pairs().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum();
     if bytes > PARAMETERS_BYTES_MAX {
         report.too_long(&path, &format!("may not be more than {PARAMETERS_BYTES_MAX} bytes"));
     }
@@ -103,7 +103,7 @@ pub(super) fn forbid_updates(report: &mut Report, new: &Value, old: &Value, fiel
     }
 }
 
-fn topology(report: &mut Report, path: &Path<'_>, term: &Value) {
+fn validate_topology(report: &mut Report, path: &Path<'_>, term: &Value) {
     report.unique(path, term, "matchLabelExpressions", Some("key"));
     let list = path.child("matchLabelExpressions");
     if items(term, "matchLabelExpressions").is_empty() {

@@ -39,7 +39,8 @@ impl Rules for Attachment {
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
-        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        let path = Path::Root.child("spec");
+        let spec = &object["spec"];
         if let Some(old) = old {
             report.immutable(&path, spec, &old["spec"]);
         }
@@ -49,7 +50,8 @@ impl Rules for Attachment {
             report.required(&path.child("attacher"), "");
         }
         report.syntax(&path.child("nodeName"), &spec["nodeName"], names::dns_subdomain);
-        let (path, source) = (path.child("source"), &spec["source"]);
+        let path = path.child("source");
+        let source = &spec["source"];
         if source["inlineVolumeSpec"].is_null() && source["persistentVolumeName"].is_null() {
             report.required(&path, "must specify persistentVolumeName");
         } else if source["inlineVolumeSpec"].is_null() {
@@ -63,7 +65,8 @@ impl Rules for Attachment {
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let status = Path::Root.child("status");
         for field in ["attachError", "detachError"] {
-            let (path, error) = (status.child(field), &object["status"][field]);
+            let path = status.child(field);
+            let error = &object["status"][field];
             report.ratcheted().max_bytes(&path, error, "message", 1024);
             report.not_negative(&path.child("errorCode"), &error["errorCode"]);
         }

@@ -1,4 +1,5 @@
-//! VolumeAttributesClass: volume parameters, such as throughput, that a CSI driver can modify while the volume is in use.
+//! VolumeAttributesClass: volume parameters, such as throughput, that a CSI driver can modify while the volume is in
+//! use.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -37,7 +38,7 @@ impl Rules for AttributesClass {
         if entries(object, "parameters").next().is_none() {
             report.required(&root.child("parameters"), "must contain at least one key/value pair");
         }
-        storage_class::parameters(report, object);
+        storage_class::validate_parameters(report, object);
         let Some(old) = old else { return };
         storage_class::forbid_updates(report, object, old, &["driverName", "parameters"]);
     }

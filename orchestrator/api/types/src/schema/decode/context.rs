@@ -62,29 +62,29 @@ impl<'t> Context<'t> {
         text
     }
 
-    pub(super) fn report_field(&mut self, what: &str, name: &str) {
+    pub(super) fn report_field(&mut self, problem: &str, name: &str) {
         let mut path = self.location();
         push_name(&mut path, name);
-        self.report_path(what, &path);
+        self.report_path(problem, &path);
     }
 
     /// Records an unknown or duplicate field by its full path.
-    pub(super) fn report_path(&mut self, what: &str, path: &dyn fmt::Display) {
+    pub(super) fn report_path(&mut self, problem: &str, path: &dyn fmt::Display) {
         if self.field_errors.len() == FIELD_ERRORS_MAX {
             return;
         }
-        let complaint = format!("{what} field {}", quote(&path.to_string()));
-        if !self.field_errors.contains(&complaint) {
-            self.field_errors.push(complaint);
+        let message = format!("{problem} field {}", quote(&path.to_string()));
+        if !self.field_errors.contains(&message) {
+            self.field_errors.push(message);
         }
     }
 
     /// Records a type mismatch, unless an error is already recorded.
-    pub(super) fn mismatch(&mut self, found: &str, shape: &FieldType) {
+    pub(super) fn mismatch(&mut self, actual: &str, shape: &FieldType) {
         if self.type_error.is_some() {
             return;
         }
-        let wanted = go_type(self.tree, shape);
+        let expected = go_type(self.tree, shape);
         let mut fields = String::new();
         let mut owner = None;
         for step in &self.path {
@@ -95,9 +95,9 @@ impl<'t> Context<'t> {
         }
         self.type_error = Some(match owner {
             Some(owner) => format!(
-                "json: cannot unmarshal {found} into Go struct field {owner}.{fields} of type {wanted}"
+                "json: cannot unmarshal {actual} into Go struct field {owner}.{fields} of type {expected}"
             ),
-            None => format!("json: cannot unmarshal {found} into Go value of type {wanted}"),
+            None => format!("json: cannot unmarshal {actual} into Go value of type {expected}"),
         });
     }
 

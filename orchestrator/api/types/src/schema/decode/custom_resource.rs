@@ -1,7 +1,7 @@
 //! Decoding of custom resources, which are parsed as arbitrary JSON and then pruned.
 //!
-//! Values are kept as sent, and validation reports the invalid ones. Only `metadata` is decoded against a fixed schema, as it is for
-//! built-in kinds.
+//! Values are kept as sent, and validation reports the invalid ones. Only `metadata` is decoded against a fixed schema,
+//! as it is for built-in kinds.
 
 use std::fmt;
 
@@ -51,24 +51,25 @@ fn finish(
     let Value::Object(map) = &mut object else {
         return Err(DecodeError::Type("the body is not an object".to_owned()));
     };
-    metadata(map, &Path::Root, &mut context);
+    decode_metadata(map, &Path::Root, &mut context);
     prune_at(node, &mut object, &Path::Root, false, &mut context);
     context.finish(Some(object), validation)
 }
 
-/// Prunes unknown fields of a value. `kept` is true if the value is an item of a list that preserves unknown fields.
+/// Prunes unknown fields of a value. `keeps_unknown` is true if the value is an item of a list that preserves unknown
+/// fields.
 fn prune_at(
     node: &Node,
     value: &mut Value,
     path: &Path<'_>,
-    kept: bool,
+    keeps_unknown: bool,
     context: &mut Context<'_>,
 ) {
-    let kept = kept || node.preserves;
+    let keeps_unknown = keeps_unknown || node.preserves;
     match value {
         Value::Object(map) => {
             if node.is_resource && !matches!(path, Path::Root) {
-                metadata(map, path, context);
+                decode_metadata(map, path, context);
             }
             map.retain(|name, value| match node.field(name) {
                 _ if node.is_resource && HEAD.contains(&name.as_str()) => !value.is_null(),
@@ -77,7 +78,7 @@ fn prune_at(
                     prune_at(node, value, &path.child(name), false, context);
                     true
                 }
-                None if kept => {
+                None if keeps_unknown => {
                     settle_numbers(value);
                     true
                 }
@@ -88,22 +89,22 @@ fn prune_at(
             });
         }
         Value::Array(items) => {
-            let nothing = Node::default();
-            let node = node.items.as_deref().unwrap_or(&nothing);
+            let empty_schema = Node::default();
+            let node = node.items.as_deref().unwrap_or(&empty_schema);
             for (index, item) in items.iter_mut().enumerate() {
-                prune_at(node, item, &path.index(index), kept, context);
+                prune_at(node, item, &path.index(index), keeps_unknown, context);
             }
         }
         _ => settle_numbers(value),
     }
 }
 
-fn metadata(object: &mut Map<String, Value>, path: &Path<'_>, context: &mut Context<'_>) {
-    let Some((name, given)) = object.remove_entry("metadata") else { return };
+fn decode_metadata(object: &mut Map<String, Value>, path: &Path<'_>, context: &mut Context<'_>) {
+    let Some((name, submitted)) = object.remove_entry("metadata") else { return };
     context.path.push(Step::Key(path.child("metadata").to_string()));
-    let read = Seed { shape: Tree::built_in().root(METADATA), context }.deserialize(given);
+    let decoded = Seed { shape: Tree::built_in().root(METADATA), context }.deserialize(submitted);
     context.path.pop();
-    object.extend(read.ok().flatten().map(|metadata| (name, metadata)));
+    object.extend(decoded.ok().flatten().map(|metadata| (name, metadata)));
 }
 
 /// Deserializes arbitrary JSON and reports duplicate fields.

@@ -21,9 +21,14 @@ pub(super) enum Constraint {
     Format(Box<str>, FormatCheck),
     Pattern(Arc<Pattern>),
     Int32,
-    /// A lower bound. The `bool` is true if the bound is exclusive.
-    Minimum(f64, bool),
-    Maximum(f64, bool),
+    Minimum {
+        bound: f64,
+        is_exclusive: bool,
+    },
+    Maximum {
+        bound: f64,
+        is_exclusive: bool,
+    },
     MultipleOf(f64),
     AtLeast(SizeKind, usize),
     AtMost(SizeKind, usize),
@@ -47,7 +52,7 @@ pub(super) enum SizeKind {
 }
 
 impl SizeKind {
-    pub(super) fn of(self, value: &Value) -> Option<usize> {
+    pub(super) fn measure(self, value: &Value) -> Option<usize> {
         match (self, value) {
             (Self::Length, Value::String(text)) => Some(text.chars().count()),
             (Self::Items, Value::Array(items)) => Some(items.len()),
@@ -66,12 +71,15 @@ pub(super) fn type_of(schema: &Value) -> Option<&'static str> {
 }
 
 /// Compiles all constraints other than the type.
-pub(super) fn of(schema: &Value, patterns: &mut Patterns) -> Box<[Constraint]> {
+pub(super) fn compile(schema: &Value, patterns: &mut Patterns) -> Box<[Constraint]> {
     let keywords = schema.as_object().into_iter().flatten();
-    keywords.filter_map(|(keyword, value)| constraint(schema, keyword, value, patterns)).collect()
+    keywords
+        .filter_map(|(keyword, value)| compile_keyword(schema, keyword, value, patterns))
+        .collect()
 }
 
-fn constraint(
+/// Compiles one keyword of `schema`. Returns `None` if it is no constraint or its value is invalid.
+fn compile_keyword(
     schema: &Value,
     keyword: &str,
     value: &Value,
@@ -81,13 +89,23 @@ fn constraint(
     let names =
         |keyword| items(schema, keyword).iter().filter_map(Value::as_str).map(Box::from).collect();
     let list = value.as_array().filter(|list| !list.is_empty());
-    let mut nodes = || list.map(|list| list.iter().map(|it| Node::of(it, patterns)).collect());
+    let mut nodes = || {
+        list.map(|list| list.iter().map(|subschema| Node::compile(subschema, patterns)).collect())
+    };
     Some(match keyword {
         "enum" => Constraint::Enum(list?.iter().map(plain).collect()),
         "format" if value == "int32" && text(schema, "type") == "integer" => Constraint::Int32,
-        "format" => Constraint::Format(value.as_str()?.into(), formats::test_of(value.as_str()?)?),
-        "minimum" => Constraint::Minimum(value.as_f64()?, schema["exclusiveMinimum"] == true),
-        "maximum" => Constraint::Maximum(value.as_f64()?, schema["exclusiveMaximum"] == true),
+        "format" => {
+            Constraint::Format(value.as_str()?.into(), formats::find_check(value.as_str()?)?)
+        }
+        "minimum" => Constraint::Minimum {
+            bound: value.as_f64()?,
+            is_exclusive: schema["exclusiveMinimum"] == true,
+        },
+        "maximum" => Constraint::Maximum {
+            bound: value.as_f64()?,
+            is_exclusive: schema["exclusiveMaximum"] == true,
+        },
         "multipleOf" => Constraint::MultipleOf(value.as_f64()?),
         "minLength" => Constraint::AtLeast(SizeKind::Length, count()?),
         "maxLength" => Constraint::AtMost(SizeKind::Length, count()?),
@@ -101,7 +119,7 @@ fn constraint(
         "allOf" => Constraint::AllOf(nodes()?),
         "anyOf" => Constraint::AnyOf(nodes()?),
         "oneOf" => Constraint::OneOf(nodes()?),
-        "not" => Constraint::Not(Box::new(Node::of(value, patterns))),
+        "not" => Constraint::Not(Box::new(Node::compile(value, patterns))),
         "pattern" => Constraint::Pattern(patterns.get(value.as_str()?)),
         _ => return None,
     })

@@ -5,12 +5,14 @@ use serde_json::Value;
 use super::{Node, WEIGHT_MAX_BYTES, decoded_size};
 
 impl Node {
-    /// Applies the schema's defaults. A large default in each item of a long list could exhaust memory, so defaulting stops at the size at
-    /// which validation rejects the object.
+    /// Applies the schema's defaults. A large default in each item of a long list could exhaust memory, so defaulting
+    /// stops at the size at which validation rejects the object.
     pub(crate) fn set_defaults(&self, value: &mut Value) {
         self.fill(value, &mut 0);
     }
 
+    /// Applies the defaults to a value and everything in it. `added_bytes` is the estimated size of the defaults added
+    /// so far.
     fn fill(&self, value: &mut Value, added_bytes: &mut usize) {
         if value.is_null()
             && !self.nullable
@@ -21,7 +23,7 @@ impl Node {
         match value {
             _ if !self.has_defaults => {}
             Value::Object(map) => {
-                for (name, node) in self.defaulted.iter().map(|at| &self.properties[*at]) {
+                for (name, node) in self.defaulted.iter().map(|index| &self.properties[*index]) {
                     if *added_bytes > WEIGHT_MAX_BYTES {
                         return;
                     }
@@ -46,10 +48,13 @@ impl Node {
         }
     }
 
-    /// Clones the default if the size budget allows, and charges its size plus `place_bytes`.
-    fn charged_default(&self, place_bytes: usize, added_bytes: &mut usize) -> Option<Value> {
-        let default = self.default.as_deref().filter(|_| *added_bytes <= WEIGHT_MAX_BYTES)?;
-        *added_bytes += place_bytes + decoded_size::of_value(default).0;
+    /// Clones the default if the size budget allows, and charges its size plus `entry_bytes`.
+    fn charged_default(&self, entry_bytes: usize, added_bytes: &mut usize) -> Option<Value> {
+        if *added_bytes > WEIGHT_MAX_BYTES {
+            return None;
+        }
+        let default = self.default.as_deref()?;
+        *added_bytes += entry_bytes + decoded_size::of_value(default).bytes;
         Some(default.clone())
     }
 }

@@ -13,40 +13,40 @@ pub(super) type FormatCheck = fn(&str) -> bool;
 
 /// Reports whether Kubernetes recognizes a string format.
 pub(crate) fn is_known_format(format: &str) -> bool {
-    format == "password" || test_of(format).is_some()
+    format == "password" || find_check(format).is_some()
 }
 
 /// Looks up a format's validator. Dashes in the name are ignored.
-pub(super) fn test_of(format: &str) -> Option<FormatCheck> {
+pub(super) fn find_check(format: &str) -> Option<FormatCheck> {
     Some(match format.replace('-', "").as_str() {
         "bsonobjectid" => |text| fits(text, &"x".repeat(24)),
         "byte" => |text| STANDARD.decode(text).is_ok(),
-        "cidr" => cidr,
-        "creditcard" => credit_card,
-        "date" => date,
-        "datetime" => date_time,
-        "duration" => duration,
-        "email" => email,
+        "cidr" => is_cidr,
+        "creditcard" => is_credit_card,
+        "date" => is_date,
+        "datetime" => is_date_time,
+        "duration" => is_duration,
+        "email" => is_email,
         "hexcolor" => |text| {
             let digits = text.strip_prefix('#').unwrap_or(text);
             fits(digits, "xxx") || fits(digits, "xxxxxx")
         },
-        "hostname" => host_name,
-        "ipv4" => |text| text.contains('.') && address(text).is_some(),
+        "hostname" => is_host_name,
+        "ipv4" => |text| text.contains('.') && parse_address(text).is_some(),
         "ipv6" => |text| text.parse::<Ipv6Addr>().is_ok(),
-        "isbn" => |text| isbn10(text) || isbn13(text),
-        "isbn10" => isbn10,
-        "isbn13" => isbn13,
+        "isbn" => |text| is_isbn10(text) || is_isbn13(text),
+        "isbn10" => is_isbn10,
+        "isbn13" => is_isbn13,
         "k8slongname" => |text| names::dns_subdomain(text).is_empty(),
         "k8sshortname" => |text| names::dns_label(text).is_empty(),
-        "mac" => mac,
-        "rgbcolor" => rgb_color,
+        "mac" => is_mac,
+        "rgbcolor" => is_rgb_color,
         "ssn" => |text| fits(&text.replace(' ', "-"), "999-99-9999"),
-        "uri" => uri,
-        "uuid" => |text| uuid(text, "xxxxxxxx"),
-        "uuid3" => |text| uuid(text, "3xxxxxxx"),
-        "uuid4" => |text| uuid(text, "4xxxvxxx"),
-        "uuid5" => |text| uuid(text, "5xxxvxxx"),
+        "uri" => is_uri,
+        "uuid" => |text| is_uuid(text, "xxxxxxxx"),
+        "uuid3" => |text| is_uuid(text, "3xxxxxxx"),
+        "uuid4" => |text| is_uuid(text, "4xxxvxxx"),
+        "uuid5" => |text| is_uuid(text, "5xxxvxxx"),
         _ => return None,
     })
 }
@@ -67,152 +67,163 @@ fn is_number(text: &str) -> bool {
 }
 
 /// Validates a UUID, in which each dash is optional. `middle` is the template for the third and fourth groups.
-fn uuid(text: &str, middle: &str) -> bool {
-    let rest = text.split_at_checked(8).filter(|it| fits(it.0, "xxxxxxxx")).map(|it| it.1);
-    let group = |rest: Option<&'_ str>, form: &str| -> Option<usize> {
-        let rest = rest?;
-        let (group, behind) =
-            rest.strip_prefix('-').unwrap_or(rest).split_at_checked(form.len())?;
-        fits(group, form).then_some(behind.len())
-    };
-    let forms = ["xxxx", &middle[..4], &middle[4..], "xxxxxxxxxxxx"];
-    forms.iter().fold(rest, |rest, form| Some(&text[text.len() - group(rest, form)?..])) == Some("")
+fn is_uuid(text: &str, middle: &str) -> bool {
+    let Some((first, mut rest)) = text.split_at_checked(8) else { return false };
+    for form in ["xxxx", &middle[..4], &middle[4..], "xxxxxxxxxxxx"] {
+        match rest.strip_prefix('-').unwrap_or(rest).split_at_checked(form.len()) {
+            Some((group, tail)) if fits(group, form) => rest = tail,
+            _ => return false,
+        }
+    }
+    fits(first, "xxxxxxxx") && rest.is_empty()
 }
 
 /// Parses an IP address. Kubernetes still accepts leading zeros in IPv4 octets here.
-fn address(text: &str) -> Option<IpAddr> {
+fn parse_address(text: &str) -> Option<IpAddr> {
     if text.contains(':') {
         return text.parse().ok();
     }
-    let number = |text: &str| text.parse().ok().filter(|_| is_number(text));
+    let number = |text: &str| if is_number(text) { text.parse().ok() } else { None };
     let numbers: Vec<u8> = text.split('.').map(number).collect::<Option<_>>()?;
     Some(Ipv4Addr::from(<[u8; 4]>::try_from(numbers).ok()?).into())
 }
 
-fn cidr(text: &str) -> bool {
-    let Some((first, prefix)) = text.split_once('/').filter(|it| is_number(it.1)) else {
+fn is_cidr(text: &str) -> bool {
+    let Some((first, prefix)) = text.split_once('/').filter(|(_, prefix)| is_number(prefix)) else {
         return false;
     };
-    let bits = address(first).map(|first| if first.is_ipv4() { 32 } else { 128 });
+    let bits = parse_address(first).map(|first| if first.is_ipv4() { 32 } else { 128 });
     bits.is_some_and(|bits| prefix.parse().is_ok_and(|prefix: u8| prefix <= bits))
 }
 
-fn mac(text: &str) -> bool {
-    [(':', "xx"), ('-', "xx"), ('.', "xxxx")].into_iter().any(|(between, form)| {
-        let digits = text.split(between).count() * form.len();
-        [12, 16, 40].contains(&digits) && text.split(between).all(|group| fits(group, form))
+fn is_mac(text: &str) -> bool {
+    [(':', "xx"), ('-', "xx"), ('.', "xxxx")].into_iter().any(|(separator, form)| {
+        let digits = text.split(separator).count() * form.len();
+        [12, 16, 40].contains(&digits) && text.split(separator).all(|group| fits(group, form))
     })
 }
 
-fn host_name(text: &str) -> bool {
+fn is_host_name(text: &str) -> bool {
     let is_label = |label: &str| {
         (1..=63).contains(&label.len())
             && label.trim_matches('-') == label
-            && label.chars().all(|it| it.is_alphanumeric() || it == '-')
+            && label.chars().all(|character| character.is_alphanumeric() || character == '-')
     };
     let is_top = |(_, top): (&str, &str)| top.len() > 1 && top.chars().all(char::is_alphabetic);
     text.len() <= 255 && text.split('.').all(is_label) && text.rsplit_once('.').is_none_or(is_top)
 }
 
 /// Validates an email address: `a@b` or `Somebody <a@b>`.
-fn email(text: &str) -> bool {
+fn is_email(text: &str) -> bool {
     let text = text.trim();
     let named = text.strip_suffix('>').and_then(|text| text.rsplit_once('<'));
-    let Some((who, host)) = named.map_or(text, |it| it.1).rsplit_once('@') else { return false };
-    let is_plain = |it: char| !it.is_control() && !" ()<>[]:;@\\,\"".contains(it);
+    let Some((local_part, host)) = named.map_or(text, |(_, address)| address).rsplit_once('@')
+    else {
+        return false;
+    };
+    let is_plain =
+        |character: char| !character.is_control() && !" ()<>[]:;@\\,\"".contains(character);
     let is_dotted =
-        |text: &str| text.split('.').all(|it| !it.is_empty() && it.chars().all(is_plain));
-    let is_quoted = who.len() > 2 && who.starts_with('"') && who.ends_with('"');
-    (is_quoted || is_dotted(who)) && is_dotted(host)
+        |text: &str| text.split('.').all(|label| !label.is_empty() && label.chars().all(is_plain));
+    let is_quoted =
+        local_part.len() > 2 && local_part.starts_with('"') && local_part.ends_with('"');
+    (is_quoted || is_dotted(local_part)) && is_dotted(host)
 }
 
 /// Validates a request URI, which has a scheme or is an absolute path.
-fn uri(text: &str) -> bool {
+fn is_uri(text: &str) -> bool {
     let is_scheme = |scheme: &str| {
-        scheme.starts_with(|it: char| it.is_ascii_alphabetic())
-            && scheme.chars().all(|it| it.is_ascii_alphanumeric() || "+-.".contains(it))
+        scheme.starts_with(|first: char| first.is_ascii_alphabetic())
+            && scheme
+                .chars()
+                .all(|character| character.is_ascii_alphanumeric() || "+-.".contains(character))
     };
-    let behind_scheme = text.split_once(':').filter(|it| is_scheme(it.0)).map(|it| it.1);
-    let authority =
-        behind_scheme.and_then(|rest| rest.strip_prefix("//")?.split(['/', '?']).next());
-    let host = authority.and_then(|it| it.rsplit('@').next()).unwrap_or_default();
-    let port = host.rsplit(']').next().and_then(|it| it.rsplit_once(':')).map_or("", |it| it.1);
+    let after_scheme =
+        text.split_once(':').filter(|(scheme, _)| is_scheme(scheme)).map(|(_, rest)| rest);
+    let authority = after_scheme.and_then(|rest| rest.strip_prefix("//")?.split(['/', '?']).next());
+    let host = authority.and_then(|authority| authority.rsplit('@').next()).unwrap_or_default();
+    let port =
+        host.rsplit(']').next().and_then(|tail| tail.rsplit_once(':')).map_or("", |(_, port)| port);
     let mut escapes = text.split('?').next().unwrap_or_default().split('%').skip(1);
-    (behind_scheme.is_some() || text.starts_with('/') || text == "*")
-        && !text.contains(|it: char| it.is_ascii_control())
+    (after_scheme.is_some() || text.starts_with('/') || text == "*")
+        && !text.contains(|character: char| character.is_ascii_control())
         && !host.contains([' ', '\\', '^', '`', '{', '|', '}'])
         && (port.is_empty() || is_number(port))
         && escapes.all(|rest| rest.get(..2).is_some_and(|digits| fits(digits, "xx")))
 }
 
-fn date(text: &str) -> bool {
+fn is_date(text: &str) -> bool {
     fits(text, "9999-99-99") && text.parse::<Date>().is_ok()
 }
 
-fn date_time(text: &str) -> bool {
+fn is_date_time(text: &str) -> bool {
     let Some((day, time)) = text.split_once(['T', 't']) else { return false };
     let Some((time, mut zone)) = time.split_at_checked(8) else { return false };
     if let Some(fraction) = zone.strip_prefix('.') {
-        zone = fraction.trim_start_matches(|it: char| it.is_ascii_digit());
+        zone = fraction.trim_start_matches(|character: char| character.is_ascii_digit());
         if zone.len() == fraction.len() {
             return false;
         }
     }
-    date(day)
+    is_date(day)
         && fits(time, "99:99:99")
-        && time.split(':').zip(["23", "59", "59"]).all(|(number, most)| number <= most)
+        && time.split(':').zip(["23", "59", "59"]).all(|(number, max)| number <= max)
         && ["Z", "z", "+99:99", "-99:99"].iter().any(|form| fits(zone, form))
 }
 
 /// Accepts any string in which some number is followed by a time unit, such as `1h30m` or `22 seconds`.
-fn duration(text: &str) -> bool {
+fn is_duration(text: &str) -> bool {
     const SHORT: [&str; 11] = ["ns", "us", "µs", "μs", "ms", "s", "m", "h", "hr", "d", "w"];
     const LONG: [&str; 9] = ["nano", "micro", "milli", "sec", "min", "hour", "day", "wk", "week"];
-    let has_unit = |behind: &str| {
-        let word = behind.trim_start().split(|it: char| !it.is_alphabetic()).next();
+    let has_unit = |tail: &str| {
+        let word = tail.trim_start().split(|character: char| !character.is_alphabetic()).next();
         let word = word.unwrap_or_default().to_lowercase();
         SHORT.contains(&word.as_str()) || LONG.iter().any(|unit| word.starts_with(unit))
     };
-    text == "0" || text.split(|it: char| it.is_ascii_digit()).skip(1).any(has_unit)
+    text == "0" || text.split(|character: char| character.is_ascii_digit()).skip(1).any(has_unit)
 }
 
-fn rgb_color(text: &str) -> bool {
-    let Some(inner) = text.strip_prefix("rgb(").and_then(|it| it.strip_suffix(')')) else {
+fn is_rgb_color(text: &str) -> bool {
+    let Some(inner) = text.strip_prefix("rgb(").and_then(|rest| rest.strip_suffix(')')) else {
         return false;
     };
     let is_part =
-        |part: &str| part.trim().parse().is_ok_and(|it: u8| it.to_string() == part.trim());
+        |part: &str| part.trim().parse().is_ok_and(|level: u8| level.to_string() == part.trim());
     inner.split(',').count() == 3 && inner.split(',').all(is_part)
 }
 
 /// Extracts the digits of a number with group separators. A trailing `X` is ten.
 fn digits(text: &str) -> Vec<u32> {
-    let letters = text.chars().filter(|it| !matches!(it, ' ' | '-'));
-    let digit = |it: char| {
-        it.to_digit(10).or((it == 'X' && text.find('X') == Some(text.len() - 1)).then_some(10))
+    let characters = text.chars().filter(|character| !matches!(character, ' ' | '-'));
+    let digit = |character: char| {
+        character
+            .to_digit(10)
+            .or((character == 'X' && text.find('X') == Some(text.len() - 1)).then_some(10))
     };
-    letters.take(20).map(digit).collect::<Option<_>>().unwrap_or_default()
+    characters.take(20).map(digit).collect::<Option<_>>().unwrap_or_default()
 }
 
 #[allow(clippy::arithmetic_side_effects, reason = "a few decimal digits")]
-fn isbn10(text: &str) -> bool {
+fn is_isbn10(text: &str) -> bool {
     let digits = digits(text);
-    let sum: u32 = digits.iter().zip(1..).map(|(digit, place)| digit * place).sum();
+    let sum: u32 = digits.iter().zip(1..).map(|(digit, weight)| digit * weight).sum();
     digits.len() == 10 && sum.is_multiple_of(11)
 }
 
 #[allow(clippy::arithmetic_side_effects, reason = "a few decimal digits")]
-fn isbn13(text: &str) -> bool {
+fn is_isbn13(text: &str) -> bool {
     let digits = digits(text);
-    let sum: u32 = digits.iter().zip([1, 3].iter().cycle()).map(|(it, weight)| it * weight).sum();
+    let sum: u32 =
+        digits.iter().zip([1, 3].iter().cycle()).map(|(digit, weight)| digit * weight).sum();
     digits.len() == 13 && !digits.contains(&10) && sum.is_multiple_of(10)
 }
 
 #[allow(clippy::arithmetic_side_effects, reason = "a few decimal digits")]
-fn credit_card(text: &str) -> bool {
+fn is_credit_card(text: &str) -> bool {
     let digits = digits(text);
-    let weighed = digits.iter().rev().zip([1, 2].iter().cycle()).map(|(it, weight)| it * weight);
-    let sum: u32 = weighed.map(|it| it / 10 + it % 10).sum();
+    let weighed =
+        digits.iter().rev().zip([1, 2].iter().cycle()).map(|(digit, weight)| digit * weight);
+    let sum: u32 = weighed.map(|product| product / 10 + product % 10).sum();
     (13..=16).contains(&digits.len()) && !digits.contains(&10) && sum.is_multiple_of(10)
 }
 
@@ -220,7 +231,7 @@ fn credit_card(text: &str) -> bool {
 mod tests {
     use proptest::prelude::*;
 
-    use super::test_of;
+    use super::find_check;
 
     /// A format with its valid and invalid strings, separated by `|`.
     const CASES: [(&str, &str, &str); 21] = [
@@ -258,18 +269,18 @@ mod tests {
     #[test]
     fn formats_accept_only_valid_strings() {
         for (format, good, bad) in CASES {
-            let test = test_of(format).expect("a format");
+            let test = find_check(format).expect("a format");
             good.split('|').for_each(|text| assert!(test(text), "{text:?} is a {format}"));
             bad.split('|').for_each(|text| assert!(!test(text), "{text:?} is no {format}"));
         }
-        assert!(test_of("password").is_none() && test_of("color").is_none());
+        assert!(find_check("password").is_none() && find_check("color").is_none());
     }
 
     proptest! {
         #[test]
         fn format_validators_never_panic(text in "[0-9aäXTZ:./%@ -]{0,40}") {
             for (format, ..) in CASES {
-                test_of(format).expect("a format")(&text);
+                find_check(format).expect("a format")(&text);
             }
         }
     }

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use regex_automata::meta::Regex;
+use regex_automata::meta::{BuildError, Regex};
 
-use crate::re2::translate;
+use crate::re2::{SyntaxError, translate};
 
 /// Size limit per compiled pattern. It allows `\pL{1,253}`, which is large but occurs in practice.
 const BYTES_MAX: usize = 8 << 20;
@@ -14,7 +14,16 @@ const BYTES_MAX: usize = 8 << 20;
 #[derive(Debug)]
 pub(crate) struct Pattern {
     pub(super) text: Box<str>,
-    compiled: OnceLock<Result<Regex, String>>,
+    compiled: OnceLock<Result<Regex, PatternError>>,
+}
+
+/// Why a pattern cannot be compiled.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PatternError {
+    #[error(transparent)]
+    Translation(#[from] SyntaxError),
+    #[error("{}", summarize(.0))]
+    Build(#[source] Box<BuildError>),
 }
 
 /// The deduplicated patterns of a schema. Most occur many times.
@@ -34,22 +43,27 @@ impl Pattern {
     }
 
     /// The compiled pattern or its compile error.
-    pub(crate) fn compiled(&self) -> Result<&Regex, &str> {
-        self.compiled.get_or_init(|| compile(&self.text)).as_ref().map_err(String::as_str)
+    pub(crate) fn compiled(&self) -> Result<&Regex, &PatternError> {
+        self.compiled.get_or_init(|| compile(&self.text)).as_ref()
     }
 }
 
-/// Compiles a pattern. Inputs are short and patterns are numerous, so only the regex engine that uses the least memory is built.
-fn compile(text: &str) -> Result<Regex, String> {
+/// Compiles a pattern. Inputs are short and patterns are numerous, so only the regex engine that uses the least memory
+/// is built.
+fn compile(text: &str) -> Result<Regex, PatternError> {
     let config = Regex::config().nfa_size_limit(Some(BYTES_MAX)).auto_prefilter(false);
     let config = config.dfa(false).hybrid(false).onepass(false).backtrack(false);
-    Regex::builder().configure(config).build(&translate(text)?).map_err(|error| {
-        // The last line has the error. Earlier lines show the translated pattern.
-        let why = error.syntax_error().map(ToString::to_string);
-        let why =
-            why.as_deref().and_then(|why| why.lines().last()).unwrap_or("expression too large");
-        why.trim_start_matches("error: ").to_owned()
-    })
+    Regex::builder()
+        .configure(config)
+        .build(&translate(text)?)
+        .map_err(|error| PatternError::Build(Box::new(error)))
+}
+
+/// Returns the last line of a build error. Earlier lines show the translated pattern, which the user has not written.
+fn summarize(error: &BuildError) -> String {
+    let message = error.syntax_error().map(ToString::to_string);
+    let last_line = message.as_deref().and_then(|message| message.lines().last());
+    last_line.unwrap_or("expression too large").trim_start_matches("error: ").to_owned()
 }
 
 #[cfg(test)]
@@ -85,7 +99,8 @@ mod tests {
         for pattern in ["(", "[a", r"(a)\1", "(?=a)", "a{1001}", "[z-a]", "a\\", r"\y"] {
             assert!(compile(pattern).is_err(), "{pattern}");
         }
-        assert_eq!(compile("((a{999}){999}){999}").err().as_deref(), Some("expression too large"));
+        let error = compile("((a{999}){999}){999}").unwrap_err();
+        assert_eq!(error.to_string(), "expression too large");
     }
 
     proptest! {

@@ -1,4 +1,5 @@
-//! Runs the cases in `rules.txt`. Every rejected case also checks that a stored object with the same error is not stranded.
+//! Runs the cases in `rules.txt`. Every rejected case also checks that a stored object with the same error is not
+//! stranded.
 
 use serde_json::{Value, json};
 

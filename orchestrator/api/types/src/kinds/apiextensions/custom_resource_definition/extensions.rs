@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::schema::{is_set, must_be, resolve};
+use super::schema::{is_set, require_type, resolve};
 use crate::schema::structural::{
     EMBEDDED, INT_OR_STRING, LIST_KEYS, LIST_TYPE, MAP_TYPE, PRESERVE, RULES,
 };
@@ -13,8 +13,8 @@ use crate::validation::{Path, Report, items, text};
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// Validates one node of the structural schema. `is_correlatable` is whether a value at this node can be matched to its old value in an
-/// update.
+/// Validates one node of the structural schema. `is_correlatable` is whether a value at this node can be matched to its
+/// old value in an update.
 pub(super) fn validate(
     report: &mut Report,
     path: &Path<'_>,
@@ -43,62 +43,68 @@ pub(super) fn validate(
             report.required(&path.child("properties"), &detail);
         }
     }
-    for (keyword, of, known) in [
+    for (keyword, schema_type, supported) in [
         (MAP_TYPE, "object", &["atomic", "granular"][..]),
         (LIST_TYPE, "array", &["atomic", "set", "map"]),
     ] {
         if !schema[keyword].is_null() {
-            must_be(report, path, schema, of, &format!("if {keyword} is specified"));
-            report.one_of(&path.child(keyword), &schema[keyword], known);
+            require_type(report, path, schema, schema_type, &format!("if {keyword} is specified"));
+            report.one_of(&path.child(keyword), &schema[keyword], supported);
         }
     }
-    list(report, path, schema);
-    for (index, given) in items(schema, RULES).iter().enumerate() {
-        rule(report, &path.child(RULES).index(index), given, schema, is_correlatable);
+    validate_list_type(report, path, schema);
+    for (index, rule) in items(schema, RULES).iter().enumerate() {
+        validate_cel_rule(report, &path.child(RULES).index(index), rule, schema, is_correlatable);
     }
 }
 
-fn list(report: &mut Report, path: &Path<'_>, schema: &Value) {
-    let (kind, item, item_path) = (text(schema, LIST_TYPE), &schema["items"], path.child("items"));
-    if kind != "map" && is_set(schema, LIST_KEYS) {
+/// Checks that an array's items suit its `x-kubernetes-list-type`.
+fn validate_list_type(report: &mut Report, path: &Path<'_>, schema: &Value) {
+    let list_type = text(schema, LIST_TYPE);
+    let item = &schema["items"];
+    let item_path = path.child("items");
+    if list_type != "map" && is_set(schema, LIST_KEYS) {
         report.invalid(
             &path.child(LIST_TYPE),
-            kind,
+            list_type,
             &format!("must be map if {LIST_KEYS} is non-empty"),
         );
     }
-    if matches!(kind, "set" | "map") && is_set(item, "nullable") {
-        let detail = format!("cannot be nullable when {LIST_TYPE} is {kind}");
+    if matches!(list_type, "set" | "map") && is_set(item, "nullable") {
+        let detail = format!("cannot be nullable when {LIST_TYPE} is {list_type}");
         report.forbidden(&item_path.child("nullable"), &detail);
     }
     // By default, objects are granular and lists are atomic.
-    let non_atomic = match text(item, "type") {
-        "object" => Some(MAP_TYPE).filter(|_| item[MAP_TYPE] != "atomic"),
-        _ => Some(LIST_TYPE).filter(|_| is_set(item, LIST_TYPE) && item[LIST_TYPE] != "atomic"),
+    let (keyword, is_atomic) = match text(item, "type") {
+        "object" => (MAP_TYPE, item[MAP_TYPE] == "atomic"),
+        _ => (LIST_TYPE, !is_set(item, LIST_TYPE) || item[LIST_TYPE] == "atomic"),
     };
-    if let ("set", Some(keyword)) = (kind, non_atomic) {
+    if list_type == "set" && !is_atomic {
         let detail = format!("must be atomic as item of a list with {LIST_TYPE}=set");
         report.invalid(&item_path.child(keyword), item[keyword].clone(), &detail);
     }
-    if kind == "map" {
-        must_be(
+    if list_type == "map" {
+        require_type(
             report,
             &item_path,
             item,
             "object",
             &format!("if parent array's {LIST_TYPE} is map"),
         );
-        keys(report, path, items(schema, LIST_KEYS), item);
+        validate_list_keys(report, path, items(schema, LIST_KEYS), item);
     }
 }
 
-fn keys(report: &mut Report, path: &Path<'_>, keys: &[Value], item: &Value) {
-    let (keys_path, item_path) = (path.child(LIST_KEYS), path.child("items"));
+/// Checks that each key of a map list is a distinct scalar property that every item has.
+fn validate_list_keys(report: &mut Report, path: &Path<'_>, keys: &[Value], item: &Value) {
+    let keys_path = path.child(LIST_KEYS);
+    let item_path = path.child("items");
     if keys.is_empty() {
         report.required(&keys_path, &format!("must not be empty if {LIST_TYPE} is map"));
     }
     let required: BTreeSet<_> = items(item, "required").iter().filter_map(Value::as_str).collect();
-    let (properties, mut seen) = (item_path.child("properties"), BTreeSet::new());
+    let properties = item_path.child("properties");
+    let mut seen = BTreeSet::new();
     for name in keys.iter().filter_map(Value::as_str) {
         let Some(key) = item["properties"].get(name) else {
             return report.invalid(
@@ -110,56 +116,59 @@ fn keys(report: &mut Report, path: &Path<'_>, keys: &[Value], item: &Value) {
         if !seen.insert(name) {
             return report.invalid(&keys_path, keys, "must not contain duplicate entries");
         }
-        let (path, since) =
-            (properties.key(name), format!("this property is in {LIST_KEYS}, so it"));
+        let path = properties.key(name);
+        let prefix = format!("this property is in {LIST_KEYS}, so it");
         if matches!(text(key, "type"), "array" | "object") {
             let detail = format!("must be a scalar type if parent array's {LIST_TYPE} is map");
             report.invalid(&path.child("type"), text(key, "type"), &detail);
         }
         if !required.contains(name) && key["default"].is_null() {
-            let detail = format!("{since} must have a default or be a required property");
+            let detail = format!("{prefix} must have a default or be a required property");
             report.required(&path.child("default"), &detail);
         }
         if is_set(key, "nullable") {
-            report.forbidden(&path.child("nullable"), &format!("{since} cannot be nullable"));
+            report.forbidden(&path.child("nullable"), &format!("{prefix} cannot be nullable"));
         }
     }
 }
 
-fn rule(
+/// Validates an entry of `x-kubernetes-validations`, without compiling its expression.
+fn validate_cel_rule(
     report: &mut Report,
     path: &Path<'_>,
-    given: &Value,
+    entry: &Value,
     schema: &Value,
     is_correlatable: bool,
 ) {
-    let (rule, message) = (text(given, "rule").trim(), text(given, "message").trim());
-    let has_lines = |text: &str| text.contains(['\n', '\r']);
+    let rule = text(entry, "rule").trim();
+    let message = text(entry, "message").trim();
+    let has_line_breaks = |text: &str| text.contains(['\n', '\r']);
     if rule.is_empty() {
         report.required(&path.child("rule"), "rule is not specified");
     }
     for field in ["message", "messageExpression"] {
-        if is_set(given, field) && text(given, field).trim().is_empty() {
+        if is_set(entry, field) && text(entry, field).trim().is_empty() {
             report.invalid(
                 &path.child(field),
-                text(given, field),
+                text(entry, field),
                 "must be non-empty if specified",
             );
         }
     }
-    if has_lines(message) {
+    if has_line_breaks(message) {
         report.invalid(&path.child("message"), message, "must not contain line breaks");
-    } else if has_lines(rule) && message.is_empty() {
+    } else if has_line_breaks(rule) && message.is_empty() {
         let detail = "message must be specified if rule contains line breaks";
         report.required(&path.child("message"), detail);
     }
-    report.one_of(&path.child("reason"), &given["reason"], &REASONS);
-    if resolve(schema, text(given, "fieldPath")).is_none() {
-        report.invalid(&path.child("fieldPath"), text(given, "fieldPath"), "must be a valid path");
+    report.one_of(&path.child("reason"), &entry["reason"], &REASONS);
+    if resolve(schema, text(entry, "fieldPath")).is_none() {
+        report.invalid(&path.child("fieldPath"), text(entry, "fieldPath"), "must be a valid path");
     }
-    let mut words = rule.split(|it: char| !it.is_alphanumeric() && !"_'\"".contains(it));
-    if !words.any(|keyword| keyword == "oldSelf") {
-        if let Some(optional) = given.get("optionalOldSelf") {
+    let mut words =
+        rule.split(|character: char| !character.is_alphanumeric() && !"_'\"".contains(character));
+    if !words.any(|word| word == "oldSelf") {
+        if let Some(optional) = entry.get("optionalOldSelf") {
             let detail = "may not be set if oldSelf is not used in rule";
             report.invalid(&path.child("optionalOldSelf"), optional.clone(), detail);
         }

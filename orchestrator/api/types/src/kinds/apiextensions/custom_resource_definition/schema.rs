@@ -31,7 +31,8 @@ const UNSUPPORTED: [&str; 7] = [
     "patternProperties",
 ];
 const LOGIC: [&str; 3] = ["allOf", "anyOf", "oneOf"];
-/// Keywords that are not allowed inside `allOf`, `anyOf`, `oneOf` and `not`, each with the word that the error uses for unset.
+/// Keywords that are not allowed inside `allOf`, `anyOf`, `oneOf` and `not`, each with the word that the error uses for
+/// unset.
 const SKELETON_ONLY: [(&str, &str); 13] = [
     ("type", "empty"),
     ("title", "empty"),
@@ -47,8 +48,8 @@ const SKELETON_ONLY: [(&str, &str); 13] = [
     (MAP_TYPE, "undefined"),
     (RULES, "empty"),
 ];
-/// Root schema keywords that are forbidden with a status subresource. They could make the status depend on the rest of the object, which is
-/// validated separately.
+/// Root schema keywords that are forbidden with a status subresource. They could make the status depend on the rest of
+/// the object, which is validated separately.
 const FORBIDDEN_WITH_STATUS: [&str; 10] = [
     "allOf",
     "anyOf",
@@ -86,9 +87,17 @@ enum ObjectRoot {
     Embedded,
 }
 
+/// A schema and its path in the CRD.
+#[derive(Clone, Copy)]
+struct SchemaAt<'a> {
+    path: &'a Path<'a>,
+    schema: &'a Value,
+}
+
 const ROOT: &str = "at the root";
 
 impl Schemas {
+    /// Validates the schema of one CRD version.
     pub(super) fn validate(
         &mut self,
         report: &mut Report,
@@ -99,9 +108,10 @@ impl Schemas {
         if schema.is_null() {
             return report.required(path, "");
         }
-        root(report, path, schema, has_status);
-        named_in_skeleton(report, (path, schema), (path, schema));
-        self.skeleton(
+        validate_root(report, path, schema, has_status);
+        let root = SchemaAt { path, schema };
+        check_declared_in_skeleton(report, root, root);
+        self.validate_skeleton(
             report,
             path,
             schema,
@@ -109,86 +119,100 @@ impl Schemas {
         );
     }
 
-    fn skeleton(
+    /// Validates a node that declares a field or an item, and all nodes below it. Its default is checked last, and only
+    /// if they are valid.
+    fn validate_skeleton(
         &mut self,
         report: &mut Report,
         path: &Path<'_>,
         schema: &Value,
-        place: SchemaPosition,
+        position: SchemaPosition,
     ) {
-        let before = report.count();
-        if before >= CAUSES_MAX {
+        let errors_before = report.count();
+        if errors_before >= CAUSES_MAX {
             return;
         }
-        self.anywhere(report, path, schema);
-        types(report, path, schema, place);
-        extensions::validate(report, path, schema, place.is_correlatable);
+        self.validate_keywords(report, path, schema);
+        validate_type(report, path, schema, position);
+        extensions::validate(report, path, schema, position.is_correlatable);
         // Allow both ways of spelling out int-or-string.
-        let either = json!([{"type": "integer"}, {"type": "string"}]);
-        each_alternative(path, schema, &mut |path, nested| match path {
-            Path::Index(Path::Child(_, "anyOf"), _) if schema["anyOf"] == either => {}
-            Path::Index(Path::Child(_, "allOf"), 0) if nested["anyOf"] == either => {
+        let int_or_string = json!([{"type": "integer"}, {"type": "string"}]);
+        for_each_alternative(path, schema, &mut |path, nested| match path {
+            Path::Index(Path::Child(_, "anyOf"), _) if schema["anyOf"] == int_or_string => {}
+            Path::Index(Path::Child(_, "allOf"), 0) if nested["anyOf"] == int_or_string => {
                 let mut rest = nested.clone();
                 rest["anyOf"] = json!([]);
-                self.nested(report, path, &rest);
+                self.validate_nested(report, path, &rest);
             }
-            _ => self.nested(report, path, nested),
+            _ => self.validate_nested(report, path, nested),
         });
-        let field = SchemaPosition { name: "for specified object fields", ..place };
-        for (name, below) in entries(schema, "properties") {
+        let field_position = SchemaPosition { name: "for specified object fields", ..position };
+        for (name, child) in entries(schema, "properties") {
             let in_head = match HEAD.contains(&name) {
-                true if place.name == ROOT => Some(ObjectRoot::Own),
+                true if position.name == ROOT => Some(ObjectRoot::Own),
                 true if schema[EMBEDDED] == true => Some(ObjectRoot::Embedded),
-                _ => place.in_head,
+                _ => position.in_head,
             };
-            self.skeleton(
+            self.validate_skeleton(
                 report,
                 &path.child("properties").key(name),
-                below,
-                SchemaPosition { in_head, ..field },
+                child,
+                SchemaPosition { in_head, ..field_position },
             );
         }
-        if let below @ Value::Object(_) = &schema["additionalProperties"] {
-            self.skeleton(report, &path.child("additionalProperties"), below, field);
+        if let child @ Value::Object(_) = &schema["additionalProperties"] {
+            self.validate_skeleton(
+                report,
+                &path.child("additionalProperties"),
+                child,
+                field_position,
+            );
         }
-        if let below @ Value::Object(_) = &schema["items"] {
-            let is_correlatable = place.is_correlatable && schema[LIST_TYPE] == "map";
-            let item =
-                SchemaPosition { name: "for specified array items", is_correlatable, ..place };
-            self.skeleton(report, &path.child("items"), below, item);
+        if let child @ Value::Object(_) = &schema["items"] {
+            let is_correlatable = position.is_correlatable && schema[LIST_TYPE] == "map";
+            let item_position =
+                SchemaPosition { name: "for specified array items", is_correlatable, ..position };
+            self.validate_skeleton(report, &path.child("items"), child, item_position);
         }
-        if report.count() == before && self.pattern_bytes <= PATTERNS_BYTES {
-            self.default_value(report, &path.child("default"), schema, place);
+        if report.count() == errors_before && self.pattern_bytes <= PATTERNS_BYTES {
+            self.validate_default(report, &path.child("default"), schema, position);
         }
     }
 
-    fn nested(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value) {
+    /// Validates a node inside `allOf`, `anyOf`, `oneOf` or `not`, which may constrain values but not declare them.
+    fn validate_nested(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value) {
         if report.count() >= CAUSES_MAX {
             return;
         }
-        self.anywhere(report, path, schema);
-        for (keyword, wanted) in SKELETON_ONLY {
-            if is_set(schema, keyword) || wanted == "undefined" && !schema[keyword].is_null() {
-                report
-                    .forbidden(&path.child(keyword), &format!("must be {wanted} to be structural"));
+        self.validate_keywords(report, path, schema);
+        for (keyword, unset_word) in SKELETON_ONLY {
+            if is_set(schema, keyword) || unset_word == "undefined" && !schema[keyword].is_null() {
+                report.forbidden(
+                    &path.child(keyword),
+                    &format!("must be {unset_word} to be structural"),
+                );
             }
         }
-        each_alternative(path, schema, &mut |path, schema| self.nested(report, path, schema));
+        for_each_alternative(path, schema, &mut |path, schema| {
+            self.validate_nested(report, path, schema);
+        });
         let properties = path.child("properties");
-        for (name, below) in entries(schema, "properties") {
+        for (name, child) in entries(schema, "properties") {
             if name == "metadata" {
                 report
                     .forbidden(&properties.key(name), "must not be specified in a nested context");
             }
-            self.nested(report, &properties.key(name), below);
+            self.validate_nested(report, &properties.key(name), child);
         }
         if schema["items"].is_object() {
-            self.nested(report, &path.child("items"), &schema["items"]);
+            self.validate_nested(report, &path.child("items"), &schema["items"]);
         }
     }
 
-    fn anywhere(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value) {
-        let is_present = |it: &&str| is_set(schema, it) || *it == "$ref" && schema[it] == "";
+    /// Applies the rules that hold for every node of a schema.
+    fn validate_keywords(&mut self, report: &mut Report, path: &Path<'_>, schema: &Value) {
+        let is_present =
+            |keyword: &&str| is_set(schema, keyword) || *keyword == "$ref" && schema[keyword] == "";
         for keyword in UNSUPPORTED.into_iter().filter(is_present) {
             report.forbidden(&path.child(keyword), &format!("{keyword} is not supported"));
         }
@@ -206,28 +230,29 @@ impl Schemas {
             report.forbidden(&path.child("uniqueItems"), detail);
         }
         if is_set(schema, "properties")
-            && schema.get("additionalProperties").is_some_and(|it| *it != true)
+            && schema.get("additionalProperties").is_some_and(|additional| *additional != true)
         {
             let detail = "additionalProperties and properties are mutual exclusive";
             report.forbidden(&path.child("additionalProperties"), detail);
         }
-        if let Some(text) =
-            schema["pattern"].as_str().filter(|_| self.pattern_bytes <= PATTERNS_BYTES)
+        if self.pattern_bytes <= PATTERNS_BYTES
+            && let Some(text) = schema["pattern"].as_str()
         {
-            self.pattern(report, &path.child("pattern"), text);
+            self.validate_pattern(report, &path.child("pattern"), text);
         }
     }
 
-    fn pattern(&mut self, report: &mut Report, path: &Path<'_>, text: &str) {
+    /// Compiles a `pattern`, and charges its memory to the CRD's limit.
+    fn validate_pattern(&mut self, report: &mut Report, path: &Path<'_>, text: &str) {
         let pattern = self.patterns.get(text);
         let is_new = !pattern.is_compiled();
         match pattern.compiled() {
             Ok(regex) if is_new => self.pattern_bytes += regex.memory_usage(),
             Ok(_) => {}
-            Err(why) => {
+            Err(error) => {
                 // The pattern may have hit the size limit, which costs as much time as compiling a large one.
                 self.pattern_bytes += PATTERNS_BYTES / 4;
-                let detail = format!("must be a valid regular expression, but isn't: {why}");
+                let detail = format!("must be a valid regular expression, but isn't: {error}");
                 return report.invalid(path, text, &detail);
             }
         }
@@ -237,22 +262,22 @@ impl Schemas {
     }
 
     /// Checks that a default is valid and has no fields that would be pruned.
-    fn default_value(
+    fn validate_default(
         &mut self,
         report: &mut Report,
         path: &Path<'_>,
         schema: &Value,
-        place: SchemaPosition,
+        position: SchemaPosition,
     ) {
         let Some(default) = schema.get("default").map(plain) else { return };
-        if place.in_head == Some(ObjectRoot::Own) {
+        if position.in_head == Some(ObjectRoot::Own) {
             return report
                 .forbidden(path, "must not be set in top-level apiVersion, kind or metadata");
         }
-        let node = Node::of(schema, &mut self.patterns);
+        let node = Node::compile(schema, &mut self.patterns);
         let mut pruned = default.clone();
         prune(&node, &mut pruned);
-        if pruned != default && place.in_head.is_none() {
+        if pruned != default && position.in_head.is_none() {
             return report.invalid(path, default, "must not have unknown fields");
         }
         node.validate(report, path, &default, None);
@@ -270,8 +295,12 @@ pub(super) fn resolve<'a>(mut schema: &'a Value, mut path: &str) -> Option<&'a V
                 rest.split_at(rest.find(['.', '[']).unwrap_or(rest.len()))
             }
         };
-        let others = schema.get("additionalProperties").filter(|it| it.is_object());
-        schema = schema["properties"].get(name).or(others).filter(|_| !name.is_empty())?;
+        let additional =
+            schema.get("additionalProperties").filter(|additional| additional.is_object());
+        if name.is_empty() {
+            return None;
+        }
+        schema = schema["properties"].get(name).or(additional)?;
     }
     Some(schema)
 }
@@ -287,36 +316,39 @@ pub(super) fn is_set(schema: &Value, keyword: &str) -> bool {
     }
 }
 
-/// Requires a schema to have the given type.
-pub(super) fn must_be(
+/// Requires a schema to have the given type. `context` ends the error message.
+pub(super) fn require_type(
     report: &mut Report,
     path: &Path<'_>,
     schema: &Value,
-    wanted: &str,
-    why: &str,
+    expected: &str,
+    context: &str,
 ) {
-    let (path, detail) = (path.child("type"), format!("must be {wanted} {why}"));
+    let path = path.child("type");
+    let detail = format!("must be {expected} {context}");
     match text(schema, "type") {
         "" => report.required(&path, detail.trim_end()),
-        found if found == wanted => {}
-        found => report.invalid(&path, found, detail.trim_end()),
+        actual if actual == expected => {}
+        actual => report.invalid(&path, actual, detail.trim_end()),
     }
 }
 
-fn each_alternative(path: &Path<'_>, schema: &Value, take: &mut dyn FnMut(&Path<'_>, &Value)) {
+fn for_each_alternative(path: &Path<'_>, schema: &Value, visit: &mut dyn FnMut(&Path<'_>, &Value)) {
     for keyword in LOGIC {
         for (index, nested) in items(schema, keyword).iter().enumerate() {
-            take(&path.child(keyword).index(index), nested);
+            visit(&path.child(keyword).index(index), nested);
         }
     }
     if let Some(nested) = schema.get("not") {
-        take(&path.child("not"), nested);
+        visit(&path.child("not"), nested);
     }
 }
 
-fn root(report: &mut Report, path: &Path<'_>, schema: &Value, has_status: bool) {
+/// Applies the rules that hold only at the root of a schema, including the limits on what it may specify for
+/// `metadata`.
+fn validate_root(report: &mut Report, path: &Path<'_>, schema: &Value, has_status: bool) {
     if is_set(schema, "type") {
-        must_be(report, path, schema, "object", ROOT);
+        require_type(report, path, schema, "object", ROOT);
     }
     if is_set(schema, "nullable") {
         report.forbidden(&path.child("nullable"), "nullable cannot be true at the root");
@@ -331,10 +363,11 @@ fn root(report: &mut Report, path: &Path<'_>, schema: &Value, has_status: bool) 
         report.forbidden(&path.child(keyword), detail);
     }
     let metadata = &schema["properties"]["metadata"];
-    let words = metadata.as_object().into_iter().flat_map(|words| words.keys());
-    let mut words =
-        words.filter(|it| !["type", "properties", "default", "example"].contains(&it.as_str()));
-    if words.any(|keyword| is_set(metadata, keyword))
+    let keywords = metadata.as_object().into_iter().flat_map(|keywords| keywords.keys());
+    let mut keywords = keywords.filter(|keyword| {
+        !["type", "properties", "default", "example"].contains(&keyword.as_str())
+    });
+    if keywords.any(|keyword| is_set(metadata, keyword))
         || entries(metadata, "properties")
             .any(|(name, _)| !["name", "generateName"].contains(&name))
     {
@@ -343,56 +376,67 @@ fn root(report: &mut Report, path: &Path<'_>, schema: &Value, has_status: bool) 
     }
 }
 
-fn types(report: &mut Report, path: &Path<'_>, schema: &Value, place: SchemaPosition) {
+/// Requires a node to declare a valid type, unless an extension makes that optional.
+fn validate_type(report: &mut Report, path: &Path<'_>, schema: &Value, position: SchemaPosition) {
     let is_embedded = is_set(schema, EMBEDDED);
     if is_embedded {
-        must_be(report, path, schema, "object", &format!("if {EMBEDDED} is true"));
-        if place.in_head.is_some() {
+        require_type(report, path, schema, "object", &format!("if {EMBEDDED} is true"));
+        if position.in_head.is_some() {
             report.forbidden(&path.child(EMBEDDED), "must not be used inside of resource meta");
         }
     } else if is_set(schema, "type") {
         report.one_of(&path.child("type"), &schema["type"], &TYPES);
     } else if !is_set(schema, INT_OR_STRING) && !is_set(schema, PRESERVE) {
-        report.required(&path.child("type"), &format!("must not be empty {}", place.name));
+        report.required(&path.child("type"), &format!("must not be empty {}", position.name));
     }
     if schema["type"] == "array" && schema["items"].is_null() {
         report.required(&path.child("items"), "must be specified");
     }
-    if is_embedded || place.name == ROOT {
-        for (name, wanted) in HEAD.into_iter().zip(["string", "string", "object"]) {
-            if let Some(below) = schema["properties"].get(name) {
-                must_be(report, &path.child("properties").key(name), below, wanted, "");
+    if is_embedded || position.name == ROOT {
+        for (name, expected) in HEAD.into_iter().zip(["string", "string", "object"]) {
+            if let Some(child) = schema["properties"].get(name) {
+                require_type(report, &path.child("properties").key(name), child, expected, "");
             }
         }
     }
 }
 
-/// Checks that fields used in the root's `allOf`, `anyOf`, `oneOf` and `not` are also declared outside them. As in Kubernetes, these
-/// keywords are not checked at deeper levels.
-fn named_in_skeleton(
-    report: &mut Report,
-    (path, skeleton): (&Path<'_>, &Value),
-    (from, schema): (&Path<'_>, &Value),
-) {
+/// Checks that fields used in the root's `allOf`, `anyOf`, `oneOf` and `not` are also declared outside them. As in
+/// Kubernetes, these keywords are not checked at deeper levels.
+fn check_declared_in_skeleton(report: &mut Report, skeleton: SchemaAt<'_>, usage: SchemaAt<'_>) {
     if report.count() >= CAUSES_MAX {
         return;
     }
-    if skeleton.is_null() {
-        return report.required(path, &format!("because it is defined in {from}"));
+    if skeleton.schema.is_null() {
+        return report.required(skeleton.path, &format!("because it is defined in {}", usage.path));
     }
-    each_alternative(from, schema, &mut |from, nested| {
-        named_in_skeleton(report, (path, skeleton), (from, nested));
+    for_each_alternative(usage.path, usage.schema, &mut |path, schema| {
+        check_declared_in_skeleton(report, skeleton, SchemaAt { path, schema });
     });
-    if std::ptr::eq(skeleton, schema) {
+    // At the root both are the same node, whose own fields need no check.
+    if std::ptr::eq(skeleton.schema, usage.schema) {
         return;
     }
-    let (properties, from_properties) = (path.child("properties"), from.child("properties"));
-    for (name, nested) in entries(schema, "properties") {
-        let below = (&properties.key(name), &skeleton["properties"][name]);
-        named_in_skeleton(report, below, (&from_properties.key(name), nested));
+    let skeleton_properties = skeleton.path.child("properties");
+    let usage_properties = usage.path.child("properties");
+    for (name, schema) in entries(usage.schema, "properties") {
+        let declared = SchemaAt {
+            path: &skeleton_properties.key(name),
+            schema: &skeleton.schema["properties"][name],
+        };
+        check_declared_in_skeleton(
+            report,
+            declared,
+            SchemaAt { path: &usage_properties.key(name), schema },
+        );
     }
-    if let Some(nested) = schema.get("items") {
-        let below = (&path.child("items"), &skeleton["items"]);
-        named_in_skeleton(report, below, (&from.child("items"), nested));
+    if let Some(schema) = usage.schema.get("items") {
+        let declared =
+            SchemaAt { path: &skeleton.path.child("items"), schema: &skeleton.schema["items"] };
+        check_declared_in_skeleton(
+            report,
+            declared,
+            SchemaAt { path: &usage.path.child("items"), schema },
+        );
     }
 }

@@ -10,7 +10,7 @@ use crate::crd::schema_of;
 use crate::kinds::admissionregistration::matching;
 use crate::kinds::certificates::pem;
 use crate::object::{self, list_at};
-use crate::schema::structural::is_bounded;
+use crate::schema::structural::check_bounds;
 use crate::validation::{Path, Report, items, text};
 use crate::{kinds, names, table};
 
@@ -24,44 +24,47 @@ const WARNING_BYTES: usize = 256;
 const PATH_NAMES_MAX: usize = 32;
 
 pub(super) fn validate(report: &mut Report, crd: &Value, old: Option<&Value>) {
-    let (spec, path) = (&crd["spec"], Path::Root.child("spec"));
-    if !is_bounded(report, crd) {
+    let spec = &crd["spec"];
+    let path = Path::Root.child("spec");
+    if !check_bounds(report, crd) {
         return;
     }
-    approval(report, crd, old);
+    validate_approval(report, crd, old);
     // An unchanged spec is not revalidated, so that a CRD's finalizers can always be removed.
     if old.is_some_and(|old| old["spec"] == *spec) {
         return;
     }
     match old {
-        Some(old) => immutable(report, &path, spec, old),
-        None => name(report, crd),
+        Some(old) => validate_immutable(report, &path, spec, old),
+        None => validate_name(report, crd),
     }
-    group(report, &path.child("group"), text(spec, "group"));
-    required_enum(report, &path.child("scope"), &spec["scope"], &["Cluster", "Namespaced"]);
-    let (names_path, names) = (path.child("names"), &spec["names"]);
+    validate_group(report, &path.child("group"), text(spec, "group"));
+    require_enum(report, &path.child("scope"), &spec["scope"], &["Cluster", "Namespaced"]);
+    let names_path = path.child("names");
+    let names = &spec["names"];
     for field in ["plural", "singular", "kind", "listKind"] {
         if text(names, field).is_empty() {
             report.required(&names_path.child(field), "");
         }
     }
-    kind_names(report, &names_path, names);
+    validate_kind_names(report, &names_path, names);
     if spec["preserveUnknownFields"] == true {
         let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
         report.invalid(&path.child("preserveUnknownFields"), true, detail);
     }
-    versions(report, &path.child("versions"), items(spec, "versions"));
-    conversion(report, &path.child("conversion"), &spec["conversion"]);
+    validate_versions(report, &path.child("versions"), items(spec, "versions"));
+    validate_conversion(report, &path.child("conversion"), &spec["conversion"]);
     if let Some(old) = old {
-        ca_bundle(report, crd, old);
+        validate_ca_bundle(report, crd, old);
     }
-    stored_versions(report, crd);
+    validate_stored_versions(report, crd);
 }
 
 /// Validates the CRD names that are set.
-pub(super) fn kind_names(report: &mut Report, path: &Path<'_>, given: &Value) {
+pub(super) fn validate_kind_names(report: &mut Report, path: &Path<'_>, crd_names: &Value) {
     for field in ["plural", "singular", "kind", "listKind"] {
-        let (path, name) = (path.child(field), text(given, field));
+        let path = path.child(field);
+        let name = text(crd_names, field);
         if name.is_empty() {
             continue;
         }
@@ -71,19 +74,20 @@ pub(super) fn kind_names(report: &mut Report, path: &Path<'_>, given: &Value) {
             report.reasons(&path, name, names::kind(name));
         }
     }
-    if !text(given, "kind").is_empty() && given["kind"] == given["listKind"] {
+    if !text(crd_names, "kind").is_empty() && crd_names["kind"] == crd_names["listKind"] {
         let detail = "kind and listKind may not be the same";
-        report.invalid(&path.child("listKind"), text(given, "kind"), detail);
+        report.invalid(&path.child("listKind"), text(crd_names, "kind"), detail);
     }
     for field in ["shortNames", "categories"] {
-        for (index, name) in items(given, field).iter().enumerate() {
+        for (index, name) in items(crd_names, field).iter().enumerate() {
             report.syntax(&path.child(field).index(index), name, names::dns_1035_label);
         }
     }
 }
 
-fn name(report: &mut Report, crd: &Value) {
-    let (name, spec) = (object::name(crd), &crd["spec"]);
+fn validate_name(report: &mut Report, crd: &Value) {
+    let name = object::name(crd);
+    let spec = &crd["spec"];
     if !name.is_empty()
         && name != format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group"))
     {
@@ -92,18 +96,23 @@ fn name(report: &mut Report, crd: &Value) {
     }
 }
 
-fn immutable(report: &mut Report, path: &Path<'_>, spec: &Value, old: &Value) {
-    let (before, names) = (&old["spec"], path.child("names"));
-    report.immutable(&path.child("group"), &spec["group"], &before["group"]);
-    report.immutable(&names.child("plural"), &spec["names"]["plural"], &before["names"]["plural"]);
+fn validate_immutable(report: &mut Report, path: &Path<'_>, spec: &Value, old: &Value) {
+    let old_spec = &old["spec"];
+    let names = path.child("names");
+    report.immutable(&path.child("group"), &spec["group"], &old_spec["group"]);
+    report.immutable(
+        &names.child("plural"),
+        &spec["names"]["plural"],
+        &old_spec["names"]["plural"],
+    );
     // Before the CRD is established it has no objects, so a conflicting kind can still be renamed.
     if table::condition(old, "Established") == Some(true) {
-        report.immutable(&path.child("scope"), &spec["scope"], &before["scope"]);
-        report.immutable(&names.child("kind"), &spec["names"]["kind"], &before["names"]["kind"]);
+        report.immutable(&path.child("scope"), &spec["scope"], &old_spec["scope"]);
+        report.immutable(&names.child("kind"), &spec["names"]["kind"], &old_spec["names"]["kind"]);
     }
 }
 
-fn group(report: &mut Report, path: &Path<'_>, group: &str) {
+fn validate_group(report: &mut Report, path: &Path<'_>, group: &str) {
     if group.is_empty() {
         return report.required(path, "");
     }
@@ -115,48 +124,54 @@ fn group(report: &mut Report, path: &Path<'_>, group: &str) {
     }
 }
 
-fn approval(report: &mut Report, crd: &Value, old: Option<&Value>) {
+/// Requires the approval annotation on a CRD in one of Kubernetes' own groups, unless an update leaves it unchanged.
+fn validate_approval(report: &mut Report, crd: &Value, old: Option<&Value>) {
     let group = format!(".{}", text(&crd["spec"], "group"));
-    let approved = object::annotation(crd, APPROVAL);
-    if ![".k8s.io", ".kubernetes.io"].iter().any(|own| group.ends_with(own))
-        || old.is_some_and(|old| object::annotation(old, APPROVAL) == approved)
+    let approval = object::annotation(crd, APPROVAL);
+    if ![".k8s.io", ".kubernetes.io"].iter().any(|suffix| group.ends_with(suffix))
+        || old.is_some_and(|old| object::annotation(old, APPROVAL) == approval)
     {
         return;
     }
     let metadata = Path::Root.child("metadata");
     let annotations = metadata.child("annotations");
     let detail = format!("protected groups must have approval annotation {APPROVAL:?}");
-    match approved.unwrap_or_default() {
+    match approval.unwrap_or_default() {
         "" => report.required(&annotations.key(APPROVAL), &detail),
-        approved if approved.starts_with("unapproved") => {}
-        approved
-            if approved
+        approval if approval.starts_with("unapproved") => {}
+        approval
+            if approval
                 .split_once("://")
-                .is_some_and(|it| !it.0.is_empty() && !it.1.is_empty()) => {}
-        approved => {
+                .is_some_and(|(scheme, rest)| !scheme.is_empty() && !rest.is_empty()) => {}
+        approval => {
             let detail =
                 format!("{detail} with either a URL or a reason starting with \"unapproved\"");
-            report.invalid(&annotations.key(APPROVAL), approved, &detail);
+            report.invalid(&annotations.key(APPROVAL), approval, &detail);
         }
     }
 }
 
-fn versions(report: &mut Report, path: &Path<'_>, versions: &[Value]) {
+fn validate_versions(report: &mut Report, path: &Path<'_>, versions: &[Value]) {
     if versions.len() > VERSIONS_MAX {
         return report.too_many(path, versions.len(), VERSIONS_MAX);
     }
-    let all: Vec<&str> = versions.iter().map(|version| text(version, "name")).collect();
-    if all.iter().collect::<BTreeSet<_>>().len() < all.len() {
-        report.invalid(path, all.clone(), "must contain unique version names");
+    let version_names: Vec<&str> = versions.iter().map(|version| text(version, "name")).collect();
+    if version_names.iter().collect::<BTreeSet<_>>().len() < version_names.len() {
+        report.invalid(path, version_names.clone(), "must contain unique version names");
     }
     if versions.iter().filter(|version| version["storage"] == true).count() != 1 {
-        report.invalid(path, all, "must have exactly one version marked as storage version");
+        report.invalid(
+            path,
+            version_names,
+            "must have exactly one version marked as storage version",
+        );
     }
     let mut schemas = Schemas::default();
     for (index, version) in versions.iter().enumerate() {
-        let (path, schema) = (path.index(index), schema_of(version));
+        let path = path.index(index);
+        let schema = schema_of(version);
         report.syntax(&path.child("name"), &version["name"], names::dns_1035_label);
-        warning(report, &path.child("deprecationWarning"), version);
+        validate_deprecation_warning(report, &path.child("deprecationWarning"), version);
         let has_status = version["subresources"]["status"].is_object();
         schemas.validate(
             report,
@@ -164,17 +179,17 @@ fn versions(report: &mut Report, path: &Path<'_>, versions: &[Value]) {
             schema,
             has_status,
         );
-        if let Some(given) = version["subresources"].get("scale") {
-            scale(report, &path.child("subresources").child("scale"), given);
+        if let Some(scale) = version["subresources"].get("scale") {
+            validate_scale(report, &path.child("subresources").child("scale"), scale);
         }
-        for (index, given) in items(version, "additionalPrinterColumns").iter().enumerate() {
-            column(report, &path.child("additionalPrinterColumns").index(index), given);
+        for (index, column) in items(version, "additionalPrinterColumns").iter().enumerate() {
+            validate_column(report, &path.child("additionalPrinterColumns").index(index), column);
         }
-        selectable(report, &path.child("selectableFields"), version);
+        validate_selectable_fields(report, &path.child("selectableFields"), version);
     }
 }
 
-fn warning(report: &mut Report, path: &Path<'_>, version: &Value) {
+fn validate_deprecation_warning(report: &mut Report, path: &Path<'_>, version: &Value) {
     let Some(warning) = version["deprecationWarning"].as_str() else { return };
     let detail = match warning.len() {
         _ if version["deprecated"] != true => "can only be set for deprecated versions".to_owned(),
@@ -188,33 +203,36 @@ fn warning(report: &mut Report, path: &Path<'_>, version: &Value) {
     report.invalid(path, warning, &detail);
 }
 
-fn scale(report: &mut Report, path: &Path<'_>, scale: &Value) {
-    for (field, parts, under) in [
+/// Validates the JSON paths of the scale subresource.
+fn validate_scale(report: &mut Report, path: &Path<'_>, scale: &Value) {
+    for (field, prefixes, description) in [
         ("specReplicasPath", &[".spec."][..], ".spec"),
         ("statusReplicasPath", &[".status."], ".status"),
         ("labelSelectorPath", &[".spec.", ".status."], "either .spec or .status"),
     ] {
-        let (path, given) = (path.child(field), text(scale, field));
-        if given.is_empty() {
+        let path = path.child(field);
+        let json_path = text(scale, field);
+        if json_path.is_empty() {
             if field != "labelSelectorPath" {
                 report.required(&path, "");
             }
-        } else if !parts.iter().any(|part| given.starts_with(part)) {
-            report.invalid(&path, given, &format!("should be a json path under {under}"));
-        } else if given.matches('.').count() > PATH_NAMES_MAX {
-            report.too_many(&path, given.matches('.').count(), PATH_NAMES_MAX);
+        } else if !prefixes.iter().any(|prefix| json_path.starts_with(prefix)) {
+            report.invalid(&path, json_path, &format!("should be a json path under {description}"));
+        } else if json_path.matches('.').count() > PATH_NAMES_MAX {
+            report.too_many(&path, json_path.matches('.').count(), PATH_NAMES_MAX);
         }
     }
 }
 
-fn column(report: &mut Report, path: &Path<'_>, column: &Value) {
+/// Validates an entry of `additionalPrinterColumns`.
+fn validate_column(report: &mut Report, path: &Path<'_>, column: &Value) {
     report.name(&path.child("name"), &column["name"], |_| Vec::new());
-    for (field, known) in [("type", &TYPES[..]), ("format", &FORMATS)] {
-        let detail = format!("must be one of {}", known.join(","));
+    for (field, supported) in [("type", &TYPES[..]), ("format", &FORMATS)] {
+        let detail = format!("must be one of {}", supported.join(","));
         match text(column, field) {
             "" if field == "type" => report.required(&path.child(field), &detail),
-            given if given.is_empty() || known.contains(&given) => {}
-            given => report.invalid(&path.child(field), given, &detail),
+            value if value.is_empty() || supported.contains(&value) => {}
+            value => report.invalid(&path.child(field), value, &detail),
         }
     }
     report.name(&path.child("jsonPath"), &column["jsonPath"], |path| {
@@ -223,61 +241,75 @@ fn column(report: &mut Report, path: &Path<'_>, column: &Value) {
     });
 }
 
-fn selectable(report: &mut Report, path: &Path<'_>, version: &Value) {
-    let (fields, mut seen) = (items(version, "selectableFields"), BTreeSet::new());
+/// Requires each selectable field to be a distinct string, boolean or integer in the version's schema.
+fn validate_selectable_fields(report: &mut Report, path: &Path<'_>, version: &Value) {
+    let fields = items(version, "selectableFields");
+    let mut seen = BTreeSet::new();
     if fields.len() > SELECTABLE_MAX {
         return report.too_many(path, fields.len(), SELECTABLE_MAX);
     }
     for (index, field) in fields.iter().enumerate() {
-        let (path, given) = (path.index(index), text(field, "jsonPath"));
+        let path = path.index(index);
+        let json_path = text(field, "jsonPath");
         let path = path.child("jsonPath");
-        match resolve(schema_of(version), given).map(|schema| text(schema, "type")) {
-            _ if given.is_empty() => report.required(&path, ""),
-            _ if given.split('.').nth(1) == Some("metadata") => {
-                report.invalid(&path, given, "must not point to fields in metadata");
+        match resolve(schema_of(version), json_path).map(|schema| text(schema, "type")) {
+            _ if json_path.is_empty() => report.required(&path, ""),
+            _ if json_path.split('.').nth(1) == Some("metadata") => {
+                report.invalid(&path, json_path, "must not point to fields in metadata");
             }
-            _ if given.contains('[') => {
-                report.invalid(&path, given, "is an invalid path: array notation is not allowed");
+            _ if json_path.contains('[') => {
+                report.invalid(
+                    &path,
+                    json_path,
+                    "is an invalid path: array notation is not allowed",
+                );
             }
             None => {
-                report.invalid(&path, given, "is an invalid path: does not refer to a valid field");
+                report.invalid(
+                    &path,
+                    json_path,
+                    "is an invalid path: does not refer to a valid field",
+                );
             }
-            Some("string" | "boolean" | "integer") if seen.insert(given) => {}
-            Some("string" | "boolean" | "integer") => report.duplicate(&path, given),
+            Some("string" | "boolean" | "integer") if seen.insert(json_path) => {}
+            Some("string" | "boolean" | "integer") => report.duplicate(&path, json_path),
             Some(_) => {
                 let detail = "must point to a field of type string, boolean or integer";
-                report.invalid(&path, given, detail);
+                report.invalid(&path, json_path, detail);
             }
         }
     }
 }
 
-fn conversion(report: &mut Report, path: &Path<'_>, conversion: &Value) {
-    required_enum(report, &path.child("strategy"), &conversion["strategy"], &["None", "Webhook"]);
-    let (path, webhook) = (path.child("webhook"), &conversion["webhook"]);
-    let reviews = items(webhook, "conversionReviewVersions");
+fn validate_conversion(report: &mut Report, path: &Path<'_>, conversion: &Value) {
+    require_enum(report, &path.child("strategy"), &conversion["strategy"], &["None", "Webhook"]);
+    let path = path.child("webhook");
+    let webhook = &conversion["webhook"];
+    let review_versions = items(webhook, "conversionReviewVersions");
     if conversion["strategy"] != "Webhook" {
-        if !webhook["clientConfig"].is_null() || !reviews.is_empty() {
+        if !webhook["clientConfig"].is_null() || !review_versions.is_empty() {
             report.forbidden(&path, "should not be set when strategy is not set to Webhook");
         }
         return;
     }
-    matching::client_config(report, &path, webhook);
-    let (path, mut seen) = (path.child("conversionReviewVersions"), BTreeSet::new());
-    for (index, review) in reviews.iter().enumerate() {
-        report.syntax(&path.index(index), review, names::dns_1035_label);
-        if !seen.insert(review.as_str()) {
-            report.invalid(&path.index(index), review.clone(), "duplicate version");
+    matching::validate_client_config(report, &path, webhook);
+    let path = path.child("conversionReviewVersions");
+    let mut seen = BTreeSet::new();
+    for (index, version) in review_versions.iter().enumerate() {
+        report.syntax(&path.index(index), version, names::dns_1035_label);
+        if !seen.insert(version.as_str()) {
+            report.invalid(&path.index(index), version.clone(), "duplicate version");
         }
     }
-    if reviews.is_empty() {
+    if review_versions.is_empty() {
         report.required(&path, "");
-    } else if !reviews.iter().any(|review| review == "v1" || review == "v1beta1") {
-        report.invalid(&path, reviews, "must include at least one of v1, v1beta1");
+    } else if !review_versions.iter().any(|version| version == "v1" || version == "v1beta1") {
+        report.invalid(&path, review_versions, "must include at least one of v1, v1beta1");
     }
 }
 
-fn stored_versions(report: &mut Report, crd: &Value) {
+/// Requires every version in `status.storedVersions` to remain in the spec.
+fn validate_stored_versions(report: &mut Report, crd: &Value) {
     let status = Path::Root.child("status");
     let versions = list_at(crd, &["spec", "versions"]);
     if list_at(crd, &["status", "storedVersions"]).is_empty()
@@ -302,7 +334,7 @@ fn stored_versions(report: &mut Report, crd: &Value) {
 }
 
 /// Requires a string that is one of `supported`.
-fn required_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported: &[&str]) {
+fn require_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported: &[&str]) {
     if value.as_str().is_none_or(str::is_empty) {
         report.required(path, "");
     } else {
@@ -310,8 +342,9 @@ fn required_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported:
     }
 }
 
-/// Rejects an update that replaces a valid CA bundle with an invalid one. A new CRD may have a placeholder, which a CA injector replaces.
-fn ca_bundle(report: &mut Report, new: &Value, old: &Value) {
+/// Rejects an update that replaces a valid CA bundle with an invalid one. A new CRD may have a placeholder, which a CA
+/// injector replaces.
+fn validate_ca_bundle(report: &mut Report, new: &Value, old: &Value) {
     let is_usable = |crd: &Value| {
         let bundle = text(&crd["spec"]["conversion"]["webhook"]["clientConfig"], "caBundle");
         bundle.is_empty() || pem::is_encoded_bundle(bundle)

@@ -5,20 +5,26 @@ use serde_json::Value;
 use super::source_field;
 use super::v1::REST;
 use crate::object::annotation;
-use crate::validation::selector::label_selector;
+use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, items, text};
 use crate::{names, quantity};
 
-pub(super) fn autoscaler(report: &mut Report, object: &Value) {
-    if let Some(rest) = annotation(object, REST) {
+pub(super) fn validate_autoscaler(report: &mut Report, object: &Value) {
+    if let Some(v2_fields) = annotation(object, REST) {
         let detail = "must keep the value set by the server, and is allowed only in autoscaling/v1";
-        report.invalid(&Path::Root.child("metadata").child("annotations").key(REST), rest, detail);
+        report.invalid(
+            &Path::Root.child("metadata").child("annotations").key(REST),
+            v2_fields,
+            detail,
+        );
     }
-    let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+    let path = Path::Root.child("spec");
+    let spec = &object["spec"];
     let target = &spec["scaleTargetRef"];
-    reference(report, &path.child("scaleTargetRef"), target);
+    validate_reference(report, &path.child("scaleTargetRef"), target);
     let version = text(target, "apiVersion");
-    if target["kind"] != "ReplicationController" && version.find('/').is_none_or(|at| at == 0) {
+    if target["kind"] != "ReplicationController" && version.find('/').is_none_or(|slash| slash == 0)
+    {
         report.invalid(
             &path.child("scaleTargetRef.apiVersion"),
             version,
@@ -26,34 +32,35 @@ pub(super) fn autoscaler(report: &mut Report, object: &Value) {
         );
     }
     report.positive(&path.child("minReplicas"), &spec["minReplicas"]);
-    let has_own_source =
+    let works_without_pods =
         |metric: &Value| metric["type"] == "Object" || metric["type"] == "External";
-    if spec["minReplicas"] == 0 && !items(spec, "metrics").iter().any(has_own_source) {
+    if spec["minReplicas"] == 0 && !items(spec, "metrics").iter().any(works_without_pods) {
         let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
         report.forbidden(&path.child("metrics"), detail);
     }
-    let most = spec["maxReplicas"].as_i64().unwrap_or_default();
-    if Some(most) < spec["minReplicas"].as_i64() {
+    let max_replicas = spec["maxReplicas"].as_i64().unwrap_or_default();
+    if Some(max_replicas) < spec["minReplicas"].as_i64() {
         let detail = "must be greater than or equal to `minReplicas`";
-        report.invalid(&path.child("maxReplicas"), most, detail);
+        report.invalid(&path.child("maxReplicas"), max_replicas, detail);
     }
-    for (index, it) in items(spec, "metrics").iter().enumerate() {
-        metric(report, &path.child("metrics").index(index), it);
+    for (index, metric) in items(spec, "metrics").iter().enumerate() {
+        validate_metric(report, &path.child("metrics").index(index), metric);
     }
     for direction in ["scaleUp", "scaleDown"] {
-        if let Some(it) = spec["behavior"].get(direction) {
-            rules(report, &path.child("behavior").child(direction), it);
+        if let Some(rules) = spec["behavior"].get(direction) {
+            validate_scaling_rules(report, &path.child("behavior").child(direction), rules);
         }
     }
 }
 
-fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
+/// Validates an entry of `spec.metrics`, which must have the one source that its type names.
+fn validate_metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
     let Some(field) = source_field(metric) else {
         if text(metric, "type").is_empty() {
             report.required(&path.child("type"), "must specify a metric source type");
         }
-        let known = ["ContainerResource", "External", "Object", "Pods", "Resource"];
-        return report.not_supported(&path.child("type"), &metric["type"], &known);
+        let supported = ["ContainerResource", "External", "Object", "Pods", "Resource"];
+        return report.not_supported(&path.child("type"), &metric["type"], &supported);
     };
     let Some(source) = metric.get(field) else { return report.required(&path.child(field), "") };
     for other in ["resource", "containerResource", "pods", "object", "external"] {
@@ -63,12 +70,12 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
     }
     let path = path.child(field);
     if matches!(field, "pods" | "object" | "external") {
-        return custom_metric(report, &path, field, source);
+        return validate_custom_metric(report, &path, field, source);
     }
     report.required_one_of(&path.child("name"), &source["name"], &["cpu", "memory"]);
     if field == "containerResource" {
         if !text(source, "name").is_empty() {
-            crate::validation::resources::container_name(
+            crate::validation::resources::validate_container_name(
                 report,
                 &path.child("name"),
                 text(source, "name"),
@@ -76,8 +83,9 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
         }
         report.name(&path.child("container"), &source["container"], names::dns_label);
     }
-    let (path, target) = (path.child("target"), &source["target"]);
-    metric_target(report, &path, target, &["AverageValue", "Utilization", "Value"]);
+    let path = path.child("target");
+    let target = &source["target"];
+    validate_metric_target(report, &path, target, &["AverageValue", "Utilization", "Value"]);
     match (target["averageUtilization"].is_null(), target["averageValue"].is_null()) {
         (true, true) => report.required(
             &path.child("averageUtilization"),
@@ -92,21 +100,27 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
 }
 
 /// Validates a custom or external metric. Its names become URL path segments.
-fn custom_metric(report: &mut Report, path: &Path<'_>, field: &str, source: &Value) {
-    let (within, metric) = (path.child("metric"), &source["metric"]);
-    report.name(&within.child("name"), &metric["name"], names::path_segment);
-    label_selector(report, &within.child("selector"), &metric["selector"]);
+fn validate_custom_metric(report: &mut Report, path: &Path<'_>, field: &str, source: &Value) {
+    let metric_path = path.child("metric");
+    let metric = &source["metric"];
+    report.name(&metric_path.child("name"), &metric["name"], names::path_segment);
+    validate_label_selector(report, &metric_path.child("selector"), &metric["selector"]);
     if field == "object" {
-        reference(report, &path.child("describedObject"), &source["describedObject"]);
+        validate_reference(report, &path.child("describedObject"), &source["describedObject"]);
     }
-    let (path, target) = (path.child("target"), &source["target"]);
-    let known: &[&str] =
+    let path = path.child("target");
+    let target = &source["target"];
+    let target_types: &[&str] =
         if field == "pods" { &["AverageValue"] } else { &["AverageValue", "Value"] };
-    metric_target(report, &path, target, known);
+    validate_metric_target(report, &path, target, target_types);
     let has_no_value = target["value"].is_null() && target["averageValue"].is_null();
-    let wanted = if target["type"] == "Value" && !has_no_value { "value" } else { "averageValue" };
-    if target[wanted].is_null() {
-        report.required(&path.child(wanted), &format!("must specify a positive target {wanted}"));
+    let required_field =
+        if target["type"] == "Value" && !has_no_value { "value" } else { "averageValue" };
+    if target[required_field].is_null() {
+        report.required(
+            &path.child(required_field),
+            &format!("must specify a positive target {required_field}"),
+        );
     }
     if field == "external" && !target["value"].is_null() && !target["averageValue"].is_null() {
         report.forbidden(
@@ -116,7 +130,7 @@ fn custom_metric(report: &mut Report, path: &Path<'_>, field: &str, source: &Val
     }
 }
 
-fn reference(report: &mut Report, path: &Path<'_>, reference: &Value) {
+fn validate_reference(report: &mut Report, path: &Path<'_>, reference: &Value) {
     for field in ["kind", "name"] {
         report.name(&path.child(field), &reference[field], names::path_segment);
     }
@@ -126,7 +140,7 @@ fn reference(report: &mut Report, path: &Path<'_>, reference: &Value) {
     }
 }
 
-fn metric_target(report: &mut Report, path: &Path<'_>, target: &Value, types: &[&str]) {
+fn validate_metric_target(report: &mut Report, path: &Path<'_>, target: &Value, types: &[&str]) {
     let kind = text(target, "type");
     if kind.is_empty() {
         report.required(&path.child("type"), "must specify a metric target type");
@@ -136,44 +150,46 @@ fn metric_target(report: &mut Report, path: &Path<'_>, target: &Value, types: &[
     }
     report.positive(&path.child("averageUtilization"), &target["averageUtilization"]);
     for field in ["value", "averageValue"] {
-        amount(report, path, target, field);
+        require_positive_quantity(report, path, target, field);
     }
 }
 
-fn amount(report: &mut Report, path: &Path<'_>, target: &Value, field: &str) {
-    if quantity::of(&target[field]).is_some_and(|it| it.is_zero() || it.is_negative()) {
+fn require_positive_quantity(report: &mut Report, path: &Path<'_>, target: &Value, field: &str) {
+    if quantity::of(&target[field]).is_some_and(|amount| amount.is_zero() || amount.is_negative()) {
         report.invalid(&path.child(field), target[field].clone(), "must be positive");
     }
 }
 
-fn rules(report: &mut Report, path: &Path<'_>, rules: &Value) {
-    between(report, path, rules, "stabilizationWindowSeconds", [0, 3600]);
+/// Validates `behavior.scaleUp` or `behavior.scaleDown`.
+fn validate_scaling_rules(report: &mut Report, path: &Path<'_>, rules: &Value) {
+    require_between(report, path, rules, "stabilizationWindowSeconds", [0, 3600]);
     report.one_of(&path.child("selectPolicy"), &rules["selectPolicy"], &["Disabled", "Max", "Min"]);
     if quantity::of(&rules["tolerance"]).is_some_and(quantity::Quantity::is_negative) {
         let detail = "must be greater than or equal to 0";
         report.invalid(&path.child("tolerance"), rules["tolerance"].clone(), detail);
     }
-    let (list, policies) = (path.child("policies"), items(rules, "policies"));
+    let list = path.child("policies");
+    let policies = items(rules, "policies");
     if policies.is_empty() {
         report.required(&list, "must specify at least one policy");
     }
     for (index, policy) in policies.iter().enumerate() {
         let path = list.index(index);
         report.one_of(&path.child("type"), &text(policy, "type").into(), &["Percent", "Pods"]);
-        between(report, &path, policy, "value", [1, i32::MAX.into()]);
-        between(report, &path, policy, "periodSeconds", [1, 1800]);
+        require_between(report, &path, policy, "value", [1, i32::MAX.into()]);
+        require_between(report, &path, policy, "periodSeconds", [1, 1800]);
     }
 }
 
-fn between(
+fn require_between(
     report: &mut Report,
     path: &Path<'_>,
     owner: &Value,
     field: &str,
-    [least, most]: [i64; 2],
+    [min, max]: [i64; 2],
 ) {
     let number = owner[field].as_i64().unwrap_or_default();
-    if !(least..=most).contains(&number) {
-        report.invalid(&path.child(field), number, &format!("must be between {least} and {most}"));
+    if !(min..=max).contains(&number) {
+        report.invalid(&path.child(field), number, &format!("must be between {min} and {max}"));
     }
 }

@@ -1,16 +1,18 @@
 //! Cron schedule parser and evaluator for CronJobs: five crontab fields in a time zone.
 //!
-//! If both the day of the month and the day of the week are restricted, either may match. As in Kubernetes, `*/2` counts as a restriction;
-//! existing cron crates treat it differently.
+//! If both the day of the month and the day of the week are restricted, either may match. As in Kubernetes, `*/2`
+//! counts as a restriction; existing cron crates treat it differently.
 //!
-//! Across daylight saving transitions, a run at a fixed hour happens exactly once: at the first occurrence of a repeated time, or delayed
-//! by the length of the gap for a skipped time. Schedules that cover every hour keep their interval.
+//! Across daylight saving transitions, a run at a fixed hour happens exactly once: at the first occurrence of a
+//! repeated time, or delayed by the length of the gap for a skipped time. Schedules that cover every hour keep their
+//! interval.
 
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, ToSpan as _};
 
-/// Number of days to search for a schedule's next match. If there is none, it never matches: 29 February is at most eight years away.
+/// Number of days to search for a schedule's next match. If there is none, it never matches: 29 February is at most
+/// eight years away.
 const HORIZON_DAYS: usize = 8 * 366 + 1;
 const EVERY_HOUR: u64 = (1 << 24) - 1;
 
@@ -89,8 +91,10 @@ impl Schedule {
         let zone = zone.map_or(Some(TimeZone::UTC), named_zone).ok_or(ScheduleError::Zone)?;
         if let Some(period) = text.strip_prefix("@every ") {
             let seconds = period.parse::<SignedDuration>().map_or(0, |period| period.as_secs());
-            let is_whole = seconds > 0 && seconds % 60 == 0;
-            return is_whole.then_some(Self(Rule::Every { seconds })).ok_or(ScheduleError::Period);
+            let is_whole_minutes = seconds > 0 && seconds % 60 == 0;
+            return is_whole_minutes
+                .then_some(Self(Rule::Every { seconds }))
+                .ok_or(ScheduleError::Period);
         }
         let text = match text.trim() {
             "@yearly" | "@annually" => "0 0 1 1 *",
@@ -157,15 +161,15 @@ impl Calendar {
         let dates = self.zone.to_datetime(time).date().series(direction.days());
         dates
             .take(HORIZON_DAYS)
-            .filter(|date| self.names(*date))
+            .filter(|date| self.matches_date(*date))
             .filter_map(|date| self.times(date))
     }
 
-    fn names(&self, date: Date) -> bool {
+    fn matches_date(&self, date: Date) -> bool {
         let day = self.days.has(date.day());
         let weekday = self.weekdays.has(date.weekday().to_sunday_zero_offset());
-        let both = self.days.unrestricted || self.weekdays.unrestricted;
-        self.months.has(date.month()) && if both { day && weekday } else { day || weekday }
+        let needs_both = self.days.unrestricted || self.weekdays.unrestricted;
+        self.months.has(date.month()) && if needs_both { day && weekday } else { day || weekday }
     }
 
     /// A day's scheduled times in seconds since the epoch, unordered.
@@ -202,35 +206,35 @@ impl Values {
 impl Field {
     fn read(&self, text: &str) -> Result<Values, ScheduleError> {
         let Self { what, least, most, .. } = *self;
-        text.split(',').try_fold(Values::default(), |all, part| {
-            let wrong = || ScheduleError::Field { what, text: part.to_owned(), least, most };
-            let some = self.part(part).ok_or_else(wrong)?;
+        text.split(',').try_fold(Values::default(), |values, part| {
+            let error = || ScheduleError::Field { what, text: part.to_owned(), least, most };
+            let parsed = self.parse_part(part).ok_or_else(error)?;
             Ok(Values {
-                bits: all.bits | some.bits,
-                unrestricted: all.unrestricted || some.unrestricted,
+                bits: values.bits | parsed.bits,
+                unrestricted: values.unrestricted || parsed.unrestricted,
             })
         })
     }
 
     /// Parses `*`, `5` or `1-5`, with an optional step such as `/2`.
-    fn part(&self, text: &str) -> Option<Values> {
+    fn parse_part(&self, text: &str) -> Option<Values> {
         let (range, step) = match text.split_once('/') {
             Some((range, step)) => (range, Some(step.parse().ok().filter(|step| *step > 0)?)),
             None => (text, None),
         };
         let is_star = matches!(range, "*" | "?");
         let (first, last) = match range.split_once('-') {
-            Some((first, last)) => (self.value(first)?, self.value(last)?),
+            Some((first, last)) => (self.parse_value(first)?, self.parse_value(last)?),
             None if is_star => (self.least, self.most),
-            None if step.is_some() => (self.value(range)?, self.most),
-            None => (self.value(range)?, self.value(range)?),
+            None if step.is_some() => (self.parse_value(range)?, self.most),
+            None => (self.parse_value(range)?, self.parse_value(range)?),
         };
         let step: usize = step.unwrap_or(1);
         let bits = (first..=last).step_by(step).fold(0, |bits, value| bits | 1 << value);
         (bits != 0).then_some(Values { bits, unrestricted: is_star && step == 1 })
     }
 
-    fn value(&self, text: &str) -> Option<u8> {
+    fn parse_value(&self, text: &str) -> Option<u8> {
         let mut words = self.words.split_whitespace().zip(self.least..);
         let word = words.find(|(word, _)| word.eq_ignore_ascii_case(text));
         let value = word.map(|(_, value)| value).or_else(|| text.parse().ok())?;

@@ -15,7 +15,10 @@ impl Indexes {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut set = Self::default();
-        for part in text.split(',').filter(|_| !text.is_empty()) {
+        if text.is_empty() {
+            return Some(set);
+        }
+        for part in text.split(',') {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
             let run = first.parse().ok()?..last.parse::<u32>().ok()?.checked_add(1)?;
             if run.is_empty() || run.start < set.end() {
@@ -39,8 +42,8 @@ impl Indexes {
 
     #[must_use]
     pub fn contains(&self, index: u32) -> bool {
-        let place = self.runs.partition_point(|run| run.end <= index);
-        self.runs.get(place).is_some_and(|run| run.start <= index)
+        let position = self.runs.partition_point(|run| run.end <= index);
+        self.runs.get(position).is_some_and(|run| run.start <= index)
     }
 
     pub fn insert(&mut self, index: u32) {
@@ -74,15 +77,16 @@ impl Indexes {
         let from = self.runs.partition_point(|run| run.end < new.start);
         let to = self.runs.partition_point(|run| run.start <= new.end);
         let touched = self.runs[from..to].iter();
-        let joined = touched.fold(new, |all, run| all.start.min(run.start)..all.end.max(run.end));
+        let joined =
+            touched.fold(new, |joined, run| joined.start.min(run.start)..joined.end.max(run.end));
         self.runs.splice(from..to, [joined]);
     }
 }
 
 impl fmt::Display for Indexes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, run) in self.runs.iter().enumerate() {
-            write!(f, "{}{}", if place == 0 { "" } else { "," }, run.start)?;
+        for (position, run) in self.runs.iter().enumerate() {
+            write!(f, "{}{}", if position == 0 { "" } else { "," }, run.start)?;
             match run.len() {
                 0 | 1 => {}
                 2 => write!(f, ",{}", run.end.saturating_sub(1))?,

@@ -10,61 +10,67 @@ use crate::time::time_of;
 use crate::validation::{Path, Report, text};
 
 const STATUS: Path<'static> = Path::Child(&Path::Root, "status");
-/// For each Job outcome, the interim condition and the final one. The final condition is valid only together with the interim one.
+/// For each Job outcome, the interim condition and the final one. The final condition is valid only together with the
+/// interim one.
 const OUTCOMES: [[&str; 2]; 2] = [["SuccessCriteriaMet", "Complete"], ["FailureTarget", "Failed"]];
 
-pub(super) fn update(report: &mut Report, job: &Value, old: &Value) {
-    conditions(report, job, old);
-    counts(report, job, old);
-    times(report, job, old);
-    indexes(report, &job["status"], &job["spec"]);
+pub(super) fn validate_update(report: &mut Report, job: &Value, old: &Value) {
+    validate_conditions(report, job, old);
+    validate_counts(report, job, old);
+    validate_times(report, job, old);
+    validate_indexes(report, &job["status"], &job["spec"]);
 }
 
-fn holds(job: &Value, kind: &str) -> bool {
+fn has_condition(job: &Value, kind: &str) -> bool {
     condition(job, kind) == Some(true)
 }
 
 fn is_finished(job: &Value) -> bool {
-    holds(job, "Complete") || holds(job, "Failed")
+    has_condition(job, "Complete") || has_condition(job, "Failed")
 }
 
-fn conditions(report: &mut Report, job: &Value, old: &Value) {
+fn validate_conditions(report: &mut Report, job: &Value, old: &Value) {
     let path = STATUS.child("conditions");
-    if OUTCOMES.iter().all(|kinds| kinds.iter().any(|kind| holds(job, kind))) {
+    if OUTCOMES.iter().all(|kinds| kinds.iter().any(|kind| has_condition(job, kind))) {
         report.invalid(&path, "", "a Job cannot both succeed and fail");
     }
     for [interim, last] in OUTCOMES {
-        if holds(job, last) && !holds(job, interim) {
+        if has_condition(job, last) && !has_condition(job, interim) {
             report.invalid(&path, last, &format!("requires the condition {interim}=True"));
         }
     }
-    for kind in OUTCOMES.into_iter().flatten().filter(|it| holds(old, it) && !holds(job, it)) {
+    for kind in OUTCOMES
+        .into_iter()
+        .flatten()
+        .filter(|kind| has_condition(old, kind) && !has_condition(job, kind))
+    {
         report.invalid(&path, kind, "cannot be disabled once it is true");
     }
 }
 
-fn counts(report: &mut Report, job: &Value, old: &Value) {
+/// Validates the pod counts and `uncountedTerminatedPods`. Only an elastic indexed Job may lower `succeeded`.
+fn validate_counts(report: &mut Report, job: &Value, old: &Value) {
     let count = |job: &Value, field: &str| job["status"][field].as_i64().unwrap_or_default();
     let spec = &job["spec"];
     let is_elastic =
         spec["completionMode"] == "Indexed" && spec["completions"] == spec["parallelism"];
-    let fell = |field| count(job, field) < count(old, field);
-    let remains = |field| is_finished(job) && count(job, field) > 0;
+    let has_decreased = |field| count(job, field) < count(old, field);
+    let is_left_over = |field| is_finished(job) && count(job, field) > 0;
     let exceeds_active =
         !job["status"]["ready"].is_null() && count(job, "ready") > count(job, "active");
     for (field, is_wrong, detail) in [
-        ("failed", fell("failed"), "cannot decrease"),
-        ("succeeded", fell("succeeded") && !is_elastic, "cannot decrease"),
-        ("active", remains("active"), "must be 0 for a finished Job"),
-        ("terminating", remains("terminating"), "must be 0 for a finished Job"),
+        ("failed", has_decreased("failed"), "cannot decrease"),
+        ("succeeded", has_decreased("succeeded") && !is_elastic, "cannot decrease"),
+        ("active", is_left_over("active"), "must be 0 for a finished Job"),
+        ("terminating", is_left_over("terminating"), "must be 0 for a finished Job"),
         ("ready", exceeds_active, "cannot be greater than status.active"),
     ] {
         if is_wrong {
             report.invalid(&STATUS.child(field), count(job, field), detail);
         }
     }
-    let (path, uncounted) =
-        (STATUS.child("uncountedTerminatedPods"), &job["status"]["uncountedTerminatedPods"]);
+    let path = STATUS.child("uncountedTerminatedPods");
+    let uncounted = &job["status"]["uncountedTerminatedPods"];
     let mut uids = BTreeSet::new();
     for list in ["succeeded", "failed"] {
         report.each(&path, uncounted, list, |report, path, uid| {
@@ -80,20 +86,24 @@ fn counts(report: &mut Report, job: &Value, old: &Value) {
     }
 }
 
-fn times(report: &mut Report, job: &Value, old: &Value) {
-    let (start, end) = (&job["status"]["startTime"], &job["status"]["completionTime"]);
-    let (path, before) = (STATUS.child("startTime"), &old["status"]["startTime"]);
+/// Validates `startTime` and `completionTime` against the conditions and the stored values.
+fn validate_times(report: &mut Report, job: &Value, old: &Value) {
+    let start = &job["status"]["startTime"];
+    let end = &job["status"]["completionTime"];
+    let path = STATUS.child("startTime");
+    let old_time = &old["status"]["startTime"];
     let is_suspended = job["spec"]["suspend"] == true;
     let never_starts = is_suspended && job["spec"]["completions"] == 0;
     if start.is_null() && is_finished(job) && !never_starts {
         report.required(&path, "for a finished Job");
     }
-    let resumes = holds(old, "Suspended") && !holds(job, "Suspended");
-    if !before.is_null() && !is_suspended && !resumes {
-        report.immutable(&path, start, before);
+    let resumes = has_condition(old, "Suspended") && !has_condition(job, "Suspended");
+    if !old_time.is_null() && !is_suspended && !resumes {
+        report.immutable(&path, start, old_time);
     }
-    let (path, before) = (STATUS.child("completionTime"), &old["status"]["completionTime"]);
-    match (time_of(end), holds(job, "Complete")) {
+    let path = STATUS.child("completionTime");
+    let old_time = &old["status"]["completionTime"];
+    match (time_of(end), has_condition(job, "Complete")) {
         (None, true) => report.required(&path, "for a complete Job"),
         (Some(_), false) => {
             report.invalid(&path, end.clone(), "requires the condition Complete=True");
@@ -101,12 +111,13 @@ fn times(report: &mut Report, job: &Value, old: &Value) {
         (time, true) if time < time_of(start) => {
             report.invalid(&path, end.clone(), "must be equal to or after `startTime`");
         }
-        (_, true) if !before.is_null() => report.immutable(&path, end, before),
+        (_, true) if !old_time.is_null() => report.immutable(&path, end, old_time),
         _ => {}
     }
 }
 
-fn indexes(report: &mut Report, status: &Value, spec: &Value) {
+/// Validates `completedIndexes` and `failedIndexes`.
+fn validate_indexes(report: &mut Report, status: &Value, spec: &Value) {
     let completions = spec["completions"].as_i64().unwrap_or(i64::MAX);
     let mut reject = |field: &str, detail: &str| {
         report.invalid(&STATUS.child(field), text(status, field), detail);

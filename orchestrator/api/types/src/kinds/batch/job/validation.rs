@@ -34,34 +34,37 @@ const IMMUTABLE: [&str; 6] = [
     "managedBy",
 ];
 
-pub(super) fn job(report: &mut Report, job: &Value, old: Option<&Value>) {
-    let (path, job_spec) = (Path::Root.child("spec"), at(job, &["spec"]));
+pub(super) fn validate_job(report: &mut Report, job: &Value, old: Option<&Value>) {
+    let path = Path::Root.child("spec");
+    let job_spec = at(job, &["spec"]);
     let selector =
-        workload::selector(report, &path.child("selector"), "job", &job_spec["selector"]);
+        workload::validate_selector(report, &path.child("selector"), "job", &job_spec["selector"]);
     let is_generated = job_spec["selector"]["matchLabels"][UID] == object::uid(job);
     if !bool_at(job_spec, &["manualSelector"]) && !is_generated {
         let detail = "`selector` not auto-generated";
         report.invalid(&path.child("selector"), job_spec["selector"].clone(), detail);
     }
     if !bool_at(job_spec, &["manualSelector"]) && !job_spec["selector"].is_null() {
-        let selector = selector.as_ref().filter(|_| is_generated);
-        generated_labels(report.ratcheted(), job, old, selector);
+        let selector = if is_generated { selector.as_ref() } else { None };
+        validate_generated_labels(report.ratcheted(), job, old, selector);
     }
     if is_indexed(job_spec) {
         let end = i64_at(job_spec, &["completions"]).unwrap_or_default();
-        workload::numbered_hosts(report, object::name(job), end);
+        workload::validate_numbered_hosts(report, object::name(job), end);
     }
-    spec(report, &path, selector.as_ref(), job_spec);
+    validate_spec(report, &path, selector.as_ref(), job_spec);
 }
 
-/// Checks that a Job without `manualSelector` keeps the values of its generated labels, and that its selector needs no other labels.
-fn generated_labels(
+/// Checks that a Job without `manualSelector` keeps the values of its generated labels, and that its selector needs no
+/// other labels.
+fn validate_generated_labels(
     report: &mut Report,
     job: &Value,
     old: Option<&Value>,
     selector: Option<&LabelSelector>,
 ) {
-    let (name, uid) = (object::name(job), object::uid(job));
+    let name = object::name(job);
+    let uid = object::uid(job);
     let expected = json!({"metadata": {"labels": {
         "controller-uid": uid, UID: uid, "job-name": name, "batch.kubernetes.io/job-name": name,
     }}});
@@ -89,10 +92,12 @@ fn generated_labels(
     }
 }
 
-fn managed_by(report: &mut Report, path: &Path<'_>, controller: &Value) {
+fn validate_managed_by(report: &mut Report, path: &Path<'_>, controller: &Value) {
     let Some(name) = controller.as_str() else { return };
     report.name(path, controller, |name| {
-        let is_allowed = |it: char| it.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(it);
+        let is_allowed = |character: char| {
+            character.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(character)
+        };
         match name.split_once('/') {
             Some((domain, rest)) if !rest.is_empty() && rest.chars().all(is_allowed) => {
                 names::dns_subdomain(domain)
@@ -106,13 +111,13 @@ fn managed_by(report: &mut Report, path: &Path<'_>, controller: &Value) {
 }
 
 /// Validates an enum. An earlier release stored an empty value in Job templates, which means the default.
-fn optional_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported: &[&str]) {
+fn validate_optional_enum(report: &mut Report, path: &Path<'_>, value: &Value, supported: &[&str]) {
     let report = if value == "" { report.ratcheted() } else { report };
     report.one_of(path, value, supported);
 }
 
 /// Validates a defaulted Job spec at any path.
-pub(crate) fn spec(
+pub(crate) fn validate_spec(
     report: &mut Report,
     path: &Path<'_>,
     selector: Option<&LabelSelector>,
@@ -124,27 +129,29 @@ pub(crate) fn spec(
     if !spec["scheduling"].is_null() {
         report.not_yet(&path.child("scheduling"));
     }
-    indexes(report, path, spec);
+    validate_indexes(report, path, spec);
     let has_failure_policy = !spec["podFailurePolicy"].is_null();
     let allowed: &[&str] =
         if has_failure_policy { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
-    optional_enum(
+    validate_optional_enum(
         report,
         &path.child("podReplacementPolicy"),
         &spec["podReplacementPolicy"],
         allowed,
     );
-    rules(report, path, spec, ("podFailurePolicy", failure_rule));
+    validate_policy_rules(report, path, spec, "podFailurePolicy", validate_failure_rule);
     if is_indexed(spec) && !spec["successPolicy"].is_null() {
-        rules(report, path, spec, ("successPolicy", success_rule));
+        validate_policy_rules(report, path, spec, "successPolicy", validate_success_rule);
         if items(&spec["successPolicy"], "rules").is_empty() {
             report.ratcheted().required(&path.child("successPolicy.rules"), "");
         }
     }
-    managed_by(report.ratcheted(), &path.child("managedBy"), &spec["managedBy"]);
-    let (path, template) = (path.child("template"), &spec["template"]);
-    workload::selected_template(report, &path, selector, template);
-    let (path, policy) = (path.child("spec.restartPolicy"), &template["spec"]["restartPolicy"]);
+    validate_managed_by(report.ratcheted(), &path.child("managedBy"), &spec["managedBy"]);
+    let path = path.child("template");
+    let template = &spec["template"];
+    workload::validate_selected_template(report, &path, selector, template);
+    let path = path.child("spec.restartPolicy");
+    let policy = &template["spec"]["restartPolicy"];
     if policy == "Always" {
         report.required(&path, r#"valid values: "OnFailure", "Never""#);
     } else if policy == "OnFailure" && has_failure_policy {
@@ -160,16 +167,17 @@ fn is_indexed(spec: &Value) -> bool {
     spec["completionMode"] == "Indexed"
 }
 
-fn indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
+/// Validates the completion mode, and the fields that only an indexed Job may have.
+fn validate_indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let mode = &spec["completionMode"];
-    optional_enum(report, &path.child("completionMode"), mode, &["NonIndexed", "Indexed"]);
-    let has = |field: &str| !spec[field].is_null();
-    if has("maxFailedIndexes") && !has("backoffLimitPerIndex") {
+    validate_optional_enum(report, &path.child("completionMode"), mode, &["NonIndexed", "Indexed"]);
+    let is_set = |field: &str| !spec[field].is_null();
+    if is_set("maxFailedIndexes") && !is_set("backoffLimitPerIndex") {
         report.required(&path.child("backoffLimitPerIndex"), "when maxFailedIndexes is specified");
     }
     if !is_indexed(spec) {
         for field in ["backoffLimitPerIndex", "maxFailedIndexes", "successPolicy"] {
-            if has(field) {
+            if is_set(field) {
                 report.invalid(&path.child(field), spec[field].clone(), NEEDS_INDEXES);
             }
         }
@@ -178,24 +186,29 @@ fn indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let Some(completions) = i64_at(spec, &["completions"]) else {
         return report.required(&path.child("completions"), "when completion mode is Indexed");
     };
-    let failures = completions.min(MOST_INDEXES_AT_ONCE);
-    for (field, most) in [("parallelism", MOST_INDEXES_AT_ONCE), ("maxFailedIndexes", failures)] {
-        if let Some(count) = i64_at(spec, &[field]).filter(|count| *count > most) {
-            let detail = format!("must be less than or equal to {most}");
+    let failed_indexes_max = completions.min(MOST_INDEXES_AT_ONCE);
+    for (field, max) in
+        [("parallelism", MOST_INDEXES_AT_ONCE), ("maxFailedIndexes", failed_indexes_max)]
+    {
+        if let Some(count) = i64_at(spec, &[field]).filter(|count| *count > max) {
+            let detail = format!("must be less than or equal to {max}");
             report.invalid(&path.child(field), count, &detail);
         }
     }
     if completions > MOST_INDEXES_AT_ONCE {
-        many_indexes(report.ratcheted(), path, spec);
+        validate_many_indexes(report.ratcheted(), path, spec);
     }
-    if has("backoffLimitPerIndex") && !has("maxFailedIndexes") && failures < completions {
+    if is_set("backoffLimitPerIndex")
+        && !is_set("maxFailedIndexes")
+        && failed_indexes_max < completions
+    {
         let detail = format!("when completions is above {MOST_INDEXES_AT_ONCE}");
         report.required(&path.child("maxFailedIndexes"), &detail);
     }
 }
 
 /// Applies the stricter limits for a Job with a very large number of completions.
-fn many_indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
+fn validate_many_indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
     for field in ["parallelism", "maxFailedIndexes"] {
         let Some(count) = spec[field].as_i64().filter(|count| *count > 10_000) else { continue };
         if spec["backoffLimitPerIndex"].is_null() {
@@ -214,9 +227,16 @@ fn many_indexes(report: &mut Report, path: &Path<'_>, spec: &Value) {
 /// Validates one policy rule of a Job spec.
 type Check = fn(&mut Report, &Path<'_>, &Value, &Value);
 
-fn rules(report: &mut Report, path: &Path<'_>, spec: &Value, (policy, check): (&str, Check)) {
+fn validate_policy_rules(
+    report: &mut Report,
+    path: &Path<'_>,
+    spec: &Value,
+    policy: &str,
+    check: Check,
+) {
     let path = path.child(policy);
-    let (path, rules) = (path.child("rules"), items(&spec[policy], "rules"));
+    let path = path.child("rules");
+    let rules = items(&spec[policy], "rules");
     if rules.len() > RULES_MAX {
         return report.too_many(&path, rules.len(), RULES_MAX);
     }
@@ -225,7 +245,8 @@ fn rules(report: &mut Report, path: &Path<'_>, spec: &Value, (policy, check): (&
     }
 }
 
-fn failure_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value) {
+/// Validates a rule of `podFailurePolicy`.
+fn validate_failure_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value) {
     let action = Value::from(text(rule, "action"));
     report.required_one_of(
         &path.child("action"),
@@ -236,7 +257,8 @@ fn failure_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value
         let detail = "requires the backoffLimitPerIndex to be set";
         report.invalid(&path.child("action"), action, detail);
     }
-    let (codes, patterns) = (&rule["onExitCodes"], items(rule, "onPodConditions"));
+    let codes = &rule["onExitCodes"];
+    let patterns = items(rule, "onPodConditions");
     if codes.is_null() == patterns.is_empty() {
         report.invalid(
             path,
@@ -245,21 +267,24 @@ fn failure_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value
         );
     }
     if !codes.is_null() {
-        exit_codes(report, &path.child("onExitCodes"), codes, &spec["template"]["spec"]);
+        validate_exit_codes(report, &path.child("onExitCodes"), codes, &spec["template"]["spec"]);
     }
     let list = path.child("onPodConditions");
     if patterns.len() > RULES_MAX {
         report.ratcheted().too_many(&list, patterns.len(), RULES_MAX);
     }
     for (index, pattern) in patterns.iter().enumerate() {
-        let (path, kind) = (list.index(index), text(pattern, "type"));
+        let path = list.index(index);
+        let kind = text(pattern, "type");
         report.reasons(&path.child("type"), kind, names::qualified_name(kind));
         report.one_of(&path.child("status"), &pattern["status"], &["False", "True", "Unknown"]);
     }
 }
 
-fn exit_codes(report: &mut Report, path: &Path<'_>, codes: &Value, pod: &Value) {
-    let (operator, values) = (Value::from(text(codes, "operator")), items(codes, "values"));
+/// Validates the `onExitCodes` of a failure rule. `pod` is the spec of the Job's template.
+fn validate_exit_codes(report: &mut Report, path: &Path<'_>, codes: &Value, pod: &Value) {
+    let operator = Value::from(text(codes, "operator"));
+    let values = items(codes, "values");
     report.required_one_of(&path.child("operator"), &operator, &["In", "NotIn"]);
     let list = path.child("values");
     if values.is_empty() {
@@ -286,31 +311,35 @@ fn exit_codes(report: &mut Report, path: &Path<'_>, codes: &Value, pod: &Value) 
     }
 }
 
-fn success_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value) {
-    let (named, count) = (rule["succeededIndexes"].as_str(), rule["succeededCount"].as_i64());
-    if named.is_none() && count.is_none() {
+/// Validates a rule of `successPolicy`. Its count is limited by its own indexes, or else by the Job's completions.
+fn validate_success_rule(report: &mut Report, path: &Path<'_>, rule: &Value, spec: &Value) {
+    let indexes = rule["succeededIndexes"].as_str();
+    let count = rule["succeededCount"].as_i64();
+    if indexes.is_none() && count.is_none() {
         report
             .required(path, "at least one of succeededCount or succeededIndexes must be specified");
     }
-    let mut most = i64_at(spec, &["completions"]).unwrap_or_default();
-    if let Some(text) = named {
-        match Indexes::parse(text).filter(|set| (1..=most).contains(&i64::from(set.end()))) {
-            Some(set) => most = i64::try_from(set.count()).unwrap_or(most),
+    let mut count_max = i64_at(spec, &["completions"]).unwrap_or_default();
+    if let Some(text) = indexes {
+        match Indexes::parse(text).filter(|set| (1..=count_max).contains(&i64::from(set.end()))) {
+            Some(set) => count_max = i64::try_from(set.count()).unwrap_or(count_max),
             None => {
                 let detail =
                     "must be indexes below .spec.completions in increasing order, such as 1,3-5,7";
                 report.invalid(&path.child("succeededIndexes"), text, detail);
-                most = 0;
+                count_max = 0;
             }
         }
     }
-    if let Some(count) = count.filter(|count| !(0..=most).contains(count)) {
-        let detail = format!("must be between 0 and {most}");
+    if let Some(count) = count.filter(|count| !(0..=count_max).contains(count)) {
+        let detail = format!("must be between 0 and {count_max}");
         report.invalid(&path.child("succeededCount"), count, &detail);
     }
 }
 
-pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
+/// Rejects changes to immutable fields. A suspended Job without active pods may change its template's scheduling
+/// fields.
+pub(super) fn validate_update(report: &mut Report, new: &Value, old: &Value) {
     let path = Path::Root.child("spec");
     let is_idle = bool_at(old, &["spec", "suspend"])
         && i64_at(old, &["status", "active"]).unwrap_or_default() == 0;
@@ -324,8 +353,8 @@ pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
     });
     // Elastic Indexed Jobs: completions may change while it equals parallelism.
     let is_elastic = is_indexed(&new) && new["completions"] == new["parallelism"];
-    let size = (!is_elastic).then_some("completions");
-    for field in IMMUTABLE.into_iter().chain(["template"]).chain(size) {
+    let completions = (!is_elastic).then_some("completions");
+    for field in IMMUTABLE.into_iter().chain(["template"]).chain(completions) {
         report.immutable(&path.child(field), &new[field], &old[field]);
     }
 }

@@ -1,4 +1,5 @@
-//! The table row for `kubectl get pods`. The STATUS column shows the first reason that keeps the pod from running, if there is one.
+//! The table row for `kubectl get pods`. The STATUS column shows the first reason that keeps the pod from running, if
+//! there is one.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -8,7 +9,7 @@ use crate::table::{NONE, condition, name, or_none, since, since_creation, text};
 use crate::time;
 
 pub(super) fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
-    let summary = Summary::of(pod);
+    let summary = Summary::from_pod(pod);
     let restarts = match (summary.restarts, summary.last_restart) {
         (restarts @ 1.., Some(last)) => format!("{restarts} ({} ago)", since(Some(last), now)),
         (restarts, _) => restarts.to_string(),
@@ -22,7 +23,7 @@ pub(super) fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
         Value::from(or_none(address(pod))),
         text(pod, &["spec", "nodeName"], NONE),
         text(pod, &["status", "nominatedNodeName"], NONE),
-        Value::from(readiness_gates(pod)),
+        Value::from(format_readiness_gates(pod)),
     ]
 }
 
@@ -36,7 +37,9 @@ struct Summary {
 }
 
 impl Summary {
-    fn of(pod: &Value) -> Self {
+    /// Computes the READY, STATUS and RESTARTS cells as Kubernetes does. Later rules override the status of earlier
+    /// ones.
+    fn from_pod(pod: &Value) -> Self {
         let status = str_at(pod, &["status", "reason"]).filter(|reason| !reason.is_empty());
         let phase = str_at(pod, &["status", "phase"]).unwrap_or_default();
         let mut summary = Self {
@@ -44,7 +47,7 @@ impl Summary {
             status: status.unwrap_or(phase).to_owned(),
             ..Self::default()
         };
-        if scheduling_gated(pod) {
+        if is_scheduling_gated(pod) {
             "SchedulingGated".clone_into(&mut summary.status);
         }
         let initializing = summary.add_init_containers(pod);
@@ -64,26 +67,28 @@ impl Summary {
     /// Adds the init containers to the summary. Returns whether initialization is still in progress.
     fn add_init_containers(&mut self, pod: &Value) -> bool {
         let containers = list_at(pod, &["spec", "initContainers"]);
-        let sidecar = |name: Option<&str>| {
+        let is_sidecar_name = |name: Option<&str>| {
             let container =
                 containers.iter().find(|container| str_at(container, &["name"]) == name);
             container
                 .is_some_and(|container| str_at(container, &["restartPolicy"]) == Some("Always"))
         };
-        self.total +=
-            containers.iter().filter(|container| sidecar(str_at(container, &["name"]))).count();
+        self.total += containers
+            .iter()
+            .filter(|container| is_sidecar_name(str_at(container, &["name"])))
+            .count();
         let mut sidecar_restarts = 0_i64;
         let mut initializing = false;
         for (index, status) in list_at(pod, &["status", "initContainerStatuses"]).iter().enumerate()
         {
-            let is_sidecar = sidecar(str_at(status, &["name"]));
+            let is_sidecar = is_sidecar_name(str_at(status, &["name"]));
             self.count_restarts(status);
             if is_sidecar {
                 sidecar_restarts = sidecar_restarts
                     .saturating_add(i64_at(status, &["restartCount"]).unwrap_or_default());
             }
             let terminated = status.get("state").and_then(|state| state.get("terminated"));
-            if terminated.is_some_and(|end| i64_at(end, &["exitCode"]) == Some(0)) {
+            if terminated.is_some_and(|termination| i64_at(termination, &["exitCode"]) == Some(0)) {
                 continue;
             }
             if is_sidecar && bool_at(status, &["started"]) {
@@ -92,7 +97,7 @@ impl Summary {
             }
             let waiting = str_at(status, &["state", "waiting", "reason"]).unwrap_or_default();
             self.status = match terminated {
-                Some(end) => format!("Init:{}", end_reason(end)),
+                Some(termination) => format!("Init:{}", termination_reason(termination)),
                 None if !waiting.is_empty() && waiting != "PodInitializing" => {
                     format!("Init:{waiting}")
                 }
@@ -108,6 +113,8 @@ impl Summary {
         initializing
     }
 
+    /// Adds the regular containers to the summary. The first container that is waiting or has terminated determines the
+    /// status.
     fn add_containers(&mut self, pod: &Value) {
         let mut any_running = false;
         for status in list_at(pod, &["status", "containerStatuses"]).iter().rev() {
@@ -116,8 +123,8 @@ impl Summary {
             let waiting = str_at(status, &["state", "waiting", "reason"]).unwrap_or_default();
             if !waiting.is_empty() {
                 waiting.clone_into(&mut self.status);
-            } else if let Some(end) = state.and_then(|state| state.get("terminated")) {
-                self.status = end_reason(end);
+            } else if let Some(termination) = state.and_then(|state| state.get("terminated")) {
+                self.status = termination_reason(termination);
             } else if bool_at(status, &["ready"])
                 && state.is_some_and(|state| state.get("running").is_some())
             {
@@ -140,17 +147,17 @@ impl Summary {
     }
 }
 
-fn end_reason(end: &Value) -> String {
-    if let Some(reason) = str_at(end, &["reason"]).filter(|reason| !reason.is_empty()) {
+fn termination_reason(termination: &Value) -> String {
+    if let Some(reason) = str_at(termination, &["reason"]).filter(|reason| !reason.is_empty()) {
         return reason.to_owned();
     }
-    match i64_at(end, &["signal"]).unwrap_or_default() {
-        0 => format!("ExitCode:{}", i64_at(end, &["exitCode"]).unwrap_or_default()),
+    match i64_at(termination, &["signal"]).unwrap_or_default() {
+        0 => format!("ExitCode:{}", i64_at(termination, &["exitCode"]).unwrap_or_default()),
         signal => format!("Signal:{signal}"),
     }
 }
 
-fn scheduling_gated(pod: &Value) -> bool {
+fn is_scheduling_gated(pod: &Value) -> bool {
     list_at(pod, &["status", "conditions"]).iter().any(|condition| {
         str_at(condition, &["type"]) == Some("PodScheduled")
             && str_at(condition, &["reason"]) == Some("SchedulingGated")
@@ -163,13 +170,13 @@ fn address(pod: &Value) -> &str {
     first.or_else(|| str_at(pod, &["status", "podIP"])).unwrap_or_default()
 }
 
-fn readiness_gates(pod: &Value) -> String {
+fn format_readiness_gates(pod: &Value) -> String {
     let gates = list_at(pod, &["spec", "readinessGates"]);
     if gates.is_empty() {
         return NONE.to_owned();
     }
-    let open = |gate: &&Value| {
+    let is_satisfied = |gate: &&Value| {
         condition(pod, str_at(gate, &["conditionType"]).unwrap_or_default()) == Some(true)
     };
-    format!("{}/{}", gates.iter().filter(open).count(), gates.len())
+    format!("{}/{}", gates.iter().filter(is_satisfied).count(), gates.len())
 }

@@ -13,9 +13,9 @@ const TOKEN_SECONDS: i64 = 3600;
 const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
 
 /// Applies the template defaults, plus those that apply only to actual pods.
-pub(super) fn pod(object: &mut Value) {
+pub(super) fn set_pod_defaults(object: &mut Value) {
     let spec = child_mut(map_of(object), "spec");
-    pod_spec(spec);
+    set_spec_defaults(spec);
     absent(spec, "enableServiceLinks", true);
     // Kubernetes keeps a negative grace period in a template, and makes it one second in a pod.
     if let Some(grace) = spec.get_mut("terminationGracePeriodSeconds")
@@ -48,12 +48,12 @@ pub(super) fn pod(object: &mut Value) {
             }
         }
     }
-    pod_level_requests(&mut object["spec"]);
+    default_pod_level_requests(&mut object["spec"]);
 }
 
-/// Defaults the pod-level CPU and memory requests of a pod with pod-level limits: to its containers' requests if they have any, and
-/// otherwise to the limits.
-fn pod_level_requests(spec: &mut Value) {
+/// Defaults the pod-level CPU and memory requests of a pod with pod-level limits: to its containers' requests if they
+/// have any, and otherwise to the limits.
+fn default_pod_level_requests(spec: &mut Value) {
     let mut defaults = RequirementKind::Limits.of_container(spec);
     if defaults.is_empty() {
         return;
@@ -66,12 +66,12 @@ fn pod_level_requests(spec: &mut Value) {
     }
 }
 
-pub(crate) fn template(template: &mut Map<String, Value>) {
+pub(crate) fn set_template_defaults(template: &mut Map<String, Value>) {
     child_mut(template, "metadata");
-    pod_spec(child_mut(template, "spec"));
+    set_spec_defaults(child_mut(template, "spec"));
 }
 
-fn pod_spec(spec: &mut Map<String, Value>) {
+fn set_spec_defaults(spec: &mut Map<String, Value>) {
     text(spec, "dnsPolicy", "ClusterFirst");
     text(spec, "restartPolicy", "Always");
     text(spec, "schedulerName", "default-scheduler");
@@ -80,11 +80,11 @@ fn pod_spec(spec: &mut Map<String, Value>) {
     sync_service_account(spec);
     for list in CONTAINER_LISTS {
         for item in each(spec, list) {
-            container(item);
+            set_container_defaults(item);
         }
     }
     for item in each(spec, "volumes") {
-        volume(item);
+        set_volume_defaults(item);
     }
     if let Some(Value::Object(resources)) = spec.get_mut("resources") {
         round_quantities(resources, &["limits", "requests"]);
@@ -103,7 +103,7 @@ fn sync_service_account(spec: &mut Map<String, Value>) {
     }
 }
 
-fn container(container: &mut Map<String, Value>) {
+fn set_container_defaults(container: &mut Map<String, Value>) {
     let image = container.get("image").and_then(Value::as_str).unwrap_or_default();
     let policy = pull_policy(image);
     text(container, "imagePullPolicy", policy);
@@ -115,24 +115,25 @@ fn container(container: &mut Map<String, Value>) {
     }
     for variable in each(container, "env") {
         if let Some(Value::Object(source)) = variable.get_mut("valueFrom") {
-            references(source);
+            set_reference_defaults(source);
         }
     }
     for field in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        if let Some(Value::Object(found)) = container.get_mut(field) {
-            probe(found);
+        if let Some(Value::Object(probe)) = container.get_mut(field) {
+            set_probe_defaults(probe);
         }
     }
     if let Some(Value::Object(lifecycle)) = container.get_mut("lifecycle") {
         for hook in ["postStart", "preStop"] {
             if let Some(Value::Object(hook)) = lifecycle.get_mut(hook) {
-                http_get(hook);
+                set_http_get_defaults(hook);
             }
         }
     }
 }
 
-/// The default pull policy: Always for an explicit or implied latest tag, and IfNotPresent for any other tag or a digest.
+/// The default pull policy: Always for an explicit or implied latest tag, and IfNotPresent for any other tag or a
+/// digest.
 fn pull_policy(image: &str) -> &'static str {
     let (name, digest) =
         image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
@@ -147,25 +148,25 @@ fn pull_policy(image: &str) -> &'static str {
     }
 }
 
-fn probe(probe: &mut Map<String, Value>) {
+fn set_probe_defaults(probe: &mut Map<String, Value>) {
     nonzero(probe, "timeoutSeconds", 1);
     nonzero(probe, "periodSeconds", 10);
     nonzero(probe, "successThreshold", 1);
     nonzero(probe, "failureThreshold", 3);
-    http_get(probe);
+    set_http_get_defaults(probe);
     if let Some(Value::Object(grpc)) = probe.get_mut("grpc") {
         absent(grpc, "service", "");
     }
 }
 
-fn http_get(handler: &mut Map<String, Value>) {
+fn set_http_get_defaults(handler: &mut Map<String, Value>) {
     if let Some(Value::Object(request)) = handler.get_mut("httpGet") {
         text(request, "path", "/");
         text(request, "scheme", "HTTP");
     }
 }
 
-fn volume(volume: &mut Map<String, Value>) {
+fn set_volume_defaults(volume: &mut Map<String, Value>) {
     if volume.keys().all(|field| field == "name") {
         volume.insert("emptyDir".to_owned(), json!({}));
     }
@@ -182,13 +183,14 @@ fn volume(volume: &mut Map<String, Value>) {
     if let Some(Value::Object(path)) = volume.get_mut("hostPath") {
         absent(path, "type", "");
     }
-    let claim =
-        volume.get_mut("ephemeral").and_then(|it| it.pointer_mut("/volumeClaimTemplate/spec"));
+    let claim = volume
+        .get_mut("ephemeral")
+        .and_then(|ephemeral| ephemeral.pointer_mut("/volumeClaimTemplate/spec"));
     if let Some(Value::Object(claim)) = claim {
         crate::kinds::core::persistent_volume_claim::spec_defaults(claim);
     }
     if let Some(Value::Object(downward)) = volume.get_mut("downwardAPI") {
-        downward_items(downward);
+        set_downward_api_defaults(downward);
     }
     if let Some(Value::Object(projected)) = volume.get_mut("projected") {
         for source in each(projected, "sources") {
@@ -196,20 +198,20 @@ fn volume(volume: &mut Map<String, Value>) {
                 absent(token, "expirationSeconds", TOKEN_SECONDS);
             }
             if let Some(Value::Object(downward)) = source.get_mut("downwardAPI") {
-                downward_items(downward);
+                set_downward_api_defaults(downward);
             }
         }
     }
 }
 
-fn downward_items(downward: &mut Map<String, Value>) {
+fn set_downward_api_defaults(downward: &mut Map<String, Value>) {
     for item in each(downward, "items") {
-        references(item);
+        set_reference_defaults(item);
     }
 }
 
 /// Defaults the apiVersion of a field reference, and the divisor of a resource reference to whole units.
-fn references(source: &mut Map<String, Value>) {
+fn set_reference_defaults(source: &mut Map<String, Value>) {
     if let Some(Value::Object(field)) = source.get_mut("fieldRef") {
         text(field, "apiVersion", "v1");
     }

@@ -6,19 +6,21 @@ use super::validation::{PREFERRED, REQUIRED};
 use crate::defaults::each;
 use crate::object::{child_mut, map_of};
 
-/// For each key in `matchLabelKeys` and `mismatchLabelKeys`, adds the pod's own label value to the selector of the affinity term or
-/// topology spread constraint.
+/// For each key in `matchLabelKeys` and `mismatchLabelKeys`, adds the pod's own label value to the selector of the
+/// affinity term or topology spread constraint.
 pub(super) fn merge_into_selectors(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
     let spec = child_mut(map_of(pod), "spec");
     each(spec, "topologySpreadConstraints").for_each(|term| merge(term, &labels));
     for kind in ["podAffinity", "podAntiAffinity"] {
-        let Some(Value::Object(terms)) = spec.get_mut("affinity").and_then(|it| it.get_mut(kind))
+        let Some(Value::Object(terms)) =
+            spec.get_mut("affinity").and_then(|affinity| affinity.get_mut(kind))
         else {
             continue;
         };
         each(terms, REQUIRED).for_each(|term| merge(term, &labels));
-        each(terms, PREFERRED).for_each(|it| merge(child_mut(it, "podAffinityTerm"), &labels));
+        each(terms, PREFERRED)
+            .for_each(|weighted| merge(child_mut(weighted, "podAffinityTerm"), &labels));
     }
 }
 

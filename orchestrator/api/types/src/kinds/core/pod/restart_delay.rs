@@ -12,11 +12,12 @@ pub const FIRST: &str = "podium.dev/restart-delay-seconds";
 /// Annotation with the maximum restart delay of a crashed container, in seconds.
 pub const LONGEST: &str = "podium.dev/restart-delay-max-seconds";
 
-/// Upper limit for both restart delay annotations. Anything that should run less than once an hour belongs in a CronJob.
+/// Upper limit for both restart delay annotations. Anything that should run less than once an hour belongs in a
+/// CronJob.
 const MOST_SECONDS: u64 = 3600;
 
-/// Parses the value of a restart delay annotation. Zero is invalid, because each start costs a disk write on the node and a status write in
-/// the store.
+/// Parses the value of a restart delay annotation. Zero is invalid, because each start costs a disk write on the node
+/// and a status write in the store.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     let seconds = text.parse::<u64>().ok()?;

@@ -1,5 +1,5 @@
-//! Pod subresources that update part of the spec (resize and ephemeralcontainers), each with its own permissions. Changes to other fields
-//! are ignored.
+//! Pod subresources that update part of the spec (resize and ephemeralcontainers), each with its own permissions.
+//! Changes to other fields are ignored.
 
 use serde_json::{Value, json};
 
@@ -22,9 +22,13 @@ pub(super) fn prepare(part: &str, new: &mut Value, old: &Value) {
     let spec = child_mut(map_of(&mut changed), "spec");
     if part == RESIZE {
         for list in ["containers", "initContainers"] {
-            let (sent, stored) = (items(&new["spec"], list), items(&old["spec"], list));
-            if sent != stored {
-                spec.insert(list.to_owned(), sent.iter().map(|it| resized(it, stored)).collect());
+            let submitted = items(&new["spec"], list);
+            let stored = items(&old["spec"], list);
+            if submitted != stored {
+                spec.insert(
+                    list.to_owned(),
+                    submitted.iter().map(|container| resize_container(container, stored)).collect(),
+                );
             }
         }
         keep(spec, &new["spec"], "resources");
@@ -46,16 +50,22 @@ pub(super) fn normalized_spec(pod: &Value) -> Value {
     without_zeros(&kind.schema, pod)["spec"].clone()
 }
 
-/// Returns the stored container with the submitted resources. An unknown container is passed through for validation to reject.
-fn resized(sent: &Value, stored: &[Value]) -> Value {
-    let mut container = stored.iter().find(|it| it["name"] == sent["name"]).unwrap_or(sent).clone();
+/// Returns the stored container with the submitted resources. An unknown container is passed through for validation to
+/// reject.
+fn resize_container(submitted: &Value, stored: &[Value]) -> Value {
+    let mut container = stored
+        .iter()
+        .find(|container| container["name"] == submitted["name"])
+        .unwrap_or(submitted)
+        .clone();
     for field in ["resources", "resizePolicy"] {
-        keep(map_of(&mut container), sent, field);
+        keep(map_of(&mut container), submitted, field);
     }
     container
 }
 
-/// Keeps the stored QoS class if the client omits it. If the client sends only one of `podIP` and `podIPs`, derives the other.
+/// Keeps the stored QoS class if the client omits it. If the client sends only one of `podIP` and `podIPs`, derives the
+/// other.
 fn complete_status(status: &mut Value, old: &Value) {
     if text(status, "qosClass").is_empty() {
         keep(map_of(status), old, "qosClass");

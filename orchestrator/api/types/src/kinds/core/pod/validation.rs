@@ -25,17 +25,17 @@ use crate::object::{at, i64_at};
 use crate::validation::{Path, Report, ip, items, metadata, text};
 
 pub(super) use scheduling::{PREFERRED, REQUIRED};
-pub(crate) use scheduling::{node_selector, tolerations};
-pub(super) use update::update;
-pub(crate) use volume::host_path;
+pub(crate) use scheduling::{validate_node_selector, validate_tolerations};
+pub(super) use update::validate_update;
+pub(crate) use volume::validate_host_path;
 
 const DEADLINE_SECONDS: i64 = i32::MAX as i64;
 
 const DNS_POLICIES: [&str; 4] = ["ClusterFirst", "ClusterFirstWithHostNet", "Default", "None"];
 
-pub(super) fn pod(report: &mut Report, object: &Value) {
+pub(super) fn validate_pod(report: &mut Report, object: &Value) {
     let root = Path::Root;
-    spec(report, &root.child("spec"), at(object, &["spec"]));
+    validate_spec(report, &root.child("spec"), at(object, &["spec"]));
     restart_delay::validate(report, &root, object);
     annotations::validate(report.ratcheted(), &root.child("metadata"), object);
     // A template may leave these for an admission webhook to complete.
@@ -49,14 +49,15 @@ pub(super) fn pod(report: &mut Report, object: &Value) {
             );
         }
     });
-    volume::of_pod(report, object);
+    volume::validate_pod_volumes(report, object);
 }
 
 /// Applies the rules that hold only when a pod is created.
-pub(super) fn create(report: &mut Report, object: &Value) {
-    let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
-    ephemeral::none(report, &path, spec);
-    annotations::match_profiles(report.ratcheted(), &path, object);
+pub(super) fn validate_create(report: &mut Report, object: &Value) {
+    let path = Path::Root.child("spec");
+    let spec = &object["spec"];
+    ephemeral::forbid_any(report, &path, spec);
+    annotations::validate_profiles_match(report.ratcheted(), &path, object);
     if !text(spec, "nodeName").is_empty() && !items(spec, "schedulingGates").is_empty() {
         report.ratcheted().forbidden(
             &path.child("nodeName"),
@@ -78,19 +79,19 @@ pub(super) fn each_container<'v>(
 }
 
 /// Validates a pod template.
-pub(crate) fn template(report: &mut Report, path: &Path<'_>, template: &Value) {
-    spec(report, &path.child("spec"), &template["spec"]);
-    ephemeral::none(report, &path.child("spec"), &template["spec"]);
+pub(crate) fn validate_template(report: &mut Report, path: &Path<'_>, template: &Value) {
+    validate_spec(report, &path.child("spec"), &template["spec"]);
+    ephemeral::forbid_any(report, &path.child("spec"), &template["spec"]);
     restart_delay::validate(report, path, template);
     annotations::validate(report.ratcheted(), path, template);
-    annotations::match_profiles(report.ratcheted(), &path.child("spec"), template);
+    annotations::validate_profiles_match(report.ratcheted(), &path.child("spec"), template);
 }
 
 /// Validates the spec of a pod or a template.
-fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let volumes = volume::volumes(report, &path.child("volumes"), spec);
-    container::containers(report, path, spec, &volumes);
-    pvcs::devices(report, path, spec);
+fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let volumes = volume::validate_volumes(report, &path.child("volumes"), spec);
+    container::validate_containers(report, path, spec, &volumes);
+    pvcs::validate_devices(report, path, spec);
     pod_resources::validate(report, path, spec);
     report.one_of(
         &path.child("restartPolicy"),
@@ -98,13 +99,13 @@ fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
         &["Always", "OnFailure", "Never"],
     );
     report.one_of(&path.child("dnsPolicy"), &spec["dnsPolicy"], &DNS_POLICIES);
-    metadata::labels(report, &path.child("nodeSelector"), &spec["nodeSelector"]);
-    names_of(report, path, spec);
-    times(report, path, spec);
-    tolerations(report, &path.child("tolerations"), spec);
-    scheduling::affinity(report, &path.child("affinity"), &spec["affinity"]);
-    scheduling::spread(report, &path.child("topologySpreadConstraints"), spec);
-    scheduling::gates(report.ratcheted(), path, spec);
+    metadata::validate_labels(report, &path.child("nodeSelector"), &spec["nodeSelector"]);
+    validate_names(report, path, spec);
+    validate_deadline(report, path, spec);
+    validate_tolerations(report, &path.child("tolerations"), spec);
+    scheduling::validate_affinity(report, &path.child("affinity"), &spec["affinity"]);
+    scheduling::validate_topology_spread(report, &path.child("topologySpreadConstraints"), spec);
+    scheduling::validate_gates(report.ratcheted(), path, spec);
     report.each(path, spec, "hostAliases", |report, path, alias| {
         ip::parse(report, &path.child("ip"), text(alias, "ip"));
         report.each(path, alias, "hostnames", |report, path, name| {
@@ -118,23 +119,23 @@ fn spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
             &["PreemptLowerPriority", "Never"],
         );
     }
-    container::quantities(
+    container::validate_quantities(
         report.ratcheted(),
         &path.child("overhead").child("limits"),
         &spec["overhead"],
     );
     resource_claims::validate(report, path, spec);
     windows::validate(report.ratcheted(), path, spec);
-    dns(report, path, spec);
-    hostname_override(report, path, spec);
-    namespaces(report, path, spec);
-    security::pod(report, &path.child("securityContext"), spec);
+    validate_dns(report, path, spec);
+    validate_hostname_override(report, path, spec);
+    validate_namespaces(report, path, spec);
+    security::validate_pod(report, &path.child("securityContext"), spec);
     for field in ["schedulingGroup", "evictionResponders"] {
         report.not_yet_if_set(path, spec, field);
     }
 }
 
-fn names_of(report: &mut Report, path: &Path<'_>, spec: &Value) {
+fn validate_names(report: &mut Report, path: &Path<'_>, spec: &Value) {
     for field in ["serviceAccountName", "nodeName", "priorityClassName", "runtimeClassName"] {
         let name = text(spec, field);
         if !name.is_empty() {
@@ -152,7 +153,7 @@ fn names_of(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-fn times(report: &mut Report, path: &Path<'_>, spec: &Value) {
+fn validate_deadline(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if let Some(seconds) = i64_at(spec, &["activeDeadlineSeconds"])
         && !(1..=DEADLINE_SECONDS).contains(&seconds)
     {
@@ -161,7 +162,8 @@ fn times(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-fn dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
+/// Validates `dnsConfig`, which is required if `dnsPolicy` is None.
+fn validate_dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let path = path.child("dnsConfig");
     let config = &spec["dnsConfig"];
     let servers = items(config, "nameservers");
@@ -187,7 +189,7 @@ fn dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
             "must not have more than 32 search paths",
         );
     }
-    search_paths(report, &path.child("searches"), searches);
+    validate_search_paths(report, &path.child("searches"), searches);
     for (index, option) in items(config, "options").iter().enumerate() {
         if text(option, "name").is_empty() {
             report.required(&path.child("options").index(index), "must not be empty");
@@ -196,21 +198,21 @@ fn dns(report: &mut Report, path: &Path<'_>, spec: &Value) {
 }
 
 /// Validates DNS search paths. Each must be the root (`.`) or a domain, in which underscores are allowed.
-fn search_paths(report: &mut Report, path: &Path<'_>, searches: &[Value]) {
+fn validate_search_paths(report: &mut Report, path: &Path<'_>, searches: &[Value]) {
     let paths: Vec<&str> = searches.iter().filter_map(Value::as_str).collect();
     if paths.join(" ").len() > 2048 {
         let detail =
             "must not have more than 2048 characters (including spaces) in the search list";
         report.invalid(path, searches.to_vec(), detail);
     }
-    for (index, search) in paths.into_iter().enumerate().filter(|(_, it)| *it != ".") {
+    for (index, search) in paths.into_iter().enumerate().filter(|(_, search)| *search != ".") {
         let domain = search.strip_suffix('.').unwrap_or(search).replace('_', "a");
         report.reasons(&path.index(index), search, names::dns_subdomain(&domain));
     }
 }
 
 /// Validates hostnameOverride, which becomes the entire kernel hostname (KEP-4762).
-fn hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
+fn validate_hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let Some(name) = spec["hostnameOverride"].as_str() else { return };
     let path = path.child("hostnameOverride");
     for field in ["setHostnameAsFQDN", "hostNetwork"] {
@@ -224,9 +226,9 @@ fn hostname_override(report: &mut Report, path: &Path<'_>, spec: &Value) {
     report.reasons(&path, name, names::dns_subdomain(name));
 }
 
-/// Validates the settings for Linux namespaces, each of which is either the pod's or the host's. A pod with its own user namespace would
-/// have no privileges in a host namespace.
-fn namespaces(report: &mut Report, path: &Path<'_>, spec: &Value) {
+/// Validates the settings for Linux namespaces, each of which is either the pod's or the host's. A pod with its own
+/// user namespace would have no privileges in a host namespace.
+fn validate_namespaces(report: &mut Report, path: &Path<'_>, spec: &Value) {
     if spec["shareProcessNamespace"] == true && spec["hostPID"] == true {
         let detail = "may not be set together with `hostPID`";
         report.invalid(&path.child("shareProcessNamespace"), true, detail);

@@ -1,4 +1,5 @@
-//! Warnings about pods and pod templates that are valid but probably do not do what the author meant. The texts are Kubernetes'.
+//! Warnings about pods and pod templates that are valid but probably do not do what the author meant. The texts are
+//! Kubernetes'.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,20 +15,22 @@ use crate::{names, object, workload};
 /// Maximum number of ports or files checked for overlaps, because every pair is compared.
 const COMPARED_MAX: usize = 256;
 
-pub(super) fn pod(report: &mut Report, pod: &Value) {
+pub(super) fn warn_of_pod(report: &mut Report, pod: &Value) {
     workload::warn_of_name(report, pod, "the Pod's hostname");
-    template(report, &Path::Root, pod);
+    warn_of_template(report, &Path::Root, pod);
 }
 
-pub(crate) fn template(report: &mut Report, path: &Path<'_>, pod: &Value) {
-    annotations(report, &path.child("metadata.annotations"), pod);
-    let (path, spec) = (path.child("spec"), &pod["spec"]);
-    placement(report, &path, spec);
-    report.each(&path, spec, "volumes", volume);
+pub(crate) fn warn_of_template(report: &mut Report, path: &Path<'_>, pod: &Value) {
+    warn_of_annotations(report, &path.child("metadata.annotations"), pod);
+    let path = path.child("spec");
+    let spec = &pod["spec"];
+    warn_of_placement(report, &path, spec);
+    report.each(&path, spec, "volumes", warn_of_volume);
     for (list, field) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
         let mut values = BTreeSet::new();
         report.each(&path, spec, list, |report, path, item| {
-            let (path, value) = (path.child(field), text(item, field));
+            let path = path.child(field);
+            let value = text(item, field);
             if !values.insert(value) {
                 report.warn(&path, &format!("duplicate {field} {value:?}"));
             }
@@ -39,8 +42,8 @@ pub(crate) fn template(report: &mut Report, path: &Path<'_>, pod: &Value) {
         });
     }
     warn_of_fractional_bytes(report, &path, spec, &["overhead"]);
-    each_container(report, &path, spec, container);
-    ports(report, &path, spec);
+    each_container(report, &path, spec, warn_of_container);
+    warn_of_ports(report, &path, spec);
     if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(i64::is_negative) {
         report.warn(
             &path.child("terminationGracePeriodSeconds"),
@@ -57,7 +60,8 @@ pub(crate) fn template(report: &mut Report, path: &Path<'_>, pod: &Value) {
     );
 }
 
-fn annotations(report: &mut Report, path: &Path<'_>, pod: &Value) {
+/// Warns about annotations that a field has replaced.
+fn warn_of_annotations(report: &mut Report, path: &Path<'_>, pod: &Value) {
     let warn = |report: &mut Report, key: &str, state: &str, field: &str| {
         if object::annotation(pod, key).is_some() {
             report.warn(&path.key(key), &format!("{state}; use the {field:?} field instead"));
@@ -74,16 +78,16 @@ fn annotations(report: &mut Report, path: &Path<'_>, pod: &Value) {
     {
         warn(report, key, "non-functional in v1.11+", "sysctls");
     }
-    let seccomp = |report: &mut Report, key: &str, owner: &Value| {
+    let warn_of_seccomp = |report: &mut Report, key: &str, owner: &Value| {
         if owner["securityContext"]["seccompProfile"].is_null() {
             warn(report, key, "non-functional in v1.27+", "seccompProfile");
         }
     };
-    seccomp(report, POD_SECCOMP, &pod["spec"]);
+    warn_of_seccomp(report, POD_SECCOMP, &pod["spec"]);
     let inherited = pod["spec"]["securityContext"]["appArmorProfile"]["type"].as_str();
     each_container(report, path, &pod["spec"], |report, _, container| {
         let name = text(container, "name");
-        seccomp(report, &format!("{SECCOMP}{name}"), container);
+        warn_of_seccomp(report, &format!("{SECCOMP}{name}"), container);
         let key = format!("{APP_ARMOR}{name}");
         let is_redundant = inherited.is_some()
             && inherited == object::annotation(pod, &key).and_then(profile_type);
@@ -94,15 +98,16 @@ fn annotations(report: &mut Report, path: &Path<'_>, pod: &Value) {
 }
 
 /// Warns about deprecated labels in a NodeSelector.
-pub(crate) fn node_terms(report: &mut Report, path: &Path<'_>, selector: &Value) {
+pub(crate) fn warn_of_node_terms(report: &mut Report, path: &Path<'_>, selector: &Value) {
     report.each(path, selector, "nodeSelectorTerms", |report, path, term| {
-        report.each(path, term, "matchExpressions", |report, path, it| {
-            warn_of_node_label(report, path, it, "key");
+        report.each(path, term, "matchExpressions", |report, path, expression| {
+            warn_of_node_label(report, path, expression, "key");
         });
     });
 }
 
-fn placement(report: &mut Report, path: &Path<'_>, spec: &Value) {
+/// Warns about deprecated node labels and null selectors in the scheduling constraints.
+fn warn_of_placement(report: &mut Report, path: &Path<'_>, spec: &Value) {
     for (key, _) in entries(spec, "nodeSelector") {
         if let Some(notice) = deprecated_node_label(key) {
             report.warn(&path.child("nodeSelector").key(key), &notice);
@@ -110,23 +115,34 @@ fn placement(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
     report.each(path, spec, "topologySpreadConstraints", |report, path, constraint| {
         warn_of_node_label(report, path, constraint, "topologyKey");
-        null_selector(report, path, constraint);
+        warn_of_null_selector(report, path, constraint);
     });
-    let (path, affinity) = (path.child("affinity"), &spec["affinity"]);
+    let path = path.child("affinity");
+    let affinity = &spec["affinity"];
     for kind in ["podAffinity", "podAntiAffinity"] {
-        report.each(&path.child(kind), &affinity[kind], REQUIRED, null_selector);
-        report.each(&path.child(kind), &affinity[kind], PREFERRED, |report, path, it| {
-            null_selector(report, &path.child("podAffinityTerm"), &it["podAffinityTerm"]);
+        report.each(&path.child(kind), &affinity[kind], REQUIRED, warn_of_null_selector);
+        report.each(&path.child(kind), &affinity[kind], PREFERRED, |report, path, weighted| {
+            warn_of_null_selector(
+                report,
+                &path.child("podAffinityTerm"),
+                &weighted["podAffinityTerm"],
+            );
         });
     }
-    let (path, affinity) = (path.child("nodeAffinity"), &affinity["nodeAffinity"]);
-    node_terms(report, &path.child(REQUIRED), &affinity[REQUIRED]);
+    let path = path.child("nodeAffinity");
+    let affinity = &affinity["nodeAffinity"];
+    warn_of_node_terms(report, &path.child(REQUIRED), &affinity[REQUIRED]);
     report.each(&path, affinity, PREFERRED, |report, path, term| {
-        report.each(&path.child("preference"), &term["preference"], "matchExpressions", preference);
+        report.each(
+            &path.child("preference"),
+            &term["preference"],
+            "matchExpressions",
+            warn_of_preference,
+        );
     });
 }
 
-fn preference(report: &mut Report, path: &Path<'_>, requirement: &Value) {
+fn warn_of_preference(report: &mut Report, path: &Path<'_>, requirement: &Value) {
     warn_of_node_label(report, path, requirement, "key");
     report.each(path, requirement, "values", |report, path, value| {
         let value = value.as_str().unwrap_or_default();
@@ -136,14 +152,15 @@ fn preference(report: &mut Report, path: &Path<'_>, requirement: &Value) {
     });
 }
 
-fn null_selector(report: &mut Report, path: &Path<'_>, term: &Value) {
+fn warn_of_null_selector(report: &mut Report, path: &Path<'_>, term: &Value) {
     if term["labelSelector"].is_null() {
         report
             .warn(&path.child("labelSelector"), "a null labelSelector results in matching no pod");
     }
 }
 
-fn container(report: &mut Report, path: &Path<'_>, container: &Value) {
+/// Warns about fractional byte quantities and about variables that are defined twice.
+fn warn_of_container(report: &mut Report, path: &Path<'_>, container: &Value) {
     warn_of_fractional_bytes(
         report,
         &path.child("resources"),
@@ -152,7 +169,8 @@ fn container(report: &mut Report, path: &Path<'_>, container: &Value) {
     );
     let mut defined = BTreeSet::new();
     report.each(path, container, "env", |report, path, variable| {
-        let (name, value) = (text(variable, "name"), text(variable, "value"));
+        let name = text(variable, "name");
+        let value = text(variable, "value");
         if defined.insert(name) {
             return;
         }
@@ -165,34 +183,43 @@ fn container(report: &mut Report, path: &Path<'_>, container: &Value) {
     });
 }
 
-fn ports(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let mut all = Vec::new();
+/// Warns about container ports that clash with an earlier one by number or name, and about a `hostIP` without a
+/// `hostPort`.
+fn warn_of_ports(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let mut ports = Vec::new();
     each_container(report, path, spec, |report, path, container| {
-        report.each(path, container, "ports", |_, path, port| all.push((path.to_string(), port)));
+        report.each(path, container, "ports", |_, path, port| ports.push((path.to_string(), port)));
     });
     let host_port = |port: &Value| port["hostPort"].as_i64().unwrap_or_default();
-    let mut named = BTreeMap::new();
-    for (index, (field, port)) in all.iter().enumerate().take(COMPARED_MAX) {
-        let (path, number) = (Path::Root.child(field), &port["containerPort"]);
-        let [name, protocol, address] = ["name", "protocol", "hostIP"].map(|it| text(port, it));
+    let mut first_by_name = BTreeMap::new();
+    for (index, (field, port)) in ports.iter().enumerate().take(COMPARED_MAX) {
+        let path = Path::Root.child(field);
+        let number = &port["containerPort"];
+        let [name, protocol, address] = ["name", "protocol", "hostIP"].map(|key| text(port, key));
         if !address.is_empty() && host_port(port) == 0 {
             let port = format!("Name:{name} HostPort:0 ContainerPort:{number} Protocol:{protocol}");
             report
                 .warn(&path, &format!("hostIP set without hostPort: {{{port} HostIP:{address}}}"));
         }
-        for (earlier, other) in &all[..index] {
+        for (earlier, other) in &ports[..index] {
             let problem = match (host_port(port), host_port(other), text(other, "hostIP")) {
                 _ if other["containerPort"] != *number || other["protocol"] != protocol => continue,
-                (own, its, ip) if own == its && ip == address => "duplicate",
+                (host, other_host, other_address)
+                    if host == other_host && other_address == address =>
+                {
+                    "duplicate"
+                }
                 (0, _, _) | (_, 0, _) => "overlapping",
-                (own, its, ip) if own == its && ip.is_empty() != address.is_empty() => {
+                (host, other_host, other_address)
+                    if host == other_host && other_address.is_empty() != address.is_empty() =>
+                {
                     "dangerously ambiguous"
                 }
                 _ => continue,
             };
             report.warn(&path, &format!("{problem} port definition with {earlier}"));
         }
-        let first = *named.entry(name).or_insert(field);
+        let first = *first_by_name.entry(name).or_insert(field);
         if !name.is_empty() && first != field {
             let effect = format!("services and probes that select ports by name will use {first}");
             report.warn(&path, &format!("duplicate port name {name:?} with {first}, {effect}"));
@@ -200,7 +227,8 @@ fn ports(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
-fn volume(report: &mut Report, path: &Path<'_>, volume: &Value) {
+/// Warns about fractional sizes, empty projections and files whose paths overlap.
+fn warn_of_volume(report: &mut Report, path: &Path<'_>, volume: &Value) {
     let claim = &volume["ephemeral"]["volumeClaimTemplate"]["spec"]["resources"];
     warn_of_fractional_bytes(
         report,
@@ -208,17 +236,20 @@ fn volume(report: &mut Report, path: &Path<'_>, volume: &Value) {
         claim,
         &["requests"],
     );
-    let (name, sources) = (text(volume, "name"), items(&volume["projected"], "sources"));
-    if sources.iter().any(|it| it.as_object().is_some_and(serde_json::Map::is_empty)) {
+    let name = text(volume, "name");
+    let sources = items(&volume["projected"], "sources");
+    if sources.iter().any(|source| source.as_object().is_some_and(serde_json::Map::is_empty)) {
         report.warn(&Path::Root, &format!("volume {name:?} (Projected) has no sources provided"));
     }
-    let all: Vec<_> = sources.iter().chain([volume]).flat_map(files).take(COMPARED_MAX).collect();
+    let files: Vec<_> =
+        sources.iter().chain([volume]).flat_map(list_files).take(COMPARED_MAX).collect();
     let contains = |outer: &str, inner: &str| {
         inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    for (index, (file, origin)) in all.iter().enumerate() {
-        for (other, other_origin) in
-            all[..index].iter().filter(|(it, _)| contains(it, file) || contains(file, it))
+    for (index, (file, origin)) in files.iter().enumerate() {
+        for (other, other_origin) in files[..index]
+            .iter()
+            .filter(|(earlier, _)| contains(earlier, file) || contains(file, earlier))
         {
             let (kind, pair) = if sources.is_empty() {
                 (origin.as_str(), format!("{file:?} with {other:?}"))
@@ -232,12 +263,13 @@ fn volume(report: &mut Report, path: &Path<'_>, volume: &Value) {
 }
 
 /// Returns the paths that a volume or a projected source writes, each with a description of its origin.
-fn files(holder: &Value) -> Vec<(&str, String)> {
+fn list_files(holder: &Value) -> Vec<(&str, String)> {
     let mut files = Vec::new();
     for (kind, source) in holder.as_object().into_iter().flatten() {
-        let name = ["name", "secretName", "signerName"].iter().find_map(|it| source[*it].as_str());
+        let name =
+            ["name", "secretName", "signerName"].iter().find_map(|field| source[*field].as_str());
         // The name is repeated for each file, and may be of any length.
-        let name = name.filter(|it| it.len() <= names::SUBDOMAIN_BYTES).unwrap_or_default();
+        let name = name.filter(|name| name.len() <= names::SUBDOMAIN_BYTES).unwrap_or_default();
         let origin = match kind.as_str() {
             "configMap" => format!("ConfigMap {name:?}"),
             "secret" => format!("Secret {name:?}"),
@@ -247,7 +279,7 @@ fn files(holder: &Value) -> Vec<(&str, String)> {
             _ => continue,
         };
         let paths =
-            items(source, "items").iter().chain([source]).filter_map(|it| it["path"].as_str());
+            items(source, "items").iter().chain([source]).filter_map(|item| item["path"].as_str());
         files.extend(paths.map(|path| (path.trim_end_matches('/'), origin.clone())));
     }
     files

@@ -14,38 +14,38 @@ pub(super) fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
         text(object, &["spec", "type"], ""),
         Value::from(or_none(address)),
         Value::from(external_address(object)),
-        Value::from(ports(object)),
+        Value::from(format_ports(object)),
         since_creation(object, now),
         Value::from(pairs(at(object, &["spec", "selector"]))),
     ]
 }
 
 fn external_address(service: &Value) -> String {
-    let given: Vec<&str> =
+    let external_ips: Vec<&str> =
         list_at(service, &["spec", "externalIPs"]).iter().filter_map(Value::as_str).collect();
     match str_at(service, &["spec", "type"]) {
         Some("ExternalName") => {
             str_at(service, &["spec", "externalName"]).unwrap_or_default().to_owned()
         }
         Some("LoadBalancer") => {
-            let points = list_at(service, &["status", "loadBalancer", "ingress"]);
-            let balanced = points.iter().filter_map(|point| {
-                str_at(point, &["ip"]).or_else(|| str_at(point, &["hostname"]))
+            let ingresses = list_at(service, &["status", "loadBalancer", "ingress"]);
+            let load_balancer_addresses = ingresses.iter().filter_map(|ingress| {
+                str_at(ingress, &["ip"]).or_else(|| str_at(ingress, &["hostname"]))
             });
-            let all: Vec<&str> = balanced.chain(given).collect();
-            if all.is_empty() { "<pending>".to_owned() } else { all.join(",") }
+            let addresses: Vec<&str> = load_balancer_addresses.chain(external_ips).collect();
+            if addresses.is_empty() { "<pending>".to_owned() } else { addresses.join(",") }
         }
-        _ => or_none(&given.join(",")),
+        _ => or_none(&external_ips.join(",")),
     }
 }
 
-fn ports(service: &Value) -> String {
+fn format_ports(service: &Value) -> String {
     let print = |port: &Value| {
         let number = i64_at(port, &["port"]).unwrap_or_default();
         let protocol = str_at(port, &["protocol"]).unwrap_or_default();
         match i64_at(port, &["nodePort"]).unwrap_or_default() {
             0 => format!("{number}/{protocol}"),
-            on_node => format!("{number}:{on_node}/{protocol}"),
+            node_port => format!("{number}:{node_port}/{protocol}"),
         }
     };
     let ports: Vec<String> = list_at(service, &["spec", "ports"]).iter().map(print).collect();

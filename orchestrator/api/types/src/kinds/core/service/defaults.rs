@@ -8,11 +8,11 @@ use crate::object::{child_mut, map_of};
 /// The default timeout of `ClientIP` session affinity: three hours.
 const AFFINITY_SECONDS: i64 = 10_800;
 
-pub(super) fn service(object: &mut Value) {
+pub(super) fn set_defaults(object: &mut Value) {
     let spec = child_mut(map_of(object), "spec");
     text(spec, "type", "ClusterIP");
-    affinity(spec);
-    let kind = spec.get("type").and_then(Value::as_str).unwrap_or_default().to_owned();
+    set_affinity_defaults(spec);
+    let service_type = spec.get("type").and_then(Value::as_str).unwrap_or_default().to_owned();
     for port in each(spec, "ports") {
         text(port, "protocol", "TCP");
         let number = port.get("port").and_then(Value::as_i64).unwrap_or_default();
@@ -20,21 +20,24 @@ pub(super) fn service(object: &mut Value) {
             port.insert("targetPort".to_owned(), number.into());
         }
     }
-    let external_addresses =
+    let has_external_ips =
         spec.get("externalIPs").and_then(Value::as_array).is_some_and(|list| !list.is_empty());
-    let balanced = kind == "LoadBalancer";
-    if balanced || kind == "NodePort" || (kind == "ClusterIP" && external_addresses) {
+    let is_load_balancer = service_type == "LoadBalancer";
+    if is_load_balancer
+        || service_type == "NodePort"
+        || (service_type == "ClusterIP" && has_external_ips)
+    {
         text(spec, "externalTrafficPolicy", "Cluster");
     }
-    if balanced {
+    if is_load_balancer {
         absent(spec, "allocateLoadBalancerNodePorts", true);
     }
-    if kind != "ExternalName" {
+    if service_type != "ExternalName" {
         absent(spec, "internalTrafficPolicy", "Cluster");
     }
 }
 
-fn affinity(spec: &mut Map<String, Value>) {
+fn set_affinity_defaults(spec: &mut Map<String, Value>) {
     text(spec, "sessionAffinity", "None");
     match spec.get("sessionAffinity").and_then(Value::as_str) {
         Some("None") => {

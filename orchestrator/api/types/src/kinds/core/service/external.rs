@@ -18,7 +18,8 @@ const BALANCED: &str = "may only be used when `type` is 'LoadBalancer'";
 #[must_use]
 pub fn source_range(text: &str) -> Option<(IpAddr, u8)> {
     let (address, prefix) = text.trim().split_once('/')?;
-    let (address, prefix): (IpAddr, u8) = (address.parse().ok()?, prefix.parse().ok()?);
+    let address: IpAddr = address.parse().ok()?;
+    let prefix: u8 = prefix.parse().ok()?;
     (prefix <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, prefix))
 }
 
@@ -37,10 +38,13 @@ fn is_reached_from_outside(spec: &Value) -> bool {
     is_load_balancer(spec) || spec["type"] == "NodePort" || has_addresses
 }
 
-/// Clears fields that no longer apply to the Service, unless this update changes them. Keeps the health check node port while it is needed.
+/// Clears fields that no longer apply to the Service, unless this update changes them. Keeps the health check node port
+/// while it is needed.
 pub(super) fn drop_unused_fields(new: &mut Value, old: &Value) {
-    let (spec, old_spec) = (at(new, &["spec"]), at(old, &["spec"]));
-    let (is_balanced, has_health_port) = (is_load_balancer(spec), needs_health_port(spec));
+    let spec = at(new, &["spec"]);
+    let old_spec = at(old, &["spec"]);
+    let is_balanced = is_load_balancer(spec);
+    let has_health_port = needs_health_port(spec);
     let fields = [
         (HEALTH_PORT, has_health_port),
         ("externalTrafficPolicy", is_reached_from_outside(spec)),
@@ -71,20 +75,21 @@ pub(super) fn default_modes(object: &mut Value) {
     }
 }
 
+/// Validates the external IPs and the load balancer settings, which only some types of Service may have.
 pub(super) fn validate(report: &mut Report, object: &Value, old: Option<&Value>) {
     let root = Path::Root;
     let path = root.child("spec");
     let spec = at(object, &["spec"]);
     for (index, address) in items(spec, "externalIPs").iter().filter_map(Value::as_str).enumerate()
     {
-        if let Some(why) = address.parse().ok().and_then(names::special_address) {
-            report.invalid(&path.child("externalIPs").index(index), address, why);
+        if let Some(detail) = address.parse().ok().and_then(names::special_address) {
+            report.invalid(&path.child("externalIPs").index(index), address, detail);
         }
     }
     let policy = text(spec, "externalTrafficPolicy");
     if !policy.is_empty() && !is_reached_from_outside(spec) {
-        let why = "may only be set for externally-accessible services";
-        report.invalid(&path.child("externalTrafficPolicy"), policy, why);
+        let detail = "may only be set for externally-accessible services";
+        report.invalid(&path.child("externalTrafficPolicy"), policy, detail);
     }
     for field in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
         if !spec[field].is_null() && !is_load_balancer(spec) {
@@ -94,24 +99,25 @@ pub(super) fn validate(report: &mut Report, object: &Value, old: Option<&Value>)
     if let Some(class) = spec["loadBalancerClass"].as_str() {
         report.reasons(&path.child("loadBalancerClass"), class, names::qualified_name(class));
     }
-    health_port(report, &path.child(HEALTH_PORT), spec, old.map(|old| at(old, &["spec"])));
-    source_ranges(report, object);
+    validate_health_port(report, &path.child(HEALTH_PORT), spec, old.map(|old| at(old, &["spec"])));
+    validate_source_ranges(report, object);
 }
 
-fn health_port(report: &mut Report, path: &Path<'_>, spec: &Value, old: Option<&Value>) {
+fn validate_health_port(report: &mut Report, path: &Path<'_>, spec: &Value, old: Option<&Value>) {
     let number = |spec| i64_at(spec, &[HEALTH_PORT]).unwrap_or_default();
-    let before = old.filter(|old| needs_health_port(old)).map_or(0, number);
+    let old_port = old.filter(|old| needs_health_port(old)).map_or(0, number);
     if !needs_health_port(spec) {
         if number(spec) != 0 {
-            let why = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
-            report.invalid(path, number(spec), why);
+            let detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
+            report.invalid(path, number(spec), detail);
         }
-    } else if before != 0 && number(spec) != before {
+    } else if old_port != 0 && number(spec) != old_port {
         report.forbidden(path, "field is immutable");
     }
 }
 
-fn source_ranges(report: &mut Report, object: &Value) {
+/// Validates the client source ranges in the spec and in the legacy annotation.
+fn validate_source_ranges(report: &mut Report, object: &Value) {
     let root = Path::Root;
     let spec = at(object, &["spec"]);
     let mut check = |path: &Path<'_>, ranges: Vec<&str>| {
@@ -120,14 +126,15 @@ fn source_ranges(report: &mut Report, object: &Value) {
         }
         for (index, range) in ranges.into_iter().enumerate() {
             let path = if matches!(path, Path::Key(..)) { *path } else { path.index(index) };
-            ip::cidr(report, &path, range.trim());
+            ip::validate_cidr(report, &path, range.trim());
         }
     };
     let listed = items(spec, "loadBalancerSourceRanges").iter().filter_map(Value::as_str);
     check(&root.child("spec").child("loadBalancerSourceRanges"), listed.collect());
-    let noted = crate::object::annotation(object, SOURCE_RANGES).filter(|it| !it.trim().is_empty());
-    let noted = noted.into_iter().flat_map(|ranges| ranges.split(','));
-    check(&root.child("metadata").child("annotations").key(SOURCE_RANGES), noted.collect());
+    let annotated =
+        crate::object::annotation(object, SOURCE_RANGES).filter(|ranges| !ranges.trim().is_empty());
+    let annotated = annotated.into_iter().flat_map(|ranges| ranges.split(','));
+    check(&root.child("metadata").child("annotations").key(SOURCE_RANGES), annotated.collect());
 }
 
 pub(super) fn validate_status(report: &mut Report, object: &Value) {
@@ -135,20 +142,21 @@ pub(super) fn validate_status(report: &mut Report, object: &Value) {
     let status = root.child("status");
     let balancer = status.child("loadBalancer");
     let list = balancer.child("ingress");
-    let points = list_at(object, &["status", "loadBalancer", "ingress"]);
-    if !points.is_empty() && !is_load_balancer(at(object, &["spec"])) {
+    let ingresses = list_at(object, &["status", "loadBalancer", "ingress"]);
+    if !ingresses.is_empty() && !is_load_balancer(at(object, &["spec"])) {
         report.forbidden(&list, "may only be used when `spec.type` is 'LoadBalancer'");
     }
-    for (index, point) in points.iter().enumerate() {
+    for (index, ingress) in ingresses.iter().enumerate() {
         let path = list.index(index);
-        let (address, name) = (text(point, "ip"), text(point, "hostname"));
+        let address = text(ingress, "ip");
+        let name = text(ingress, "hostname");
         if !address.is_empty() {
             ip::parse(report, &path.child("ip"), address);
             ip::warn_if_not_canonical(report, &path, address);
-        } else if !point["ipMode"].is_null() {
+        } else if !ingress["ipMode"].is_null() {
             report.forbidden(&path.child("ipMode"), "may not be used when `ip` is not set");
         }
-        report.one_of(&path.child("ipMode"), &point["ipMode"], &["Proxy", "VIP"]);
+        report.one_of(&path.child("ipMode"), &ingress["ipMode"], &["Proxy", "VIP"]);
         if !name.is_empty() {
             report.reasons(&path.child("hostname"), name, names::dns_subdomain(name));
         }

@@ -1,5 +1,5 @@
-//! Dual-stack validation of a Service's IP families and cluster IPs (KEP-563). The API server, which knows the cluster's families, assigns
-//! them.
+//! Dual-stack validation of a Service's IP families and cluster IPs (KEP-563). The API server, which knows the
+//! cluster's families, assigns them.
 
 use std::net::IpAddr;
 
@@ -20,37 +20,49 @@ pub(super) fn validate(report: &mut Report, object: &Value, old: Option<&Value>)
             report.duplicate(&list.index(index), family.clone());
         }
     }
-    let given = list_at(object, &["spec", "clusterIPs"]);
+    let cluster_ips = list_at(object, &["spec", "clusterIPs"]);
     let list = path.child("clusterIPs");
-    addresses(report, &list, given, families);
-    let before = old.and_then(|old| list_at(old, &["spec", "clusterIPs"]).get(1));
-    if let (Some(before), Some(now)) = (before, given.get(1))
-        && before != now
+    validate_addresses(report, &list, cluster_ips, families);
+    let old_secondary = old.and_then(|old| list_at(old, &["spec", "clusterIPs"]).get(1));
+    if let Some(old_secondary) = old_secondary
+        && let Some(secondary) = cluster_ips.get(1)
+        && old_secondary != secondary
     {
-        report.invalid(&list.index(1), json!([now]), "may not change once set");
+        report.invalid(&list.index(1), json!([secondary]), "may not change once set");
     }
 }
 
-fn addresses(report: &mut Report, path: &Path<'_>, given: &[Value], families: &[Value]) {
-    if given.len() > FAMILIES.len() {
-        return report.invalid(path, given.to_vec(), "may only hold up to 2 values");
+/// Requires each cluster IP to be canonical and of the IP family at the same index.
+fn validate_addresses(
+    report: &mut Report,
+    path: &Path<'_>,
+    cluster_ips: &[Value],
+    families: &[Value],
+) {
+    if cluster_ips.len() > FAMILIES.len() {
+        return report.invalid(path, cluster_ips.to_vec(), "may only hold up to 2 values");
     }
-    if given.len() > 1 && given.iter().any(|it| it == "None") {
-        return report.invalid(path, given.to_vec(), "'None' must be the first and only value");
+    if cluster_ips.len() > 1 && cluster_ips.iter().any(|address| address == "None") {
+        return report.invalid(
+            path,
+            cluster_ips.to_vec(),
+            "'None' must be the first and only value",
+        );
     }
-    for (index, text) in given.iter().filter_map(Value::as_str).enumerate() {
+    for (index, text) in cluster_ips.iter().filter_map(Value::as_str).enumerate() {
         let Ok(address) = text.parse::<IpAddr>() else { continue };
         let canonical = address.to_canonical().to_string();
-        let own = FAMILIES[usize::from(address.is_ipv6())];
+        let address_family = FAMILIES[usize::from(address.is_ipv6())];
         if canonical != text {
-            let why = format!("must be in canonical form (\"{canonical}\")");
-            report.invalid(&path.index(index), text, &why);
+            let detail = format!("must be in canonical form (\"{canonical}\")");
+            report.invalid(&path.index(index), text, &detail);
         } else if let Some(family) = families.get(index).and_then(Value::as_str)
-            && family != own
+            && family != address_family
             && FAMILIES.contains(&family)
         {
-            let why = format!("expected an {family} value as indicated by `ipFamilies[{index}]`");
-            report.invalid(&path.index(index), text, &why);
+            let detail =
+                format!("expected an {family} value as indicated by `ipFamilies[{index}]`");
+            report.invalid(&path.index(index), text, &detail);
         }
     }
 }

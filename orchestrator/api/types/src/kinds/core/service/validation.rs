@@ -12,7 +12,7 @@ const HEADLESS: &str = "None";
 const ADDRESS: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 const DAY_SECONDS: i64 = 86_400;
 
-pub(super) fn service(report: &mut Report, object: &Value) {
+pub(super) fn validate_service(report: &mut Report, object: &Value) {
     let root = Path::Root;
     let path = root.child("spec");
     let spec = at(object, &["spec"]);
@@ -23,10 +23,10 @@ pub(super) fn service(report: &mut Report, object: &Value) {
         &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"],
     );
     report.one_of(&path.child("sessionAffinity"), &spec["sessionAffinity"], &["ClientIP", "None"]);
-    affinity(report, spec);
-    metadata::labels(report, &path.child("selector"), &spec["selector"]);
-    addresses(report, &path, kind, spec);
-    ports(report, &path, kind, spec);
+    validate_affinity(report, spec);
+    metadata::validate_labels(report, &path.child("selector"), &spec["selector"]);
+    validate_addresses(report, &path, kind, spec);
+    validate_ports(report, &path, kind, spec);
     if kind == "ExternalName" {
         let name = text(spec, "externalName");
         let bare = name.strip_suffix('.').unwrap_or(name);
@@ -41,15 +41,15 @@ pub(super) fn service(report: &mut Report, object: &Value) {
     report.one_of(&path.child("internalTrafficPolicy"), &spec["internalTrafficPolicy"], &policies);
     let families = ["SingleStack", "PreferDualStack", "RequireDualStack"];
     report.one_of(&path.child("ipFamilyPolicy"), &spec["ipFamilyPolicy"], &families);
-    let near = ["PreferClose", "PreferSameNode", "PreferSameZone"];
-    report.one_of(&path.child("trafficDistribution"), &spec["trafficDistribution"], &near);
-    topology_annotations(report.ratcheted(), object);
-    ignored_fields(report, spec);
+    let distributions = ["PreferClose", "PreferSameNode", "PreferSameZone"];
+    report.one_of(&path.child("trafficDistribution"), &spec["trafficDistribution"], &distributions);
+    validate_topology_annotations(report.ratcheted(), object);
+    warn_of_ignored_fields(report, spec);
 }
 
-fn topology_annotations(report: &mut Report, object: &Value) {
-    let (legacy, key) =
-        ("service.kubernetes.io/topology-aware-hints", "service.kubernetes.io/topology-mode");
+fn validate_topology_annotations(report: &mut Report, object: &Value) {
+    let legacy = "service.kubernetes.io/topology-aware-hints";
+    let key = "service.kubernetes.io/topology-mode";
     let Some(hints) = annotation(object, legacy) else { return };
     report
         .warn(&Path::Root, &format!("annotation {legacy} is deprecated, please use {key} instead"));
@@ -63,19 +63,20 @@ fn topology_annotations(report: &mut Report, object: &Value) {
 }
 
 /// Warns about fields that have no effect on this type of Service.
-fn ignored_fields(report: &mut Report, spec: &Value) {
-    let (is_headless, is_alias) = (spec["clusterIP"] == HEADLESS, spec["type"] == "ExternalName");
-    let (has_external, requested) =
-        (!items(spec, "externalIPs").is_empty(), text(spec, "loadBalancerIP"));
+fn warn_of_ignored_fields(report: &mut Report, spec: &Value) {
+    let is_headless = spec["clusterIP"] == HEADLESS;
+    let is_external_name = spec["type"] == "ExternalName";
+    let has_external = !items(spec, "externalIPs").is_empty();
+    let requested = text(spec, "loadBalancerIP");
     let headless = "for headless services";
     for (field, is_ignored, when) in [
         ("loadBalancerIP", is_headless && !requested.is_empty(), headless),
         ("externalIPs", is_headless && has_external, headless),
         ("SessionAffinity", is_headless && spec["sessionAffinity"] != "None", headless),
-        ("externalIPs", is_alias && has_external, r#"when spec.type is "ExternalName""#),
+        ("externalIPs", is_external_name && has_external, r#"when spec.type is "ExternalName""#),
         (
             "externalName",
-            !is_alias && !text(spec, "externalName").is_empty(),
+            !is_external_name && !text(spec, "externalName").is_empty(),
             r#"when spec.type is not "ExternalName""#,
         ),
     ] {
@@ -92,7 +93,7 @@ fn ignored_fields(report: &mut Report, spec: &Value) {
     }
 }
 
-fn affinity(report: &mut Report, spec: &Value) {
+fn validate_affinity(report: &mut Report, spec: &Value) {
     let root = Path::Root;
     let path = root.child("spec");
     let Some(seconds) = i64_at(spec, &["sessionAffinityConfig", "clientIP", "timeoutSeconds"])
@@ -110,23 +111,25 @@ fn affinity(report: &mut Report, spec: &Value) {
     }
 }
 
-fn addresses(report: &mut Report, path: &Path<'_>, kind: &str, spec: &Value) {
+/// Validates `clusterIP`, `clusterIPs` and `externalIPs`.
+fn validate_addresses(report: &mut Report, path: &Path<'_>, service_type: &str, spec: &Value) {
     let list = items(spec, "clusterIPs");
-    let single = text(spec, "clusterIP");
-    if kind == "ExternalName" {
-        if !single.is_empty() || !list.is_empty() {
+    let cluster_ip = text(spec, "clusterIP");
+    if service_type == "ExternalName" {
+        if !cluster_ip.is_empty() || !list.is_empty() {
             report.forbidden(&path.child("clusterIPs"), "may not be set for ExternalName services");
         }
     } else {
-        let one = [Value::from(single)];
-        let given = if list.is_empty() && !single.is_empty() { &one[..] } else { list };
-        for (index, address) in given.iter().filter_map(Value::as_str).enumerate() {
+        let only_cluster_ip = [Value::from(cluster_ip)];
+        let addresses =
+            if list.is_empty() && !cluster_ip.is_empty() { &only_cluster_ip[..] } else { list };
+        for (index, address) in addresses.iter().filter_map(Value::as_str).enumerate() {
             let list = path.child("clusterIPs");
             if address != HEADLESS && address.parse::<IpAddr>().is_err() {
                 report.invalid(&list.index(index), address, ADDRESS);
             }
         }
-        if !list.is_empty() && list[0] != single {
+        if !list.is_empty() && list[0] != cluster_ip {
             report.invalid(
                 &path.child("clusterIPs"),
                 list.to_vec(),
@@ -134,53 +137,54 @@ fn addresses(report: &mut Report, path: &Path<'_>, kind: &str, spec: &Value) {
             );
         }
     }
-    if single == HEADLESS && matches!(kind, "LoadBalancer" | "NodePort") {
-        let detail = format!("may not be set to 'None' for {kind} services");
-        report.invalid(&path.child("clusterIPs").index(0), single, &detail);
+    if cluster_ip == HEADLESS && matches!(service_type, "LoadBalancer" | "NodePort") {
+        let detail = format!("may not be set to 'None' for {service_type} services");
+        report.invalid(&path.child("clusterIPs").index(0), cluster_ip, &detail);
     }
     for (index, address) in items(spec, "externalIPs").iter().filter_map(Value::as_str).enumerate()
     {
-        ip::address(report, &path.child("externalIPs").index(index), address);
+        ip::validate_address(report, &path.child("externalIPs").index(index), address);
     }
 }
 
-fn ports(report: &mut Report, path: &Path<'_>, kind: &str, spec: &Value) {
+/// Validates a Service's ports, which must differ in name, in port and protocol, and in node port and protocol.
+fn validate_ports(report: &mut Report, path: &Path<'_>, service_type: &str, spec: &Value) {
     let list = path.child("ports");
     let ports = items(spec, "ports");
-    let headless = text(spec, "clusterIP") == HEADLESS;
-    if ports.is_empty() && !headless && kind != "ExternalName" {
+    let is_headless = text(spec, "clusterIP") == HEADLESS;
+    if ports.is_empty() && !is_headless && service_type != "ExternalName" {
         report.required(&list, "");
     }
     for (index, port) in ports.iter().enumerate() {
         let path = list.index(index);
-        one_port(report, &path, ports.len() > 1, port);
+        validate_port(report, &path, ports.len() > 1, port);
         let earlier = &ports[..index];
         let name = text(port, "name");
         if !name.is_empty() && earlier.iter().any(|other| text(other, "name") == name) {
             report.duplicate(&path.child("name"), name);
         }
-        let taken = |field: &str| {
+        let is_taken = |field: &str| {
             earlier
                 .iter()
                 .any(|other| other[field] == port[field] && other["protocol"] == port["protocol"])
         };
-        if taken("port") {
+        if is_taken("port") {
             report.duplicate(&path, json!({"protocol": port["protocol"], "port": port["port"]}));
         }
         if i64_at(port, &["nodePort"]).unwrap_or_default() != 0 {
-            if kind == "ClusterIP" {
+            if service_type == "ClusterIP" {
                 report.forbidden(
                     &path.child("nodePort"),
                     "may not be used when `type` is 'ClusterIP'",
                 );
-            } else if taken("nodePort") {
+            } else if is_taken("nodePort") {
                 report.duplicate(&path.child("nodePort"), port["nodePort"].clone());
             }
         }
     }
 }
 
-fn one_port(report: &mut Report, path: &Path<'_>, name_required: bool, port: &Value) {
+fn validate_port(report: &mut Report, path: &Path<'_>, name_required: bool, port: &Value) {
     let name = text(port, "name");
     if !name.is_empty() {
         report.reasons(&path.child("name"), name, names::dns_label(name));
@@ -196,7 +200,7 @@ fn one_port(report: &mut Report, path: &Path<'_>, name_required: bool, port: &Va
     } else {
         report.one_of(&path.child("protocol"), &port["protocol"], &["SCTP", "TCP", "UDP"]);
     }
-    port_or_name(report, &path.child("targetPort"), &port["targetPort"]);
+    validate_port_or_name(report, &path.child("targetPort"), &port["targetPort"]);
     report.ratcheted().syntax_if_set(
         &path.child("appProtocol"),
         &port["appProtocol"],
@@ -205,7 +209,7 @@ fn one_port(report: &mut Report, path: &Path<'_>, name_required: bool, port: &Va
 }
 
 /// Validates a container port given by number or name.
-pub(crate) fn port_or_name(report: &mut Report, path: &Path<'_>, port: &Value) {
+pub(crate) fn validate_port_or_name(report: &mut Report, path: &Path<'_>, port: &Value) {
     match port {
         Value::String(name) => report.reasons(path, name, names::port_name(name)),
         Value::Number(number) => {
@@ -214,27 +218,31 @@ pub(crate) fn port_or_name(report: &mut Report, path: &Path<'_>, port: &Value) {
             }
         }
         Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => {
-            port_or_name(report, path, &json!(0));
+            validate_port_or_name(report, path, &json!(0));
         }
     }
 }
 
 /// Rejects changes to assigned cluster IPs while the Service's type uses them.
-pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
+pub(super) fn validate_update(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
-    let kind = |object| text(at(object, &["spec"]), "type").to_owned();
-    if kind(new) == "ExternalName" || kind(old) == "ExternalName" {
+    let service_type = |object| text(at(object, &["spec"]), "type").to_owned();
+    if service_type(new) == "ExternalName" || service_type(old) == "ExternalName" {
         return;
     }
-    let first = |object| text(at(object, &["spec"]), "clusterIP").to_owned();
-    let (now, before) = (first(new), first(old));
-    if !before.is_empty() && now != before {
+    let cluster_ip = |object| text(at(object, &["spec"]), "clusterIP").to_owned();
+    let new_ip = cluster_ip(new);
+    let old_ip = cluster_ip(old);
+    if !old_ip.is_empty() && new_ip != old_ip {
         let path = root.child("spec");
         let path = path.child("clusterIPs");
-        report.invalid(&path.index(0), json!([now]), "may not change once set");
+        report.invalid(&path.index(0), json!([new_ip]), "may not change once set");
     }
     let class = |object| at(object, &["spec", "loadBalancerClass"]).clone();
-    if kind(new) == "LoadBalancer" && kind(old) == "LoadBalancer" && class(new) != class(old) {
+    if service_type(new) == "LoadBalancer"
+        && service_type(old) == "LoadBalancer"
+        && class(new) != class(old)
+    {
         report.invalid(
             &root.child("spec").child("loadBalancerClass"),
             class(new),

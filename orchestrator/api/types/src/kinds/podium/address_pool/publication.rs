@@ -1,7 +1,8 @@
-//! The record of what the address allocator last wrote to a Service's status, from which it detects another load balancer controller.
+//! The record of what the address allocator last wrote to a Service's status, from which it detects another load
+//! balancer controller.
 //!
-//! It is an annotation, because another controller may replace the whole status. A missing or invalid record means that there is no
-//! conflict.
+//! It is an annotation, because another controller may replace the whole status. A missing or invalid record means that
+//! there is no conflict.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use crate::time::add_seconds;
 /// The Service annotation that holds a [`Publication`], in JSON.
 pub const PUBLISHED: &str = "podium.dev/published";
 
-/// The number of rewrites in a row that count as a conflict. Fewer may be a restore, or the last writes of a controller that was removed.
+/// The number of rewrites in a row that count as a conflict. Fewer may be a restore, or the last writes of a controller
+/// that was removed.
 const CONFLICT_REWRITES: u32 = 3;
 /// The first delay of a rewrite during a conflict. It doubles up to [`DELAY_MAX_SECONDS`].
 const FIRST_DELAY_SECONDS: i64 = 30;

@@ -34,8 +34,8 @@ impl AddressRange {
         })
     }
 
-    /// The host addresses of a network, excluding the network address and the IPv4 broadcast address. A two-address network has neither
-    /// (RFC 3021).
+    /// The host addresses of a network, excluding the network address and the IPv4 broadcast address. A two-address
+    /// network has neither (RFC 3021).
     #[must_use]
     pub fn hosts(self) -> Self {
         if self.size() <= 2 {
@@ -85,7 +85,8 @@ impl FromStr for AddressRange {
         }
         let (first, last) = text.split_once('-').unwrap_or((text, text));
         let address = |text: &str| text.trim().parse::<IpAddr>().map_err(|_| SpanError);
-        let (first, last) = (address(first)?, address(last)?);
+        let first = address(first)?;
+        let last = address(last)?;
         let fits = first.is_ipv4() == last.is_ipv4() && first <= last;
         fits.then_some(Self { first, last }).ok_or(SpanError)
     }

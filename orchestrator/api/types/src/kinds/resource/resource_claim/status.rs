@@ -5,19 +5,24 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::{request_reference, request_references};
+use super::{validate_request_reference, validate_request_references};
 use crate::kinds::core::pod;
-use crate::kinds::resource::device_class::{LIST_MAX, configuration, driver, opaque_data};
-use crate::kinds::resource::resource_slice::device::binding_conditions;
-use crate::kinds::resource::resource_slice::pool_name;
+use crate::kinds::resource::device_class::{
+    LIST_MAX, validate_configuration, validate_driver, validate_opaque_data,
+};
+use crate::kinds::resource::resource_slice::device::validate_binding_conditions;
+use crate::kinds::resource::resource_slice::validate_pool_name;
 use crate::validation::{Path, Report, items, text};
 use crate::{names, object};
 
 pub(super) fn validate(report: &mut Report, claim: &Value, old: &Value) {
-    let (path, status) = (Path::Root.child("status"), &claim["status"]);
+    let path = Path::Root.child("status");
+    let status = &claim["status"];
     match (status.get("allocation"), old["status"].get("allocation")) {
         (Some(new), Some(old)) => report.immutable(&path.child("allocation"), new, old),
-        (Some(new), None) => allocation(report, &path.child("allocation"), new, &claim["spec"]),
+        (Some(new), None) => {
+            validate_allocation(report, &path.child("allocation"), new, &claim["spec"]);
+        }
         (None, _) if items(status, "reservedFor").is_empty() => {}
         (None, _) => report.forbidden(&path.child("reservedFor"), "requires `allocation`"),
     }
@@ -38,44 +43,45 @@ pub(super) fn validate(report: &mut Report, claim: &Value, old: &Value) {
         );
     }
     let allocated: BTreeSet<_> =
-        items(&status["allocation"]["devices"], "results").iter().map(id).collect();
+        items(&status["allocation"]["devices"], "results").iter().map(device_id).collect();
     let mut seen = BTreeSet::new();
     report.each(&path, status, "devices", |report, path, device| {
-        if !allocated.contains(&id(device)) {
-            report.invalid(path, id(device), "must be an allocated device in the claim");
+        if !allocated.contains(&device_id(device)) {
+            report.invalid(path, device_id(device), "must be an allocated device in the claim");
         }
-        if !seen.insert(id(device)) {
-            report.duplicate(path, id(device));
+        if !seen.insert(device_id(device)) {
+            report.duplicate(path, device_id(device));
         }
-        device_status(report, path, device);
+        validate_device_status(report, path, device);
     });
 }
 
-fn id(device: &Value) -> [&str; 4] {
+fn device_id(device: &Value) -> [&str; 4] {
     ["driver", "pool", "device", "shareID"].map(|field| text(device, field))
 }
 
-fn device_reference(report: &mut Report, path: &Path<'_>, device: &Value) {
-    driver(report, path, device);
-    pool_name(report, path, device, "pool");
+fn validate_device_reference(report: &mut Report, path: &Path<'_>, device: &Value) {
+    validate_driver(report, path, device);
+    validate_pool_name(report, path, device, "pool");
     report.syntax(&path.child("device"), &device["device"], names::dns_label);
     report.syntax_if_set(&path.child("shareID"), &device["shareID"], |uid| {
         let is_valid = uid.split('-').map(str::len).eq([8, 4, 4, 4, 12])
-            && uid.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f' | b'-'));
+            && uid.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f' | b'-'));
         Vec::from_iter((!is_valid).then(|| "must be a lowercase UUID".to_owned()))
     });
 }
 
-fn allocation(report: &mut Report, path: &Path<'_>, allocation: &Value, spec: &Value) {
+fn validate_allocation(report: &mut Report, path: &Path<'_>, allocation: &Value, spec: &Value) {
     if let Some(selector) = allocation.get("nodeSelector") {
         pod::validate_node_selector(report, &path.child("nodeSelector"), selector);
     }
-    let (path, devices) = (path.child("devices"), &allocation["devices"]);
+    let path = path.child("devices");
+    let devices = &allocation["devices"];
     report.max_items(&path, devices, "results", LIST_MAX);
     report.each(&path, devices, "results", |report, path, result| {
-        request_reference(report, &path.child("request"), &result["request"], spec);
-        device_reference(report, path, result);
-        binding_conditions(report, path, result);
+        validate_request_reference(report, &path.child("request"), &result["request"], spec);
+        validate_device_reference(report, path, result);
+        validate_binding_conditions(report, path, result);
     });
     report.max_items(&path, devices, "config", 2 * LIST_MAX);
     report.each(&path, devices, "config", |report, path, config| {
@@ -84,25 +90,30 @@ fn allocation(report: &mut Report, path: &Path<'_>, allocation: &Value, spec: &V
             &config["source"],
             &["FromClaim", "FromClass"],
         );
-        request_references(report, path, config, spec);
-        configuration(report, path, config);
+        validate_request_references(report, path, config, spec);
+        validate_configuration(report, path, config);
     });
 }
 
-fn device_status(report: &mut Report, path: &Path<'_>, device: &Value) {
-    device_reference(report, path, device);
+fn validate_device_status(report: &mut Report, path: &Path<'_>, device: &Value) {
+    validate_device_reference(report, path, device);
     report.max_items(path, device, "conditions", 8);
     report.standard_conditions(path, device);
     if !device["data"].is_null() {
-        opaque_data(report, &path.child("data"), &device["data"]);
+        validate_opaque_data(report, &path.child("data"), &device["data"]);
     }
-    let (path, network) = (path.child("networkData"), &device["networkData"]);
+    let path = path.child("networkData");
+    let network = &device["networkData"];
     report.max_bytes(&path, network, "interfaceName", 256);
     report.max_bytes(&path, network, "hardwareAddress", 128);
     report.max_items(&path, network, "ips", 16);
     report.unique(&path, network, "ips", None);
     report.each(&path, network, "ips", |report, path, ip| {
-        if ip.as_str().and_then(canonical_interface_address).is_none_or(|it| *ip != it) {
+        if ip
+            .as_str()
+            .and_then(canonical_interface_address)
+            .is_none_or(|canonical| *ip != canonical)
+        {
             report.invalid(
                 path,
                 ip.clone(),
@@ -114,7 +125,7 @@ fn device_status(report: &mut Report, path: &Path<'_>, device: &Value) {
 
 fn canonical_interface_address(text: &str) -> Option<String> {
     let (address, prefix) = text.split_once('/')?;
-    let (address, prefix) =
-        (address.parse::<IpAddr>().ok()?.to_canonical(), prefix.parse::<u8>().ok()?);
+    let address = address.parse::<IpAddr>().ok()?.to_canonical();
+    let prefix = prefix.parse::<u8>().ok()?;
     (prefix <= if address.is_ipv4() { 32 } else { 128 }).then(|| format!("{address}/{prefix}"))
 }

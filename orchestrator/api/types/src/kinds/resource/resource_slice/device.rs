@@ -20,16 +20,16 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, device: &Value) {
     }
     for (name, value) in entries(device, "attributes") {
         let map = path.child("attributes");
-        attribute_name(report, &map.key(name), name);
-        attribute(report, &map.key(name), value);
+        validate_attribute_name(report, &map.key(name), name);
+        validate_attribute(report, &map.key(name), value);
     }
     for (name, capacity) in entries(device, "capacity") {
         let map = path.child("capacity");
         let path = map.key(name);
-        attribute_name(report, &path, name);
+        validate_attribute_name(report, &path, name);
         let path = path.child("requestPolicy");
         if device["allowMultipleAllocations"] == true {
-            request_policy(report, &path, &capacity["requestPolicy"], &capacity["value"]);
+            validate_request_policy(report, &path, &capacity["requestPolicy"], &capacity["value"]);
         } else if !capacity["requestPolicy"].is_null() {
             report.forbidden(&path, "allowMultipleAllocations must be true");
         }
@@ -44,12 +44,12 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, device: &Value) {
     report.unique(path, device, "consumesCounters", Some("counterSet"));
     report.each(path, device, "consumesCounters", |report, path, consumption| {
         report.name(&path.child("counterSet"), &consumption["counterSet"], names::dns_label);
-        counters(report, path, consumption);
+        validate_counters(report, path, consumption);
     });
-    binding_conditions(report, path, device);
+    validate_binding_conditions(report, path, device);
 }
 
-pub(super) fn counters(report: &mut Report, path: &Path<'_>, owner: &Value) {
+pub(super) fn validate_counters(report: &mut Report, path: &Path<'_>, owner: &Value) {
     report.max_items(path, owner, "counters", LIST_MAX);
     let path = path.child("counters");
     if entries(owner, "counters").next().is_none() {
@@ -61,7 +61,7 @@ pub(super) fn counters(report: &mut Report, path: &Path<'_>, owner: &Value) {
 }
 
 /// Validates the name of an attribute or a capacity: a C identifier with an optional domain.
-pub(crate) fn attribute_name(report: &mut Report, path: &Path<'_>, name: &str) {
+pub(crate) fn validate_attribute_name(report: &mut Report, path: &Path<'_>, name: &str) {
     let id = name.split_once('/').map_or(name, |(domain, id)| {
         report.reasons(path, domain, csi_driver::name_reasons(domain));
         id
@@ -69,14 +69,14 @@ pub(crate) fn attribute_name(report: &mut Report, path: &Path<'_>, name: &str) {
     if id.len() > 32 {
         report.too_long(path, "may not be more than 32 bytes");
     }
-    if !id.starts_with(|it: char| !it.is_ascii_digit())
-        || !id.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'_')
+    if !id.starts_with(|first: char| !first.is_ascii_digit())
+        || !id.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     {
         report.invalid(path, id, "must be a C identifier");
     }
 }
 
-fn attribute(report: &mut Report, path: &Path<'_>, attribute: &Value) {
+fn validate_attribute(report: &mut Report, path: &Path<'_>, attribute: &Value) {
     match attribute.as_object().map_or(0, serde_json::Map::len) {
         0 => report.required(path, "exactly one value must be specified"),
         1 => {}
@@ -85,7 +85,9 @@ fn attribute(report: &mut Report, path: &Path<'_>, attribute: &Value) {
     for field in ["string", "version"] {
         report.max_bytes(path, attribute, field, 64);
     }
-    if let Some(version) = attribute["version"].as_str().filter(|it| !is_semantic_version(it)) {
+    if let Some(version) =
+        attribute["version"].as_str().filter(|version| !is_semantic_version(version))
+    {
         report.invalid(
             &path.child("version"),
             version,
@@ -97,21 +99,23 @@ fn attribute(report: &mut Report, path: &Path<'_>, attribute: &Value) {
 fn is_semantic_version(version: &str) -> bool {
     let (version, build) = version.split_once('+').unwrap_or((version, "0"));
     let (core, prerelease) = version.split_once('-').unwrap_or((version, "0"));
-    let is_digits = |part: &str| part.bytes().all(|it| it.is_ascii_digit());
+    let is_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
     let is_identifier = |part: &str| {
-        !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
+        !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
     };
     let has_leading_zero = |part: &str| part.len() > 1 && part.starts_with('0') && is_digits(part);
     core.split('.').map(is_digits).eq([true; 3])
         && core
             .split('.')
             .chain(prerelease.split('.'))
-            .all(|it| is_identifier(it) && !has_leading_zero(it))
+            .all(|part| is_identifier(part) && !has_leading_zero(part))
         && build.split('.').all(is_identifier)
 }
 
-fn request_policy(report: &mut Report, path: &Path<'_>, policy: &Value, capacity: &Value) {
-    let (values, range) = (items(policy, "validValues"), &policy["validRange"]);
+/// Validates a capacity's `requestPolicy`, which has either a list of valid values or a valid range.
+fn validate_request_policy(report: &mut Report, path: &Path<'_>, policy: &Value, capacity: &Value) {
+    let values = items(policy, "validValues");
+    let range = &policy["validRange"];
     if values.is_empty() && range.is_null() {
         return;
     }
@@ -121,31 +125,46 @@ fn request_policy(report: &mut Report, path: &Path<'_>, policy: &Value, capacity
     };
     let capacity = quantity::of(capacity).unwrap_or_default();
     if range.is_null() {
-        report.max_items(path, policy, "validValues", 10);
-        let amounts: Vec<_> = values.iter().filter_map(quantity::of).collect();
-        let list = path.child("validValues");
-        for (index, amount) in amounts.iter().enumerate() {
-            if *amount > capacity {
-                report.invalid(
-                    &list.index(index),
-                    amount.to_string(),
-                    "must not exceed the capacity",
-                );
-            }
-            if amounts[..index].last() == Some(amount) {
-                report.duplicate(&list.index(index), amount.to_string());
-            }
-        }
-        if !amounts.is_sorted() || !amounts.contains(&default) {
-            report.invalid(
-                &path.child("validValues"),
-                values,
-                "must ascend and include the default",
-            );
-        }
-        return;
+        validate_valid_values(report, path, policy, default, capacity);
+    } else {
+        validate_valid_range(report, &path.child("validRange"), range, default, capacity);
     }
-    let path = path.child("validRange");
+}
+
+/// Requires the `validValues` of a request policy to ascend, fit the capacity and include the default.
+fn validate_valid_values(
+    report: &mut Report,
+    path: &Path<'_>,
+    policy: &Value,
+    default: quantity::Quantity,
+    capacity: quantity::Quantity,
+) {
+    report.max_items(path, policy, "validValues", 10);
+    let values = items(policy, "validValues");
+    let amounts: Vec<_> = values.iter().filter_map(quantity::of).collect();
+    let list = path.child("validValues");
+    for (index, amount) in amounts.iter().enumerate() {
+        if *amount > capacity {
+            report.invalid(&list.index(index), amount.to_string(), "must not exceed the capacity");
+        }
+        if amounts[..index].last() == Some(amount) {
+            report.duplicate(&list.index(index), amount.to_string());
+        }
+    }
+    if !amounts.is_sorted() || !amounts.contains(&default) {
+        report.invalid(&path.child("validValues"), values, "must ascend and include the default");
+    }
+}
+
+/// Requires the `validRange` of a request policy to fit the capacity, and its steps to reach the default and the
+/// maximum.
+fn validate_valid_range(
+    report: &mut Report,
+    path: &Path<'_>,
+    range: &Value,
+    default: quantity::Quantity,
+    capacity: quantity::Quantity,
+) {
     let [min, max, step] = ["min", "max", "step"].map(|field| quantity::of(&range[field]));
     let Some(min) = min else { return report.required(&path.child("min"), "") };
     let fits_step = |step: quantity::Quantity| {
@@ -174,15 +193,18 @@ fn request_policy(report: &mut Report, path: &Path<'_>, policy: &Value, capacity
 }
 
 /// Validates the binding conditions of a device or an allocation result.
-pub(crate) fn binding_conditions(report: &mut Report, path: &Path<'_>, owner: &Value) {
+pub(crate) fn validate_binding_conditions(report: &mut Report, path: &Path<'_>, owner: &Value) {
     const MAX: usize = 4;
-    let (success, failure) = ("bindingConditions", "bindingFailureConditions");
+    let success = "bindingConditions";
+    let failure = "bindingFailureConditions";
     for (list, other) in [(success, failure), (failure, success)] {
         report.max_items(path, owner, list, MAX);
         report.unique(path, owner, list, None);
         report.each(path, owner, list, |report, path, condition| {
             report.syntax(path, condition, names::qualified_name);
-            if list == failure && items(owner, success).iter().take(MAX).any(|it| it == condition) {
+            if list == failure
+                && items(owner, success).iter().take(MAX).any(|other| other == condition)
+            {
                 report.invalid(path, condition.clone(), "must not also be in bindingConditions");
             }
         });

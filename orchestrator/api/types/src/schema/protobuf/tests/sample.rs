@@ -1,5 +1,5 @@
-//! Generator of random objects and their protobuf bodies. The API server's tests verify the field numbers against bodies captured from
-//! kubectl and Helm.
+//! Generator of random objects and their protobuf bodies. The API server's tests verify the field numbers against
+//! bodies captured from kubectl and Helm.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{each_container, tolerations, volume};
+use super::{each_container, validate_tolerations, volume};
 use crate::object::{annotation, annotations};
 use crate::validation::{Path, Report, text};
 
@@ -16,9 +16,9 @@ const MIRROR: &str = "kubernetes.io/config.mirror";
 
 /// Validates the annotations of a pod or a template, and reports below `path`.
 pub(super) fn validate(report: &mut Report, path: &Path<'_>, pod: &Value) {
-    let map = path.child("annotations");
+    let annotations_path = path.child("annotations");
     for (key, value) in annotations(pod) {
-        let path = map.key(key);
+        let path = annotations_path.key(key);
         match key {
             MIRROR if text(&pod["spec"], "nodeName").is_empty() => {
                 report.invalid(
@@ -32,22 +32,32 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, pod: &Value) {
             }
             "scheduler.alpha.kubernetes.io/tolerations" if !value.is_empty() => {
                 match serde_json::from_str::<Vec<Value>>(value) {
-                    Ok(list) => tolerations(report, &map.child(key), &json!({"tolerations": list})),
-                    Err(error) => report.invalid(&map, key, &error.to_string()),
+                    Ok(list) => validate_tolerations(
+                        report,
+                        &annotations_path.child(key),
+                        &json!({"tolerations": list}),
+                    ),
+                    Err(error) => report.invalid(&annotations_path, key, &error.to_string()),
                 }
             }
             _ if key == POD_SECCOMP || key.starts_with(SECCOMP) => {
                 if let Some(file) = value.strip_prefix("localhost/") {
-                    volume::stays_below(report, &map.child(key), file);
+                    volume::require_relative_path(report, &annotations_path.child(key), file);
                 } else if profile_type(value).is_none() {
-                    report.invalid(&map.child(key), value, "must be a valid seccomp profile");
+                    report.invalid(
+                        &annotations_path.child(key),
+                        value,
+                        "must be a valid seccomp profile",
+                    );
                 }
             }
             _ => {}
         }
         let Some(name) = key.strip_prefix(APP_ARMOR) else { continue };
         let mut exists = false;
-        each_container(report, &path, &pod["spec"], |_, _, it| exists |= it["name"] == name);
+        each_container(report, &path, &pod["spec"], |_, _, container| {
+            exists |= container["name"] == name;
+        });
         if !exists {
             report.invalid(&path, name, "container not found");
         }
@@ -71,30 +81,31 @@ pub(in super::super) fn profile_type(value: &str) -> Option<&'static str> {
 }
 
 /// Rejects profiles in the spec at `path` that contradict their legacy annotations.
-pub(super) fn match_profiles(report: &mut Report, path: &Path<'_>, pod: &Value) {
-    let compare = |report: &mut Report, path: &Path<'_>, key: &str, owner: &Value, field: &str| {
-        if let Some(kind) = owner["securityContext"][field]["type"].as_str()
-            && annotation(pod, key).is_some_and(|value| profile_type(value) != Some(kind))
-        {
-            report.forbidden(
-                &path.child("securityContext").child(field).child("type"),
-                &format!("must match the annotation {key}"),
-            );
-        }
-    };
+pub(super) fn validate_profiles_match(report: &mut Report, path: &Path<'_>, pod: &Value) {
+    let check_profile =
+        |report: &mut Report, path: &Path<'_>, key: &str, owner: &Value, field: &str| {
+            if let Some(profile) = owner["securityContext"][field]["type"].as_str()
+                && annotation(pod, key).is_some_and(|value| profile_type(value) != Some(profile))
+            {
+                report.forbidden(
+                    &path.child("securityContext").child(field).child("type"),
+                    &format!("must match the annotation {key}"),
+                );
+            }
+        };
     let spec = &pod["spec"];
-    compare(report, path, POD_SECCOMP, spec, "seccompProfile");
+    check_profile(report, path, POD_SECCOMP, spec, "seccompProfile");
     each_container(report, path, spec, |report, path, container| {
         let name = text(container, "name");
-        compare(report, path, &format!("{SECCOMP}{name}"), container, "seccompProfile");
+        check_profile(report, path, &format!("{SECCOMP}{name}"), container, "seccompProfile");
         let inherits = container["securityContext"]["appArmorProfile"].is_null();
         let owner = if inherits { spec } else { container };
-        compare(report, path, &format!("{APP_ARMOR}{name}"), owner, "appArmorProfile");
+        check_profile(report, path, &format!("{APP_ARMOR}{name}"), owner, "appArmorProfile");
     });
 }
 
 /// Rejects changes to the annotations that are fixed when a pod is created.
-pub(super) fn update(report: &mut Report, new: &Value, old: &Value) {
+pub(super) fn validate_update(report: &mut Report, new: &Value, old: &Value) {
     let keys = annotations(new).chain(annotations(old)).map(|(key, _)| key);
     let keys: BTreeSet<_> =
         keys.filter(|key| *key == MIRROR || key.starts_with(APP_ARMOR)).collect();

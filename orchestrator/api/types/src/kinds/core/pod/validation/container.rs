@@ -11,7 +11,7 @@ use crate::quantity::{self, Quantity};
 use crate::validation::{Path, Report, entries, items, resources, text};
 
 /// Validates each container, and the fields that must be unique across containers.
-pub(super) fn containers(
+pub(super) fn validate_containers(
     report: &mut Report,
     path: &Path<'_>,
     spec: &Value,
@@ -22,55 +22,60 @@ pub(super) fn containers(
     if containers.is_empty() {
         report.required(&list, "");
     }
-    let mut named: Vec<&str> = Vec::new();
+    let mut seen_names: Vec<&str> = Vec::new();
     let host_network = bool_at(spec, &["hostNetwork"]);
-    for (index, item) in containers.iter().enumerate() {
+    for (index, container) in containers.iter().enumerate() {
         let path = list.index(index);
-        unique_name(report, &path, item, &mut named);
-        container(report, &path, item, volumes, host_network);
-        restart::policy(report, &path, item);
-        probe::all(report, &path, item, spec);
-        resize::policy(report, &path, item, spec);
+        validate_unique_name(report, &path, container, &mut seen_names);
+        validate_container(report, &path, container, volumes, host_network);
+        restart::validate_policy(report, &path, container);
+        probe::validate_all(report, &path, container, spec);
+        resize::validate_policy(report, &path, container, spec);
     }
-    host_ports(report, &list, containers.iter().enumerate());
+    validate_host_ports(report, &list, containers.iter().enumerate());
     let list = path.child("initContainers");
-    for (index, item) in items(spec, "initContainers").iter().enumerate() {
+    for (index, container) in items(spec, "initContainers").iter().enumerate() {
         let path = list.index(index);
-        unique_name(report, &path, item, &mut named);
-        container(report, &path, item, volumes, host_network);
-        restart::policy(report, &path, item);
-        if text(item, "restartPolicy") == "Always" {
-            probe::all(report, &path, item, spec);
-            resize::policy(report, &path, item, spec);
+        validate_unique_name(report, &path, container, &mut seen_names);
+        validate_container(report, &path, container, volumes, host_network);
+        restart::validate_policy(report, &path, container);
+        if text(container, "restartPolicy") == "Always" {
+            probe::validate_all(report, &path, container, spec);
+            resize::validate_policy(report, &path, container, spec);
         } else {
-            resize::policy(report.ratcheted(), &path, item, spec);
+            resize::validate_policy(report.ratcheted(), &path, container, spec);
             // These containers run one at a time, so they may use the same port.
-            host_ports(report, &list, [(index, item)].into_iter());
+            validate_host_ports(report, &list, [(index, container)].into_iter());
             for field in ["livenessProbe", "readinessProbe", "startupProbe", "lifecycle"] {
-                if !item[field].is_null() {
+                if !container[field].is_null() {
                     let detail = "may not be set for init containers without restartPolicy=Always";
                     report.forbidden(&path.child(field), detail);
                 }
             }
         }
     }
-    let init = items(spec, "initContainers").iter().enumerate();
-    host_ports(report, &list, init.filter(|(_, it)| it["restartPolicy"] == "Always"));
-    let (list, targets) = (path.child("ephemeralContainers"), named.clone());
-    for (index, item) in items(spec, "ephemeralContainers").iter().enumerate() {
+    let init_containers = items(spec, "initContainers").iter().enumerate();
+    validate_host_ports(
+        report,
+        &list,
+        init_containers.filter(|(_, container)| container["restartPolicy"] == "Always"),
+    );
+    let list = path.child("ephemeralContainers");
+    let targets = seen_names.clone();
+    for (index, container) in items(spec, "ephemeralContainers").iter().enumerate() {
         let path = list.index(index);
-        unique_name(report, &path, item, &mut named);
-        container(report, &path, item, volumes, host_network);
-        resize::policy(report.ratcheted(), &path, item, spec);
-        ephemeral::container(report, &path, item, &targets);
+        validate_unique_name(report, &path, container, &mut seen_names);
+        validate_container(report, &path, container, volumes, host_network);
+        resize::validate_policy(report.ratcheted(), &path, container, spec);
+        ephemeral::validate_container(report, &path, container, &targets);
     }
 }
 
-fn unique_name<'a>(
+fn validate_unique_name<'a>(
     report: &mut Report,
     path: &Path<'_>,
     container: &'a Value,
-    named: &mut Vec<&'a str>,
+    seen_names: &mut Vec<&'a str>,
 ) {
     let name = text(container, "name");
     let path = path.child("name");
@@ -79,50 +84,56 @@ fn unique_name<'a>(
     } else {
         report.reasons(&path, name, names::dns_label(name));
     }
-    if !name.is_empty() && named.contains(&name) {
+    if !name.is_empty() && seen_names.contains(&name) {
         report.duplicate(&path, name);
     }
-    named.push(name);
+    seen_names.push(name);
 }
 
-fn container(
+/// Validates the fields that all kinds of containers have. `volumes` are the names of the pod's volumes.
+fn validate_container(
     report: &mut Report,
     path: &Path<'_>,
-    item: &Value,
+    container: &Value,
     volumes: &BTreeSet<&str>,
     host_network: bool,
 ) {
-    let image = text(item, "image");
+    let image = text(container, "image");
     if image.is_empty() {
         report.required(&path.child("image"), "");
     }
     let policies = ["Always", "IfNotPresent", "Never"];
-    report.one_of(&path.child("imagePullPolicy"), &item["imagePullPolicy"], &policies);
+    report.one_of(&path.child("imagePullPolicy"), &container["imagePullPolicy"], &policies);
     let policies = ["FallbackToLogsOnError", "File"];
     report.one_of(
         &path.child("terminationMessagePolicy"),
-        &item["terminationMessagePolicy"],
+        &container["terminationMessagePolicy"],
         &policies,
     );
-    ports(report, &path.child("ports"), item, host_network);
-    environment::variables(report, &path.child("env"), item);
-    environment::sources(report, &path.child("envFrom"), item);
-    volume::mounts(report, &path.child("volumeMounts"), item, volumes);
-    requirements(report, &path.child("resources"), &item["resources"]);
-    security::container(report, &path.child("securityContext"), &item["securityContext"]);
+    validate_ports(report, &path.child("ports"), container, host_network);
+    environment::validate_variables(report, &path.child("env"), container);
+    environment::validate_sources(report, &path.child("envFrom"), container);
+    volume::validate_mounts(report, &path.child("volumeMounts"), container, volumes);
+    validate_requirements(report, &path.child("resources"), &container["resources"]);
+    security::validate_container(
+        report,
+        &path.child("securityContext"),
+        &container["securityContext"],
+    );
 }
 
-fn ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: bool) {
-    let mut named: Vec<&str> = Vec::new();
+/// Validates a container's ports. With the host's network, a host port must equal the container port.
+fn validate_ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: bool) {
+    let mut seen_names: Vec<&str> = Vec::new();
     for (index, port) in items(container, "ports").iter().enumerate() {
         let path = list.index(index);
         let name = text(port, "name");
         if !name.is_empty() {
             report.reasons(&path.child("name"), name, names::port_name(name));
-            if named.contains(&name) {
+            if seen_names.contains(&name) {
                 report.duplicate(&path.child("name"), name);
             }
-            named.push(name);
+            seen_names.push(name);
         }
         let number = i64_at(port, &["containerPort"]).unwrap_or_default();
         if number == 0 {
@@ -132,16 +143,16 @@ fn ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: 
                 report.invalid(&path.child("containerPort"), number, &reason);
             }
         }
-        let on_host = i64_at(port, &["hostPort"]).unwrap_or_default();
-        if on_host != 0 {
-            for reason in names::port_number(on_host) {
-                report.invalid(&path.child("hostPort"), on_host, &reason);
+        let host_port = i64_at(port, &["hostPort"]).unwrap_or_default();
+        if host_port != 0 {
+            for reason in names::port_number(host_port) {
+                report.invalid(&path.child("hostPort"), host_port, &reason);
             }
             if !host_network {
-                host_address(report, &path.child("hostIP"), text(port, "hostIP"));
-            } else if on_host != number {
+                validate_host_address(report, &path.child("hostIP"), text(port, "hostIP"));
+            } else if host_port != number {
                 let detail = "must match `containerPort` when `hostNetwork` is true";
-                report.invalid(&path.child("hostPort"), on_host, detail);
+                report.invalid(&path.child("hostPort"), host_port, detail);
             }
         }
         report.one_of(&path.child("protocol"), &port["protocol"], &["SCTP", "TCP", "UDP"]);
@@ -149,7 +160,7 @@ fn ports(report: &mut Report, list: &Path<'_>, container: &Value, host_network: 
 }
 
 /// Validates a port's hostIP. The kernel cannot forward traffic from the IPv6 loopback address.
-fn host_address(report: &mut Report, path: &Path<'_>, address: &str) {
+fn validate_host_address(report: &mut Report, path: &Path<'_>, address: &str) {
     match address.parse::<std::net::IpAddr>() {
         Ok(address) if address.is_loopback() && address.is_ipv6() => report.not_yet(path),
         Err(_) if !address.is_empty() => {
@@ -160,7 +171,7 @@ fn host_address(report: &mut Report, path: &Path<'_>, address: &str) {
 }
 
 /// Rejects duplicate host ports.
-fn host_ports<'a>(
+fn validate_host_ports<'a>(
     report: &mut Report,
     list: &Path<'_>,
     containers: impl Iterator<Item = (usize, &'a Value)>,
@@ -185,21 +196,22 @@ fn host_ports<'a>(
 }
 
 /// Validates a map of requests or limits.
-pub(super) fn quantities(report: &mut Report, path: &Path<'_>, amounts: &Value) {
+pub(super) fn validate_quantities(report: &mut Report, path: &Path<'_>, amounts: &Value) {
     for (name, amount) in amounts.as_object().into_iter().flatten() {
-        resources::container_name(report, &path.key(name), name);
-        resources::amount(report, &path.key(name), name, amount);
+        resources::validate_container_name(report, &path.key(name), name);
+        resources::validate_amount(report, &path.key(name), name, amount);
     }
 }
 
-fn requirements(report: &mut Report, path: &Path<'_>, requirements: &Value) {
+/// Validates a container's requests and limits, and each request against its limit.
+fn validate_requirements(report: &mut Report, path: &Path<'_>, requirements: &Value) {
     for list in ["limits", "requests"] {
-        quantities(report, &path.child(list), &requirements[list]);
+        validate_quantities(report, &path.child(list), &requirements[list]);
     }
     for (name, request) in entries(requirements, "requests") {
         match (quantity::of(request), quantity::of(at(requirements, &["limits", name]))) {
             (Some(request), Some(limit)) => {
-                exceeds(report, &path.child("requests"), name, request, limit);
+                check_request_within_limit(report, &path.child("requests"), name, request, limit);
             }
             (_, None) if !resources::is_native(name) => {
                 let detail = "Limit must be set for non overcommitable resources";
@@ -210,7 +222,13 @@ fn requirements(report: &mut Report, path: &Path<'_>, requirements: &Value) {
     }
 }
 
-fn exceeds(report: &mut Report, path: &Path<'_>, name: &str, request: Quantity, limit: Quantity) {
+fn check_request_within_limit(
+    report: &mut Report,
+    path: &Path<'_>,
+    name: &str,
+    request: Quantity,
+    limit: Quantity,
+) {
     // Extended resources cannot be overcommitted.
     if !resources::is_native(name) && request != limit {
         let detail = format!("must be equal to {name} limit of {limit}");

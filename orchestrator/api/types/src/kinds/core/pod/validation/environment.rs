@@ -35,7 +35,7 @@ const RESOURCES: [&str; 6] = [
     "requests.memory",
 ];
 
-pub(super) fn variables(report: &mut Report, list: &Path<'_>, container: &Value) {
+pub(super) fn validate_variables(report: &mut Report, list: &Path<'_>, container: &Value) {
     for (index, variable) in items(container, "env").iter().enumerate() {
         let path = list.index(index);
         let name = text(variable, "name");
@@ -46,76 +46,88 @@ pub(super) fn variables(report: &mut Report, list: &Path<'_>, container: &Value)
         }
         let source = &variable["valueFrom"];
         if !source.is_null() {
-            value_from(report, &path.child("valueFrom"), text(variable, "value"), source);
+            validate_value_from(report, &path.child("valueFrom"), text(variable, "value"), source);
         }
     }
 }
 
-fn value_from(report: &mut Report, path: &Path<'_>, value: &str, source: &Value) {
-    let known = ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef"];
-    let given: Vec<&str> = known.into_iter().filter(|field| !source[*field].is_null()).collect();
+/// Validates a variable's `valueFrom`, which must have exactly one source and excludes `value`.
+fn validate_value_from(report: &mut Report, path: &Path<'_>, value: &str, source: &Value) {
+    let supported = ["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef"];
+    let set_fields: Vec<&str> =
+        supported.into_iter().filter(|field| !source[*field].is_null()).collect();
     if !source["fileKeyRef"].is_null() {
         report.not_yet(&path.child("fileKeyRef"));
         return;
     }
-    if given.is_empty() {
+    if set_fields.is_empty() {
         let detail = "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`";
         report.invalid(path, "", detail);
     } else if !value.is_empty() {
         report.invalid(path, "", "may not be specified when `value` is not empty");
-    } else if given.len() > 1 {
+    } else if set_fields.len() > 1 {
         report.invalid(path, "", "may not have more than one field specified at a time");
     }
-    for field in given {
-        let (path, source) = (path.child(field), &source[field]);
+    for field in set_fields {
+        let path = path.child(field);
+        let source = &source[field];
         match field {
             "fieldRef" => {
-                api_version(report, &path, source);
-                field_reference(report, &path, source, &FIELDS);
+                validate_api_version(report, &path, source);
+                validate_field_reference(report, &path, source, &FIELDS);
             }
-            "resourceFieldRef" => resource_reference(report, &path, source),
-            _ => key_reference(report, &path, source),
+            "resourceFieldRef" => validate_resource_reference(report, &path, source),
+            _ => validate_key_reference(report, &path, source),
         }
     }
 }
 
 /// Rejects a fieldRef in another API version than `v1`.
-pub(super) fn api_version(report: &mut Report, path: &Path<'_>, source: &Value) {
+pub(super) fn validate_api_version(report: &mut Report, path: &Path<'_>, source: &Value) {
     if source["apiVersion"] != "v1" {
         report.ratcheted().not_yet_if_set(path, source, "apiVersion");
     }
 }
 
 /// Validates a fieldRef to one of `fields`, or to one label or annotation, as in `metadata.labels['a']`.
-pub(super) fn field_reference(
+pub(super) fn validate_field_reference(
     report: &mut Report,
     path: &Path<'_>,
     source: &Value,
     fields: &[&str],
 ) {
-    let (own, field) = (path.child("fieldPath"), text(source, "fieldPath"));
-    match field.strip_suffix("']").and_then(|it| it.split_once("['")) {
+    let field_path = path.child("fieldPath");
+    let field = text(source, "fieldPath");
+    match field.strip_suffix("']").and_then(|subscripted| subscripted.split_once("['")) {
         Some(("metadata.labels", key)) => report.reasons(path, key, names::qualified_name(key)),
         Some(("metadata.annotations", key)) => {
             report.reasons(path, key, names::qualified_name(&key.to_lowercase()));
         }
-        Some((map, _)) => report.invalid(&own, map, "does not support subscript"),
-        None if field.is_empty() => report.required(&own, ""),
-        None if FIELDS.contains(&field) => report.ratcheted().one_of(&own, &field.into(), fields),
-        None if FILE_FIELDS.contains(&field) => report.one_of(&own, &field.into(), fields),
+        Some((map, _)) => report.invalid(&field_path, map, "does not support subscript"),
+        None if field.is_empty() => report.required(&field_path, ""),
+        None if FIELDS.contains(&field) => {
+            report.ratcheted().one_of(&field_path, &field.into(), fields);
+        }
+        None if FILE_FIELDS.contains(&field) => report.one_of(&field_path, &field.into(), fields),
         None => {
             let detail = format!("error converting fieldPath: field label not supported: {field}");
-            report.invalid(&own, field, &detail);
+            report.invalid(&field_path, field, &detail);
         }
     }
 }
 
-pub(super) fn resource_reference(report: &mut Report, path: &Path<'_>, source: &Value) {
+pub(super) fn validate_resource_reference(report: &mut Report, path: &Path<'_>, source: &Value) {
     let resource = text(source, "resource");
-    if !["limits.hugepages-", "requests.hugepages-"].iter().any(|it| resource.starts_with(it)) {
+    if !["limits.hugepages-", "requests.hugepages-"]
+        .iter()
+        .any(|prefix| resource.starts_with(prefix))
+    {
         report.required_one_of(&path.child("resource"), &source["resource"], &RESOURCES);
     }
-    let Some(divisor) = quantity::of(&source["divisor"]).filter(|it| !it.is_zero()) else { return };
+    let Some(divisor) = quantity::of(&source["divisor"]).filter(|divisor| !divisor.is_zero())
+    else {
+        return;
+    };
     let units = if resource.ends_with(".cpu") {
         "1m, 1"
     } else {
@@ -131,7 +143,7 @@ pub(super) fn resource_reference(report: &mut Report, path: &Path<'_>, source: &
     }
 }
 
-fn key_reference(report: &mut Report, path: &Path<'_>, source: &Value) {
+fn validate_key_reference(report: &mut Report, path: &Path<'_>, source: &Value) {
     let names_report =
         if text(source, "name").is_empty() { &mut *report } else { report.ratcheted() };
     names_report.syntax(&path.child("name"), &source["name"], names::dns_subdomain);
@@ -143,18 +155,19 @@ fn key_reference(report: &mut Report, path: &Path<'_>, source: &Value) {
     }
 }
 
-pub(super) fn sources(report: &mut Report, list: &Path<'_>, container: &Value) {
+/// Validates a container's `envFrom`.
+pub(super) fn validate_sources(report: &mut Report, list: &Path<'_>, container: &Value) {
     for (index, source) in items(container, "envFrom").iter().enumerate() {
         let path = list.index(index);
         let prefix = text(source, "prefix");
         if !prefix.is_empty() {
             report.reasons(&path.child("prefix"), prefix, names::environment_variable(prefix));
         }
-        let given: Vec<&str> = ["configMapRef", "secretRef"]
+        let set_fields: Vec<&str> = ["configMapRef", "secretRef"]
             .into_iter()
             .filter(|field| !source[*field].is_null())
             .collect();
-        match given.as_slice() {
+        match set_fields.as_slice() {
             [] => report.invalid(list, "", "must specify one of: `configMapRef` or `secretRef`"),
             [field] if text(&source[*field], "name").is_empty() => {
                 report.required(&path.child(field).child("name"), "");

@@ -9,13 +9,14 @@ use crate::validation::{Path, Report, items};
 
 /// Validates `spec.resources` against the containers, and the huge pages of both.
 pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let (own, pod_limits) = (path.child("resources"), Limits.of_container(spec));
+    let resources_path = path.child("resources");
+    let pod_limits = Limits.of_container(spec);
     for list in ["initContainers", "containers"] {
         let path = path.child(list);
         for (index, container) in items(spec, list).iter().enumerate() {
             let path = path.index(index);
             let path = path.child("resources");
-            huge_pages(report, &path, container);
+            validate_huge_pages(report, &path, container);
             for (name, limit) in Limits.of_container(container) {
                 if let Some(max) = pod_limits.get(&name).filter(|max| limit > **max) {
                     let detail = format!("must be less than or equal to pod limits of {max}");
@@ -25,7 +26,7 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
         }
     }
     if let Some(overhead) = spec.get("overhead") {
-        huge_pages(
+        validate_huge_pages(
             report.ratcheted(),
             &path.child("overhead"),
             &json!({"resources": {"limits": overhead}}),
@@ -35,11 +36,15 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
         return;
     }
     if !items(&spec["resources"], "claims").is_empty() {
-        report.forbidden(&own.child("claims"), "claims may not be set for Resources at pod-level");
+        report.forbidden(
+            &resources_path.child("claims"),
+            "claims may not be set for Resources at pod-level",
+        );
     }
-    huge_pages(report, &own, spec);
+    validate_huge_pages(report, &resources_path, spec);
     for kind in [Limits, Requests] {
-        let (path, sums) = (own.child(kind.as_str()), kind.of_containers(spec));
+        let path = resources_path.child(kind.as_str());
+        let sums = kind.of_containers(spec);
         for (name, amount) in kind.of_container(spec) {
             let is_reserved = kind == Requests || name.starts_with(HUGE_PAGES);
             let is_standard = name.contains('/') || is_standard_for_quota(&name);
@@ -67,11 +72,12 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
 }
 
 /// Checks that huge page amounts are whole pages and are not overcommitted. `owner` is a container or a pod spec.
-fn huge_pages(report: &mut Report, path: &Path<'_>, owner: &Value) {
-    let (limits, requests) = (Limits.of_container(owner), Requests.of_container(owner));
+fn validate_huge_pages(report: &mut Report, path: &Path<'_>, owner: &Value) {
+    let limits = Limits.of_container(owner);
+    let requests = Requests.of_container(owner);
     let names = || limits.keys().chain(requests.keys());
-    if names().any(|it| it.starts_with(HUGE_PAGES))
-        && !names().any(|it| it == "cpu" || it == "memory")
+    if names().any(|name| name.starts_with(HUGE_PAGES))
+        && !names().any(|name| name == "cpu" || name == "memory")
     {
         report.forbidden(path, "HugePages require cpu or memory");
     }

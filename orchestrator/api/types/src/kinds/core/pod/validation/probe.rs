@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::kinds::core::service::port_or_name;
+use crate::kinds::core::service::validate_port_or_name;
 use crate::names;
 use crate::object::i64_at;
 use crate::validation::{Path, Report, items, text};
@@ -12,15 +12,15 @@ const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL P
     TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
 
 /// Validates the probes and hooks of a long-running container.
-pub(super) fn all(report: &mut Report, path: &Path<'_>, container: &Value, spec: &Value) {
+pub(super) fn validate_all(report: &mut Report, path: &Path<'_>, container: &Value, spec: &Value) {
     for field in ["livenessProbe", "readinessProbe", "startupProbe"] {
-        probe(report, &path.child(field), &container[field], field != "readinessProbe");
+        validate_probe(report, &path.child(field), &container[field], field != "readinessProbe");
     }
-    lifecycle(report, &path.child("lifecycle"), &container["lifecycle"]);
+    validate_lifecycle(report, &path.child("lifecycle"), &container["lifecycle"]);
     let grace = spec["terminationGracePeriodSeconds"].as_i64().unwrap_or(i64::MAX);
     for hook in ["postStart", "preStop"] {
-        if let Some(seconds) =
-            i64_at(container, &["lifecycle", hook, "sleep", "seconds"]).filter(|it| *it > grace)
+        if let Some(seconds) = i64_at(container, &["lifecycle", hook, "sleep", "seconds"])
+            .filter(|seconds| *seconds > grace)
         {
             let detail = format!("must not exceed terminationGracePeriodSeconds ({grace})");
             report.ratcheted().invalid(
@@ -32,12 +32,13 @@ pub(super) fn all(report: &mut Report, path: &Path<'_>, container: &Value, spec:
     }
 }
 
-/// Validates a probe. `kills_container` marks a probe whose failure kills the container; such a probe's success threshold must be 1.
-fn probe(report: &mut Report, path: &Path<'_>, probe: &Value, kills_container: bool) {
+/// Validates a probe. `kills_container` marks a probe whose failure kills the container; such a probe's success
+/// threshold must be 1.
+fn validate_probe(report: &mut Report, path: &Path<'_>, probe: &Value, kills_container: bool) {
     if probe.is_null() {
         return;
     }
-    handler(report, path, probe, &["exec", "httpGet", "tcpSocket", "grpc"]);
+    validate_handler(report, path, probe, &["exec", "httpGet", "tcpSocket", "grpc"]);
     for field in [
         "initialDelaySeconds",
         "timeoutSeconds",
@@ -61,10 +62,10 @@ fn probe(report: &mut Report, path: &Path<'_>, probe: &Value, kills_container: b
     }
 }
 
-fn lifecycle(report: &mut Report, path: &Path<'_>, lifecycle: &Value) {
+fn validate_lifecycle(report: &mut Report, path: &Path<'_>, lifecycle: &Value) {
     for hook in ["postStart", "preStop"] {
         if !lifecycle[hook].is_null() {
-            handler(
+            validate_handler(
                 report,
                 &path.child(hook),
                 &lifecycle[hook],
@@ -84,50 +85,51 @@ fn lifecycle(report: &mut Report, path: &Path<'_>, lifecycle: &Value) {
 fn is_signal(name: &str) -> bool {
     match name.strip_prefix("SIGRTMIN+").or(name.strip_prefix("SIGRTMAX-")) {
         Some(distance) => matches!(distance.parse(), Ok(1..=15_u8)),
-        None => SIGNALS.split(' ').any(|known| name.strip_prefix("SIG") == Some(known)),
+        None => SIGNALS.split(' ').any(|signal| name.strip_prefix("SIG") == Some(signal)),
     }
 }
 
 /// Requires exactly one of the given handler types.
-fn handler(report: &mut Report, path: &Path<'_>, object: &Value, kinds: &[&str]) {
-    let mut found = false;
+fn validate_handler(report: &mut Report, path: &Path<'_>, object: &Value, kinds: &[&str]) {
+    let mut has_handler = false;
     for kind in kinds {
-        let (path, handler) = (path.child(kind), &object[*kind]);
+        let path = path.child(kind);
+        let handler = &object[*kind];
         if handler.is_null() {
             continue;
         }
-        if found {
+        if has_handler {
             report.forbidden(&path, "may not specify more than 1 handler type");
             continue;
         }
-        found = true;
+        has_handler = true;
         match *kind {
             "exec" if items(handler, "command").is_empty() => {
                 report.required(&path.child("command"), "");
             }
             "exec" => {}
-            "httpGet" => http(report, &path, handler),
+            "httpGet" => validate_http_get(report, &path, handler),
             "grpc" if handler["mode"] == "TLS" => report.not_yet(&path.child("mode")),
             "grpc" => {
-                port_or_name(report, &path.child("port"), &handler["port"]);
+                validate_port_or_name(report, &path.child("port"), &handler["port"]);
                 if handler["mode"] != "Plaintext" {
                     report.ratcheted().not_yet_if_set(&path, handler, "mode");
                 }
             }
             "sleep" => report.not_negative(&path, &handler["seconds"]),
-            _ => port_or_name(report, &path.child("port"), &handler["port"]),
+            _ => validate_port_or_name(report, &path.child("port"), &handler["port"]),
         }
     }
-    if !found {
+    if !has_handler {
         report.required(path, "must specify a handler type");
     }
 }
 
-fn http(report: &mut Report, path: &Path<'_>, request: &Value) {
+fn validate_http_get(report: &mut Report, path: &Path<'_>, request: &Value) {
     if text(request, "path").is_empty() {
         report.required(&path.child("path"), "");
     }
-    port_or_name(report, &path.child("port"), &request["port"]);
+    validate_port_or_name(report, &path.child("port"), &request["port"]);
     report.one_of(&path.child("scheme"), &request["scheme"], &["HTTP", "HTTPS"]);
     if request["protocol"] != "HTTP1" {
         report.ratcheted().not_yet_if_set(path, request, "protocol");

@@ -15,54 +15,60 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
         if !declared.insert(text(claim, "name")) {
             report.duplicate(&path.child("name"), text(claim, "name"));
         }
-        let [direct, templated] = ["resourceClaimName", "resourceClaimTemplateName"].map(|field| {
-            report.syntax_if_set(&path.child(field), &claim[field], names::dns_subdomain);
-            !claim[field].is_null()
-        });
-        if direct == templated {
+        let [has_claim_name, has_template_name] =
+            ["resourceClaimName", "resourceClaimTemplateName"].map(|field| {
+                report.syntax_if_set(&path.child(field), &claim[field], names::dns_subdomain);
+                !claim[field].is_null()
+            });
+        if has_claim_name == has_template_name {
             let detail = "must specify one of: `resourceClaimName`, `resourceClaimTemplateName`";
             report.invalid(path, claim.clone(), detail);
         }
     });
-    let check_references = |report: &mut Report, path: &Path<'_>, container: &Value| {
-        let mut used = BTreeMap::<_, BTreeSet<_>>::new();
-        report.each(
-            &path.child("resources"),
-            &container["resources"],
-            "claims",
-            |report, path, claim| {
-                let (name, request) = (text(claim, "name"), text(claim, "request"));
-                if name.is_empty() {
-                    return report.required(path, "");
-                }
-                if !request.is_empty() {
-                    report.syntax(&path.child("request"), &claim["request"], names::dns_label);
-                }
-                // An empty request stands for all requests of the claim.
-                let requests = used.entry(name).or_default();
-                if !requests.insert(request) || (requests.len() > 1 && requests.contains("")) {
-                    report.duplicate(path, name);
-                }
-                if !declared.contains(name) {
-                    report.not_found(path, name);
-                }
-            },
-        );
-    };
-    check_references(report, path, spec);
-    each_container(report, path, spec, check_references);
+    validate_references(report, path, spec, &declared);
+    each_container(report, path, spec, |report, path, container| {
+        validate_references(report, path, container, &declared);
+    });
+}
+
+/// Requires the `resources.claims` of a container or a pod spec to be distinct, and to name `declared` claims.
+fn validate_references(
+    report: &mut Report,
+    path: &Path<'_>,
+    owner: &Value,
+    declared: &BTreeSet<&str>,
+) {
+    let mut used = BTreeMap::<_, BTreeSet<_>>::new();
+    report.each(&path.child("resources"), &owner["resources"], "claims", |report, path, claim| {
+        let name = text(claim, "name");
+        let request = text(claim, "request");
+        if name.is_empty() {
+            return report.required(path, "");
+        }
+        if !request.is_empty() {
+            report.syntax(&path.child("request"), &claim["request"], names::dns_label);
+        }
+        // An empty request stands for all requests of the claim.
+        let requests = used.entry(name).or_default();
+        if !requests.insert(request) || (requests.len() > 1 && requests.contains("")) {
+            report.duplicate(path, name);
+        }
+        if !declared.contains(name) {
+            report.not_found(path, name);
+        }
+    });
 }
 
 /// Validates the records of generated claims in the status at `path`.
-pub(super) fn status(report: &mut Report, path: &Path<'_>, status: &Value, spec: &Value) {
-    let mut named = BTreeSet::new();
+pub(super) fn validate_status(report: &mut Report, path: &Path<'_>, status: &Value, spec: &Value) {
+    let mut seen_names = BTreeSet::new();
     report.each(path, status, "resourceClaimStatuses", |report, path, claim| {
         let name = text(claim, "name");
-        if !items(spec, "resourceClaims").iter().any(|it| it["name"] == name) {
+        if !items(spec, "resourceClaims").iter().any(|declared| declared["name"] == name) {
             let detail = "must match the name of an entry in `spec.resourceClaims`";
             report.invalid(&path.child("name"), name, detail);
         }
-        if !named.insert(name) {
+        if !seen_names.insert(name) {
             report.duplicate(&path.child("name"), name);
         }
         report.syntax_if_set(
@@ -82,15 +88,17 @@ pub(super) fn status(report: &mut Report, path: &Path<'_>, status: &Value, spec:
         report.required(&path.child("requestMappings"), "");
     }
     let mut mapped = BTreeSet::new();
-    report.each(&path, extended, "requestMappings", |report, item, mapping| {
+    report.each(&path, extended, "requestMappings", |report, item_path, mapping| {
         let key @ [name, resource, _] =
-            ["containerName", "resourceName", "requestName"].map(|it| text(mapping, it));
+            ["containerName", "resourceName", "requestName"].map(|field| text(mapping, field));
         let mut containers = items(spec, "containers").iter().chain(items(spec, "initContainers"));
-        match containers.find(|it| it["name"] == name) {
-            None => report.invalid(&item.child("containerName"), name, "must name a container"),
-            Some(it) if it["resources"]["requests"][resource].is_null() => {
+        match containers.find(|container| container["name"] == name) {
+            None => {
+                report.invalid(&item_path.child("containerName"), name, "must name a container");
+            }
+            Some(container) if container["resources"]["requests"][resource].is_null() => {
                 report.invalid(
-                    &item.child("resourceName"),
+                    &item_path.child("resourceName"),
                     resource,
                     "must be requested by the container",
                 );
@@ -99,8 +107,8 @@ pub(super) fn status(report: &mut Report, path: &Path<'_>, status: &Value, spec:
         }
         report.syntax(&path.child("requestName"), &mapping["requestName"], names::dns_label);
         if !mapped.insert(key) {
-            report.duplicate(&item.child("containerName"), name);
-            report.duplicate(&item.child("resourceName"), resource);
+            report.duplicate(&item_path.child("containerName"), name);
+            report.duplicate(&item_path.child("resourceName"), resource);
         }
     });
 }

@@ -8,7 +8,8 @@ use crate::validation::{Path, Report, items, text};
 const MOST_RULES: usize = 20;
 const MOST_CODES: usize = 255;
 
-pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value) {
+/// Validates a container's `restartPolicy` and `restartPolicyRules`.
+pub(super) fn validate_policy(report: &mut Report, path: &Path<'_>, container: &Value) {
     let rules = items(container, "restartPolicyRules");
     if let Some(policy) = container["restartPolicy"].as_str() {
         let report = if policy.is_empty() { report.ratcheted() } else { &mut *report };
@@ -31,7 +32,8 @@ pub(super) fn policy(report: &mut Report, path: &Path<'_>, container: &Value) {
             &text(rule, "action").into(),
             &["Restart", "RestartAllContainers"],
         );
-        let (path, codes) = (path.child("exitCodes"), &rule["exitCodes"]);
+        let path = path.child("exitCodes");
+        let codes = &rule["exitCodes"];
         if codes.is_null() {
             report.required(&path, "");
             continue;

@@ -10,15 +10,17 @@ use crate::validation::{Path, Report, entries, items, selector, text};
 
 pub(in super::super) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 pub(in super::super) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
-/// Maximum number of pod affinity terms, and of pod anti-affinity terms. Each may require the scheduler to scan all pods.
+/// Maximum number of pod affinity terms, and of pod anti-affinity terms. Each may require the scheduler to scan all
+/// pods.
 const MOST_POD_TERMS: usize = 16;
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
-pub(crate) fn tolerations(report: &mut Report, list: &Path<'_>, spec: &Value) {
+pub(crate) fn validate_tolerations(report: &mut Report, list: &Path<'_>, spec: &Value) {
     for (index, toleration) in items(spec, "tolerations").iter().enumerate() {
         let path = list.index(index);
-        let (key, operator, effect) =
-            (text(toleration, "key"), text(toleration, "operator"), text(toleration, "effect"));
+        let key = text(toleration, "key");
+        let operator = text(toleration, "operator");
+        let effect = text(toleration, "effect");
         if !key.is_empty() {
             report.reasons(&path.child("key"), key, names::qualified_name(key));
         } else if operator != "Exists" {
@@ -51,36 +53,40 @@ pub(crate) fn tolerations(report: &mut Report, list: &Path<'_>, spec: &Value) {
     }
 }
 
-pub(super) fn affinity(report: &mut Report, path: &Path<'_>, affinity: &Value) {
+pub(super) fn validate_affinity(report: &mut Report, path: &Path<'_>, affinity: &Value) {
     let node = path.child("nodeAffinity");
     let required = at(affinity, &["nodeAffinity", REQUIRED]);
     if !required.is_null() {
-        node_selector(report, &node.child(REQUIRED), required);
+        validate_node_selector(report, &node.child(REQUIRED), required);
     }
     report.ratcheted().each(&node, &affinity["nodeAffinity"], PREFERRED, |report, path, term| {
-        weight(report, path, term);
-        node_term(report, &path.child("preference"), &term["preference"]);
+        validate_weight(report, path, term);
+        validate_node_term(report, &path.child("preference"), &term["preference"]);
     });
     for kind in ["podAffinity", "podAntiAffinity"] {
         let path = path.child(kind);
-        let terms =
+        let term_count =
             items(&affinity[kind], REQUIRED).len() + items(&affinity[kind], PREFERRED).len();
-        if terms > MOST_POD_TERMS {
-            report.too_many(&path, terms, MOST_POD_TERMS);
+        if term_count > MOST_POD_TERMS {
+            report.too_many(&path, term_count, MOST_POD_TERMS);
         }
         for (index, term) in items(&affinity[kind], REQUIRED).iter().enumerate() {
-            pod_term(report, &path.child(REQUIRED).index(index), term);
+            validate_pod_term(report, &path.child(REQUIRED).index(index), term);
         }
         let list = path.child(PREFERRED);
         for (index, preferred) in items(&affinity[kind], PREFERRED).iter().enumerate() {
             let path = list.index(index);
-            weight(report, &path, preferred);
-            pod_term(report, &path.child("podAffinityTerm"), &preferred["podAffinityTerm"]);
+            validate_weight(report, &path, preferred);
+            validate_pod_term(
+                report,
+                &path.child("podAffinityTerm"),
+                &preferred["podAffinityTerm"],
+            );
         }
     }
 }
 
-fn pod_term(report: &mut Report, path: &Path<'_>, term: &Value) {
+fn validate_pod_term(report: &mut Report, path: &Path<'_>, term: &Value) {
     if text(term, "topologyKey").is_empty() {
         report.required(&path.child("topologyKey"), "can not be empty");
     }
@@ -88,20 +94,21 @@ fn pod_term(report: &mut Report, path: &Path<'_>, term: &Value) {
     for name in items(term, "namespaces") {
         report.ratcheted().syntax(&path.child("namespace"), name, names::dns_label);
     }
-    label_keys(report.ratcheted(), path, term);
+    validate_label_keys(report.ratcheted(), path, term);
     for field in ["labelSelector", "namespaceSelector"] {
-        selector::label_selector(report, &path.child(field), &term[field]);
+        selector::validate_label_selector(report, &path.child(field), &term[field]);
     }
 }
 
-fn weight(report: &mut Report, path: &Path<'_>, term: &Value) {
+fn validate_weight(report: &mut Report, path: &Path<'_>, term: &Value) {
     let weight = term["weight"].as_i64().unwrap_or_default();
     if !(1..=100).contains(&weight) {
         report.invalid(&path.child("weight"), weight, "must be in the range 1-100");
     }
 }
 
-fn label_keys(report: &mut Report, path: &Path<'_>, term: &Value) {
+/// Validates the `matchLabelKeys` and `mismatchLabelKeys` of an affinity term or a spread constraint.
+fn validate_label_keys(report: &mut Report, path: &Path<'_>, term: &Value) {
     let selector = &term["labelSelector"];
     for field in ["matchLabelKeys", "mismatchLabelKeys"] {
         if selector.is_null() && !items(term, field).is_empty() {
@@ -117,9 +124,10 @@ fn label_keys(report: &mut Report, path: &Path<'_>, term: &Value) {
     }
     // A pod's selector has each of these keys once, because they were merged into it.
     let mut keys: BTreeSet<_> = entries(selector, "matchLabels").map(|(key, _)| key).collect();
-    let expressions = items(selector, "matchExpressions").iter().map(|it| text(it, "key"));
+    let expressions =
+        items(selector, "matchExpressions").iter().map(|expression| text(expression, "key"));
     let repeated: BTreeSet<_> = expressions.filter(|key| !keys.insert(*key)).collect();
-    let opposed: BTreeSet<_> =
+    let mismatch_keys: BTreeSet<_> =
         items(term, "mismatchLabelKeys").iter().filter_map(Value::as_str).collect();
     for (index, key) in items(term, "matchLabelKeys").iter().filter_map(Value::as_str).enumerate() {
         if repeated.contains(key) {
@@ -129,7 +137,7 @@ fn label_keys(report: &mut Report, path: &Path<'_>, term: &Value) {
                 "exists in both matchLabelKeys and labelSelector",
             );
         }
-        if opposed.contains(key) {
+        if mismatch_keys.contains(key) {
             report.invalid(
                 &path.child("matchLabelKeys").index(index),
                 key,
@@ -140,11 +148,11 @@ fn label_keys(report: &mut Report, path: &Path<'_>, term: &Value) {
 }
 
 /// Validates the scheduling gates and readiness gates.
-pub(super) fn gates(report: &mut Report, path: &Path<'_>, spec: &Value) {
-    let mut named = BTreeSet::new();
+pub(super) fn validate_gates(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let mut seen_names = BTreeSet::new();
     report.each(path, spec, "schedulingGates", |report, path, gate| {
         report.syntax(path, &gate["name"], names::qualified_name);
-        if !named.insert(text(gate, "name")) {
+        if !seen_names.insert(text(gate, "name")) {
             report.duplicate(path, text(gate, "name"));
         }
     });
@@ -153,7 +161,7 @@ pub(super) fn gates(report: &mut Report, path: &Path<'_>, spec: &Value) {
     });
 }
 
-fn node_name_requirement(report: &mut Report, path: &Path<'_>, requirement: &Value) {
+fn validate_node_name_requirement(report: &mut Report, path: &Path<'_>, requirement: &Value) {
     match text(requirement, "operator") {
         "In" | "NotIn" if items(requirement, "values").len() > 1 => {
             report.required(
@@ -172,19 +180,20 @@ fn node_name_requirement(report: &mut Report, path: &Path<'_>, requirement: &Val
 }
 
 /// Validates the node selector of a pod or a PersistentVolume.
-pub(crate) fn node_selector(report: &mut Report, path: &Path<'_>, selector: &Value) {
-    let (path, terms) = (path.child("nodeSelectorTerms"), items(selector, "nodeSelectorTerms"));
+pub(crate) fn validate_node_selector(report: &mut Report, path: &Path<'_>, selector: &Value) {
+    let path = path.child("nodeSelectorTerms");
+    let terms = items(selector, "nodeSelectorTerms");
     if terms.is_empty() {
         report.required(&path, "must have at least one node selector term");
     }
     for (index, term) in terms.iter().enumerate() {
-        node_term(report, &path.index(index), term);
+        validate_node_term(report, &path.index(index), term);
         report.ratcheted().each(
             &path.index(index),
             term,
             "matchExpressions",
-            |report, path, it| {
-                report.each(path, it, "values", |report, path, value| {
+            |report, path, expression| {
+                report.each(path, expression, "values", |report, path, value| {
                     report.syntax(path, value, names::label_value);
                 });
             },
@@ -192,26 +201,27 @@ pub(crate) fn node_selector(report: &mut Report, path: &Path<'_>, selector: &Val
     }
 }
 
-fn node_term(report: &mut Report, path: &Path<'_>, term: &Value) {
+/// Validates the requirements of a node selector term. Each operator needs its own number of values.
+fn validate_node_term(report: &mut Report, path: &Path<'_>, term: &Value) {
     for field in ["matchExpressions", "matchFields"] {
         for (index, requirement) in items(term, field).iter().enumerate() {
             let list = path.child(field);
             let path = list.index(index);
-            let values = items(requirement, "values").len();
+            let value_count = items(requirement, "values").len();
             match text(requirement, "operator") {
-                "In" | "NotIn" if values == 0 => {
+                "In" | "NotIn" if value_count == 0 => {
                     report.required(
                         &path.child("values"),
                         "must be specified when `operator` is 'In' or 'NotIn'",
                     );
                 }
                 "Exists" | "DoesNotExist" | "Gt" | "Lt" if field == "matchFields" => {}
-                "Exists" | "DoesNotExist" if values > 0 => {
+                "Exists" | "DoesNotExist" if value_count > 0 => {
                     let detail =
                         "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
                     report.forbidden(&path.child("values"), detail);
                 }
-                "Gt" | "Lt" if values != 1 => {
+                "Gt" | "Lt" if value_count != 1 => {
                     let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
                     report.required(&path.child("values"), detail);
                 }
@@ -227,13 +237,13 @@ fn node_term(report: &mut Report, path: &Path<'_>, term: &Value) {
                 report.invalid(&path.child("key"), key, "not a valid field selector key");
             }
             if field == "matchFields" {
-                node_name_requirement(report.ratcheted(), &path, requirement);
+                validate_node_name_requirement(report.ratcheted(), &path, requirement);
             }
         }
     }
 }
 
-pub(super) fn spread(report: &mut Report, list: &Path<'_>, spec: &Value) {
+pub(super) fn validate_topology_spread(report: &mut Report, list: &Path<'_>, spec: &Value) {
     let mut indexes = BTreeMap::new();
     for (index, constraint) in items(spec, "topologySpreadConstraints").iter().enumerate() {
         let path = list.index(index);
@@ -241,8 +251,8 @@ pub(super) fn spread(report: &mut Report, list: &Path<'_>, spec: &Value) {
         if skew <= 0 {
             report.invalid(&path.child("maxSkew"), skew, "must be greater than zero");
         }
-        let (key, action) =
-            (text(constraint, "topologyKey"), text(constraint, "whenUnsatisfiable"));
+        let key = text(constraint, "topologyKey");
+        let action = text(constraint, "whenUnsatisfiable");
         if key.is_empty() {
             report.required(&path.child("topologyKey"), "can not be empty");
         }
@@ -253,7 +263,8 @@ pub(super) fn spread(report: &mut Report, list: &Path<'_>, spec: &Value) {
             );
         }
         if let Some(domains) = constraint["minDomains"].as_i64() {
-            let (report, path) = (report.ratcheted(), path.child("minDomains"));
+            let report = report.ratcheted();
+            let path = path.child("minDomains");
             if domains <= 0 {
                 report.invalid(&path, domains, "must be greater than zero");
             }
@@ -264,13 +275,13 @@ pub(super) fn spread(report: &mut Report, list: &Path<'_>, spec: &Value) {
         for field in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
             report.ratcheted().one_of(&path.child(field), &constraint[field], &["Honor", "Ignore"]);
         }
-        label_keys(report.ratcheted(), &path, constraint);
+        validate_label_keys(report.ratcheted(), &path, constraint);
         let actions = ["DoNotSchedule", "ScheduleAnyway"];
         report.one_of(&path.child("whenUnsatisfiable"), &constraint["whenUnsatisfiable"], &actions);
         if constraint["whenUnsatisfiable"].is_null() {
             report.not_supported(&path.child("whenUnsatisfiable"), &Value::from(""), &actions);
         }
-        selector::label_selector(
+        selector::validate_label_selector(
             report,
             &path.child("labelSelector"),
             &constraint["labelSelector"],

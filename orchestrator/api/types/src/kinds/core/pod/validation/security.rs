@@ -14,11 +14,11 @@ const NAMESPACED_SYSCTLS: [(&str, &[&str]); 2] = [
 ];
 
 /// Validates the security context, at `path`, of a pod with this spec.
-pub(super) fn pod(report: &mut Report, path: &Path<'_>, spec: &Value) {
+pub(super) fn validate_pod(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let context = &spec["securityContext"];
-    shared(report, path, context);
-    identity(report, &path.child("fsGroup"), &context["fsGroup"]);
-    report.each(path, context, "supplementalGroups", identity);
+    validate_shared(report, path, context);
+    validate_id(report, &path.child("fsGroup"), &context["fsGroup"]);
+    report.each(path, context, "supplementalGroups", validate_id);
     report.one_of(
         &path.child("fsGroupChangePolicy"),
         &context["fsGroupChangePolicy"],
@@ -30,16 +30,17 @@ pub(super) fn pod(report: &mut Report, path: &Path<'_>, spec: &Value) {
     ] {
         report.ratcheted().one_of(&path.child(field), &context[field], &values);
     }
-    let mut named = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     report.each(path, context, "sysctls", |report, path, sysctl| {
-        let (path, name) = (path.child("name"), text(sysctl, "name"));
+        let path = path.child("name");
+        let name = text(sysctl, "name");
         report.name(&path, &sysctl["name"], names::sysctl);
-        if !named.insert(name) {
+        if !seen_names.insert(name) {
             report.ratcheted().duplicate(&path, name);
         }
         for (field, prefixes) in NAMESPACED_SYSCTLS {
             if spec[field] == true
-                && prefixes.iter().any(|it| name.replace('/', ".").starts_with(it))
+                && prefixes.iter().any(|prefix| name.replace('/', ".").starts_with(prefix))
             {
                 report.ratcheted().invalid(
                     &path,
@@ -51,15 +52,19 @@ pub(super) fn pod(report: &mut Report, path: &Path<'_>, spec: &Value) {
     });
 }
 
-pub(super) fn container(report: &mut Report, path: &Path<'_>, context: &Value) {
-    shared(report, path, context);
+/// Validates a container's security context.
+pub(super) fn validate_container(report: &mut Report, path: &Path<'_>, context: &Value) {
+    validate_shared(report, path, context);
     if context["allowPrivilegeEscalation"] == false {
         if context["privileged"] == true {
             let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
             report.invalid(path, context.clone(), detail);
         }
         // Kubernetes accepts the usual spelling, SYS_ADMIN, and charts rely on that.
-        if items(&context["capabilities"], "add").iter().any(|it| it == "CAP_SYS_ADMIN") {
+        if items(&context["capabilities"], "add")
+            .iter()
+            .any(|capability| capability == "CAP_SYS_ADMIN")
+        {
             let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
             report.invalid(path, context.clone(), detail);
         }
@@ -74,12 +79,14 @@ pub(super) fn container(report: &mut Report, path: &Path<'_>, context: &Value) {
     }
 }
 
-fn shared(report: &mut Report, path: &Path<'_>, context: &Value) {
+/// Validates the fields that the security contexts of pods and containers have in common.
+fn validate_shared(report: &mut Report, path: &Path<'_>, context: &Value) {
     for field in ["runAsUser", "runAsGroup"] {
-        identity(report, &path.child(field), &context[field]);
+        validate_id(report, &path.child(field), &context[field]);
     }
     for field in ["seccompProfile", "appArmorProfile"] {
-        let (path, profile) = (path.child(field), &context[field]);
+        let path = path.child(field);
+        let profile = &context[field];
         if profile["type"] == "Localhost" {
             report.not_yet(&path.child("type"));
         } else if !profile.is_null() {
@@ -97,7 +104,7 @@ fn shared(report: &mut Report, path: &Path<'_>, context: &Value) {
 }
 
 /// Validates a user or group ID. Nodes can run any 32-bit ID, but Kubernetes allows only 31 bits.
-pub(super) fn identity(report: &mut Report, path: &Path<'_>, id: &Value) {
+pub(super) fn validate_id(report: &mut Report, path: &Path<'_>, id: &Value) {
     let Some(id) = id.as_i64().filter(|id| !(0..=i64::from(i32::MAX)).contains(id)) else { return };
     let report = if u32::try_from(id).is_ok() { report.ratcheted() } else { report };
     report.invalid(path, id, "must be between 0 and 2147483647, inclusive");

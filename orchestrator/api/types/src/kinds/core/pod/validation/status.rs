@@ -4,16 +4,19 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use super::security::identity;
+use super::security::validate_id;
 use super::{annotations, resource_claims};
 use crate::names;
 use crate::validation::{Path, Report, ip, items, text};
 
-pub(in super::super) fn update(report: &mut Report, pod: &Value, old: &Value) {
-    annotations::update(report, pod, old);
+/// Validates a pod's new status. A terminated container may leave that state only if its restart policy allows it.
+pub(in super::super) fn validate_update(report: &mut Report, pod: &Value, old: &Value) {
+    annotations::validate_update(report, pod, old);
     annotations::validate(report, &Path::Root.child("metadata"), pod);
-    let (path, spec, status, old) =
-        (Path::Root.child("status"), &pod["spec"], &pod["status"], &old["status"]);
+    let path = Path::Root.child("status");
+    let spec = &pod["spec"];
+    let status = &pod["status"];
+    let old = &old["status"];
     report.not_negative(&path.child("observedGeneration"), &status["observedGeneration"]);
     report.each(&path, status, "conditions", |report, path, condition| {
         report.not_negative(&path.child("observedGeneration"), &condition["observedGeneration"]);
@@ -29,8 +32,8 @@ pub(in super::super) fn update(report: &mut Report, pod: &Value, old: &Value) {
     if !old["qosClass"].is_null() {
         report.immutable(&path.child("qosClass"), &status["qosClass"], &old["qosClass"]);
     }
-    addresses(report, &path, status);
-    resource_claims::status(report, &path, status, spec);
+    validate_addresses(report, &path, status);
+    resource_claims::validate_status(report, &path, status, spec);
     for (list, field) in [
         ("containers", "containerStatuses"),
         ("initContainers", "initContainerStatuses"),
@@ -38,13 +41,12 @@ pub(in super::super) fn update(report: &mut Report, pod: &Value, old: &Value) {
     ] {
         let is_ephemeral = list == "ephemeralContainers";
         report.each(&path, status, field, |report, path, status| {
-            let [container, before] = [items(spec, list), items(old, field)].map(|all| {
-                all.iter().find(|it| it["name"] == status["name"]).unwrap_or(&Value::Null)
-            });
-            let ended = &before["state"]["terminated"];
+            let find_by_name = |entries| find_named(entries, &status["name"]);
+            let container = find_by_name(items(spec, list));
+            let ended = &find_by_name(items(old, field))["state"]["terminated"];
             if !ended.is_null()
                 && status["state"]["terminated"].is_null()
-                && (is_ephemeral || !restarts(spec, container, &ended["exitCode"]))
+                && (is_ephemeral || !may_restart(spec, container, &ended["exitCode"]))
             {
                 report.forbidden(
                     &path.child("state"),
@@ -57,31 +59,37 @@ pub(in super::super) fn update(report: &mut Report, pod: &Value, old: &Value) {
                     "may not be set for ephemeral containers",
                 );
             } else {
-                devices(report, path, status, container);
+                validate_devices(report, path, status, container);
             }
-            let (path, user) = (path.child("user.linux"), &status["user"]["linux"]);
-            identity(report, &path.child("uid"), &user["uid"]);
-            identity(report, &path.child("gid"), &user["gid"]);
-            report.each(&path, user, "supplementalGroups", identity);
+            let path = path.child("user.linux");
+            let user = &status["user"]["linux"];
+            validate_id(report, &path.child("uid"), &user["uid"]);
+            validate_id(report, &path.child("gid"), &user["gid"]);
+            report.each(&path, user, "supplementalGroups", validate_id);
         });
     }
 }
 
-fn addresses(report: &mut Report, path: &Path<'_>, status: &Value) {
+/// Returns the entry with this name, or null.
+fn find_named<'a>(entries: &'a [Value], name: &Value) -> &'a Value {
+    entries.iter().find(|entry| entry["name"] == *name).unwrap_or(&Value::Null)
+}
+
+fn validate_addresses(report: &mut Report, path: &Path<'_>, status: &Value) {
     for field in ["podIPs", "hostIPs"] {
-        let mut all = Vec::new();
+        let mut addresses = Vec::new();
         report.each(path, status, field, |report, path, item| {
             let address = text(item, "ip");
             ip::parse(report, path, address);
             ip::warn_if_not_canonical(report, &path.child("ip"), address);
-            all.push(address);
+            addresses.push(address);
         });
-        ip::one_per_family(report, &path.child(field), &all);
+        ip::require_one_per_family(report, &path.child(field), &addresses);
     }
     if text(status, "podIP") != text(&status["podIPs"][0], "ip") {
         ip::parse(report, &path.child("podIPs").index(0), text(status, "podIP"));
     }
-    if let Some(first) = items(status, "hostIPs").first().map(|it| text(it, "ip"))
+    if let Some(first) = items(status, "hostIPs").first().map(|entry| text(entry, "ip"))
         && first != text(status, "hostIP")
     {
         report.invalid(&path.child("hostIPs[0].ip"), first, "must be equal to `hostIP`");
@@ -89,26 +97,27 @@ fn addresses(report: &mut Report, path: &Path<'_>, status: &Value) {
 }
 
 /// Whether a container may start again after it exits with `code`.
-fn restarts(spec: &Value, container: &Value, code: &Value) -> bool {
+fn may_restart(spec: &Value, container: &Value, code: &Value) -> bool {
     let mut rules = items(container, "restartPolicyRules").iter().map(|rule| &rule["exitCodes"]);
     let policy = container.get("restartPolicy").unwrap_or(&spec["restartPolicy"]);
     policy == "Always"
         || (policy == "OnFailure" && code != 0)
-        || rules.any(|it| items(it, "values").contains(code) == (it["operator"] == "In"))
+        || rules.any(|codes| items(codes, "values").contains(code) == (codes["operator"] == "In"))
 }
 
 /// Validates the reported health of a container's devices.
-fn devices(report: &mut Report, path: &Path<'_>, status: &Value, container: &Value) {
+fn validate_devices(report: &mut Report, path: &Path<'_>, status: &Value, container: &Value) {
     report.each(path, status, "allocatedResourcesStatus", |report, path, resource| {
-        let (name, wanted) = (text(resource, "name"), &container["resources"]);
+        let name = text(resource, "name");
+        let requirements = &container["resources"];
         let is_requested = match name.strip_prefix("claim:") {
             Some(claim) => {
                 let claim = claim.split_once('/').unwrap_or((claim, ""));
-                items(wanted, "claims")
+                items(requirements, "claims")
                     .iter()
-                    .any(|it| (text(it, "name"), text(it, "request")) == claim)
+                    .any(|declared| (text(declared, "name"), text(declared, "request")) == claim)
             }
-            None => !wanted["requests"][name].is_null(),
+            None => !requirements["requests"][name].is_null(),
         };
         if !is_requested && !container.is_null() {
             report.invalid(

@@ -13,21 +13,24 @@ const UPDATES: &str = "pod updates may not change fields other than `spec.contai
 /// Maximum number of changed fields listed in the error.
 const NAMED: usize = 10;
 
-pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
-    annotations::update(report.ratcheted(), new, old);
+/// Rejects changes to a pod's immutable fields, and lists the fields that changed.
+pub(in super::super) fn validate_update(report: &mut Report, new: &Value, old: &Value) {
+    annotations::validate_update(report.ratcheted(), new, old);
     let root = Path::Root;
     let path = root.child("spec");
     let kind = Kind::built_in("", "v1", "Pod");
-    let (new, old) = (without_zeros(&kind.schema, new), without_zeros(&kind.schema, old));
-    let (new, old) = (at(&new, &["spec"]), at(&old, &["spec"]));
+    let new = without_zeros(&kind.schema, new);
+    let old = without_zeros(&kind.schema, old);
+    let new = at(&new, &["spec"]);
+    let old = at(&old, &["spec"]);
     for list in ["containers", "initContainers"] {
         if items(new, list).len() != items(old, list).len() {
             report.forbidden(&path.child(list), "pod updates may not add or remove containers");
             return;
         }
     }
-    deadline(report, &path, new, old);
-    tolerations(report, &path, new, old);
+    validate_deadline(report, &path, new, old);
+    validate_tolerations(report, &path, new, old);
     for (index, gate) in items(new, "schedulingGates").iter().enumerate() {
         if !items(old, "schedulingGates").contains(gate) {
             let name = text(gate, "name");
@@ -38,10 +41,10 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     }
     let is_gated = !items(old, "schedulingGates").is_empty();
     if is_gated {
-        narrowed_placement(report, &path, new, old);
+        validate_narrowed_placement(report, &path, new, old);
     }
     let mut changed = Vec::new();
-    differences(
+    collect_differences(
         "spec",
         &immutable_part(new, is_gated),
         &immutable_part(old, is_gated),
@@ -53,14 +56,17 @@ pub(in super::super) fn update(report: &mut Report, new: &Value, old: &Value) {
     }
 }
 
-/// Checks that an update to a pod with scheduling gates only narrows the set of nodes that the pod may run on (KEP-3838).
-fn narrowed_placement(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
+/// Checks that an update to a pod with scheduling gates only narrows the set of nodes that the pod may run on
+/// (KEP-3838).
+fn validate_narrowed_placement(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
     let detail = "only additions are allowed (no mutations or deletions)";
     if entries(old, "nodeSelector").any(|(key, value)| new["nodeSelector"][key] != *value) {
         report.invalid(&path.child("nodeSelector"), new["nodeSelector"].clone(), detail);
     }
     let fields = ["affinity", "nodeAffinity", REQUIRED, "nodeSelectorTerms"];
-    let (name, new, old) = (fields.join("."), list_at(new, &fields), list_at(old, &fields));
+    let name = fields.join(".");
+    let new = list_at(new, &fields);
+    let old = list_at(old, &fields);
     let path = path.child(&name);
     if !old.is_empty() && new.len() != old.len() {
         return report.invalid(&path, new, "terms may not be added or removed");
@@ -70,7 +76,7 @@ fn narrowed_placement(report: &mut Report, path: &Path<'_>, new: &Value, old: &V
     let is_empty = |term| lists.iter().all(|list| items(term, list).is_empty());
     for (index, (new, old)) in new.iter().zip(old).enumerate() {
         if is_empty(new) != is_empty(old)
-            || !lists.iter().all(|it| items(new, it).starts_with(items(old, it)))
+            || !lists.iter().all(|list| items(new, list).starts_with(items(old, list)))
         {
             report.invalid(&path.index(index), new.clone(), detail);
         }
@@ -78,8 +84,8 @@ fn narrowed_placement(report: &mut Report, path: &Path<'_>, new: &Value, old: &V
 }
 
 /// Checks that an update only adds tolerations or changes their `tolerationSeconds`. They cannot be removed.
-fn tolerations(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
-    let untimed = |spec| {
+fn validate_tolerations(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
+    let without_seconds = |spec| {
         items(spec, "tolerations").iter().cloned().map(|mut toleration| {
             if let Some(toleration) = toleration.as_object_mut() {
                 toleration.remove("tolerationSeconds");
@@ -87,14 +93,14 @@ fn tolerations(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
             toleration
         })
     };
-    let now: Vec<Value> = untimed(new).collect();
-    if untimed(old).any(|toleration| !now.contains(&toleration)) {
+    let new_tolerations: Vec<Value> = without_seconds(new).collect();
+    if without_seconds(old).any(|toleration| !new_tolerations.contains(&toleration)) {
         let detail = "existing toleration can not be modified except its tolerationSeconds";
         report.forbidden(&path.child("tolerations"), detail);
     }
 }
 
-fn deadline(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
+fn validate_deadline(report: &mut Report, path: &Path<'_>, new: &Value, old: &Value) {
     let field = "activeDeadlineSeconds";
     let path = path.child(field);
     match (i64_at(new, &[field]), i64_at(old, &[field])) {
@@ -131,7 +137,7 @@ fn immutable_part(spec: &Value, is_gated: bool) -> Value {
 }
 
 /// Collects the paths of the deepest fields that differ.
-fn differences(path: &str, new: &Value, old: &Value, found: &mut Vec<String>) {
+fn collect_differences(path: &str, new: &Value, old: &Value, changed: &mut Vec<String>) {
     match (new, old) {
         _ if new == old => {}
         (Value::Object(new), Value::Object(old)) => {
@@ -140,15 +146,15 @@ fn differences(path: &str, new: &Value, old: &Value, found: &mut Vec<String>) {
                 let value = |map: &Map<String, Value>| {
                     map.get(key).cloned().unwrap_or_else(|| missing.clone())
                 };
-                differences(&format!("{path}.{key}"), &value(new), &value(old), found);
+                collect_differences(&format!("{path}.{key}"), &value(new), &value(old), changed);
             }
         }
         (Value::Array(new), Value::Array(old)) if new.len() == old.len() => {
             for (index, (new, old)) in new.iter().zip(old).enumerate() {
-                differences(&format!("{path}[{index}]"), new, old, found);
+                collect_differences(&format!("{path}[{index}]"), new, old, changed);
             }
         }
-        _ => found.push(path.to_owned()),
+        _ => changed.push(path.to_owned()),
     }
 }
 

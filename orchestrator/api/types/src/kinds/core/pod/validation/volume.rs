@@ -8,8 +8,8 @@ use super::{environment, pvcs};
 use crate::kinds::certificates::{cluster_trust_bundle, pod_certificate_request};
 use crate::kinds::core::persistent_volume::validate_nfs;
 use crate::names;
-use crate::validation::selector::label_selector;
-use crate::validation::token::seconds as token_seconds;
+use crate::validation::selector::validate_label_selector;
+use crate::validation::token::validate_seconds as validate_token_seconds;
 use crate::validation::{Path, Report, items, signer, text};
 use crate::{object, quantity};
 
@@ -42,12 +42,12 @@ const CREDENTIAL_FILES: [&str; 3] = ["credentialBundlePath", "keyPath", "certifi
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
 /// Validates the volumes and returns all their names, valid or not, for checking mounts.
-pub(super) fn volumes<'a>(
+pub(super) fn validate_volumes<'a>(
     report: &mut Report,
     list: &Path<'_>,
     spec: &'a Value,
 ) -> BTreeSet<&'a str> {
-    let mut named = BTreeSet::new();
+    let mut seen_names = BTreeSet::new();
     for (index, volume) in items(spec, "volumes").iter().enumerate() {
         let path = list.index(index);
         let name = text(volume, "name");
@@ -55,7 +55,7 @@ pub(super) fn volumes<'a>(
             report.required(&path.child("name"), "");
         } else {
             report.reasons(&path.child("name"), name, names::dns_label(name));
-            if !named.insert(name) {
+            if !seen_names.insert(name) {
                 report.duplicate(&path.child("name"), name);
             }
         }
@@ -68,7 +68,7 @@ pub(super) fn volumes<'a>(
             if count > 1 {
                 report.forbidden(&path, "may not specify more than 1 volume type");
             } else if SOURCES.contains(&field.as_str()) {
-                one(report, &path, field, source);
+                validate_source(report, &path, field, source);
             } else {
                 report.not_yet(&path);
             }
@@ -77,13 +77,14 @@ pub(super) fn volumes<'a>(
             report.required(&path, "must specify a volume type");
         }
     }
-    named
+    seen_names
 }
 
 /// Applies the volume rules that hold for a pod but not for a template.
-pub(super) fn of_pod(report: &mut Report, pod: &Value) {
+pub(super) fn validate_pod_volumes(report: &mut Report, pod: &Value) {
     let claim_name = |volume| format!("{}-{}", object::name(pod), text(volume, "name"));
-    let ephemeral = items(&pod["spec"], "volumes").iter().filter(|it| it["ephemeral"].is_object());
+    let ephemeral =
+        items(&pod["spec"], "volumes").iter().filter(|volume| volume["ephemeral"].is_object());
     let generated: BTreeSet<_> = ephemeral.map(claim_name).collect();
     report.each(&Path::Root.child("spec"), &pod["spec"], "volumes", |report, path, volume| {
         if volume["image"].is_object() && text(&volume["image"], "reference").is_empty() {
@@ -105,7 +106,8 @@ pub(super) fn of_pod(report: &mut Report, pod: &Value) {
     });
 }
 
-fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
+/// Validates a volume source. `kind` is one of [`SOURCES`].
+fn validate_source(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
     report.ratcheted().not_yet_if_set(path, source, "defaultUser");
     match kind {
         "emptyDir" => {
@@ -124,27 +126,27 @@ fn one(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
                 report.forbidden(&path.child("sizeLimit"), "must be greater than or equal to 0");
             }
         }
-        "hostPath" => host_path(report, path, source),
-        "persistentVolumeClaim" => pvcs::named(report, path, source),
-        "ephemeral" => pvcs::ephemeral(report, path, source),
-        "csi" => pvcs::inline(report, path, source),
+        "hostPath" => validate_host_path(report, path, source),
+        "persistentVolumeClaim" => pvcs::validate_claim_source(report, path, source),
+        "ephemeral" => pvcs::validate_ephemeral_source(report, path, source),
+        "csi" => pvcs::validate_csi_source(report, path, source),
         "nfs" => validate_nfs(report, path, source),
         "image" => {
             let policies = ["Always", "IfNotPresent", "Never"];
             report.one_of(&path.child("pullPolicy"), &source["pullPolicy"], &policies);
         }
-        "configMap" => files(report, path, "name", source),
-        "secret" => files(report, path, "secretName", source),
+        "configMap" => validate_files(report, path, "name", source),
+        "secret" => validate_files(report, path, "secretName", source),
         "downwardAPI" => {
-            mode(report, &path.child("defaultMode"), &source["defaultMode"]);
-            downward(report, path, source);
+            validate_mode(report, &path.child("defaultMode"), &source["defaultMode"]);
+            validate_downward_api(report, path, source);
         }
-        _ => projected(report, path, source),
+        _ => validate_projected(report, path, source),
     }
 }
 
 /// Validates the host path source of a pod or a PersistentVolume.
-pub(crate) fn host_path(report: &mut Report, path: &Path<'_>, source: &Value) {
+pub(crate) fn validate_host_path(report: &mut Report, path: &Path<'_>, source: &Value) {
     let directory = text(source, "path");
     if directory.is_empty() {
         report.required(&path.child("path"), "");
@@ -154,34 +156,35 @@ pub(crate) fn host_path(report: &mut Report, path: &Path<'_>, source: &Value) {
     report.one_of(&path.child("type"), &source["type"], &HOST_PATH_TYPES);
 }
 
-/// Validates a ConfigMap or Secret volume source.
-fn files(report: &mut Report, path: &Path<'_>, name: &str, source: &Value) {
-    if text(source, name).is_empty() {
-        report.required(&path.child(name), "");
+/// Validates a ConfigMap or Secret volume source. `name_field` is the field that names the object.
+fn validate_files(report: &mut Report, path: &Path<'_>, name_field: &str, source: &Value) {
+    if text(source, name_field).is_empty() {
+        report.required(&path.child(name_field), "");
     }
-    mode(report, &path.child("defaultMode"), &source["defaultMode"]);
+    validate_mode(report, &path.child("defaultMode"), &source["defaultMode"]);
     for (index, item) in items(source, "items").iter().enumerate() {
         let list = path.child("items");
         let path = list.index(index);
         if text(item, "key").is_empty() {
             report.required(&path.child("key"), "");
         }
-        file_path(report, &path.child("path"), text(item, "path"));
-        mode(report, &path.child("mode"), &item["mode"]);
+        validate_file_path(report, &path.child("path"), text(item, "path"));
+        validate_mode(report, &path.child("mode"), &item["mode"]);
         report.ratcheted().not_yet_if_set(&path, item, "user");
     }
 }
 
-fn downward(report: &mut Report, path: &Path<'_>, source: &Value) {
+fn validate_downward_api(report: &mut Report, path: &Path<'_>, source: &Value) {
     // Kubernetes reports most errors without the item's index.
-    report.each(path, source, "items", |report, own, item| {
-        file_path(report, &path.child("path"), text(item, "path"));
-        mode(report, &path.child("mode"), &item["mode"]);
-        report.ratcheted().not_yet_if_set(own, item, "user");
-        let (field, resource) = (&item["fieldRef"], &item["resourceFieldRef"]);
+    report.each(path, source, "items", |report, item_path, item| {
+        validate_file_path(report, &path.child("path"), text(item, "path"));
+        validate_mode(report, &path.child("mode"), &item["mode"]);
+        report.ratcheted().not_yet_if_set(item_path, item, "user");
+        let field = &item["fieldRef"];
+        let resource = &item["resourceFieldRef"];
         if !field.is_null() {
-            environment::api_version(report, &own.child("fieldRef"), field);
-            environment::field_reference(
+            environment::validate_api_version(report, &item_path.child("fieldRef"), field);
+            environment::validate_field_reference(
                 report,
                 &path.child("fieldRef"),
                 field,
@@ -196,46 +199,53 @@ fn downward(report: &mut Report, path: &Path<'_>, source: &Value) {
         } else if text(resource, "containerName").is_empty() {
             report.required(&path.child("resourceFieldRef.containerName"), "");
         } else {
-            environment::resource_reference(report, &path.child("resourceFieldRef"), resource);
+            environment::validate_resource_reference(
+                report,
+                &path.child("resourceFieldRef"),
+                resource,
+            );
         }
     });
 }
 
-fn projected(report: &mut Report, volume: &Path<'_>, source: &Value) {
-    mode(report, &volume.child("defaultMode"), &source["defaultMode"]);
-    let (all, mut taken) = (projected_files(source), BTreeSet::new());
-    report.each(volume, source, "sources", |report, path, part| {
-        for (kind, source) in part.as_object().into_iter().flatten() {
+/// Validates the sources of a projected volume, whose files must have distinct paths.
+fn validate_projected(report: &mut Report, volume_path: &Path<'_>, source: &Value) {
+    validate_mode(report, &volume_path.child("defaultMode"), &source["defaultMode"]);
+    let all_files = projected_files(source);
+    let mut taken = BTreeSet::new();
+    report.each(volume_path, source, "sources", |report, path, projection| {
+        for (kind, source) in projection.as_object().into_iter().flatten() {
             let path = path.child(kind);
             match kind.as_str() {
-                "configMap" | "secret" => files(report, &path, "name", source),
-                "downwardAPI" => downward(report, &path, source),
+                "configMap" | "secret" => validate_files(report, &path, "name", source),
+                "downwardAPI" => validate_downward_api(report, &path, source),
                 "serviceAccountToken" => {
-                    token_seconds(
+                    validate_token_seconds(
                         report,
                         &path.child("expirationSeconds"),
                         &source["expirationSeconds"],
                     );
-                    file_path(report, &volume.child("path"), text(source, "path"));
+                    validate_file_path(report, &volume_path.child("path"), text(source, "path"));
                     report.not_yet_if_set(&path, source, "user");
                 }
-                "clusterTrustBundle" => trust_bundle(report, &path, source, &all),
-                "podCertificate" => certificate(report, &path, source, &all),
+                "clusterTrustBundle" => validate_trust_bundle(report, &path, source, &all_files),
+                "podCertificate" => validate_certificate(report, &path, source, &all_files),
                 _ => report.not_yet(&path),
             }
-            for file in items(source, "items").iter().map(|it| text(it, "path")) {
+            for file in items(source, "items").iter().map(|item| text(item, "path")) {
                 if !file.is_empty() && !taken.insert(file) {
-                    report.ratcheted().invalid(volume, file, "conflicting duplicate paths");
+                    report.ratcheted().invalid(volume_path, file, "conflicting duplicate paths");
                 }
             }
         }
-        if part.as_object().is_some_and(|part| part.len() > 1) {
+        if projection.as_object().is_some_and(|projection| projection.len() > 1) {
             report.forbidden(path, "may not specify more than 1 volume type");
         }
     });
 }
 
-fn trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str]) {
+/// Validates a `clusterTrustBundle` projection. `all_files` are the paths of the whole volume.
+fn validate_trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all_files: &[&str]) {
     report.exactly_one(path, source, &["name", "signerName"]);
     if !source["name"].is_null() {
         report.required_syntax(
@@ -247,31 +257,35 @@ fn trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&st
             report.forbidden(&path.child("labelSelector"), "may only be set with signerName");
         }
     } else if let Some(name) = source["signerName"].as_str() {
-        signer::name(report, &path.child("signerName"), name);
-        label_selector(report, &path.child("labelSelector"), &source["labelSelector"]);
+        signer::validate_name(report, &path.child("signerName"), name);
+        validate_label_selector(report, &path.child("labelSelector"), &source["labelSelector"]);
     }
-    unique_file(report, &path.child("path"), text(source, "path"), all);
+    validate_unique_file(report, &path.child("path"), text(source, "path"), all_files);
     report.not_yet_if_set(path, source, "user");
 }
 
-fn certificate(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str]) {
+/// Validates a `podCertificate` projection. `all_files` are the paths of the whole volume.
+fn validate_certificate(report: &mut Report, path: &Path<'_>, source: &Value, all_files: &[&str]) {
     pod_certificate_request::validate_source(report, path, source);
-    let (key, supported) = (path.child("keyType"), ["ECDSAP256", "ECDSAP384", "ED25519"]);
+    let key_path = path.child("keyType");
+    let supported = ["ECDSAP256", "ECDSAP384", "ED25519"];
     match text(source, "keyType") {
-        "" => report.not_supported(&key, &"".into(), &supported),
+        "" => report.not_supported(&key_path, &"".into(), &supported),
         other @ ("ECDSAP521" | "RSA3072" | "RSA4096") => {
-            let why =
+            let detail =
                 format!("{other} is not supported by Podium yet; {} are", supported.join(", "));
-            report.forbidden(&key, &why);
+            report.forbidden(&key_path, &detail);
         }
-        _ => report.one_of(&key, &source["keyType"], &supported),
+        _ => report.one_of(&key_path, &source["keyType"], &supported),
     }
-    let mut named =
-        CREDENTIAL_FILES.into_iter().filter(|it| !text(source, it).is_empty()).peekable();
-    if named.peek().is_none() {
+    let mut file_fields =
+        CREDENTIAL_FILES.into_iter().filter(|field| !text(source, field).is_empty()).peekable();
+    if file_fields.peek().is_none() {
         report.required(path, &format!("must specify one of {}", CREDENTIAL_FILES.join(", ")));
     }
-    named.for_each(|field| unique_file(report, &path.child(field), text(source, field), all));
+    file_fields.for_each(|field| {
+        validate_unique_file(report, &path.child(field), text(source, field), all_files);
+    });
     report.not_yet_if_set(path, source, "user");
 }
 
@@ -279,38 +293,38 @@ fn certificate(report: &mut Report, path: &Path<'_>, source: &Value, all: &[&str
 fn projected_files(volume: &Value) -> Vec<&str> {
     let parts = items(volume, "sources").iter().filter_map(Value::as_object);
     let sources = parts.flat_map(serde_json::Map::values);
-    let named = sources.flat_map(|source| items(source, "items").iter().chain([source]));
+    let holders = sources.flat_map(|source| items(source, "items").iter().chain([source]));
     let fields = || CREDENTIAL_FILES.into_iter().chain(["path"]);
-    named.flat_map(|it| fields().filter_map(move |field| it[field].as_str())).collect()
+    holders.flat_map(|holder| fields().filter_map(move |field| holder[field].as_str())).collect()
 }
 
-/// Validates a path that must be unique among `all` paths of its volume.
-fn unique_file(report: &mut Report, path: &Path<'_>, file: &str, all: &[&str]) {
-    file_path(report, path, file);
-    if all.iter().filter(|other| **other == file).count() > 1 {
+/// Validates a path that must be unique among `all_files` paths of its volume.
+fn validate_unique_file(report: &mut Report, path: &Path<'_>, file: &str, all_files: &[&str]) {
+    validate_file_path(report, path, file);
+    if all_files.iter().filter(|other| **other == file).count() > 1 {
         report.duplicate(path, file);
     }
 }
 
-fn mode(report: &mut Report, path: &Path<'_>, mode: &Value) {
+fn validate_mode(report: &mut Report, path: &Path<'_>, mode: &Value) {
     if mode.as_i64().is_some_and(|mode| !(0..=0o777).contains(&mode)) {
         report.invalid(path, mode.clone(), MODE);
     }
 }
 
 /// Validates a path within a volume.
-fn file_path(report: &mut Report, path: &Path<'_>, file: &str) {
+fn validate_file_path(report: &mut Report, path: &Path<'_>, file: &str) {
     if file.is_empty() {
         report.required(path, "");
         return;
     }
-    stays_below(report, path, file);
+    require_relative_path(report, path, file);
     if file.starts_with("..") && !file.starts_with("../") && file != ".." {
         report.invalid(path, file, "must not start with '..'");
     }
 }
 
-pub(super) fn stays_below(report: &mut Report, path: &Path<'_>, file: &str) {
+pub(super) fn require_relative_path(report: &mut Report, path: &Path<'_>, file: &str) {
     if file.starts_with('/') {
         report.invalid(path, file, "must be a relative path");
     }
@@ -319,7 +333,8 @@ pub(super) fn stays_below(report: &mut Report, path: &Path<'_>, file: &str) {
     }
 }
 
-pub(super) fn mounts(
+/// Validates a container's `volumeMounts`. `volumes` are the names of the pod's volumes.
+pub(super) fn validate_mounts(
     report: &mut Report,
     list: &Path<'_>,
     container: &Value,
@@ -344,7 +359,7 @@ pub(super) fn mounts(
         taken.push(mount_path);
         // Kubernetes reports several fields without the mount's index.
         for field in ["subPath", "subPathExpr"] {
-            stays_below(report, &list.child(field), text(mount, field));
+            require_relative_path(report, &list.child(field), text(mount, field));
         }
         if !text(mount, "subPath").is_empty() && !text(mount, "subPathExpr").is_empty() {
             report.invalid(
@@ -367,11 +382,11 @@ pub(super) fn mounts(
             report.ratcheted().forbidden(&list.child("mountPropagation"), detail);
         }
         report.ratcheted().not_yet_if_set(&path, mount, "bindMountOptions");
-        recursive_read_only(report.ratcheted(), &list.child("recursiveReadOnly"), mount);
+        validate_recursive_read_only(report.ratcheted(), &list.child("recursiveReadOnly"), mount);
     }
 }
 
-fn recursive_read_only(report: &mut Report, path: &Path<'_>, mount: &Value) {
+fn validate_recursive_read_only(report: &mut Report, path: &Path<'_>, mount: &Value) {
     report.one_of(path, &mount["recursiveReadOnly"], &["Disabled", "Enabled", "IfPossible"]);
     if !matches!(text(mount, "recursiveReadOnly"), "Enabled" | "IfPossible") {
         return;

@@ -1,4 +1,5 @@
-//! Validation of `spec.os` and `windowsOptions`. Nodes run only Linux pods, but charts also ship workloads for Windows nodes.
+//! Validation of `spec.os` and `windowsOptions`. Nodes run only Linux pods, but charts also ship workloads for Windows
+//! nodes.
 
 use serde_json::Value;
 
@@ -6,32 +7,37 @@ use super::each_container;
 use crate::names;
 use crate::validation::{Path, Report, entries, text};
 
+/// Validates `spec.os` and the Windows options. Either all containers are host processes or none is.
 pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
     match text(&spec["os"], "name") {
         "" if spec["os"].is_null() => {}
         "" => report.required(&path.child("os.name"), ""),
-        "windows" => linux_fields(report, path, spec),
+        "windows" => forbid_linux_fields(report, path, spec),
         name => report.one_of(&path.child("os"), &name.into(), &["linux", "windows"]),
     }
-    let of_pod = options(report, path, spec, spec);
-    let (mut any, mut all) = (false, true);
+    let pod_setting = validate_options(report, path, spec, spec);
+    let mut has_host_process = false;
+    let mut has_only_host_processes = true;
     each_container(report, path, spec, |report, path, container| {
-        let own = options(report, path, container, spec);
-        if own.zip(of_pod).is_some_and(|(own, of_pod)| own != of_pod) {
+        let container_setting = validate_options(report, path, container, spec);
+        if container_setting
+            .zip(pod_setting)
+            .is_some_and(|(container_setting, pod_setting)| container_setting != pod_setting)
+        {
             report.invalid(
                 &path.child("securityContext.windowsOptions.hostProcess"),
-                own,
+                container_setting,
                 "must equal the pod's hostProcess",
             );
         }
-        let is_host_process = own.or(of_pod) == Some(true);
-        any |= is_host_process;
-        all &= is_host_process;
+        let is_host_process = container_setting.or(pod_setting) == Some(true);
+        has_host_process |= is_host_process;
+        has_only_host_processes &= is_host_process;
     });
-    if any && !all {
+    if has_host_process && !has_only_host_processes {
         report.invalid(path, "", "hostProcess must be true for all containers or for none");
     }
-    if any && spec["hostNetwork"] != true {
+    if has_host_process && spec["hostNetwork"] != true {
         report.invalid(
             &path.child("hostNetwork"),
             false,
@@ -41,17 +47,17 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
 }
 
 /// Rejects the fields of a Windows pod that only Linux implements.
-fn linux_fields(report: &mut Report, path: &Path<'_>, spec: &Value) {
+fn forbid_linux_fields(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let detail = "cannot be set for a windows pod";
-    let context = |report: &mut Report, path: &Path<'_>, owner: &Value| {
+    let check_context = |report: &mut Report, path: &Path<'_>, owner: &Value| {
         for (field, _) in entries(owner, "securityContext") {
             if field != "windowsOptions" && field != "runAsNonRoot" {
                 report.forbidden(&path.child("securityContext").child(field), detail);
             }
         }
     };
-    context(report, path, spec);
-    each_container(report, path, spec, context);
+    check_context(report, path, spec);
+    each_container(report, path, spec, check_context);
     for field in ["hostUsers", "hostPID", "hostIPC", "shareProcessNamespace", "resources"] {
         if !spec[field].is_null() {
             report.forbidden(&path.child(field), detail);
@@ -60,7 +66,12 @@ fn linux_fields(report: &mut Report, path: &Path<'_>, spec: &Value) {
 }
 
 /// Validates the `windowsOptions` of a container or a pod spec, and returns their `hostProcess`.
-fn options(report: &mut Report, path: &Path<'_>, owner: &Value, spec: &Value) -> Option<bool> {
+fn validate_options(
+    report: &mut Report,
+    path: &Path<'_>,
+    owner: &Value,
+    spec: &Value,
+) -> Option<bool> {
     let options = owner["securityContext"].get("windowsOptions")?;
     let path = path.child("securityContext.windowsOptions");
     if spec["os"]["name"] == "linux" {
@@ -71,7 +82,10 @@ fn options(report: &mut Report, path: &Path<'_>, owner: &Value, spec: &Value) ->
         &options["gmsaCredentialSpecName"],
         names::dns_subdomain,
     );
-    if options["gmsaCredentialSpec"].as_str().is_some_and(|it| !(1..=65_536).contains(&it.len())) {
+    if options["gmsaCredentialSpec"]
+        .as_str()
+        .is_some_and(|credential| !(1..=65_536).contains(&credential.len()))
+    {
         report.invalid(
             &path.child("gmsaCredentialSpec"),
             "",
@@ -91,7 +105,7 @@ fn options(report: &mut Report, path: &Path<'_>, owner: &Value, spec: &Value) ->
 fn is_account(name: &str) -> bool {
     let (domain, user) = name.split_once('\\').unwrap_or(("local", name));
     let lacks = |text: &str, banned: &str| {
-        !text.contains(|it: char| it.is_control() || banned.contains(it))
+        !text.contains(|character: char| character.is_control() || banned.contains(character))
     };
     let is_netbios = (1..=15).contains(&domain.len())
         && !domain.starts_with('.')
