@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use podium_types::kinds::podium::replicated_volume::transition::StatusError;
+
 /// A write that a node may not make. The text completes a sentence that starts with the node's name.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NodeWriteError {
@@ -46,7 +48,7 @@ pub(super) enum NodeWriteError {
     MalformedVolume(#[source] serde_json::Error),
     /// The replication protocol does not permit this change of a ReplicatedVolume's status.
     #[error("{0}")]
-    VolumeTransition(&'static str),
+    VolumeTransition(StatusError),
 
     #[error("is not allowed to call itself a voter")]
     ClaimsToVote,
