@@ -13,13 +13,16 @@ use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signat
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
+use serde_json::Value;
 
-use super::{HttpsClient, builder};
+use super::{HttpsClient, config_builder, describe_timeout};
 
 /// Fetches the cluster CA certificate in PEM from the node at `address`. Fails unless the node proves that it holds `token`.
 pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<String> {
-    let config =
-        builder()?.dangerous().with_custom_certificate_verifier(any_server()).with_no_client_auth();
+    let config = config_builder()?
+        .dangerous()
+        .with_custom_certificate_verifier(any_server())
+        .with_no_client_auth();
     let https = HttpsClient::with_config(address, "podium", config)?;
     let mut nonce = [0; ca_discovery::NONCE_BYTES];
     getrandom::fill(&mut nonce)?;
@@ -29,21 +32,18 @@ pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<St
         ca_discovery::NONCE_PARAMETER,
         URL_SAFE_NO_PAD.encode(nonce)
     );
-    let (shown, answer) = https.exchange(&path)?;
-    let answer = answer.json()?;
-    let field = |name: &str| {
-        answer
-            .get(name)
-            .and_then(|it| it.as_str())
-            .with_context(|| format!("the CA discovery response has no field {name}"))
-    };
-    let pem = field(ca_discovery::CERTIFICATE_FIELD)?;
+    let mut session = https.connect()?;
+    let response = session.request("GET", &path, &Value::Null).map_err(describe_timeout)?.json()?;
+    let server_certificate =
+        session.server_certificate().context("the server presented no certificate")?;
+    let pem = require_field(&response, ca_discovery::CERTIFICATE_FIELD)?;
     let certificate =
         CertificateDer::from_pem_slice(pem.as_bytes()).context("parse the CA certificate")?;
     let proof = URL_SAFE_NO_PAD
-        .decode(field(ca_discovery::PROOF_FIELD)?)
+        .decode(require_field(&response, ca_discovery::PROOF_FIELD)?)
         .context("decode the CA discovery proof")?;
-    let statement = ca_discovery::statement(&nonce, &sha256(&shown)?, &sha256(&certificate)?);
+    let statement =
+        ca_discovery::statement(&nonce, &sha256(server_certificate)?, &sha256(&certificate)?);
     if hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, token), &statement, &proof).is_err() {
         bail!(
             "{address} does not hold this cluster's token: it belongs to another cluster, or the connection is being \
@@ -51,6 +51,12 @@ pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<St
         );
     }
     Ok(pem.to_owned())
+}
+
+fn require_field<'a>(response: &'a Value, name: &str) -> anyhow::Result<&'a str> {
+    response[name]
+        .as_str()
+        .with_context(|| format!("the CA discovery response has no field {name}"))
 }
 
 /// Returns a verifier that accepts any certificate whose private key the server holds.

@@ -1,7 +1,8 @@
-//! Verifies a certificate against a CA that Podium created, except for its validity period. Connections by kubeconfig check that too.
+//! Verifies a certificate against a CA that Podium created, except for its validity period. Connections by kubeconfig
+//! check that too.
 //!
-//! A voter issues its certificate by its own clock, and a cluster with a wrong clock must still come up. Expiry adds no protection here, because
-//! the certificate's key exists only where the CA key does.
+//! A voter issues its certificate by its own clock, and a cluster with a wrong clock must still come up. Expiry adds no
+//! protection here, because the certificate's key exists only where the CA key does.
 
 use std::sync::Arc;
 
@@ -72,7 +73,7 @@ mod tests {
     fn time_is_ignored_but_name_and_issuer_are_not() {
         let [own, other] =
             [(); 2].map(|()| rcgen::generate_simple_self_signed(["n1".to_owned()]).unwrap().cert);
-        let verifier = trust(crate::https::roots(&own.pem()).unwrap()).unwrap();
+        let verifier = trust(crate::https::parse_roots(&own.pem()).unwrap()).unwrap();
         for seconds in [0, 1 << 37] {
             let now = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
             let accepts = |leaf, name: &str| {
