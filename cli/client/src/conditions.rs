@@ -6,6 +6,6 @@ use serde_json::Value;
 #[must_use]
 pub fn is_ready(object: &Value) -> bool {
     let conditions = object.pointer("/status/conditions").and_then(Value::as_array);
-    conditions
-        .is_some_and(|all| all.iter().any(|it| it["type"] == "Ready" && it["status"] == "True"))
+    let mut conditions = conditions.into_iter().flatten();
+    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }

@@ -1,7 +1,7 @@
 //! Cluster credentials on the administrator's host: the cluster token and the admin key.
 //!
-//! The machine config contains the token and only the public half of the admin key. Machines never generate these credentials and offer no
-//! way to recover them.
+//! The machine config contains the token and only the public half of the admin key. Machines never generate these
+//! credentials and offer no way to recover them.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -41,14 +41,14 @@ impl Credentials {
             );
         }
         let key = KeyPair::generate().context("generate the admin key")?;
-        let certificate = self_signed(&key).context("generate the admin certificate")?;
-        secret_file(
+        let certificate = self_sign(&key).context("generate the admin certificate")?;
+        write_secret_file(
             &credentials.token_file(),
             URL_SAFE_NO_PAD.encode(&credentials.token).as_bytes(),
         )?;
-        secret_file(&credentials.certificate_file(), certificate.as_bytes())?;
+        write_secret_file(&credentials.certificate_file(), certificate.as_bytes())?;
         // Written last, because the key file marks the credentials as complete.
-        secret_file(&credentials.key_file(), key.serialize_pem().as_bytes())?;
+        write_secret_file(&credentials.key_file(), key.serialize_pem().as_bytes())?;
         Ok(credentials)
     }
 
@@ -84,27 +84,27 @@ impl Credentials {
     /// Returns the self-signed admin certificate in PEM.
     pub fn certificate_pem(&self) -> anyhow::Result<String> {
         let key = KeyPair::from_pem(&self.key_pem()?).context("read the administrator's key")?;
-        let (pem, public) = (read(&self.certificate_file())?, key.subject_public_key_info());
+        let pem = read(&self.certificate_file())?;
+        let public_key = key.subject_public_key_info();
         let der = CertificateDer::from_pem_slice(pem.as_bytes())?;
         // The certificate belongs to the previous key if a rotation was interrupted between the two files.
-        if der.windows(public.len()).any(|it| it == public) { Ok(pem) } else { self_signed(&key) }
+        let matches_key = der.windows(public_key.len()).any(|bytes| bytes == public_key);
+        if matches_key { Ok(pem) } else { self_sign(&key) }
     }
 
-    /// Replaces the admin key, including in the directory's machine configs, and returns the changed files. The previous key is kept as
-    /// `admin.key.old`, for machines that roll back to a version that only accepts the key in its config. The key file stays intact if a
-    /// write fails.
+    /// Replaces the admin key, including in the directory's machine configs, and returns the changed files. The
+    /// previous key is kept as `admin.key.old`, for machines that roll back to a version that only accepts the key in
+    /// its config. The key file stays intact if a write fails.
     pub fn replace_key(&self, new: &NewKey) -> anyhow::Result<Vec<PathBuf>> {
-        let old = self.key_pem()?;
-        let public = |pem: &str| {
-            KeyPair::from_pem(pem).map(|it| STANDARD.encode(it.subject_public_key_info()))
-        };
-        let (from, to) = (public(&old)?, public(&new.key_pem)?);
+        let old_key_pem = self.key_pem()?;
+        let old_public_key = encode_public_key(&old_key_pem)?;
+        let new_public_key = encode_public_key(&new.key_pem)?;
         let mut files = vec![
-            (self.folder.join("admin.key.old"), old),
+            (self.folder.join("admin.key.old"), old_key_pem),
             (self.key_file(), new.key_pem.clone()),
             (self.certificate_file(), new.administrator_pem()?),
         ];
-        files.extend(self.edit_configs(|config| config.replace(&from, &to))?);
+        files.extend(self.edit_configs(|config| config.replace(&old_public_key, &new_public_key))?);
         self.replace_files(files)
     }
 
@@ -124,15 +124,15 @@ impl Credentials {
         let previous = URL_SAFE_NO_PAD.encode(&self.token);
         let mut files = self.edit_configs(|config| {
             let edited = config.replace(&previous, token);
-            match document::Document::from_yaml(config)
-                .ok()
-                .and_then(|document| document.cluster.voter_token)
+            // Other YAML files, and the configs of other clusters, have no voter token to replace.
+            if edited != config
+                && let Ok(document) = document::Document::from_yaml(config)
+                && let Some(previous_voter_token) = document.cluster.voter_token
+                && !previous_voter_token.is_empty()
             {
-                Some(old) if edited != config && !old.is_empty() => {
-                    edited.replace(&old, voter_token)
-                }
-                _ => edited,
+                return edited.replace(&previous_voter_token, voter_token);
             }
+            edited
         })?;
         files.push((self.token_file(), token.to_owned()));
         self.replace_files(files)?;
@@ -160,17 +160,19 @@ impl Credentials {
         Ok(files)
     }
 
+    /// Replaces each file atomically, in order, and returns their paths.
     fn replace_files(&self, files: Vec<(PathBuf, String)>) -> anyhow::Result<Vec<PathBuf>> {
         for (path, text) in &files {
-            let whole = path.with_added_extension("new");
-            secret_file(&whole, text.as_bytes())?;
-            std::fs::rename(&whole, path).with_context(|| path.display().to_string())?;
+            let temporary = path.with_added_extension("new");
+            write_secret_file(&temporary, text.as_bytes())?;
+            std::fs::rename(&temporary, path).with_context(|| path.display().to_string())?;
         }
         std::fs::File::open(&self.folder)?.sync_all()?;
         Ok(files.into_iter().map(|(path, _)| path).collect())
     }
 
-    /// Builds the machine config that all machines share. `expect` is the number of machines that bootstrap the cluster.
+    /// Builds the machine config that all machines share. `expect` is the number of machines that bootstrap the
+    /// cluster.
     pub fn machine_config(&self, name: &str, expect: u32) -> anyhow::Result<document::Document> {
         let key = KeyPair::from_pem(&self.key_pem()?).context("read the administrator's key")?;
         Ok(document::Document {
@@ -219,7 +221,7 @@ impl NewKey {
 
     /// Returns a self-signed admin certificate for this key, in PEM.
     pub fn administrator_pem(&self) -> anyhow::Result<String> {
-        self_signed(&KeyPair::from_pem(&self.key_pem)?)
+        self_sign(&KeyPair::from_pem(&self.key_pem)?)
     }
 }
 
@@ -230,7 +232,12 @@ pub fn compute_fingerprint(key_pem: &str) -> Option<String> {
     Some(podium_init::os_image::hex(&podium_init::sealing::sha256(&[&public])))
 }
 
-/// Accepts what a machine config does.
+/// Returns a private key's public key in base64, as in a machine config.
+fn encode_public_key(key_pem: &str) -> anyhow::Result<String> {
+    Ok(STANDARD.encode(KeyPair::from_pem(key_pem)?.subject_public_key_info()))
+}
+
+/// Reads a base64url token. Like a machine config, accepts padding and surrounding whitespace.
 fn read_token(path: &Path) -> anyhow::Result<Vec<u8>> {
     let text = read(path)?;
     let unpadded = text.trim_start_matches('\u{feff}').trim().trim_end_matches('=');
@@ -244,7 +251,7 @@ fn random_bytes() -> anyhow::Result<Vec<u8>> {
 }
 
 /// The certificate only carries the key through TLS. The cluster pins the key and ignores the validity period.
-fn self_signed(key: &KeyPair) -> anyhow::Result<String> {
+fn self_sign(key: &KeyPair) -> anyhow::Result<String> {
     let mut parameters = CertificateParams::new(Vec::new())?;
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, "admin");
@@ -259,7 +266,7 @@ fn read(path: &Path) -> anyhow::Result<String> {
     std::fs::read_to_string(path).with_context(|| path.display().to_string())
 }
 
-fn secret_file(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+fn write_secret_file(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
     let written = std::fs::OpenOptions::new()
         .write(true)
         .create(true)

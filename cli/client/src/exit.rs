@@ -1,7 +1,7 @@
 //! Exit codes of the `podium` command.
 //!
-//! An error maps to code 1 unless its chain contains an error from [`ExitReason::because`]. The codes are a documented interface: new ones
-//! may be added, existing ones never change.
+//! An error maps to code 1 unless its chain contains an error from [`ExitReason::because`]. The codes are a documented
+//! interface: new ones may be added, existing ones never change.
 
 use std::fmt;
 
@@ -28,27 +28,28 @@ pub enum ExitReason {
 }
 
 impl ExitReason {
-    /// Creates an error with this exit code. An empty message prints nothing, for commands that already reported the failure.
-    pub fn because(self, words: impl Into<String>) -> anyhow::Error {
-        anyhow::Error::new(Failure { exit: self, words: words.into() })
+    /// Creates an error with this exit code. An empty message prints nothing, for commands that already reported the
+    /// failure.
+    pub fn because(self, message: impl Into<String>) -> anyhow::Error {
+        anyhow::Error::new(Failure { reason: self, message: message.into() })
     }
 
     /// Returns the exit code for an error.
     pub fn of(error: &anyhow::Error) -> Self {
         let failure = error.chain().find_map(|cause| cause.downcast_ref::<Failure>());
-        failure.map_or(Self::Failed, |failure| failure.exit)
+        failure.map_or(Self::Failed, |failure| failure.reason)
     }
 }
 
 #[derive(Debug)]
 struct Failure {
-    exit: ExitReason,
-    words: String,
+    reason: ExitReason,
+    message: String,
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.words)
+        formatter.write_str(&self.message)
     }
 }
 

@@ -35,22 +35,26 @@ impl Context {
     /// Returns the API server URLs. kubectl uses only the first.
     pub fn servers(&self) -> Vec<String> {
         let extensions = self.cluster["extensions"].as_array().into_iter().flatten();
-        let ours = extensions.filter(|it| it["name"] == SERVERS);
-        let more = ours.filter_map(|it| it["extension"]["servers"].as_array()).flatten();
-        let all = std::iter::once(&self.cluster["server"]).chain(more);
-        all.filter_map(Value::as_str).map(str::to_owned).collect()
+        let additional = extensions
+            .filter(|extension| extension["name"] == SERVERS)
+            .filter_map(|extension| extension["extension"]["servers"].as_array())
+            .flatten();
+        let urls = std::iter::once(&self.cluster["server"]).chain(additional);
+        urls.filter_map(Value::as_str).map(str::to_owned).collect()
     }
 
     /// Replaces the API server URLs.
     pub fn set_servers(&mut self, urls: &[String]) {
-        let Some((first, more)) = urls.split_first() else { return };
+        let Some((first, additional)) = urls.split_first() else { return };
         let Some(cluster) = self.cluster.as_object_mut() else { return };
         cluster.insert("server".to_owned(), json!(first));
-        let extensions = cluster.remove("extensions").and_then(|it| it.as_array().cloned());
-        let mut extensions = extensions.unwrap_or_default();
-        extensions.retain(|it| it["name"] != SERVERS);
-        if !more.is_empty() {
-            extensions.push(json!({"name": SERVERS, "extension": {"servers": more}}));
+        let mut extensions = match cluster.remove("extensions") {
+            Some(Value::Array(extensions)) => extensions,
+            _ => Vec::new(),
+        };
+        extensions.retain(|extension| extension["name"] != SERVERS);
+        if !additional.is_empty() {
+            extensions.push(json!({"name": SERVERS, "extension": {"servers": additional}}));
         }
         if !extensions.is_empty() {
             cluster.insert("extensions".to_owned(), extensions.into());
@@ -88,50 +92,82 @@ pub fn named_files() -> Vec<PathBuf> {
 }
 
 /// Resolves the named context, or the current context.
-pub fn read(files: &[PathBuf], wanted: Option<&str>) -> anyhow::Result<Context> {
-    let mut all = Vec::new();
-    for file in files.iter().filter(|file| file.exists()) {
-        let text = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
-        let config = parse(&text).with_context(|| file.display().to_string())?;
-        all.push((std::path::absolute(file)?, config));
-    }
-    let names = files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
-    if all.is_empty() {
-        return Err(ExitReason::Unreachable.because(format!(
-            "no cluster is selected, and {names} does not exist: pass --kubeconfig or --name, or create a local \
-             cluster with `podium up`"
-        )));
-    }
-    let mut current = all.iter().filter_map(|(_, config)| config["current-context"].as_str());
-    let Some(wanted) = wanted.or_else(|| current.find(|name| !name.is_empty())) else {
-        return Err(ExitReason::Unreachable.because(format!(
-            "no cluster is selected, and there is no current context in {names}: pass --context or --name"
-        )));
+pub fn read(files: &[PathBuf], context_name: Option<&str>) -> anyhow::Result<Context> {
+    let merged = MergedConfig::load(files)?;
+    let context_name = match context_name {
+        Some(name) => name,
+        None => merged.current_context()?,
     };
-    let find = |kind: &str, name: &str| {
-        all.iter().find_map(|(file, config)| entry(file, config, kind, name)).ok_or_else(|| {
-            ExitReason::Unreachable.because(format!(
-                "there is no {kind} {name:?} in {names}; list the contexts with `kubectl config get-contexts`"
-            ))
-        })
-    };
-    let context = find("context", wanted)?;
-    let field = |name: &str| context[name].as_str().filter(|it| !it.is_empty());
-    let name = field("cluster").unwrap_or_default();
-    let mut cluster = find("cluster", name)?;
-    ensure!(cluster["server"].is_string(), "cluster {name} has no server in {names}");
-    if let (Some(authority), Some(fields)) =
-        (pem(&cluster, "certificate-authority")?, cluster.as_object_mut())
+    let context = merged.find_entry("context", context_name)?;
+    let name = context["cluster"].as_str().unwrap_or_default();
+    let mut cluster = merged.find_entry("cluster", name)?;
+    ensure!(cluster["server"].is_string(), "cluster {name} has no server in {}", merged.file_names);
+    if let Some(ca_pem) = pem(&cluster, "certificate-authority")?
+        && let Some(fields) = cluster.as_object_mut()
     {
         fields.remove("certificate-authority");
-        fields.insert("certificate-authority-data".to_owned(), json!(data(&authority)));
+        fields.insert("certificate-authority-data".to_owned(), json!(data(&ca_pem)));
     }
+    let user = match context["user"].as_str() {
+        Some(user) => merged.find_entry("user", user)?,
+        None => Value::Null,
+    };
     Ok(Context {
         name: name.strip_prefix(PREFIX).unwrap_or(name).to_owned(),
         cluster,
-        user: field("user").map(|user| find("user", user)).transpose()?.unwrap_or_default(),
-        namespace: field("namespace").map(str::to_owned),
+        user,
+        namespace: context["namespace"].as_str().map(str::to_owned),
     })
+}
+
+/// Several kubeconfig files, in order of precedence.
+struct MergedConfig {
+    /// The absolute path and the contents of each file that exists.
+    configs: Vec<(PathBuf, Value)>,
+    /// The list of all files, for error messages.
+    file_names: String,
+}
+
+impl MergedConfig {
+    /// Parses the files that exist. Fails if there are none.
+    fn load(files: &[PathBuf]) -> anyhow::Result<Self> {
+        let mut configs = Vec::new();
+        for file in files.iter().filter(|file| file.exists()) {
+            let text = std::fs::read_to_string(file).with_context(|| file.display().to_string())?;
+            let config = parse(&text).with_context(|| file.display().to_string())?;
+            configs.push((std::path::absolute(file)?, config));
+        }
+        let file_names =
+            files.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(", ");
+        if configs.is_empty() {
+            return Err(ExitReason::Unreachable.because(format!(
+                "no cluster is selected, and {file_names} does not exist: pass --kubeconfig or --name, or create a \
+                 local cluster with `podium up`"
+            )));
+        }
+        Ok(Self { configs, file_names })
+    }
+
+    fn current_context(&self) -> anyhow::Result<&str> {
+        let mut names =
+            self.configs.iter().filter_map(|(_, config)| config["current-context"].as_str());
+        names.find(|name| !name.is_empty()).ok_or_else(|| {
+            ExitReason::Unreachable.because(format!(
+                "no cluster is selected, and there is no current context in {}: pass --context or --name",
+                self.file_names
+            ))
+        })
+    }
+
+    /// Returns the first context, cluster or user with this name, without its empty fields.
+    fn find_entry(&self, kind: &str, name: &str) -> anyhow::Result<Value> {
+        self.configs.iter().find_map(|(file, config)| entry(file, config, kind, name)).ok_or_else(|| {
+            ExitReason::Unreachable.because(format!(
+                "there is no {kind} {name:?} in {}; list the contexts with `kubectl config get-contexts`",
+                self.file_names
+            ))
+        })
+    }
 }
 
 /// Returns the decoded `<field>-data`, or else the contents of the file at `<field>`.
@@ -172,7 +208,7 @@ pub fn parse(text: &str) -> anyhow::Result<Value> {
     let config: Value = serde_json::from_str(text).or_else(|_| {
         // The parser's error would quote the file, which contains private keys.
         serde_saphyr::from_str(text).map_err(|error| match error.location() {
-            Some(place) => anyhow!("invalid YAML in line {}", place.line()),
+            Some(location) => anyhow!("invalid YAML in line {}", location.line()),
             None => anyhow!("invalid YAML"),
         })
     })?;
@@ -182,15 +218,18 @@ pub fn parse(text: &str) -> anyhow::Result<Value> {
 
 /// Returns the named context, cluster or user entry, with absolute paths.
 pub fn entry(file: &Path, config: &Value, kind: &str, name: &str) -> Option<Value> {
-    let all = config[format!("{kind}s")].as_array()?;
-    let mut entry = all.iter().find(|it| it["name"] == name)?[kind].clone();
+    let entries = config[format!("{kind}s")].as_array()?;
+    let mut entry = entries.iter().find(|entry| entry["name"] == name)?[kind].clone();
     // kubectl treats an empty string as unset.
     if let Some(fields) = entry.as_object_mut() {
         fields.retain(|_, value| value.as_str() != Some(""));
     }
     // A command without a slash is looked for in $PATH.
-    let is_path = entry["exec"]["command"].as_str().is_some_and(|it| it.contains('/'));
-    for pointer in PATHS.into_iter().chain(is_path.then_some("/exec/command")) {
+    let mut path_fields = PATHS.to_vec();
+    if entry["exec"]["command"].as_str().is_some_and(|command| command.contains('/')) {
+        path_fields.push("/exec/command");
+    }
+    for pointer in path_fields {
         if let Some(Value::String(path)) = entry.pointer_mut(pointer) {
             *path = file.parent()?.join(&*path).display().to_string();
         }

@@ -1,4 +1,5 @@
-//! The client library of the `podium` command: a blocking HTTPS client for the API, cluster credentials and kubeconfig files.
+//! The client library of the `podium` command: a blocking HTTPS client for the API, cluster credentials and kubeconfig
+//! files.
 
 pub mod conditions;
 pub mod credentials;

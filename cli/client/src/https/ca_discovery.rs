@@ -17,7 +17,8 @@ use serde_json::Value;
 
 use super::{HttpsClient, config_builder, describe_timeout};
 
-/// Fetches the cluster CA certificate in PEM from the node at `address`. Fails unless the node proves that it holds `token`.
+/// Fetches the cluster CA certificate in PEM from the node at `address`. Fails unless the node proves that it holds
+/// `token`.
 pub fn cluster_authority(address: SocketAddr, token: &[u8]) -> anyhow::Result<String> {
     let config = config_builder()?
         .dangerous()
@@ -69,7 +70,8 @@ fn sha256(bytes: &[u8]) -> anyhow::Result<[u8; 32]> {
     Ok(digest::digest(&digest::SHA256, bytes).as_ref().try_into()?)
 }
 
-/// Verifier that accepts any certificate whose private key the server holds. The token proof authenticates the server afterwards.
+/// Verifier that accepts any certificate whose private key the server holds. The token proof authenticates the server
+/// afterwards.
 #[derive(Debug)]
 struct UnverifiedServer(Arc<CryptoProvider>);
 
