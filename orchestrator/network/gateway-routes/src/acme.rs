@@ -12,7 +12,7 @@ use podium_types::kind::resources::{CONFIG_MAPS, INGRESSES, SECRETS};
 use podium_types::{EventRecord, ObjectKey, Regarding, namespace, object};
 use serde_json::Value;
 
-use crate::builder::{RouteProblem, items, text};
+use crate::builder::{RouteProblem, read_data};
 use crate::gateway::Gateway;
 use crate::host_ownership::HostOwners;
 use crate::ingress::Ingress;
@@ -82,16 +82,17 @@ impl DnsSettings {
             .max_by_key(|zone| zone.len())
     }
 
-    fn parse(data: &Value) -> Result<Self, IssuerError> {
+    fn parse(config_map: &Value) -> Result<Self, IssuerError> {
         let [zones, namespaces]: [Vec<String>; 2] = ["dnsZones", "dnsNamespaces"].map(|key| {
-            split_list(text(data, key))
+            split_list(read_data(config_map, key))
                 .map(|name| name.trim_end_matches('.').to_ascii_lowercase())
                 .collect()
         });
         if zones.is_empty() != namespaces.is_empty() {
             return Err(IssuerError::IncompleteDns);
         }
-        let seconds = data["dnsPropagationSeconds"].as_str().unwrap_or("60");
+        let seconds =
+            object::str_at(config_map, &["data", "dnsPropagationSeconds"]).unwrap_or("60");
         let Ok(propagation_seconds @ ..=600) = seconds.trim().parse::<u64>() else {
             return Err(IssuerError::PropagationSeconds);
         };
@@ -155,7 +156,7 @@ impl Requests {
             if requests_certificates(object) && !ingress.hosts.is_empty() && ingress.plain_port != 0
             {
                 let reference = regarding(INGRESSES, "Ingress", object);
-                let hosts = list_ingress_hosts(object);
+                let hosts = list_ingress_hosts(ingress);
                 requests.add(
                     Requester { object, reference, hosts, challenge_port: ingress.plain_port },
                     owners,
@@ -265,40 +266,42 @@ fn remove_covered(hosts: &mut BTreeSet<String>) {
 
 fn read_issuer(cluster: &dyn Cluster) -> Result<Issuer, IssuerError> {
     let config = cluster.get(&ObjectKey::new(CONFIG_MAPS, namespace::SYSTEM, CONFIG_MAP));
-    let data = &config.ok_or(IssuerError::NotFound)?["data"];
+    let config_map = &config.ok_or(IssuerError::NotFound)?;
     let [directory, email, ca_bundle] =
-        ["directory", "email", CA_KEY].map(|key| text(data, key).trim().to_owned());
+        ["directory", "email", CA_KEY].map(|key| read_data(config_map, key).trim().to_owned());
     if !directory.parse::<http::Uri>().is_ok_and(|url| url.scheme_str() == Some("https")) {
         return Err(IssuerError::Directory);
     }
-    if data["acceptTermsOfService"] != "true" {
+    if read_data(config_map, "acceptTermsOfService") != "true" {
         return Err(IssuerError::TermsNotAccepted);
     }
     if !ca_bundle.is_empty() && !is_ca_bundle(&ca_bundle) {
         return Err(IssuerError::CaBundle);
     }
-    Ok(Issuer { directory, email, ca_bundle, dns: DnsSettings::parse(data)? })
+    Ok(Issuer { directory, email, ca_bundle, dns: DnsSettings::parse(config_map)? })
 }
 
 fn list_gateway_hosts(gateway: &Gateway) -> Vec<TlsHost<'_>> {
     let namespace = object::namespace(&gateway.object);
     let mut tls_hosts = Vec::new();
-    for (spec, listener) in
-        items(&gateway.object["spec"], "listeners").iter().zip(&gateway.listeners)
-    {
-        if spec["protocol"] == "HTTPS" && listener.rejection.is_none() {
-            let secret = target(&spec["tls"]["certificateRefs"][0], "Secret", namespace);
+    for (spec, listener) in gateway.spec.listeners.iter().zip(&gateway.listeners) {
+        if spec.protocol == "HTTPS" && listener.rejection.is_none() {
+            let secret = target(
+                spec.certificate_refs().first().unwrap_or(&Value::Null),
+                "Secret",
+                namespace,
+            );
             tls_hosts.push(TlsHost { host: &listener.host, secret });
         }
     }
     tls_hosts
 }
 
-fn list_ingress_hosts(ingress: &Value) -> Vec<TlsHost<'_>> {
+fn list_ingress_hosts(ingress: &Ingress) -> Vec<TlsHost<'_>> {
     let mut tls_hosts = Vec::new();
-    for tls in items(&ingress["spec"], "tls") {
-        let secret = ObjectKey::new(SECRETS, object::namespace(ingress), text(tls, "secretName"));
-        let hosts = items(tls, "hosts").iter().filter_map(Value::as_str);
+    for tls in &ingress.tls {
+        let secret = ObjectKey::new(SECRETS, object::namespace(&ingress.object), &tls.secret_name);
+        let hosts = tls.hosts.iter();
         tls_hosts.extend(hosts.map(|host| TlsHost { host, secret: Some(secret.clone()) }));
     }
     tls_hosts

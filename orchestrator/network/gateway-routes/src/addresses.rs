@@ -3,18 +3,23 @@
 //!
 //! Such a Service is in `kube-system`, has the label [`SERVES`] and has no selector. Its endpoints are the Ready nodes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use podium_types::gateway::CONTROLLER;
+use podium_types::k8s::api::core::v1::{
+    LoadBalancerIngress, NodeAddress, NodeCondition, ServicePort, ServiceSpec,
+};
+use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources::{ENDPOINT_SLICES, NODES, SERVICES};
 use podium_types::object::{self, list_at};
 use podium_types::{ObjectKey, Step, namespace};
 use serde_json::{Value, json};
 
 use crate::Cluster;
-use crate::builder::{items, text};
+use crate::decode::decode_built_in;
+use crate::endpoints::{Endpoint, EndpointSlice};
 
 const SERVES: &str = "gateway.podium.dev/serves";
 /// Maximum number of addresses in a Gateway's status.
@@ -29,22 +34,74 @@ pub(crate) enum Network {
     Pods,
 }
 
-impl Network {
-    fn list_addresses(self, node: &Value) -> Vec<IpAddr> {
-        match self {
-            Self::Machines => list_node_addresses(node, "InternalIP")
+/// A Ready node.
+pub(crate) struct Node {
+    name: String,
+    addresses: Vec<NodeAddress>,
+    pod_cidrs: Vec<String>,
+}
+
+impl Node {
+    /// Returns `None` unless the node is Ready.
+    fn decode_if_ready(node: &Value) -> Option<Self> {
+        let conditions: Vec<NodeCondition> = decode_built_in(node, &["status", "conditions"]);
+        let is_ready = conditions
+            .iter()
+            .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+        is_ready.then(|| Self {
+            name: object::name(node).to_owned(),
+            addresses: decode_built_in(node, &["status", "addresses"]),
+            pod_cidrs: decode_built_in(node, &["spec", "podCIDRs"]),
+        })
+    }
+
+    fn list_addresses(&self, address_type: &str) -> impl Iterator<Item = &String> {
+        self.addresses
+            .iter()
+            .filter(move |entry| entry.type_ == address_type)
+            .map(|entry| &entry.address)
+    }
+
+    fn list_ips(&self, network: Network) -> Vec<IpAddr> {
+        match network {
+            Network::Machines => self
+                .list_addresses("InternalIP")
                 .filter_map(|address| address.parse().ok())
                 .collect(),
-            Self::Pods => {
-                items(&node["spec"], "podCIDRs").iter().filter_map(find_first_address).collect()
+            Network::Pods => {
+                self.pod_cidrs.iter().filter_map(|range| find_first_address(range)).collect()
             }
         }
     }
 }
 
+/// A Service whose endpoints are the nodes.
+#[derive(Debug)]
+pub(crate) struct Service {
+    pub(crate) object: Value,
+    pub(crate) spec: ServiceSpec,
+}
+
+impl Service {
+    pub(crate) fn decode(object: Value) -> Self {
+        Self { spec: decode_built_in(&object, &["spec"]), object }
+    }
+
+    /// Returns the IP addresses or hostnames of the Service's load balancer.
+    pub(crate) fn list_load_balancer_addresses(&self) -> Vec<String> {
+        let entries: Vec<LoadBalancerIngress> =
+            decode_built_in(&self.object, &["status", "loadBalancer", "ingress"]);
+        entries
+            .into_iter()
+            .filter_map(|entry| entry.ip.or(entry.hostname))
+            .take(ADDRESSES_MAX)
+            .collect()
+    }
+}
+
 /// Returns the first address of a pod CIDR, which is the node's own.
-fn find_first_address(range: &Value) -> Option<IpAddr> {
-    let range: IpNet = range.as_str()?.parse().ok()?;
+fn find_first_address(range: &str) -> Option<IpAddr> {
+    let range: IpNet = range.parse().ok()?;
     range.hosts().find(|address| *address != range.network())
 }
 
@@ -57,8 +114,9 @@ pub(crate) fn read_endpoints(cluster: &dyn Cluster, service: &str) -> BTreeSet<I
             format_slice_name(service, family),
         ))
     });
-    let endpoints = slices.iter().flatten().flat_map(|slice| items(slice, "endpoints"));
-    endpoints.filter_map(|endpoint| endpoint["addresses"][0].as_str()?.parse().ok()).collect()
+    let slices = slices.iter().flatten().map(|slice| decode_built_in::<EndpointSlice>(slice, &[]));
+    let endpoints: Vec<Endpoint> = slices.flat_map(|slice| slice.endpoints).collect();
+    endpoints.iter().filter_map(Endpoint::ip).collect()
 }
 
 fn format_slice_name(service: &str, family: &str) -> String {
@@ -70,89 +128,68 @@ fn format_slice_name(service: &str, family: &str) -> String {
 pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> {
     let nodes = list_ready_nodes(cluster);
     let mut services = cluster.list(&SERVICES, Some(namespace::SYSTEM));
-    services.retain(|service| {
-        let selector = service["spec"]["selector"].as_object();
-        object::label(service, SERVES) == Some("true")
-            && selector.is_none_or(serde_json::Map::is_empty)
-    });
+    services.retain(|service| object::label(service, SERVES) == Some("true"));
     let mut published = Vec::new();
-    for service in &services {
-        plan_slices(cluster, service, &nodes, Network::Machines, steps);
-        published.extend(load_balancer_addresses(service));
+    for service in services.into_iter().map(Service::decode) {
+        if service.spec.selector.as_ref().is_none_or(BTreeMap::is_empty) {
+            plan_slices(cluster, &service, &nodes, Network::Machines, steps);
+            published.extend(service.list_load_balancer_addresses());
+        }
     }
     for address_type in ["ExternalIP", "InternalIP"] {
         if published.is_empty() {
-            published.extend(nodes.iter().flat_map(|node| list_node_addresses(node, address_type)));
+            let addresses = nodes.iter().flat_map(|node| node.list_addresses(address_type));
+            published.extend(addresses.take(ADDRESSES_MAX).cloned());
         }
     }
-    published.into_iter().take(ADDRESSES_MAX).map(str::to_owned).collect()
+    published.truncate(ADDRESSES_MAX);
+    published
 }
 
-pub(crate) fn list_ready_nodes(cluster: &dyn Cluster) -> Vec<Value> {
-    let is_ready =
-        |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
-    let mut nodes = cluster.list(&NODES, None);
-    nodes.retain(|node| list_at(node, &["status", "conditions"]).iter().any(is_ready));
-    nodes
+pub(crate) fn list_ready_nodes(cluster: &dyn Cluster) -> Vec<Node> {
+    cluster.list(&NODES, None).iter().filter_map(Node::decode_if_ready).collect()
 }
 
 /// Adds the API writes that make the nodes the endpoints of a Service.
 pub(crate) fn plan_slices(
     cluster: &dyn Cluster,
-    service: &Value,
-    nodes: &[Value],
+    service: &Service,
+    nodes: &[Node],
     network: Network,
     steps: &mut Vec<Step>,
 ) {
-    let families = items(&service["spec"], "ipFamilies").iter().filter_map(Value::as_str);
-    for family in families {
+    for family in service.spec.ip_families.iter().flatten() {
         let slice = build_slice(service, family, nodes, network);
         steps.extend(write_slice(cluster, slice));
     }
 }
 
-pub(crate) fn load_balancer_addresses(service: &Value) -> impl Iterator<Item = &str> {
-    let entries = list_at(service, &["status", "loadBalancer", "ingress"]).iter();
-    entries
-        .filter_map(|entry| entry["ip"].as_str().or(entry["hostname"].as_str()))
-        .take(ADDRESSES_MAX)
-}
-
-fn list_node_addresses<'a>(
-    node: &'a Value,
-    address_type: &'a str,
-) -> impl Iterator<Item = &'a str> {
-    let entries = list_at(node, &["status", "addresses"]).iter();
-    entries.filter(move |entry| entry["type"] == address_type).map(|entry| text(entry, "address"))
-}
-
-fn build_slice(service: &Value, family: &str, nodes: &[Value], network: Network) -> Value {
+fn build_slice(service: &Service, family: &str, nodes: &[Node], network: Network) -> Value {
     let endpoints = nodes.iter().filter_map(|node| build_endpoint(node, family, network));
-    let name = object::name(service);
+    let name = object::name(&service.object);
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {
             "name": format_slice_name(name, family), "namespace": namespace::SYSTEM,
             "labels": {"kubernetes.io/service-name": name, "endpointslice.kubernetes.io/managed-by": CONTROLLER.replace('/', "-")},
-            "ownerReferences": [{"apiVersion": "v1", "kind": "Service", "name": name, "uid": object::uid(service), "controller": true}],
+            "ownerReferences": [{"apiVersion": "v1", "kind": "Service", "name": name, "uid": object::uid(&service.object), "controller": true}],
         },
         "addressType": family,
         "endpoints": endpoints.take(ENDPOINTS_MAX).collect::<Vec<_>>(),
-        "ports": items(&service["spec"], "ports").iter().map(build_slice_port).collect::<Vec<_>>(),
+        "ports": service.spec.ports.iter().flatten().map(build_slice_port).collect::<Vec<_>>(),
     })
 }
 
-fn build_endpoint(node: &Value, family: &str, network: Network) -> Option<Value> {
+fn build_endpoint(node: &Node, family: &str, network: Network) -> Option<Value> {
     let is_of_family = |address: &IpAddr| address.is_ipv4() == (family == "IPv4");
-    let address = network.list_addresses(node).into_iter().find(is_of_family)?;
-    Some(
-        json!({"addresses": [address], "conditions": {"ready": true}, "nodeName": object::name(node)}),
-    )
+    let address = node.list_ips(network).into_iter().find(is_of_family)?;
+    Some(json!({"addresses": [address], "conditions": {"ready": true}, "nodeName": node.name}))
 }
 
-fn build_slice_port(service_port: &Value) -> Value {
-    let number = service_port["targetPort"].as_u64().or(service_port["port"].as_u64());
-    json!({"name": text(service_port, "name"), "port": number, "protocol": service_port["protocol"]})
+fn build_slice_port(port: &ServicePort) -> Value {
+    let number =
+        if let Some(IntOrString::Int(target)) = port.target_port { target } else { port.port };
+    json!({"name": port.name.as_deref().unwrap_or_default(), "port": number, "protocol": port.protocol})
 }
 
 /// Returns the API write that creates or updates an EndpointSlice, unless it is current.
@@ -161,8 +198,9 @@ fn write_slice(cluster: &dyn Cluster, mut slice: Value) -> Option<Step> {
     let Some(present) = cluster.get(&key) else {
         return Some(Step::Create { resource: ENDPOINT_SLICES, object: slice });
     };
-    let differs =
-        ["endpoints", "ports"].iter().any(|field| items(&present, field) != items(&slice, field));
+    let differs = ["endpoints", "ports"]
+        .iter()
+        .any(|field| list_at(&present, &[field]) != list_at(&slice, &[field]));
     slice["metadata"]["uid"] = object::uid(&present).into();
     differs.then_some(Step::Patch { key, subresource: None, patch: slice })
 }

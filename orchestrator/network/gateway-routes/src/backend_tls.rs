@@ -8,9 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use podium_gateway::table::{Backend, BackendTls, is_ca_bundle};
 use podium_types::gateway::{BACKEND_TLS_POLICIES, CA_KEY, ca_config_map, target};
 use podium_types::{ObjectKey, object};
+use serde::Deserialize;
 use serde_json::Value;
 
-use crate::builder::{RouteProblem, TableBuilder, items, text};
+use crate::builder::{RouteProblem, TableBuilder, read_data};
+use crate::decode::decode_field;
 use crate::{Cluster, quota};
 
 /// All BackendTLSPolicies, oldest first.
@@ -34,6 +36,27 @@ pub(crate) struct Policy {
     pub(crate) unresolved: Option<RouteProblem>,
 }
 
+/// A policy's `spec.validation`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Validation {
+    hostname: String,
+    #[serde(rename = "caCertificateRefs")]
+    ca_certificate_refs: Vec<Value>,
+    #[serde(rename = "wellKnownCACertificates")]
+    well_known_ca_certificates: String,
+    subject_alt_names: Vec<SubjectAltName>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct SubjectAltName {
+    #[serde(rename = "type")]
+    type_: String,
+    hostname: Option<String>,
+    uri: Option<String>,
+}
+
 impl Policies {
     pub(crate) fn read(cluster: &dyn Cluster) -> Self {
         let mut policies = Self::default();
@@ -41,12 +64,12 @@ impl Policies {
         objects.sort_by_cached_key(object::creation_timestamp);
         for (index, object) in objects.into_iter().enumerate() {
             let namespace = object::namespace(&object);
-            for reference in items(&object["spec"], "targetRefs") {
+            for reference in object::list_at(&object, &["spec", "targetRefs"]) {
                 let service = target(reference, "Service", namespace);
                 let Some(service) = service.filter(|key| key.namespace == namespace) else {
                     continue;
                 };
-                let port = reference["sectionName"].as_str().map(str::to_owned);
+                let port = object::str_at(reference, &["sectionName"]).map(str::to_owned);
                 policies.by_target.entry((service, port)).or_default().insert(index);
             }
             policies.all.push(Policy { object, ..Policy::default() });
@@ -96,9 +119,11 @@ impl TableBuilder<'_> {
 }
 
 impl Policy {
+    /// Builds the policy's TLS settings, and records the first CA reference that cannot be resolved.
     fn resolve(&mut self, cluster: &dyn Cluster) -> Result<BackendTls, RouteProblem> {
-        let validation = &self.object["spec"]["validation"];
-        let references = items(validation, "caCertificateRefs");
+        let validation: Validation = decode_field(&self.object, &["spec", "validation"])
+            .map_err(|problem| RouteProblem::new("Invalid", problem.message))?;
+        let references = validation.ca_certificate_refs.as_slice();
         let mut bundles = Vec::new();
         for reference in references {
             match read_ca_bundle(cluster, reference, object::namespace(&self.object)) {
@@ -111,7 +136,7 @@ impl Policy {
         {
             return Err(RouteProblem::new("NoValidCACertificate", problem.message.clone()));
         }
-        let ca_bundle = match (text(validation, "wellKnownCACertificates"), references) {
+        let ca_bundle = match (validation.well_known_ca_certificates.as_str(), references) {
             ("System", []) => None,
             ("", [_, ..]) => Some(bundles.join("\n")),
             _ => {
@@ -119,12 +144,13 @@ impl Policy {
                 return Err(RouteProblem::new("Invalid", message));
             }
         };
-        let subject_alt_names = items(validation, "subjectAltNames")
-            .iter()
+        let subject_alt_names = validation
+            .subject_alt_names
+            .into_iter()
             .map(read_subject_alt_name)
             .collect::<Result<_, _>>()?;
         Ok(BackendTls {
-            server_name: text(validation, "hostname").to_owned(),
+            server_name: validation.hostname,
             subject_alt_names,
             ca_bundle,
             ..BackendTls::default()
@@ -132,9 +158,9 @@ impl Policy {
     }
 }
 
-fn read_subject_alt_name(entry: &Value) -> Result<String, RouteProblem> {
-    let field = if entry["type"] == "URI" { "uri" } else { "hostname" };
-    let name = entry[field].as_str().map(str::to_owned);
+fn read_subject_alt_name(entry: SubjectAltName) -> Result<String, RouteProblem> {
+    let (field, name) =
+        if entry.type_ == "URI" { ("uri", entry.uri) } else { ("hostname", entry.hostname) };
     name.ok_or_else(|| {
         RouteProblem::new(
             "Invalid",
@@ -156,7 +182,7 @@ fn read_ca_bundle(
             "caCertificateRefs may only refer to ConfigMaps",
         ));
     };
-    let bundle = cluster.get(&key).map(|config_map| text(&config_map["data"], CA_KEY).to_owned());
+    let bundle = cluster.get(&key).map(|config_map| read_data(&config_map, CA_KEY).to_owned());
     bundle.filter(|pem| is_ca_bundle(pem)).ok_or_else(|| {
         let message =
             format!("ConfigMap {} is missing or has no PEM certificate in {CA_KEY}", key.name);

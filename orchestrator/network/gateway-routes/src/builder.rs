@@ -10,11 +10,12 @@ use podium_types::gateway::{GatewayScope, SECRET_TYPE, SETTINGS};
 use podium_types::k8s::api::core::v1 as core;
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources::CONFIG_MAPS;
-use podium_types::object::{self, list_at};
+use podium_types::object::{self, str_at};
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::Value;
 
 use crate::backend_tls::Policies;
+use crate::decode::decode_built_in;
 use crate::host_ownership::HostClaim;
 use crate::quota::{self, TableQuota};
 use crate::virtual_hosts::{Entry, Listener};
@@ -72,22 +73,19 @@ pub(crate) struct ServiceSummary {
 }
 
 impl ServiceSummary {
-    fn from_service(mut service: Value) -> Self {
+    fn from_service(service: &Value) -> Self {
         const TRAEFIK_PREFIX: &str = "traefik.ingress.kubernetes.io/service.";
         const ANNOTATIONS_MAX: usize = 32;
-        let traefik = object::annotations(&service).filter_map(|(name, value)| {
+        let traefik = object::annotations(service).filter_map(|(name, value)| {
             let name = name.strip_prefix(TRAEFIK_PREFIX)?.to_ascii_lowercase();
             Some((name, format!("{:.256}", value.trim())))
         });
         let traefik = traefik.take(ANNOTATIONS_MAX).collect();
-        let spec = &service["spec"];
-        let external_name =
-            (spec["type"] == "ExternalName").then(|| text(spec, "externalName").to_owned());
-        let ports = service.get_mut("spec").and_then(|spec| spec.get_mut("ports")).map(Value::take);
-        // The API server has validated the ports. Without them, every reference to the Service is reported as
-        // unresolved.
-        let ports = ports.and_then(|ports| serde_json::from_value(ports).ok()).unwrap_or_default();
-        Self { uid: object::uid(&service).to_owned(), external_name, ports, traefik }
+        let spec: core::ServiceSpec = decode_built_in(service, &["spec"]);
+        let is_external = spec.type_.as_deref() == Some("ExternalName");
+        let external_name = is_external.then(|| spec.external_name.unwrap_or_default());
+        let ports = spec.ports.unwrap_or_default();
+        Self { uid: object::uid(service).to_owned(), external_name, ports, traefik }
     }
 
     pub(crate) fn traefik_annotation(&self, name: &str) -> Option<&str> {
@@ -95,16 +93,43 @@ impl ServiceSummary {
     }
 }
 
-/// Whether `reference` is the name or the number of a Service's port.
-fn refers_to_port(reference: &Value, port: &core::ServicePort) -> bool {
-    *reference == port.port || port.name.as_ref().is_some_and(|name| reference == name)
+/// How a backend names a port of its Service.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum PortReference<'a> {
+    Number(i32),
+    Name(&'a str),
+    Missing,
 }
 
-fn refers_to_target_port(reference: &Value, port: &core::ServicePort) -> bool {
-    match &port.target_port {
-        Some(IntOrString::Int(number)) => reference == number,
-        Some(IntOrString::String(name)) => reference == name,
-        None => false,
+impl PortReference<'_> {
+    pub(crate) fn from_number(number: Option<i32>) -> Self {
+        number.map_or(Self::Missing, Self::Number)
+    }
+
+    fn names_port(self, port: &core::ServicePort) -> bool {
+        match self {
+            Self::Number(number) => number == port.port,
+            Self::Name(name) => port.name.as_deref() == Some(name),
+            Self::Missing => false,
+        }
+    }
+
+    fn names_target_port(self, port: &core::ServicePort) -> bool {
+        match (self, &port.target_port) {
+            (Self::Number(number), Some(IntOrString::Int(target))) => number == *target,
+            (Self::Name(name), Some(IntOrString::String(target))) => name == target,
+            _ => false,
+        }
+    }
+}
+
+impl std::fmt::Display for PortReference<'_> {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Number(number) => write!(formatter, "{number}"),
+            Self::Name(name) => write!(formatter, "{name:?}"),
+            Self::Missing => formatter.write_str("null"),
+        }
     }
 }
 
@@ -201,32 +226,36 @@ impl<'a> TableBuilder<'a> {
 
     pub(crate) fn service(&mut self, key: &ObjectKey) -> Option<&ServiceSummary> {
         let cached = self.resolved.services.entry(key.clone());
-        cached.or_insert_with(|| self.cluster.get(key).map(ServiceSummary::from_service)).as_ref()
+        cached
+            .or_insert_with(|| self.cluster.get(key).as_ref().map(ServiceSummary::from_service))
+            .as_ref()
     }
 
     /// Resolves an Ingress's Service port, given by number or name. It may be that of an ExternalName.
     pub(crate) fn ingress_backend(
         &mut self,
         key: &ObjectKey,
-        port: &Value,
+        port: PortReference<'_>,
     ) -> Result<Backend, RouteProblem> {
         let Some(service) = self.service(key) else {
             return Err(backend_not_found(key, "does not exist"));
         };
         let Some(host) = service.external_name.clone() else {
             // ingress-nginx also accepts a target port.
-            let by_target = service.ports.iter().find(|listed| refers_to_target_port(port, listed));
-            let by_target = by_target.map(|listed| Value::from(listed.port));
+            let by_target = service.ports.iter().find(|listed| port.names_target_port(listed));
+            let by_target = by_target.map(|listed| PortReference::Number(listed.port));
             return self
                 .pod_backend(key, port, "TCP")
-                .or_else(|problem| self.pod_backend(key, &by_target.ok_or(problem)?, "TCP"));
+                .or_else(|problem| self.pod_backend(key, by_target.ok_or(problem)?, "TCP"));
         };
-        let number = match service.ports.iter().find(|listed| refers_to_port(port, listed)) {
-            Some(core::ServicePort { target_port: Some(IntOrString::Int(target)), .. }) => {
-                Some(i64::from(*target))
+        let listed = service.ports.iter().find(|listed| port.names_port(listed));
+        let number = match (listed, port) {
+            (Some(core::ServicePort { target_port: Some(IntOrString::Int(target)), .. }), _) => {
+                Some(*target)
             }
-            Some(listed) => Some(i64::from(listed.port)),
-            None => port.as_i64(),
+            (Some(listed), _) => Some(listed.port),
+            (None, PortReference::Number(number)) => Some(number),
+            (None, PortReference::Name(_) | PortReference::Missing) => None,
         };
         if !self.allows_external_names {
             let detail = format!(
@@ -244,7 +273,7 @@ impl<'a> TableBuilder<'a> {
     pub(crate) fn pod_backend(
         &mut self,
         key: &ObjectKey,
-        port: &Value,
+        port: PortReference<'_>,
         transport: &str,
     ) -> Result<Backend, RouteProblem> {
         let service = self.service(key).ok_or_else(|| backend_not_found(key, "does not exist"))?;
@@ -255,7 +284,7 @@ impl<'a> TableBuilder<'a> {
             .ports
             .iter()
             .filter(|listed| listed.protocol.as_deref().unwrap_or("TCP") == transport);
-        let Some(listed) = ports.find(|listed| refers_to_port(port, listed)) else {
+        let Some(listed) = ports.find(|listed| port.names_port(listed)) else {
             return Err(backend_not_found(key, format_args!("has no {transport} port {port}")));
         };
         let is_http2 =
@@ -282,8 +311,7 @@ impl<'a> TableBuilder<'a> {
         let secret = self.cluster.get(key).filter(|secret| secret["type"] == SECRET_TYPE);
         let Some(secret) = secret else { return Err(CertificateError::NotFound(name)) };
         // A field that is not base64 becomes empty, which `check` rejects.
-        let decode =
-            |field: &str| STANDARD.decode(text(&secret["data"], field)).unwrap_or_default();
+        let decode = |field: &str| STANDARD.decode(read_data(&secret, field)).unwrap_or_default();
         let certificate = Certificate { chain: decode("tls.crt"), key: decode("tls.key") };
         let points = (certificate.chain.len() + certificate.key.len()) / quota::CERTIFICATE_BYTES;
         self.table_quota.take(&key.namespace, points).map_err(CertificateError::Quota)?;
@@ -309,14 +337,9 @@ pub(crate) fn truncate_message(message: &str) -> String {
     message.chars().take(1024).collect()
 }
 
-/// Returns a string field, or an empty string if it is absent.
-pub(crate) fn text<'a>(parent: &'a Value, field: &str) -> &'a str {
-    parent[field].as_str().unwrap_or_default()
-}
-
-/// Returns a list field, or an empty slice if it is absent.
-pub(crate) fn items<'a>(parent: &'a Value, field: &str) -> &'a [Value] {
-    list_at(parent, &[field])
+/// Returns a value in the `data` of a ConfigMap or Secret, or an empty string if it is absent.
+pub(crate) fn read_data<'a>(object: &'a Value, key: &str) -> &'a str {
+    str_at(object, &["data", key]).unwrap_or_default()
 }
 
 /// Formats a route name such as `HTTPRoute/shop/web`.

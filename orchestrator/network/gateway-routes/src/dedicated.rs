@@ -7,16 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use podium_types::gateway::GATEWAY_CLASSES;
 use podium_types::gateway::class::{CREATED_FOR, SERVICE_TYPE};
+use podium_types::k8s::api::core::v1::ServicePort;
+use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources::SERVICES;
 use podium_types::{ObjectKey, Propagation, Step, namespace, object};
 use serde_json::{Value, json};
 
-use crate::addresses::Network;
-use crate::builder::{RouteProblem, items, route_name, text};
+use crate::addresses::{Network, Service};
+use crate::builder::{RouteProblem, route_name};
 use crate::class_address::ClassAddresses;
-use crate::gateway::{Gateway, Listener, TransportPort};
+use crate::gateway::{Gateway, Listener, TransportPort, to_class_key};
 use crate::status::has_fields;
 use crate::{Cluster, addresses};
 
@@ -28,7 +29,7 @@ const NODE_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 pub(crate) struct Dedicated {
     pub(crate) key: ObjectKey,
     pub(crate) service_type: &'static str,
-    service: Option<Value>,
+    service: Option<Service>,
     /// The port on the nodes for each listener's port.
     pub(crate) node_ports: BTreeMap<TransportPort, u16>,
 }
@@ -41,8 +42,8 @@ impl Dedicated {
         service_type: &'static str,
         used: &mut BTreeSet<u16>,
     ) -> Self {
-        let service = cluster.get(&key);
-        let ports = service.iter().flat_map(|service| items(&service["spec"], "ports"));
+        let service = cluster.get(&key).map(Service::decode);
+        let ports = service.iter().flat_map(|service| service.spec.ports.iter().flatten());
         let node_ports = ports.filter_map(|port| read_port_mapping(port, used)).collect();
         Self { key, service_type, service, node_ports }
     }
@@ -55,7 +56,8 @@ impl Dedicated {
         used: &mut BTreeSet<u16>,
     ) -> Option<Step> {
         service["spec"]["type"] = json!(self.service_type);
-        let is_current = self.service.as_ref().is_some_and(|present| has_fields(present, &service));
+        let is_current =
+            self.service.as_ref().is_some_and(|present| has_fields(&present.object, &service));
         if is_current && listener_ports.iter().eq(self.node_ports.keys()) {
             return None;
         }
@@ -79,7 +81,7 @@ impl Dedicated {
         service["kind"] = json!("Service");
         service["metadata"]["name"] = json!(key.name);
         service["metadata"]["namespace"] = json!(key.namespace);
-        let Some(present) = &self.service else {
+        let Some(Service { object: present, .. }) = &self.service else {
             object::map_of(&mut service["metadata"]["annotations"])
                 .retain(|_, value| !value.is_null());
             return Some(Step::Create { resource: SERVICES, object: service });
@@ -92,25 +94,22 @@ impl Dedicated {
     pub(crate) fn addresses(&self) -> Vec<String> {
         let Some(service) = &self.service else { return Vec::new() };
         if self.service_type == "LoadBalancer" {
-            return addresses::load_balancer_addresses(service).map(str::to_owned).collect();
+            return service.list_load_balancer_addresses();
         }
-        let cluster_ips = items(&service["spec"], "clusterIPs").iter();
-        cluster_ips.filter_map(Value::as_str).map(str::to_owned).collect()
+        service.spec.cluster_ips.clone().unwrap_or_default()
     }
 }
 
 /// Returns a Service's port and its target port, which is added to `used`. Returns `None` if the target port is
 /// not available.
-fn read_port_mapping(port: &Value, used: &mut BTreeSet<u16>) -> Option<(TransportPort, u16)> {
-    let read_number = |field: &str| u16::try_from(port[field].as_u64()?).ok();
-    let target = read_number("targetPort")?;
+fn read_port_mapping(port: &ServicePort, used: &mut BTreeSet<u16>) -> Option<(TransportPort, u16)> {
+    let Some(IntOrString::Int(target)) = port.target_port else { return None };
+    let target = u16::try_from(target).ok()?;
     if !NODE_PORTS.contains(&target) || !used.insert(target) {
         return None;
     }
-    Some((
-        TransportPort { number: read_number("port")?, is_udp: port["protocol"] == "UDP" },
-        target,
-    ))
+    let number = u16::try_from(port.port).ok()?;
+    Some((TransportPort { number, is_udp: port.protocol.as_deref() == Some("UDP") }, target))
 }
 
 /// Returns the Service type of a GatewayClass, or `None` if its Gateways share the node addresses.
@@ -133,8 +132,7 @@ pub(crate) fn read_all(
     used: &mut BTreeSet<u16>,
 ) -> Vec<Option<Dedicated>> {
     let read = |gateway: &Value| {
-        let class = ObjectKey::new(GATEWAY_CLASSES, "", text(&gateway["spec"], "gatewayClassName"));
-        let service_type = service_type(&cluster.get(&class)?).ok()??;
+        let service_type = service_type(&cluster.get(&to_class_key(gateway))?).ok()??;
         Some(Dedicated::read(cluster, service_key(gateway), service_type, used))
     };
     gateways.iter().map(read).collect()

@@ -6,8 +6,9 @@ use podium_types::gateway::{CA_KEY, ca_config_map};
 use podium_types::object;
 use serde_json::Value;
 
-use crate::builder::{RouteProblem, TableBuilder, items, text};
+use crate::builder::{RouteProblem, TableBuilder};
 use crate::gateway::Gateway;
+use crate::gateway::spec::ClientValidation;
 use crate::quota;
 use crate::virtual_hosts::Owner;
 
@@ -16,16 +17,13 @@ const INTERMEDIATES_MAX: usize = 6;
 /// Gives such listeners their own copies of their rules, which check the certificate, or are closed if they cannot.
 pub(crate) fn apply(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) {
     let mut entries = std::mem::take(&mut builder.entries);
-    for Gateway { object, listeners, .. } in gateways {
+    for Gateway { object, spec, listeners, .. } in gateways {
         let namespace = object::namespace(object);
-        let frontend = &object["spec"]["tls"]["frontend"];
+        let frontend = &spec.tls.frontend;
         let owner = Owner::from_gateway(object);
-        for (spec, listener) in items(&object["spec"], "listeners").iter().zip(listeners) {
-            let port_settings =
-                items(frontend, "perPort").iter().find(|entry| entry["port"] == spec["port"]);
-            let validation =
-                &port_settings.map_or(&frontend["default"], |entry| &entry["tls"])["validation"];
-            if spec["protocol"] != "HTTPS" || validation.is_null() {
+        for (spec, listener) in spec.listeners.iter().zip(listeners) {
+            let Some(validation) = frontend.find_validation(spec.port) else { continue };
+            if spec.protocol != "HTTPS" {
                 continue;
             }
             let mut check = read_validation(builder, namespace, validation);
@@ -70,12 +68,12 @@ fn copy_rule(
 fn read_validation(
     builder: &TableBuilder<'_>,
     namespace: &str,
-    validation: &Value,
+    validation: &ClientValidation,
 ) -> Result<ClientCertificate, RouteProblem> {
-    let references = items(validation, "caCertificateRefs").iter();
+    let references = validation.ca_certificate_refs.iter();
     let trust: Option<String> =
         references.map(|reference| read_ca_bundle(builder, namespace, reference)).collect();
-    let requirement = if text(validation, "mode") == "AllowInsecureFallback" {
+    let requirement = if validation.mode == "AllowInsecureFallback" {
         Requirement::None
     } else {
         Requirement::Valid
@@ -98,6 +96,6 @@ fn read_ca_bundle(
     reference: &Value,
 ) -> Option<String> {
     let config_map = builder.cluster.get(&ca_config_map(reference, namespace)?)?;
-    let pem = config_map["data"][CA_KEY].as_str()?;
+    let pem = object::str_at(&config_map, &["data", CA_KEY])?;
     Some(format!("{pem}\n"))
 }

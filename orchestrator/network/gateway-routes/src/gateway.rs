@@ -1,5 +1,7 @@
 //! Gateway and listener validation (Gateway API): acceptance, TLS certificates and allowed routes.
 
+pub(crate) mod spec;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -8,8 +10,10 @@ use podium_types::gateway::{GATEWAY_CLASSES, GATEWAYS, GROUP, target};
 use podium_types::{LabelSelector, ObjectKey, object};
 use serde_json::Value;
 
+use self::spec::{AllowedNamespaces, ClassSpec, GatewaySpec, ListenerSpec, RouteKind};
 use crate::Cluster;
-use crate::builder::{RouteProblem, TableBuilder, items, text};
+use crate::builder::{RouteProblem, TableBuilder};
+use crate::decode::decode_field;
 use crate::dedicated::{self, Dedicated};
 use crate::host_ownership::HostClaim;
 use crate::virtual_hosts::{self, Owner};
@@ -52,8 +56,8 @@ impl TransportPort {
 type UsedPorts = BTreeMap<TransportPort, PortProtocol>;
 
 impl PortProtocol {
-    fn from_listener(listener: &Value) -> Self {
-        match text(listener, "protocol") {
+    fn from_listener(listener: &ListenerSpec) -> Self {
+        match listener.protocol.as_str() {
             "HTTP" => Self::Http,
             "TCP" => Self::Tcp,
             "UDP" => Self::Udp,
@@ -71,6 +75,7 @@ impl PortProtocol {
 #[derive(Debug)]
 pub(crate) struct Gateway {
     pub(crate) object: Value,
+    pub(crate) spec: GatewaySpec,
     /// The reason the entire Gateway is rejected, if any.
     pub(crate) rejection: Option<RouteProblem>,
     pub(crate) listeners: Vec<Listener>,
@@ -87,7 +92,7 @@ pub(crate) struct Listener {
     /// The route kinds that may attach.
     pub(crate) kinds: Vec<&'static str>,
     /// The namespaces whose routes may attach (`allowedRoutes.namespaces`).
-    allowed_namespaces: Value,
+    allowed_namespaces: AllowedNamespaces,
     /// The reason the listener is not accepted, if any.
     pub(crate) rejection: Option<RouteProblem>,
     /// The problem to report in the listener's ResolvedRefs condition.
@@ -120,11 +125,9 @@ impl Listener {
         if !self.kinds.contains(&kind) {
             return false;
         }
-        match text(&self.allowed_namespaces, "from") {
+        match self.allowed_namespaces.from.as_str() {
             "All" => true,
-            "Selector" => {
-                selects_namespace(&self.allowed_namespaces["selector"], namespace, cluster)
-            }
+            "Selector" => selects_namespace(&self.allowed_namespaces.selector, namespace, cluster),
             _ => namespace == gateway_namespace,
         }
     }
@@ -143,13 +146,23 @@ fn selects_namespace(selector: &Value, namespace: &str, cluster: &dyn Cluster) -
 
 /// Returns the reason to reject a GatewayClass handled by Podium, if any.
 pub(crate) fn class_rejection(class: &Value) -> Option<RouteProblem> {
-    if class["spec"]["parametersRef"].is_object() {
+    let spec: ClassSpec = match decode_field(class, &["spec"]) {
+        Ok(spec) => spec,
+        Err(problem) => return Some(problem),
+    };
+    if spec.parameters_ref.is_some() {
         return Some(RouteProblem::new(
             "InvalidParameters",
             "spec.parametersRef of a GatewayClass is not supported",
         ));
     }
     dedicated::service_type(class).err()
+}
+
+/// Returns the key of a Gateway's class. It does not depend on the rest of the spec, which may be invalid.
+pub(crate) fn to_class_key(gateway: &Value) -> ObjectKey {
+    let name = object::str_at(gateway, &["spec", "gatewayClassName"]).unwrap_or_default();
+    ObjectKey::new(GATEWAY_CLASSES, "", name)
 }
 
 /// Reads all Gateways handled by Podium, oldest first. The oldest Gateway wins a protocol conflict on a port. `used`
@@ -173,17 +186,27 @@ pub(crate) fn read_all(builder: &mut TableBuilder<'_>, mut used: BTreeSet<u16>) 
     gateways.map(|(object, service)| read(builder, object, service, &mut ports)).collect()
 }
 
+/// Validates a Gateway, and adds its accepted listeners and their host claims to the table.
 fn read(
     builder: &mut TableBuilder<'_>,
     object: Value,
     dedicated: Option<Dedicated>,
     ports: &mut UsedPorts,
 ) -> Gateway {
-    let rejection = find_rejection(&object["spec"], builder.cluster);
-    let mut gateway = Gateway { object, rejection, listeners: Vec::new(), dedicated };
+    let (spec, rejection) = match decode_field::<GatewaySpec>(&object, &["spec"]) {
+        Ok(spec) => {
+            let rejection = find_unsupported(&spec)
+                .or_else(|| class_rejection(&builder.cluster.get(&to_class_key(&object))?));
+            (spec, rejection)
+        }
+        Err(problem) => {
+            (GatewaySpec::default(), Some(RouteProblem::new("Invalid", problem.message)))
+        }
+    };
+    let mut gateway = Gateway { object, spec, rejection, listeners: Vec::new(), dedicated };
     let object = &gateway.object;
     let owner = gateway.owner();
-    let specs = items(&object["spec"], "listeners");
+    let specs = &gateway.spec.listeners;
     for spec in specs {
         let mut listener = read_listener(spec);
         let protocol = PortProtocol::from_listener(spec);
@@ -225,23 +248,21 @@ fn read(
     gateway
 }
 
-fn find_rejection(spec: &Value, cluster: &dyn Cluster) -> Option<RouteProblem> {
-    let has_fields = |value: &Value| value.as_object().is_some_and(|fields| !fields.is_empty());
-    if !items(spec, "addresses").is_empty() {
+/// Returns the reason to reject a Gateway that uses a feature that Podium lacks.
+fn find_unsupported(spec: &GatewaySpec) -> Option<RouteProblem> {
+    if !spec.addresses.is_empty() {
         return Some(RouteProblem::new("UnsupportedAddress", "spec.addresses is not supported"));
     }
-    if has_fields(&spec["infrastructure"]["parametersRef"]) {
+    if !spec.infrastructure.parameters_ref.is_empty() {
         return Some(RouteProblem::new(
             "InvalidParameters",
             "spec.infrastructure.parametersRef is not supported",
         ));
     }
-    if has_fields(&spec["tls"]["backend"]) {
+    if !spec.tls.backend.is_empty() {
         return Some(RouteProblem::new("Invalid", "spec.tls.backend is not supported"));
     }
-    let class =
-        cluster.get(&ObjectKey::new(GATEWAY_CLASSES, "", text(spec, "gatewayClassName")))?;
-    class_rejection(&class)
+    None
 }
 
 fn claim_port(
@@ -274,14 +295,14 @@ fn claim_port(
     ))
 }
 
-fn read_listener(spec: &Value) -> Listener {
-    // Port 0 is reserved, so a listener without a valid port is not served on the node addresses.
-    let port = spec["port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or_default();
+/// Reads a listener, and determines the route kinds that its protocol and `allowedRoutes` permit.
+fn read_listener(spec: &ListenerSpec) -> Listener {
+    let is_passthrough = spec.tls.as_ref().is_some_and(|tls| tls.mode == "Passthrough");
     let route_kinds: Result<&[&'static str], RouteProblem> =
-        match (text(spec, "protocol"), spec["tls"]["mode"] == "Passthrough") {
+        match (spec.protocol.as_str(), is_passthrough) {
             ("HTTP", _) | ("HTTPS", false) => Ok(&["HTTPRoute", "GRPCRoute"]),
             ("TLS", true) => Ok(&["TLSRoute"]),
-            ("TCP" | "UDP", _) if !text(spec, "hostname").is_empty() || spec["tls"].is_object() => {
+            ("TCP" | "UDP", _) if !spec.hostname.is_empty() || spec.tls.is_some() => {
                 let message = "hostname and tls must not be set for the protocols TCP and UDP";
                 Err(RouteProblem::new("UnsupportedValue", message))
             }
@@ -297,70 +318,67 @@ fn read_listener(spec: &Value) -> Listener {
             )),
         };
     let mut listener = Listener {
-        name: text(spec, "name").to_owned(),
-        port,
-        host: text(spec, "hostname").to_owned(),
+        name: spec.name.clone(),
+        port: spec.port,
+        host: spec.hostname.clone(),
         kinds: route_kinds.clone().unwrap_or_default().to_vec(),
-        allowed_namespaces: spec["allowedRoutes"]["namespaces"].clone(),
+        allowed_namespaces: spec.allowed_routes.namespaces.clone(),
         rejection: route_kinds.err(),
-        is_udp: spec["protocol"] == "UDP",
+        is_udp: spec.is_udp(),
         ..Listener::default()
     };
-    let requested = items(&spec["allowedRoutes"], "kinds");
+    let requested = &spec.allowed_routes.kinds;
     listener.kinds.retain(|kind| {
         requested.is_empty() || requested.iter().any(|entry| is_route_kind(entry, kind))
     });
-    let is_supported = |entry: &Value| listener.kinds.iter().any(|kind| is_route_kind(entry, kind));
+    let is_supported =
+        |entry: &RouteKind| listener.kinds.iter().any(|kind| is_route_kind(entry, kind));
     if let Some(entry) = requested.iter().find(|entry| !is_supported(entry)) {
-        let message = format!(
-            "allowedRoutes.kinds: {} is not supported by this listener",
-            text(entry, "kind")
-        );
+        let message =
+            format!("allowedRoutes.kinds: {} is not supported by this listener", entry.kind);
         listener.unresolved = Some(RouteProblem::new("InvalidRouteKinds", message));
     }
     listener
 }
 
 /// Whether an entry of `allowedRoutes.kinds` names this kind of Gateway API.
-fn is_route_kind(entry: &Value, kind: &str) -> bool {
-    entry["kind"] == kind && entry["group"].as_str().unwrap_or(GROUP) == GROUP
+fn is_route_kind(entry: &RouteKind, kind: &str) -> bool {
+    entry.kind == kind && entry.group.as_deref().unwrap_or(GROUP) == GROUP
 }
 
 /// Finds a conflict with another listener of the same Gateway. Neither conflicting listener is served.
-fn find_conflict(spec: &Value, listeners: &[Value]) -> Option<RouteProblem> {
-    let has_same_transport =
-        |other: &&Value| (other["protocol"] == "UDP") == (spec["protocol"] == "UDP");
-    let others = listeners
-        .iter()
-        .filter(|other| other["port"] == spec["port"] && other["name"] != spec["name"]);
-    others.filter(has_same_transport).find_map(|other| {
+fn find_conflict(spec: &ListenerSpec, listeners: &[ListenerSpec]) -> Option<RouteProblem> {
+    let mut on_same_port = listeners.iter().filter(|other| {
+        other.port == spec.port && other.is_udp() == spec.is_udp() && other.name != spec.name
+    });
+    on_same_port.find_map(|other| {
         let reason = if PortProtocol::from_listener(other) != PortProtocol::from_listener(spec) {
             "ProtocolConflict"
-        } else if text(other, "hostname") == text(spec, "hostname") {
+        } else if other.hostname == spec.hostname {
             "HostnameConflict"
         } else {
             return None;
         };
         Some(RouteProblem::new(
             reason,
-            format!("conflicts with listener {} on the same port", text(other, "name")),
+            format!("conflicts with listener {} on the same port", other.name),
         ))
     })
 }
 
 fn read_tls_mode(
     builder: &mut TableBuilder<'_>,
-    spec: &Value,
+    spec: &ListenerSpec,
     namespace: &str,
 ) -> Result<TlsMode, RouteProblem> {
     const INVALID: &str = "InvalidCertificateRef";
-    match text(spec, "protocol") {
+    match spec.protocol.as_str() {
         "HTTPS" => {}
         "TLS" => return Ok(TlsMode::Pass),
         _ => return Ok(TlsMode::Plain),
     }
     let mut certificates = Vec::new();
-    for reference in items(&spec["tls"], "certificateRefs") {
+    for reference in spec.certificate_refs() {
         let key = target(reference, "Secret", namespace);
         let key = key.ok_or_else(|| {
             RouteProblem::new(INVALID, "tls.certificateRefs may only refer to Secrets")

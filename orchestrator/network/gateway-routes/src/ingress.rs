@@ -11,6 +11,7 @@ mod listeners;
 mod orphans;
 mod paths;
 mod rules;
+mod spec;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +25,8 @@ use podium_types::object;
 use serde_json::Value;
 
 use self::annotations::Annotations;
-use crate::builder::{RouteProblem, TableBuilder, items, text};
+use self::spec::{DecodedIngress, IngressSpec, IngressTls};
+use crate::builder::{RouteProblem, TableBuilder};
 use crate::class_address::{ClassAddress, ClassAddresses};
 use crate::gateway::INGRESS_PORTS;
 use crate::host_ownership::{HostClaim, HostOwners};
@@ -38,6 +40,7 @@ pub(crate) const IGNORED: &str = "UnusedAnnotation";
 #[derive(Debug)]
 pub(crate) struct Ingress {
     pub(crate) object: Value,
+    pub(crate) tls: Vec<IngressTls>,
     /// All hosts that the Ingress names.
     pub(crate) hosts: BTreeSet<String>,
     pub(crate) problems: BTreeSet<RouteProblem>,
@@ -50,6 +53,7 @@ pub(crate) struct Ingress {
 /// An Ingress during translation.
 struct Source<'a> {
     object: &'a Value,
+    spec: &'a IngressSpec,
     annotations: Annotations<'a>,
     effects: Vec<Effect>,
     class_address: Option<&'a ClassAddress>,
@@ -73,15 +77,20 @@ pub(crate) fn read_all(
     builder: &mut TableBuilder<'_>,
     classes: &ClassAddresses,
 ) -> (Vec<Ingress>, HostOwners) {
-    let (served, others): (Vec<Value>, Vec<Value>) = builder
+    let (served, others): (Vec<_>, Vec<_>) = builder
         .list_oldest_first(&INGRESSES)
         .into_iter()
-        .partition(|ingress| builder.scope.serves(&INGRESSES, ingress));
+        .map(DecodedIngress::new)
+        .partition(|ingress| builder.scope.serves(&INGRESSES, &ingress.object));
     let orphans = orphans::select(builder, &others);
+    // A class adds only annotations.
     let with_defaults: Vec<_> =
-        served.iter().map(|object| builder.scope.add_defaults(object)).collect();
-    let sources: Vec<Source<'_>> =
-        with_defaults.iter().map(|object| Source::read(builder, object, classes)).collect();
+        served.iter().map(|ingress| builder.scope.add_defaults(&ingress.object)).collect();
+    let sources: Vec<Source<'_>> = with_defaults
+        .iter()
+        .zip(&served)
+        .map(|(object, ingress)| Source::read(builder, object, &ingress.spec, classes))
+        .collect();
     let owners =
         HostOwners::resolve(take(&mut builder.host_claims), take(&mut builder.dormant_claims));
     builder.table.contested_paths = hosts::list_contested_paths(&sources, &others, &owners);
@@ -95,7 +104,11 @@ pub(crate) fn read_all(
     }
     let results: Vec<Ingress> = sources.iter().map(Source::take_result).collect();
     let ingresses =
-        served.into_iter().zip(results).map(|(object, result)| Ingress { object, ..result });
+        served.into_iter().zip(results).map(|(DecodedIngress { object, spec }, result)| Ingress {
+            object,
+            tls: spec.tls,
+            ..result
+        });
     (ingresses.collect(), owners)
 }
 
@@ -123,6 +136,7 @@ impl<'a> Source<'a> {
     fn read(
         builder: &mut TableBuilder<'_>,
         object: &'a Value,
+        spec: &'a IngressSpec,
         classes: &'a ClassAddresses,
     ) -> Self {
         let class_address =
@@ -131,16 +145,15 @@ impl<'a> Source<'a> {
             .map_or(Some(INGRESS_PORTS.map(|(port, _)| port)), ClassAddress::find_ports);
         let [plain_port, secure_port] = ports.unwrap_or_default();
         let annotations = Annotations::read(object);
-        let spec = &object["spec"];
         let charge = builder.table_quota.take(annotations.namespace, count_points(spec));
         let warnings = effects(object).filter_map(|(name, effect)| {
             let reason = if effect == Effect::Ignored { IGNORED } else { "UnsupportedValue" };
             Some(RouteProblem::new(reason, effect.warning(name)?))
         });
         let is_charged = charge.is_ok();
-        let mut paths = items(spec, "rules").iter().flat_map(|rule| items(&rule["http"], "paths"));
         let mut source = Self {
             object,
+            spec,
             effects: effects(object).map(|(_, effect)| effect).collect(),
             class_address,
             plain_port,
@@ -151,7 +164,7 @@ impl<'a> Source<'a> {
             uses_regex: annotations.is_on("use-regex")
                 || annotations
                     .get("rewrite-target")
-                    .is_some_and(|target| paths.any(|item| item["path"] != target)),
+                    .is_some_and(|target| spec.list_paths().any(|(_, item)| item.path != target)),
             annotations,
             claimed_hosts: BTreeSet::new(),
             has_primary: Cell::new(false),
@@ -164,11 +177,8 @@ impl<'a> Source<'a> {
             ),
         };
         if is_charged {
-            source.claimed_hosts = items(spec, "tls")
-                .iter()
-                .flat_map(list_tls_hosts)
-                .chain(source.list_hosts())
-                .collect();
+            source.claimed_hosts =
+                spec.tls.iter().flat_map(IngressTls::list_hosts).chain(spec.list_hosts()).collect();
         }
         let claim = HostClaim::factory(object, object);
         builder.host_claims.extend(source.claimed_hosts.iter().map(|host| claim(host)));
@@ -180,10 +190,11 @@ impl<'a> Source<'a> {
         source
     }
 
-    /// Returns the result without its object.
+    /// Returns the result without its object and TLS entries.
     fn take_result(&self) -> Ingress {
         Ingress {
             object: Value::Null,
+            tls: Vec::new(),
             hosts: self.claimed_hosts.iter().map(|host| (*host).to_owned()).collect(),
             problems: self.problems.take(),
             plain_port: self.plain_port,
@@ -212,17 +223,6 @@ impl<'a> Source<'a> {
         Owner { namespace: self.annotations.namespace.to_owned(), name: String::new() }
     }
 
-    /// Returns the hosts that have rules. The empty one stands for all.
-    fn list_hosts(&self) -> BTreeSet<&'a str> {
-        let spec = &self.object["spec"];
-        let mut hosts: BTreeSet<&str> =
-            items(spec, "rules").iter().map(|rule| text(rule, "host")).collect();
-        if hosts.is_empty() && spec["defaultBackend"].is_object() {
-            hosts.insert("");
-        }
-        hosts
-    }
-
     /// Records a problem for the Ingress's Events.
     fn add_problem(&self, problem: RouteProblem) {
         self.problems.borrow_mut().insert(problem);
@@ -234,22 +234,17 @@ impl<'a> Source<'a> {
     }
 }
 
-fn list_tls_hosts(tls: &Value) -> impl Iterator<Item = &str> {
-    let hosts = items(tls, "hosts");
-    hosts.iter().filter_map(Value::as_str).chain(hosts.is_empty().then_some(""))
-}
-
 /// The cost of an Ingress in points of its namespace's [`quota`]. Each rule counts twice, for the HTTP and the HTTPS
 /// port.
-fn count_points(spec: &Value) -> usize {
-    let default_backends = usize::from(spec["defaultBackend"].is_object());
+fn count_points(spec: &IngressSpec) -> usize {
+    let default_backends = usize::from(spec.default_path.is_some());
     let mut points = 0;
-    for rule in items(spec, "rules") {
-        let paths = items(&rule["http"], "paths").len() + default_backends;
-        points += quota::HOST + 2 * paths * quota::rule(text(rule, "host"));
+    for rule in &spec.rules {
+        let paths = rule.paths.len() + default_backends;
+        points += quota::HOST + 2 * paths * quota::rule(&rule.host);
     }
-    for tls in items(spec, "tls") {
-        points += quota::HOST * items(tls, "hosts").len().max(1);
+    for tls in &spec.tls {
+        points += quota::HOST * tls.hosts.len().max(1);
     }
     points.max(2 * default_backends * quota::rule(""))
 }

@@ -18,6 +18,7 @@ mod addresses;
 mod backend_tls;
 mod builder;
 mod class_address;
+mod decode;
 mod dedicated;
 mod endpoints;
 mod frontend_tls;

@@ -5,7 +5,7 @@ use podium_types::custom_dns::{self, CustomDns};
 use podium_types::kind::resources::{CONFIG_MAPS, SERVICES};
 use podium_types::{ObjectKey, namespace};
 
-use crate::builder::{RouteProblem, TableBuilder};
+use crate::builder::{PortReference, RouteProblem, TableBuilder};
 use crate::quota;
 
 /// Every node resolves each name periodically, so a namespace can have about a hundred.
@@ -39,7 +39,7 @@ impl TableBuilder<'_> {
             host = target;
         }
         if let Some(service) = parse_service(&host) {
-            return self.pod_backend(&service, &port.into(), "TCP");
+            return self.pod_backend(&service, PortReference::Number(port.into()), "TCP");
         }
         let name = format!("{host}:{port}");
         if !self.external_backends.contains_key(&name) {

@@ -2,6 +2,7 @@
 
 mod actions;
 mod matches;
+mod spec;
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -11,7 +12,9 @@ use podium_types::gateway::{GROUP, GRPC_ROUTES, HTTP_ROUTES, TCP_ROUTES, TLS_ROU
 use podium_types::{GroupResource, object};
 use serde_json::Value;
 
-use crate::builder::{RouteProblem, TableBuilder, items, truncate_message};
+use self::spec::{ParentRef, RuleSpec};
+use crate::builder::{RouteProblem, TableBuilder, truncate_message};
+use crate::decode::decode_field;
 use crate::gateway::Gateway;
 use crate::host_ownership::{HostClaim, intersection};
 use crate::quota;
@@ -57,7 +60,7 @@ pub(crate) fn read_all(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway])
         ("UDPRoute", UDP_ROUTES),
     ] {
         for object in builder.list_oldest_first(&resource) {
-            let references = items(&object["spec"], "parentRefs").iter();
+            let references = object::list_at(&object, &["spec", "parentRefs"]).iter();
             let parents = references.filter_map(|reference| {
                 attach_to_parent(builder, gateways, kind, &object, reference)
             });
@@ -80,35 +83,54 @@ fn attach_to_parent(
     route: &Value,
     reference: &Value,
 ) -> Option<Parent> {
-    let field_or = |field: &str, otherwise| reference[field].as_str().unwrap_or(otherwise);
-    let route_namespace = object::namespace(route);
-    let namespace = field_or("namespace", route_namespace);
-    let is_named = |gateway: &Value| {
-        object::namespace(gateway) == namespace && reference["name"] == object::name(gateway)
-    };
-    let is_gateway = field_or("group", GROUP) == GROUP && field_or("kind", "Gateway") == "Gateway";
-    let gateway_index =
-        gateways.iter().position(|gateway| is_gateway && is_named(&gateway.object))?;
-    let mut listeners: Vec<_> = gateways[gateway_index].listeners.iter().enumerate().collect();
+    // A reference with fields of the wrong type names no Gateway.
+    let parent: ParentRef = decode_field(reference, &[]).ok()?;
+    if parent.group.as_deref().unwrap_or(GROUP) != GROUP
+        || parent.kind.as_deref().unwrap_or("Gateway") != "Gateway"
+    {
+        return None;
+    }
+    let namespace = parent.namespace.as_deref().unwrap_or(object::namespace(route));
+    let index = gateways.iter().position(|gateway| {
+        object::namespace(&gateway.object) == namespace
+            && object::name(&gateway.object) == parent.name
+    })?;
+    let attached = match_listeners(builder, &gateways[index], kind, route, &parent);
+    Some(Parent { reference: reference.clone(), gateway: index, attached })
+}
+
+/// Returns the listener index and the hostname of each attachment of a route to a Gateway.
+fn match_listeners(
+    builder: &TableBuilder<'_>,
+    gateway: &Gateway,
+    kind: &str,
+    route: &Value,
+    parent: &ParentRef,
+) -> Result<Vec<(usize, String)>, RouteProblem> {
+    let mut listeners: Vec<_> = gateway.listeners.iter().enumerate().collect();
     listeners.retain(|(_, listener)| {
-        reference["sectionName"].as_str().is_none_or(|name| name == listener.name)
-            && reference["port"].as_u64().is_none_or(|port| port == u64::from(listener.port))
+        parent.section_name.as_ref().is_none_or(|name| *name == listener.name)
+            && parent.port.is_none_or(|port| port == listener.port)
     });
     let has_named_listener = !listeners.is_empty();
     listeners.retain(|(_, listener)| {
-        listener.allows_route(kind, route_namespace, namespace, builder.cluster)
+        listener.allows_route(
+            kind,
+            object::namespace(route),
+            object::namespace(&gateway.object),
+            builder.cluster,
+        )
     });
-    let hosts = items(&route["spec"], "hostnames").iter().filter_map(Value::as_str);
-    let mut hosts: Vec<&str> = hosts.collect();
+    let mut hosts: Vec<String> = decode_field(route, &["spec", "hostnames"])?;
     if hosts.is_empty() {
-        hosts.push("");
+        hosts.push(String::new());
     }
     let mut attached = Vec::new();
     for (index, listener) in &listeners {
         let common = hosts.iter().filter_map(|host| intersection(&listener.host, host));
         attached.extend(common.map(|host| (*index, host.to_owned())));
     }
-    let attached = if !has_named_listener {
+    if !has_named_listener {
         Err(RouteProblem::new(
             "NoMatchingParent",
             "the Gateway has no listener that matches the parentRef",
@@ -125,20 +147,18 @@ fn attach_to_parent(
         ))
     } else {
         Ok(attached)
-    };
-    Some(Parent { reference: reference.clone(), gateway: gateway_index, attached })
+    }
 }
 
 impl Route {
+    /// Adds the route's rules and host claims to the table, or rejects the route for all its parents.
     fn read(
         &mut self,
         builder: &mut TableBuilder<'_>,
         gateways: &mut [Gateway],
         kind: &'static str,
     ) {
-        let charged =
-            builder.table_quota.take(object::namespace(&self.object), self.count_points());
-        let rules = match charged.and_then(|()| self.translate_rules(builder, kind)) {
+        let rules = match self.translate_rules(builder, kind) {
             Ok(rules) => rules,
             Err(problem) => {
                 for parent in &mut self.parents {
@@ -195,26 +215,27 @@ impl Route {
     }
 
     /// The cost of the route in points of its namespace's [`quota`].
-    fn count_points(&self) -> usize {
-        let rules = items(&self.object["spec"], "rules").iter();
-        let matches: usize = rules.map(|rule| items(rule, "matches").len().max(1)).sum();
+    fn count_points(&self, rules: &[RuleSpec]) -> usize {
+        let matches: usize = rules.iter().map(|rule| rule.matches.len().max(1)).sum();
         let attachments = self.parents.iter().flat_map(|parent| parent.attached.iter().flatten());
         attachments.map(|(_, host)| quota::HOST + matches * quota::rule(host)).sum()
     }
 
-    /// Translates all rules, or returns the error of the first unsupported rule.
+    /// Charges the quota and translates all rules, or returns the error of the first unsupported rule.
     fn translate_rules(
         &mut self,
         builder: &mut TableBuilder<'_>,
         kind: &'static str,
     ) -> Result<Vec<Rule>, RouteProblem> {
         let namespace = object::namespace(&self.object);
+        let specs: Vec<RuleSpec> = decode_field(&self.object, &["spec", "rules"])?;
+        builder.table_quota.take(namespace, self.count_points(&specs))?;
         let used = builder.expressions.get(namespace).copied().unwrap_or_default();
         let mut rules = Vec::new();
         let mut expressions_left = EXPRESSIONS_MAX - used;
         let attached = self.parents.iter().filter(|parent| parent.attached.is_ok());
         let gateways: &[usize] = &attached.map(|parent| parent.gateway).collect::<Vec<_>>();
-        for (index, rule) in items(&self.object["spec"], "rules").iter().enumerate() {
+        for (index, rule) in specs.iter().enumerate() {
             let prefix_field = |problem: RouteProblem| {
                 let message = format!("spec.rules[{index}].{}", problem.message);
                 RouteProblem::new(problem.reason, truncate_message(&message))

@@ -6,12 +6,16 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use podium_types::gateway::{BACKEND_TLS_POLICIES, CONTROLLER, GATEWAY_CLASSES, GATEWAYS, GROUP};
 use podium_types::kind::resources::INGRESSES;
+use podium_types::object::list_at;
 use podium_types::problem::IngressProblem;
 use podium_types::{EventRecord, GroupResource, Regarding, Severity, Step, object};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::backend_tls::Policy;
-use crate::builder::{RouteProblem, items, truncate_message};
+use crate::builder::{RouteProblem, truncate_message};
+use crate::decode::decode_field;
+use crate::gateway::spec::ClassSpec;
 use crate::gateway::{Gateway, Listener, class_rejection};
 use crate::host_ownership::conflict_message;
 use crate::ingress::Ingress;
@@ -42,6 +46,16 @@ struct Condition {
     message: String,
 }
 
+/// A condition in the previous status.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct StoredCondition {
+    #[serde(rename = "type")]
+    type_: String,
+    status: String,
+    last_transition_time: Option<String>,
+}
+
 impl Condition {
     fn new(
         kind: &'static str,
@@ -68,17 +82,17 @@ fn serialize_conditions(
     object: &Value,
     now: Timestamp,
 ) -> Value {
-    let now = Value::from(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
+    let now = Some(now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
+    // Unreadable conditions are overwritten.
+    let stored: Vec<StoredCondition> = decode_field(before, &["conditions"]).unwrap_or_default();
     let mut serialized = Vec::with_capacity(conditions.len());
     for Condition { kind, is_true, reason, message } in conditions {
         let status = if is_true { "True" } else { "False" };
-        let unchanged = items(before, "conditions")
-            .iter()
-            .find(|old| old["type"] == kind && old["status"] == status);
+        let unchanged = stored.iter().find(|old| old.type_ == kind && old.status == status);
         serialized.push(json!({
             "type": kind, "status": status, "reason": reason, "message": truncate_message(&message),
             "observedGeneration": object::generation(object),
-            "lastTransitionTime": unchanged.map_or(&now, |old| &old["lastTransitionTime"]),
+            "lastTransitionTime": unchanged.map_or(&now, |old| &old.last_transition_time),
         }));
     }
     Value::Array(serialized)
@@ -113,7 +127,7 @@ impl RouteStatuses {
         let mut steps = Vec::new();
         let mut events = Vec::new();
         let classes = cluster.list(&GATEWAY_CLASSES, None);
-        for class in classes.iter().filter(|class| class["spec"]["controllerName"] == CONTROLLER) {
+        for class in classes.iter().filter(|class| is_own_class(class)) {
             let conditions = vec![Condition::true_unless("Accepted", class_rejection(class))];
             let features: Vec<_> = FEATURES.split(' ').map(|name| json!({"name": name})).collect();
             let conditions = serialize_conditions(conditions, &class["status"], class, now);
@@ -237,7 +251,7 @@ impl RouteStatuses {
             Condition::true_unless("Programmed", unserved),
             Condition::true_unless("ResolvedRefs", listener.unresolved.clone()),
         ];
-        let mut before = items(&gateway.object["status"], "listeners").iter();
+        let mut before = list_at(&gateway.object, &["status", "listeners"]).iter();
         let before = before.find(|entry| entry["name"] == listener.name).unwrap_or(&Value::Null);
         let kinds = listener.kinds.iter().map(|kind| json!({"group": GROUP, "kind": kind}));
         json!({
@@ -247,20 +261,21 @@ impl RouteStatuses {
     }
 
     fn route_status(&self, route: &Route, now: Timestamp) -> Value {
-        let before = items(&route.object["status"], "parents");
+        let before = list_at(&route.object, &["status", "parents"]);
         let entries = route.parents.iter().map(|parent| {
-        let before = find_own_entry(before, "parentRef", &parent.reference);
-        let conditions = vec![self.acceptance(parent), Condition::true_unless("ResolvedRefs", route.unresolved.clone())];
-        let conditions = serialize_conditions(conditions, before, &route.object, now);
-        json!({"controllerName": CONTROLLER, "parentRef": parent.reference, "conditions": conditions})
+            let before = find_own_entry(before, "parentRef", &parent.reference);
+            let resolved = Condition::true_unless("ResolvedRefs", route.unresolved.clone());
+            let conditions = vec![self.acceptance(parent), resolved];
+            let conditions = serialize_conditions(conditions, before, &route.object, now);
+            json!({"controllerName": CONTROLLER, "parentRef": parent.reference, "conditions": conditions})
         });
         json!({"parents": replace_own_entries(before, entries)})
     }
 
     fn policy_status(&self, policy: &Policy, now: Timestamp) -> Value {
-        let before = items(&policy.object["status"], "ancestors");
+        let before = list_at(&policy.object, &["status", "ancestors"]);
         let entries = policy.ancestors.iter().map(|(gateway, is_oldest)| {
-        let Owner { namespace, name } = self.gateways[*gateway].owner();
+            let Owner { namespace, name } = self.gateways[*gateway].owner();
             let reference =
                 json!({"group": GROUP, "kind": "Gateway", "namespace": namespace, "name": name});
             let before = find_own_entry(before, "ancestorRef", &reference);
@@ -332,6 +347,10 @@ impl RouteStatuses {
             })
             .collect()
     }
+}
+
+fn is_own_class(class: &Value) -> bool {
+    decode_field::<ClassSpec>(class, &["spec"]).is_ok_and(|spec| spec.controller_name == CONTROLLER)
 }
 
 fn classify_event(

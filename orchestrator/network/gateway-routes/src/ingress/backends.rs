@@ -8,28 +8,34 @@ use podium_gateway::template::Template;
 use podium_types::ObjectKey;
 use podium_types::gateway::CA_KEY;
 use podium_types::gateway::annotations::{BACKEND_PROTOCOLS, is_false};
+use podium_types::k8s::api::networking::v1::ServiceBackendPort;
 use podium_types::kind::resources::SERVICES;
-use serde_json::Value;
 
 use super::Source;
 use super::annotations::{Annotations, reject};
-use crate::builder::{RouteProblem, ServiceSummary, TableBuilder, route_name, text};
+use super::spec::IngressPath;
+use crate::builder::{PortReference, RouteProblem, ServiceSummary, TableBuilder, route_name};
 
 /// Resolves the `backend` of a path, and adds the settings that depend on it to the policy.
 pub(super) fn resolve(
     builder: &mut TableBuilder<'_>,
     source: &Source<'_>,
-    item: &Value,
+    item: &IngressPath,
     policy: &mut Policy,
 ) -> Result<Backend, RouteProblem> {
     let annotations = &source.annotations;
-    let reference = &item["backend"]["service"];
-    if !reference.is_object() {
+    let Some(reference) = &item.service else {
         return Err(RouteProblem::new("InvalidKind", "backend.resource is not supported"));
-    }
-    let key = ObjectKey::new(SERVICES, annotations.namespace, text(reference, "name"));
-    let field = if text(&reference["port"], "name").is_empty() { "number" } else { "name" };
-    let mut backend = builder.ingress_backend(&key, &reference["port"][field])?;
+    };
+    let key = ObjectKey::new(SERVICES, annotations.namespace, &reference.name);
+    let port = match &reference.port {
+        Some(ServiceBackendPort { name: Some(name), .. }) if !name.is_empty() => {
+            PortReference::Name(name)
+        }
+        Some(port) => PortReference::from_number(port.number),
+        None => PortReference::Missing,
+    };
+    let mut backend = builder.ingress_backend(&key, port)?;
     let service = builder.service(&key);
     let traefik =
         |name| service.and_then(|service| service.traefik_annotation(name)).unwrap_or_default();
@@ -48,7 +54,7 @@ pub(super) fn resolve(
             Template::parse(&host).map_err(|error| reject("upstream-vhost", error))?,
         ));
     }
-    policy.sticky_cookie = read_cookie(source, builder.service(&key), text(item, "path"))?;
+    policy.sticky_cookie = read_cookie(source, builder.service(&key), &item.path)?;
 
     let protocol =
         annotations.parse_word("backend-protocol", BACKEND_PROTOCOLS)?.unwrap_or(&scheme);

@@ -11,8 +11,9 @@ use serde_json::Value;
 
 use super::annotations::reject;
 use super::rules::to_target;
+use super::spec::{DecodedIngress, IngressPath, IngressSpec};
 use super::{Source, access, paths};
-use crate::builder::{TableBuilder, items, text};
+use crate::builder::TableBuilder;
 use crate::host_ownership::HostOwners;
 
 /// By namespace and host.
@@ -28,20 +29,20 @@ pub(super) struct HostSettings<'a> {
     pub(super) is_passthrough: bool,
     pub(super) client_certificate: Option<Rc<ClientCertificate>>,
     /// For each path, the oldest canary Ingress and its item.
-    pub(super) canaries: BTreeMap<&'a str, (&'a Source<'a>, &'a Value)>,
+    pub(super) canaries: BTreeMap<&'a str, (&'a Source<'a>, &'a IngressPath)>,
 }
 
 pub(super) fn collect<'a>(builder: &mut TableBuilder<'_>, sources: &[&'a Source<'a>]) -> Hosts<'a> {
     let mut hosts = Hosts::new();
     for source in sources {
         let annotations = &source.annotations;
-        let spec = &source.object["spec"];
+        let spec = source.spec;
         let certificate =
             access::read_client_certificate(builder, annotations).map(|rule| rule.map(Rc::new));
         let closes_hosts =
             source.has(Effect::ClosesHosts) || source.is_unenforced() || certificate.is_err();
         let certificate = source.report(certificate).flatten();
-        for host in source.list_hosts() {
+        for host in source.spec.list_hosts() {
             let settings = hosts.entry((annotations.namespace, host)).or_default();
             let has_conflict = certificate.as_ref().is_some_and(|required| {
                 settings.client_certificate.get_or_insert_with(|| Rc::clone(required)) != required
@@ -54,16 +55,15 @@ pub(super) fn collect<'a>(builder: &mut TableBuilder<'_>, sources: &[&'a Source<
                 settings.closed_by = Some(object::name(source.object));
             }
             settings.uses_regex |= source.uses_regex;
-            settings.has_default_backend |= spec["defaultBackend"].is_object();
-            settings.has_tls |= !items(spec, "tls").is_empty();
+            settings.has_default_backend |= spec.default_path.is_some();
+            settings.has_tls |= !spec.tls.is_empty();
             settings.is_passthrough |= annotations.is_on("ssl-passthrough");
         }
         if source.is_served && annotations.is_on("canary") {
-            for rule in items(spec, "rules") {
-                let settings =
-                    hosts.entry((annotations.namespace, text(rule, "host"))).or_default();
-                for item in items(&rule["http"], "paths") {
-                    settings.canaries.entry(text(item, "path")).or_insert((source, item));
+            for rule in &spec.rules {
+                let settings = hosts.entry((annotations.namespace, &rule.host)).or_default();
+                for item in &rule.paths {
+                    settings.canaries.entry(&item.path).or_insert((source, item));
                 }
             }
         }
@@ -121,7 +121,7 @@ pub(super) fn close_fallbacks(
     let mut wider = BTreeSet::new();
     for source in sources.iter().filter(|source| source.is_unenforced()) {
         let namespace = source.annotations.namespace;
-        for host in source.list_hosts() {
+        for host in source.spec.list_hosts() {
             granted.extend(
                 covering(host)
                     .filter(|wider| !wider.is_empty() && owners.is_user(namespace, wider)),
@@ -149,16 +149,16 @@ pub(super) fn close_fallbacks(
 /// `others` are the Ingresses of classes that the gateway does not serve.
 pub(super) fn list_contested_paths(
     sources: &[Source<'_>],
-    others: &[Value],
+    others: &[DecodedIngress],
     owners: &HostOwners,
 ) -> BTreeMap<String, Vec<ClaimedPath>> {
     /// The most paths that count of an Ingress over the quota.
     const UNCHARGED_MAX: usize = 8;
     let mut by_host = BTreeMap::<String, Vec<ClaimedPath>>::new();
-    let mut add_paths = |ingress: &Value, ports: Option<[u16; 2]>| {
+    let mut add_paths = |ingress: &Value, spec: &IngressSpec, ports: Option<[u16; 2]>| {
         let paths_max = if ports.is_some() { usize::MAX } else { UNCHARGED_MAX };
-        for (host, item) in list_paths(ingress).take(paths_max) {
-            let start = format!("{:.128}", paths::find_literal_start(text(item, "path")));
+        for (host, item) in spec.list_paths().take(paths_max) {
+            let start = format!("{:.128}", paths::find_literal_start(&item.path));
             let ports = match ports {
                 Some(ports) if owners.is_granted(object::namespace(ingress), host) => ports,
                 _ => [0, 0],
@@ -168,10 +168,14 @@ pub(super) fn list_contested_paths(
     };
     for source in sources {
         let has_rules = source.is_served && !source.is_canary();
-        add_paths(source.object, has_rules.then_some([source.plain_port, source.secure_port]));
+        add_paths(
+            source.object,
+            source.spec,
+            has_rules.then_some([source.plain_port, source.secure_port]),
+        );
     }
     for ingress in others {
-        add_paths(ingress, None);
+        add_paths(&ingress.object, &ingress.spec, None);
     }
     by_host.retain(|_, paths| {
         paths
@@ -179,12 +183,4 @@ pub(super) fn list_contested_paths(
             .any(|path| path.ports != [super::INGRESS_PORTS[0].0, super::INGRESS_PORTS[1].0])
     });
     by_host
-}
-
-/// Lists the items of `paths`, each with its host.
-pub(super) fn list_paths(ingress: &Value) -> impl Iterator<Item = (&str, &Value)> {
-    let rules = items(&ingress["spec"], "rules").iter();
-    rules.flat_map(|rule| {
-        items(&rule["http"], "paths").iter().map(|item| (text(rule, "host"), item))
-    })
 }

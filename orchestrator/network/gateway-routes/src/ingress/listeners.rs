@@ -8,9 +8,9 @@ use podium_types::gateway::{DEFAULT_CERTIFICATE, class};
 use podium_types::kind::resources::SECRETS;
 use podium_types::{ObjectKey, namespace, object};
 
+use super::Source;
 use super::hosts::Hosts;
-use super::{Source, list_tls_hosts};
-use crate::builder::{RouteProblem, TableBuilder, items};
+use crate::builder::{RouteProblem, TableBuilder};
 use crate::virtual_hosts::Listener;
 
 pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], hosts: &Hosts<'_>) {
@@ -42,11 +42,11 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], h
             })
             || source.has(Effect::HttpsOnly)
             || source.annotations.get("auth-tls-secret").is_some()
-            || !items(&source.object["spec"], "tls").is_empty();
+            || !source.spec.tls.is_empty();
         if !wants_tls {
             continue;
         }
-        for host in source.list_hosts() {
+        for host in source.spec.list_hosts() {
             if !covering(host)
                 .any(|wider| covered.contains(&(namespace.to_owned(), wider.into_owned())))
             {
@@ -72,9 +72,8 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], h
 /// Finds a certificate of the Ingress that is valid for a host which `spec.tls` omits.
 fn find_covering(builder: &mut TableBuilder<'_>, source: &Source<'_>, host: &str) -> Option<usize> {
     const CANDIDATES_MAX: usize = 4;
-    items(&source.object["spec"], "tls").iter().take(CANDIDATES_MAX).find_map(|tls| {
-        let key =
-            ObjectKey::new(SECRETS, source.annotations.namespace, tls["secretName"].as_str()?);
+    source.spec.tls.iter().take(CANDIDATES_MAX).find_map(|tls| {
+        let key = ObjectKey::new(SECRETS, source.annotations.namespace, &tls.secret_name);
         builder
             .certificate(&key)
             .ok()
@@ -85,21 +84,21 @@ fn find_covering(builder: &mut TableBuilder<'_>, source: &Source<'_>, host: &str
 fn add_tls_listeners(builder: &mut TableBuilder<'_>, source: &Source<'_>, hosts: &Hosts<'_>) {
     let namespace = source.annotations.namespace;
     if source.annotations.is_on("ssl-passthrough") {
-        for host in source.list_hosts() {
+        for host in source.spec.list_hosts() {
             listen(builder, source, (source.secure_port, host), TlsMode::Pass);
         }
         return;
     }
-    for tls in items(&source.object["spec"], "tls") {
+    for tls in &source.spec.tls {
         // Without a secretName, the certificate of another Ingress in the namespace applies, or else the default.
-        let Some(name) = tls["secretName"].as_str().filter(|name| !name.is_empty()) else {
+        if tls.secret_name.is_empty() {
             continue;
-        };
-        let index = builder.certificate(&ObjectKey::new(SECRETS, namespace, name));
+        }
+        let index = builder.certificate(&ObjectKey::new(SECRETS, namespace, &tls.secret_name));
         let Some(index) = source.report(index.map_err(RouteProblem::from)) else {
             continue;
         };
-        for host in list_tls_hosts(tls) {
+        for host in tls.list_hosts() {
             if !hosts.get(&(namespace, host)).is_some_and(|settings| settings.is_passthrough) {
                 listen(
                     builder,

@@ -9,10 +9,10 @@ use podium_types::gateway::annotations::{Effect, find_nginx};
 use podium_types::kind::resources::INGRESS_CLASSES;
 use podium_types::kinds::networking::ingress::class_of;
 use podium_types::{ObjectKey, object};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::hosts::list_paths;
 use super::rules::to_target;
+use super::spec::{DecodedIngress, IngressPath, IngressRule, IngressSpec, PathType};
 use super::{Source, paths};
 use crate::builder::{TableBuilder, route_name};
 use crate::host_ownership::HostOwners;
@@ -21,15 +21,19 @@ use crate::settings::split_list;
 use crate::virtual_hosts::{Entry, Rank};
 
 /// Selects the Ingresses whose class does not exist.
-pub(super) fn select<'a>(builder: &TableBuilder<'_>, unserved: &'a [Value]) -> Vec<&'a Value> {
+pub(super) fn select<'a>(
+    builder: &TableBuilder<'_>,
+    unserved: &'a [DecodedIngress],
+) -> Vec<&'a DecodedIngress> {
     let is_missing =
         |name: &str| builder.cluster.get(&ObjectKey::new(INGRESS_CLASSES, "", name)).is_none();
-    unserved.iter().filter(|ingress| class_of(ingress).is_some_and(is_missing)).collect()
+    unserved.iter().filter(|ingress| class_of(&ingress.object).is_some_and(is_missing)).collect()
 }
 
+/// Closes the paths of the orphans, and of the restricted canaries and aliases among `sources`.
 pub(super) fn close_all(
     builder: &mut TableBuilder<'_>,
-    orphans: &[&Value],
+    orphans: &[&DecodedIngress],
     sources: &[&Source<'_>],
     owners: &HostOwners,
 ) {
@@ -37,17 +41,24 @@ pub(super) fn close_all(
     let restricted = served
         .clone()
         .filter(|source| source.has(Effect::Enforced) || source.has(Effect::ClosesPaths));
-    let aliases: Vec<Value> = restricted.clone().filter_map(describe_aliases).collect();
-    let canaries = restricted.filter(|source| source.is_canary()).map(|source| source.object);
-    for ingress in orphans.iter().copied().chain(canaries).chain(&aliases) {
+    let aliases: Vec<(&Value, IngressSpec)> = restricted
+        .clone()
+        .filter_map(|source| Some((source.object, describe_aliases(source)?)))
+        .collect();
+    let canaries =
+        restricted.filter(|source| source.is_canary()).map(|source| (source.object, source.spec));
+    let orphans = orphans.iter().map(|orphan| (&orphan.object, &orphan.spec));
+    for (ingress, spec) in
+        orphans.chain(canaries).chain(aliases.iter().map(|(object, spec)| (*object, spec)))
+    {
         let namespace = object::namespace(ingress);
-        for host in list_paths(ingress).map(|(host, _)| host).collect::<BTreeSet<_>>() {
+        for host in spec.list_paths().map(|(host, _)| host).collect::<BTreeSet<_>>() {
             let is_user = owners.is_user(namespace, host);
             let is_neighbour =
                 |source: &&Source<'_>| serves_host(source, namespace, host, is_user, owners);
             let mut neighbours: Vec<&Source<'_>> = served.clone().filter(is_neighbour).collect();
             neighbours.sort_by_key(|source| !source.claimed_hosts.contains(host));
-            close(builder, ingress, host, &neighbours);
+            close(builder, ingress, spec, host, &neighbours);
         }
     }
 }
@@ -75,33 +86,40 @@ fn serves_host(
     })
 }
 
-/// Returns an Ingress with the paths that `server-alias` asks for, which the gateway does not serve.
-fn describe_aliases(source: &Source<'_>) -> Option<Value> {
+/// Returns a spec with the paths that `server-alias` asks for, which the gateway does not serve.
+fn describe_aliases(source: &Source<'_>) -> Option<IngressSpec> {
     const ITEMS_MAX: usize = 32;
     let names = split_list(source.annotations.get("server-alias")?).take(ITEMS_MAX);
-    let paths: Vec<&Value> =
-        list_paths(source.object).map(|(_, item)| item).take(ITEMS_MAX).collect();
-    let rules: Value = names
-        .map(|name| json!({"host": name.to_ascii_lowercase(), "http": {"paths": paths}}))
+    let paths: Vec<IngressPath> =
+        source.spec.list_paths().map(|(_, item)| item.clone()).take(ITEMS_MAX).collect();
+    let rules = names
+        .map(|name| IngressRule { host: name.to_ascii_lowercase(), paths: paths.clone() })
         .collect();
-    Some(json!({"metadata": source.object["metadata"], "spec": {"rules": rules}}))
+    Some(IngressSpec { rules, ..IngressSpec::default() })
 }
 
-fn close(builder: &mut TableBuilder<'_>, ingress: &Value, host: &str, neighbours: &[&Source<'_>]) {
+/// Adds a rule without a backend for each path of `host` in `spec` that none of the neighbours serves.
+fn close(
+    builder: &mut TableBuilder<'_>,
+    ingress: &Value,
+    spec: &IngressSpec,
+    host: &str,
+    neighbours: &[&Source<'_>],
+) {
     let Some(first) = neighbours.first() else { return };
-    let served = neighbours.iter().flat_map(|source| list_paths(source.object));
-    let served: Vec<&Value> =
+    let served = neighbours.iter().flat_map(|source| source.spec.list_paths());
+    let served: Vec<&IngressPath> =
         served.filter(|(rule_host, _)| *rule_host == host).map(|(_, item)| item).collect();
-    let is_served = |item: &Value| {
+    let is_served = |item: &IngressPath| {
         served.iter().any(|other| {
-            other["path"] == item["path"]
-                && (other["pathType"] != "Exact" || item["pathType"] == "Exact")
+            other.path == item.path
+                && (!other.has_type(PathType::Exact) || item.has_type(PathType::Exact))
         })
     };
     let uses_regex = neighbours.iter().any(|source| source.uses_regex)
         || find_nginx(ingress, "use-regex").is_some();
     for (_, item) in
-        list_paths(ingress).filter(|(rule_host, item)| *rule_host == host && !is_served(item))
+        spec.list_paths().filter(|(rule_host, item)| *rule_host == host && !is_served(item))
     {
         if builder.table_quota.take(object::namespace(ingress), 2 * quota::rule(host)).is_err() {
             return;

@@ -2,9 +2,8 @@
 
 use podium_gateway::path::{self, decoded};
 use podium_gateway::table::{Condition, StringMatch};
-use serde_json::Value;
 
-use crate::builder::text;
+use super::spec::{IngressPath, PathType};
 use crate::route::ExpressionError;
 use crate::virtual_hosts::{PathKind, Specificity};
 
@@ -13,8 +12,8 @@ const PATTERN_CHARACTERS: &str = "*+?()[]{}|^$\\~:";
 
 pub(super) type Matcher = (Condition, Specificity);
 
-pub(super) fn has_pattern_characters(item: &Value) -> bool {
-    text(item, "path").contains(|character| PATTERN_CHARACTERS.contains(character))
+pub(super) fn has_pattern_characters(item: &IngressPath) -> bool {
+    item.path.contains(|character| PATTERN_CHARACTERS.contains(character))
 }
 
 pub(super) fn match_all(path: PathKind) -> Matcher {
@@ -22,9 +21,9 @@ pub(super) fn match_all(path: PathKind) -> Matcher {
 }
 
 /// Reads a path as a prefix location of nginx, which compares characters instead of segments.
-pub(super) fn match_start(item: &Value) -> Option<Matcher> {
+pub(super) fn match_start(item: &IngressPath) -> Option<Matcher> {
     match match_literal(item)? {
-        (Condition::Prefix(prefix), specificity) if !text(item, "path").ends_with('/') => {
+        (Condition::Prefix(prefix), specificity) if !item.path.ends_with('/') => {
             Some((Condition::StartsWithExactly(prefix), specificity))
         }
         literal => Some(literal),
@@ -32,9 +31,9 @@ pub(super) fn match_start(item: &Value) -> Option<Matcher> {
 }
 
 /// Returns the locations that ingress-nginx writes for a path of an Ingress without regex paths.
-pub(super) fn list_locations(item: &Value) -> Vec<String> {
-    let written = text(item, "path");
-    let is_split = item["pathType"] == "Prefix" && !written.ends_with('/');
+pub(super) fn list_locations(item: &IngressPath) -> Vec<String> {
+    let written = item.path.as_str();
+    let is_split = item.has_type(PathType::Prefix) && !written.ends_with('/');
     std::iter::once(written.to_owned()).chain(is_split.then(|| format!("{written}/"))).collect()
 }
 
@@ -72,10 +71,10 @@ pub(super) fn match_regex(
 
 /// Gives a literal path the precedence that it has on a host with regex paths.
 pub(super) fn rank_among_expressions(
-    item: &Value,
+    item: &IngressPath,
     (condition, specificity): Matcher,
 ) -> Vec<Matcher> {
-    let written = text(item, "path");
+    let written = item.path.as_str();
     let written_rank = rank_location(written);
     let prefix = match condition {
         Condition::Prefix(prefix) if !prefix.is_empty() => prefix,
@@ -83,7 +82,7 @@ pub(super) fn rank_among_expressions(
     };
     let directory = format!("{prefix}/");
     let directory_rank =
-        if item["pathType"] == "Prefix" { rank_location(&directory) } else { written_rank };
+        if item.has_type(PathType::Prefix) { rank_location(&directory) } else { written_rank };
     // In nginx, `/a/` does not match `/a`, so every other rule comes first.
     let exact_rank = if written.ends_with('/') {
         Specificity { path: PathKind::Any, ..specificity }
@@ -97,12 +96,14 @@ pub(super) fn rank_among_expressions(
 }
 
 /// Reads a path as Kubernetes defines it. Returns `None` if no request can have it.
-pub(super) fn match_literal(item: &Value) -> Option<Matcher> {
-    let written = Some(text(item, "path")).filter(|path| !path.is_empty()).unwrap_or("/");
+pub(super) fn match_literal(item: &IngressPath) -> Option<Matcher> {
+    let written = if item.path.is_empty() { "/" } else { &item.path };
     let path = path::normal(written)?;
     let prefix = path.trim_end_matches('/');
-    let (kind, condition) = match text(item, "pathType") {
-        "Exact" => (PathKind::Exact, Condition::Path(StringMatch::Exact(path.to_string()))),
+    let (kind, condition) = match item.path_type {
+        Some(PathType::Exact) => {
+            (PathKind::Exact, Condition::Path(StringMatch::Exact(path.to_string())))
+        }
         _ => (PathKind::Prefix, Condition::Prefix(prefix.to_owned())),
     };
     Some((
@@ -117,8 +118,8 @@ pub(super) fn match_literal(item: &Value) -> Option<Matcher> {
 
 /// Matches every request that the path could mean to the controller that it was written for. This is for a closed
 /// path: one whose requests are rejected because its settings cannot be applied.
-pub(super) fn match_closed(item: &Value, uses_regex: bool) -> Matcher {
-    let written = text(item, "path");
+pub(super) fn match_closed(item: &IngressPath, uses_regex: bool) -> Matcher {
+    let written = item.path.as_str();
     let is_pattern = has_pattern_characters(item) || uses_regex && written.contains('.');
     let literal = if is_pattern { None } else { match_literal(item) };
     match literal {
@@ -130,7 +131,7 @@ pub(super) fn match_closed(item: &Value, uses_regex: bool) -> Matcher {
         }
         // nginx and Traefik compare characters, not path segments.
         Some((Condition::Prefix(prefix), specificity))
-            if !written.ends_with('/') && item["pathType"] != "Prefix" =>
+            if !written.ends_with('/') && !item.has_type(PathType::Prefix) =>
         {
             (Condition::StartsWith(prefix), specificity)
         }

@@ -11,13 +11,14 @@ use podium_gateway::template::Template;
 use podium_types::gateway::annotations::{self, Effect};
 use podium_types::gateway::class::DENIED_USER_AGENTS;
 use podium_types::object;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::annotations::reject;
 use super::hosts::{HostSettings, Hosts, has_fallback};
 use super::paths::{self, Matcher};
+use super::spec::{IngressPath, PathType};
 use super::{Source, access, backends, features, headers};
-use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
+use crate::builder::{RouteProblem, TableBuilder, route_name};
 use crate::quota;
 use crate::route::ExpressionError;
 use crate::virtual_hosts::{Entry, PathKind, Rank, Specificity};
@@ -56,12 +57,12 @@ pub(super) fn add_all<'a>(
     source: &'a Source<'a>,
     hosts: &'a Hosts<'a>,
 ) {
-    let spec = &source.object["spec"];
+    let spec = source.spec;
     let is_closed = source.has(Effect::ClosesPaths) || source.has(Effect::ClosesHosts);
     let policy = if is_closed { None } else { source.report(read_policy(builder, source)) };
     let find_settings = |host: &'a str| &hosts[&(source.annotations.namespace, host)];
-    for rule in items(spec, "rules") {
-        let host = text(rule, "host");
+    for rule in &spec.rules {
+        let host = rule.host.as_str();
         let mut rules = HostRules {
             builder,
             source,
@@ -69,11 +70,11 @@ pub(super) fn add_all<'a>(
             settings: find_settings(host),
             policy: policy.as_ref(),
         };
-        for item in items(&rule["http"], "paths") {
+        for item in &rule.paths {
             rules.add_path(item);
         }
     }
-    for host in source.list_hosts() {
+    for host in source.spec.list_hosts() {
         let mut rules = HostRules {
             builder,
             source,
@@ -84,8 +85,8 @@ pub(super) fn add_all<'a>(
         if source.has(Effect::ClosesHosts) {
             rules.add(host, paths::match_all(PathKind::Prefix), None);
         }
-        if spec["defaultBackend"].is_object() {
-            let action = rules.build_action(&json!({"backend": spec["defaultBackend"]}), None);
+        if let Some(default_path) = &spec.default_path {
+            let action = rules.build_action(default_path, None);
             rules.add(host, paths::match_all(PathKind::Any), source.report(action).flatten());
         }
         let needs_certificate = source.annotations.get("auth-tls-secret").is_some()
@@ -126,7 +127,7 @@ fn read_policy(
 }
 
 impl HostRules<'_, '_> {
-    fn add_path(&mut self, item: &Value) {
+    fn add_path(&mut self, item: &IngressPath) {
         let source = self.source;
         let matchers =
             if self.policy.is_some() { source.report(self.match_path(item)) } else { None };
@@ -138,7 +139,7 @@ impl HostRules<'_, '_> {
             }
         } else if self.policy.is_none() || source.has(Effect::Enforced) {
             // An open Exact path would precede the pattern that this one may also be.
-            if item["pathType"] == "Exact"
+            if item.has_type(PathType::Exact)
                 && let Some(literal) = paths::match_literal(item)
             {
                 self.add(self.host, literal, None);
@@ -148,7 +149,7 @@ impl HostRules<'_, '_> {
         }
     }
 
-    fn match_path(&mut self, item: &Value) -> Result<Vec<Matcher>, RouteProblem> {
+    fn match_path(&mut self, item: &IngressPath) -> Result<Vec<Matcher>, RouteProblem> {
         let source = self.source;
         // In ingress-nginx, one Ingress turns all paths of its host into expressions. Plain, open paths of others are
         // not widened here.
@@ -167,7 +168,8 @@ impl HostRules<'_, '_> {
         } else if source.has(Effect::Enforced) && paths::has_pattern_characters(item) {
             Err(PathError::RegexNotEnabled)
         } else {
-            let matcher = if source.is_for_nginx && item["pathType"] == "ImplementationSpecific" {
+            let matcher = if source.is_for_nginx && item.has_type(PathType::ImplementationSpecific)
+            {
                 paths::match_start(item)
             } else {
                 paths::match_literal(item)
@@ -183,18 +185,18 @@ impl HostRules<'_, '_> {
         matchers.map_err(|reason| {
             RouteProblem::new(
                 "UnsupportedValue",
-                format!("{} is not a valid path: {reason}", item["path"]),
+                format!("{} is not a valid path: {reason}", Value::from(item.path.as_str())),
             )
         })
     }
 
     fn build_action(
         &mut self,
-        item: &Value,
+        item: &IngressPath,
         condition: Option<&Condition>,
     ) -> Result<Option<Action>, RouteProblem> {
         let Self { source, host, .. } = *self;
-        let path = text(item, "path");
+        let path = item.path.as_str();
         let Some(CommonPolicy { policy: common, login_headers, bytes }) = self.policy else {
             return Ok(None);
         };
@@ -259,7 +261,7 @@ impl HostRules<'_, '_> {
     fn add_canary(
         &mut self,
         canary: &Source<'_>,
-        item: &Value,
+        item: &IngressPath,
         policy: &mut Policy,
         targets: &mut Vec<Target>,
     ) -> Result<(), RouteProblem> {

@@ -14,8 +14,12 @@ use podium_types::gateway::target;
 use podium_types::object;
 use serde_json::Value;
 
+use super::spec::{
+    BackendRef, CorsSpec, FilterSpec, Header, HeaderModifier, MatchSpec, MirrorSpec, RedirectSpec,
+    RewriteSpec, RuleSpec,
+};
 use super::unsupported;
-use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
+use crate::builder::{PortReference, RouteProblem, TableBuilder, route_name};
 use crate::gateway::not_granted;
 
 /// Reads the rules of one route.
@@ -28,48 +32,65 @@ pub(super) struct Reader<'a, 'b> {
     pub(super) unresolved: &'a mut Option<RouteProblem>,
 }
 
+/// Where in a rule a filter is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FilterScope {
+    Rule,
+    Backend,
+}
+
 impl Reader<'_, '_> {
-    pub(super) fn read_action(&mut self, rule: &Value) -> Result<Action, RouteProblem> {
-        if let Some(field) =
-            ["retry", "sessionPersistence"].iter().find(|field| !rule[**field].is_null())
-        {
-            return Err(unsupported(field, "not supported"));
+    /// Translates what a rule does with the requests that it matches.
+    pub(super) fn read_action(&mut self, rule: &RuleSpec) -> Result<Action, RouteProblem> {
+        if rule.retry.is_some() {
+            return Err(unsupported("retry", "not supported"));
+        }
+        if rule.session_persistence.is_some() {
+            return Err(unsupported("sessionPersistence", "not supported"));
         }
         let route = route_name(self.kind, self.route);
-        let Some(filters) = self.read_filters(rule, rule)? else {
+        let Some(filters) = self.read_filters(&rule.filters, FilterScope::Rule, rule)? else {
             return Ok(Action { route, ..Action::default() });
         };
         let mut targets = Vec::new();
-        for reference in items(rule, "backendRefs") {
-            let filters = self.read_filters(reference, rule)?;
+        for reference in &rule.backend_refs {
+            let filters = self.read_filters(&reference.filters, FilterScope::Backend, rule)?;
             // The reference is resolved in any case, because the status reports its problem.
             let resolved = self.resolve_backend(reference);
             let backend = if filters.is_some() { resolved } else { None };
-            let weight = read_number(&reference["weight"]).unwrap_or(1);
+            let weight = reference.weight.unwrap_or(1);
             targets.push(Target { weight, backend, filters: filters.unwrap_or_default() });
         }
         // A request that reached a backend is never retried, so both timeouts start together.
-        let limits = ["request", "backendRequest"]
-            .map(|field| parse_timeout(text(&rule["timeouts"], field)));
-        let limits = limits.into_iter().collect::<Result<Vec<_>, _>>()?;
+        let limits = [
+            parse_timeout(&rule.timeouts.request)?,
+            parse_timeout(&rule.timeouts.backend_request)?,
+        ];
         let timeout = limits.into_iter().filter(|limit| !limit.is_zero()).min();
-        let cors = items(rule, "filters").iter().find(|filter| filter["type"] == "CORS");
-        let policy = cors.map(|filter| {
-            Box::new(Policy { cors: Some(read_cors(&filter["cors"])), ..Policy::default() })
-        });
+        let cors_filter = rule.filters.iter().find(|filter| filter.type_ == "CORS");
+        let cors = cors_filter.and_then(|filter| filter.cors.as_ref()).map(read_cors);
+        let policy = cors.map(|cors| Box::new(Policy { cors: Some(cors), ..Policy::default() }));
         Ok(Action { route, filters, targets, timeout, policy })
     }
 
-    fn resolve_backend(&mut self, reference: &Value) -> Option<Backend> {
+    /// Returns `None` if the reference cannot be resolved, which is recorded, or if its BackendTLSPolicy is invalid.
+    fn resolve_backend(&mut self, reference: &BackendRef) -> Option<Backend> {
         let namespace = object::namespace(self.route);
-        let resolved = match target(reference, "Service", namespace) {
+        let resolved = match target(&reference.target, "Service", namespace) {
             None => Err(RouteProblem::new(
                 "InvalidKind",
-                format!("backend kind {} is not supported", text(reference, "kind")),
+                format!(
+                    "backend kind {} is not supported",
+                    object::str_at(&reference.target, &["kind"]).unwrap_or_default()
+                ),
             )),
             Some(key) if self.builder.scope.allows(self.kind, namespace, &key) => {
                 let transport = if self.kind == "UDPRoute" { "UDP" } else { "TCP" };
-                self.builder.pod_backend(&key, &reference["port"], transport)
+                self.builder.pod_backend(
+                    &key,
+                    PortReference::from_number(reference.port),
+                    transport,
+                )
             }
             Some(key) => Err(not_granted(&key)),
         };
@@ -87,39 +108,54 @@ impl Reader<'_, '_> {
     /// exist.
     fn read_filters(
         &mut self,
-        parent: &Value,
-        rule: &Value,
+        specs: &[FilterSpec],
+        scope: FilterScope,
+        rule: &RuleSpec,
     ) -> Result<Option<Vec<Filter>>, RouteProblem> {
         let mut filters = Vec::new();
-        for spec in items(parent, "filters") {
-            let kind = text(spec, "type");
-            let settings = |field: &str| {
-                let settings = Some(&spec[field]).filter(|value| value.is_object());
-                settings.ok_or_else(|| unsupported("filters", format!("{kind} requires {field}")))
-            };
-            filters.extend(match kind {
+        for spec in specs {
+            let kind = spec.type_.as_str();
+            let missing = |field: &str| unsupported("filters", format!("{kind} requires {field}"));
+            match kind {
                 "RequestHeaderModifier" => {
-                    Some(Filter::Request(read_header_edits(settings("requestHeaderModifier")?)?))
+                    let modifier = spec
+                        .request_header_modifier
+                        .as_ref()
+                        .ok_or_else(|| missing("requestHeaderModifier"))?;
+                    filters.push(Filter::Request(read_header_edits(modifier)?));
                 }
                 "ResponseHeaderModifier" => {
-                    Some(Filter::Response(read_header_edits(settings("responseHeaderModifier")?)?))
+                    let modifier = spec
+                        .response_header_modifier
+                        .as_ref()
+                        .ok_or_else(|| missing("responseHeaderModifier"))?;
+                    filters.push(Filter::Response(read_header_edits(modifier)?));
                 }
                 "URLRewrite" => {
-                    Some(Filter::Rewrite(read_url_rewrite(settings("urlRewrite")?, rule)?))
+                    let rewrite = spec.url_rewrite.as_ref().ok_or_else(|| missing("urlRewrite"))?;
+                    filters.push(Filter::Rewrite(read_url_rewrite(rewrite, rule)?));
                 }
                 "RequestRedirect" => {
-                    Some(Filter::Redirect(read_redirect(settings("requestRedirect")?, rule)?))
+                    let redirect =
+                        spec.request_redirect.as_ref().ok_or_else(|| missing("requestRedirect"))?;
+                    filters.push(Filter::Redirect(read_redirect(redirect, rule)?));
                 }
-                "RequestMirror" => self.read_mirror(settings("requestMirror")?),
+                "RequestMirror" => {
+                    let mirror =
+                        spec.request_mirror.as_ref().ok_or_else(|| missing("requestMirror"))?;
+                    filters.extend(self.read_mirror(mirror));
+                }
                 // It becomes the policy of the whole rule.
-                "CORS" if std::ptr::eq(parent, rule) => settings("cors").map(|_| None)?,
+                "CORS" if scope == FilterScope::Rule => {
+                    spec.cors.as_ref().ok_or_else(|| missing("cors"))?;
+                }
                 "ExtensionRef" => {
                     let message = "ExtensionRef filters are not supported".to_owned();
                     self.unresolved.get_or_insert(RouteProblem::new("InvalidKind", message));
                     return Ok(None);
                 }
                 _ => return Err(unsupported("filters", format!("{kind} is not supported"))),
-            });
+            }
         }
         let changes_url =
             |value: &&Filter| matches!(value, Filter::Rewrite(_) | Filter::Redirect(_));
@@ -130,17 +166,11 @@ impl Reader<'_, '_> {
         Ok(Some(filters))
     }
 
-    fn read_mirror(&mut self, spec: &Value) -> Option<Filter> {
-        let fraction = &spec["fraction"];
-        let numerator =
-            read_number(&fraction["numerator"]).or(read_number(&spec["percent"])).unwrap_or(100);
-        let denominator = read_number(&fraction["denominator"]).unwrap_or(100);
-        Some(Filter::Mirror(self.resolve_backend(&spec["backendRef"])?, numerator, denominator))
+    fn read_mirror(&mut self, spec: &MirrorSpec) -> Option<Filter> {
+        let numerator = spec.fraction.numerator.or(spec.percent).unwrap_or(100);
+        let denominator = spec.fraction.denominator.unwrap_or(100);
+        Some(Filter::Mirror(self.resolve_backend(&spec.backend_ref)?, numerator, denominator))
     }
-}
-
-fn read_number<T: TryFrom<u64>>(spec: &Value) -> Option<T> {
-    T::try_from(spec.as_u64()?).ok()
 }
 
 /// Parses a GEP-2257 duration such as `1h30m` or `500ms`. Zero means no timeout.
@@ -153,27 +183,26 @@ fn parse_timeout(text: &str) -> Result<Duration, RouteProblem> {
     parsed.ok_or_else(|| unsupported("timeouts", format!("{text:?} is not a valid duration")))
 }
 
-fn read_header_edits(spec: &Value) -> Result<Vec<HeaderEdit>, RouteProblem> {
+fn read_header_edits(spec: &HeaderModifier) -> Result<Vec<HeaderEdit>, RouteProblem> {
     let mut edits = Vec::new();
-    for header in items(spec, "set") {
+    for header in &spec.set {
         let (name, value) = read_header(header)?;
         edits.push(HeaderEdit::Set(name, value));
     }
-    for header in items(spec, "add") {
+    for header in &spec.add {
         let (name, value) = read_header(header)?;
         edits.push(HeaderEdit::Add(name, value));
     }
-    for name in items(spec, "remove").iter().filter_map(Value::as_str) {
+    for name in &spec.remove {
         edits.push(HeaderEdit::Remove(parse_editable_name(name)?));
     }
     Ok(edits)
 }
 
 /// Returns the name and the value of a header to set or add.
-fn read_header(header: &Value) -> Result<(String, String), RouteProblem> {
-    let value = text(header, "value");
+fn read_header(Header { name, value }: &Header) -> Result<(String, String), RouteProblem> {
     value.parse::<HeaderValue>().map_err(|error| unsupported("filters", error))?;
-    Ok((parse_editable_name(text(header, "name"))?, value.to_owned()))
+    Ok((parse_editable_name(name)?, value.clone()))
 }
 
 fn parse_editable_name(name: &str) -> Result<String, RouteProblem> {
@@ -185,8 +214,7 @@ fn parse_editable_name(name: &str) -> Result<String, RouteProblem> {
     }
 }
 
-fn read_new_path(spec: &Value, field: &str) -> Result<String, RouteProblem> {
-    let path = text(&spec["path"], field);
+fn read_new_path(path: &str) -> Result<String, RouteProblem> {
     let is_valid = path.starts_with('/')
         && !path.contains(['?', '#'])
         && path.parse::<http::uri::PathAndQuery>().is_ok();
@@ -196,48 +224,46 @@ fn read_new_path(spec: &Value, field: &str) -> Result<String, RouteProblem> {
     Ok(path.to_owned())
 }
 
-fn read_url_rewrite(spec: &Value, rule: &Value) -> Result<UrlRewrite, RouteProblem> {
-    let is_prefix = |entry: &Value| matches!(text(&entry["path"], "type"), "" | "PathPrefix");
-    let path = match text(&spec["path"], "type") {
+fn read_url_rewrite(spec: &RewriteSpec, rule: &RuleSpec) -> Result<UrlRewrite, RouteProblem> {
+    let is_prefix = |entry: &MatchSpec| matches!(entry.path.type_.as_str(), "" | "PathPrefix");
+    let path = match spec.path.type_.as_str() {
         "" => None,
-        "ReplaceFullPath" => Some(NewPath::Whole(read_new_path(spec, "replaceFullPath")?)),
-        _ if items(rule, "matches").iter().all(is_prefix) => {
-            Some(NewPath::Prefix(read_new_path(spec, "replacePrefixMatch")?))
+        "ReplaceFullPath" => Some(NewPath::Whole(read_new_path(&spec.path.replace_full_path)?)),
+        _ if rule.matches.iter().all(is_prefix) => {
+            Some(NewPath::Prefix(read_new_path(&spec.path.replace_prefix_match)?))
         }
         _ => return Err(unsupported("filters", "ReplacePrefixMatch requires PathPrefix matches")),
     };
-    let host = spec["hostname"].as_str().map(str::to_owned);
+    let host = spec.hostname.clone();
     if host.as_ref().is_some_and(|host| host.starts_with('*')) {
         return Err(unsupported("filters", "hostname must not be a wildcard"));
     }
     Ok(UrlRewrite { host, path })
 }
 
-fn read_redirect(spec: &Value, rule: &Value) -> Result<Redirect, RouteProblem> {
+fn read_redirect(spec: &RedirectSpec, rule: &RuleSpec) -> Result<Redirect, RouteProblem> {
     Ok(Redirect {
-        status: read_number(&spec["statusCode"]).unwrap_or(302),
-        is_secure: spec["scheme"].as_str().map(|scheme| scheme == "https"),
-        port: read_number(&spec["port"]),
-        place: read_url_rewrite(spec, rule)?,
+        status: spec.status_code.unwrap_or(302),
+        is_secure: spec.scheme.as_ref().map(|scheme| scheme == "https"),
+        port: spec.port,
+        place: read_url_rewrite(&spec.location, rule)?,
     })
 }
 
-fn read_cors(spec: &Value) -> Cors {
-    let list = |field: &str| -> Vec<&str> {
-        items(spec, field).iter().filter_map(Value::as_str).collect()
-    };
+/// Translates a CORS filter into the allowed origins and the `access-control-*` response headers.
+fn read_cors(spec: &CorsSpec) -> Cors {
     let headers = [
         (
             "allow-credentials",
-            if spec["allowCredentials"] == true { "true".to_owned() } else { String::new() },
+            if spec.allow_credentials { "true".to_owned() } else { String::new() },
         ),
-        ("allow-methods", list("allowMethods").join(", ")),
-        ("allow-headers", list("allowHeaders").join(", ")),
-        ("expose-headers", list("exposeHeaders").join(", ")),
-        ("max-age", spec["maxAge"].as_u64().unwrap_or(5).to_string()),
+        ("allow-methods", spec.allow_methods.join(", ")),
+        ("allow-headers", spec.allow_headers.join(", ")),
+        ("expose-headers", spec.expose_headers.join(", ")),
+        ("max-age", spec.max_age.unwrap_or(5).to_string()),
     ];
     Cors {
-        origins: list("allowOrigins").into_iter().map(str::to_ascii_lowercase).collect(),
+        origins: spec.allow_origins.iter().map(|origin| origin.to_ascii_lowercase()).collect(),
         headers: headers
             .into_iter()
             .filter(|(_, value)| !value.is_empty())

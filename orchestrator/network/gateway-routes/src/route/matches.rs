@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use http::HeaderName;
 use podium_gateway::path;
 use podium_gateway::table::{Condition, StringMatch, expression};
-use serde_json::Value;
 
+use super::spec::{GrpcMethod, MatchSpec, MethodMatch, NamedMatch, RuleSpec};
 use super::{EXPRESSIONS_MAX, unsupported};
-use crate::builder::{RouteProblem, items, text};
+use crate::builder::RouteProblem;
 use crate::virtual_hosts::{PathKind, Specificity};
 
 const EXPRESSION: &str = "RegularExpression";
@@ -48,11 +48,11 @@ enum NamedPart {
 /// remaining regular expression quota.
 pub(super) fn read(
     kind: &str,
-    rule: &Value,
+    rule: &RuleSpec,
     expressions_left: &mut usize,
 ) -> Result<Vec<(Vec<Condition>, Specificity)>, RouteProblem> {
-    let specs = items(rule, "matches");
-    let specs = if specs.is_empty() { &[Value::Null] } else { specs };
+    let catch_all = [MatchSpec::default()];
+    let specs = if rule.matches.is_empty() { &catch_all } else { rule.matches.as_slice() };
     let mut matches = Vec::with_capacity(specs.len());
     for spec in specs {
         let mut builder = MatchBuilder {
@@ -73,22 +73,25 @@ struct MatchBuilder<'a> {
 }
 
 impl MatchBuilder<'_> {
-    fn add_all(&mut self, kind: &str, spec: &Value) -> Result<(), MatchError> {
+    fn add_all(&mut self, kind: &str, spec: &MatchSpec) -> Result<(), MatchError> {
         if kind == "GRPCRoute" {
-            self.add_grpc_method(&spec["method"])?;
+            match &spec.method {
+                Some(MethodMatch::Grpc(method)) => self.add_grpc_method(method)?,
+                Some(MethodMatch::Http(_)) | None => self.add_grpc_method(&GrpcMethod::default())?,
+            }
         } else {
             self.add_path_and_method(spec)?;
         }
-        self.specificity.headers = self.add_named(items(spec, "headers"), NamedPart::Header)?;
+        self.specificity.headers = self.add_named(&spec.headers, NamedPart::Header)?;
         self.specificity.parameters =
-            self.add_named(items(spec, "queryParams"), NamedPart::QueryParameter)?;
+            self.add_named(&spec.query_params, NamedPart::QueryParameter)?;
         Ok(())
     }
 
-    fn add_path_and_method(&mut self, spec: &Value) -> Result<(), MatchError> {
-        let value = spec["path"]["value"].as_str().unwrap_or("/");
+    fn add_path_and_method(&mut self, spec: &MatchSpec) -> Result<(), MatchError> {
+        let value = spec.path.value.as_deref().unwrap_or("/");
         let normal = || path::normal(value).ok_or_else(|| MatchError::Path(value.to_owned()));
-        let (kind, condition) = match text(&spec["path"], "type") {
+        let (kind, condition) = match spec.path.type_.as_str() {
             EXPRESSION => (PathKind::Expression, Condition::Path(self.regex_match(value)?)),
             "Exact" => (PathKind::Exact, Condition::Path(StringMatch::Exact(normal()?.into()))),
             _ => (PathKind::Prefix, Condition::Prefix(normal()?.trim_end_matches('/').into())),
@@ -96,7 +99,7 @@ impl MatchBuilder<'_> {
         self.specificity.path = kind;
         self.specificity.path_bytes = path::decoded::count_bytes(value.trim_end_matches('/'));
         self.conditions.push(condition);
-        if let Some(method) = spec["method"].as_str() {
+        if let Some(MethodMatch::Http(method)) = &spec.method {
             self.specificity.method_bytes = 1;
             self.conditions.push(Condition::Method(method.to_owned()));
         }
@@ -104,13 +107,13 @@ impl MatchBuilder<'_> {
     }
 
     /// Translates a gRPC method match into a match on the path `/service/method`.
-    fn add_grpc_method(&mut self, spec: &Value) -> Result<(), MatchError> {
-        let service = text(spec, "service");
-        let method = text(spec, "method");
+    fn add_grpc_method(&mut self, spec: &GrpcMethod) -> Result<(), MatchError> {
+        let service = spec.service.as_str();
+        let method = spec.method.as_str();
         self.specificity.path_bytes = service.len();
         self.specificity.method_bytes = method.len();
         let to_group = |part: &str| format!("(?:{})", if part.is_empty() { "[^/]+" } else { part });
-        let is_exact = spec["type"] != EXPRESSION;
+        let is_exact = spec.type_ != EXPRESSION;
         let path = match (service, method) {
             ("", "") => Condition::Prefix(String::new()),
             (_, "") if is_exact => Condition::Prefix(format!("/{service}")),
@@ -129,10 +132,10 @@ impl MatchBuilder<'_> {
     }
 
     /// Adds header or query parameter matches and returns their count. Only the first match for each name is used.
-    fn add_named(&mut self, specs: &[Value], part: NamedPart) -> Result<usize, MatchError> {
+    fn add_named(&mut self, specs: &[NamedMatch], part: NamedPart) -> Result<usize, MatchError> {
         let mut names = BTreeSet::new();
         for spec in specs {
-            let mut name = text(spec, "name").to_owned();
+            let mut name = spec.name.clone();
             if part == NamedPart::Header {
                 let Ok(header) = name.parse::<HeaderName>() else {
                     return Err(MatchError::HeaderName(name));
@@ -142,8 +145,8 @@ impl MatchBuilder<'_> {
             if !names.insert(name.clone()) {
                 continue;
             }
-            let value = text(spec, "value");
-            let value_match = if spec["type"] == EXPRESSION {
+            let value = &spec.value;
+            let value_match = if spec.type_ == EXPRESSION {
                 self.regex_match(value)?
             } else {
                 StringMatch::Exact(value.to_owned())
@@ -202,7 +205,7 @@ mod tests {
     fn expensive_regex_is_rejected_before_compilation() {
         let why = |pattern: String| {
             let rule = json!({"matches": [{"path": {"type": EXPRESSION, "value": pattern}}]});
-            read("HTTPRoute", &rule, &mut 9)
+            read("HTTPRoute", &serde_json::from_value(rule).unwrap(), &mut 9)
                 .err()
                 .map(|problem| problem.message)
                 .unwrap_or_default()

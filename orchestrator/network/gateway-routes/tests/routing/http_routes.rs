@@ -336,3 +336,15 @@ async fn unsupported_route_reports_a_condition() {
         assert!(rig.proxy.is_unused());
     }
 }
+
+#[tokio::test]
+async fn http_route_tolerates_nulls_and_is_rejected_for_wrong_types() {
+    let mut rig =
+        with("{matches: null, filters: null, timeouts: {request: null}, future: 1, => v1}").await;
+    rig.expect("http://a.org/ -> v1").await;
+    for spec in ["rules: [{matches: {path: /a}, => v1}]", "hostnames: a.org, rules: [{=> v1}]"] {
+        rig.route(KIND, "route", "", spec);
+        assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:UnsupportedValue", "{spec}");
+        assert!(rig.proxy.is_unused());
+    }
+}
