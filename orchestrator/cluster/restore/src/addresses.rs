@@ -3,31 +3,51 @@
 use std::collections::BTreeSet;
 
 use podium_types::kind::resources;
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use podium_types::trash::PREVIOUS_ADDRESSES;
 use serde_json::Value;
 
 use crate::Item;
 use crate::observe::Observation;
 use crate::rewrite::remove_fields;
+use crate::views::{LoadBalancerIngress, ServicePort, ServiceSpec, read_view};
 
-/// Gives up what other Services have. Such a Service is created last, so that its new values are not those of another item.
+/// The addresses and ports that are allocated to a Service.
+struct Allocations<'a> {
+    cluster_ips: Vec<&'a str>,
+    node_ports: BTreeSet<u64>,
+    load_balancer_ips: Vec<&'a str>,
+}
+
+impl<'a> Allocations<'a> {
+    fn read(service: &'a Value) -> Self {
+        let spec: ServiceSpec<'a> = read_view(service, &["spec"]);
+        let mut cluster_ips = spec.cluster_ips.unwrap_or_default();
+        cluster_ips.retain(|address| *address != "None");
+        let node_ports = spec.ports.iter().flatten().filter_map(|port| port.node_port);
+        Self {
+            cluster_ips,
+            node_ports: node_ports.chain(spec.health_check_node_port).collect(),
+            load_balancer_ips: list_load_balancer_ips(service),
+        }
+    }
+}
+
+/// Gives up what other Services have. Such a Service is created last, so that its new values are not those of another
+/// item.
 pub(crate) fn plan(item: &mut Item, observed: &Observation) {
-    let previous = list_external(&item.original);
-    object::set_annotation(
-        &mut item.object,
-        PREVIOUS_ADDRESSES,
-        (!previous.is_empty()).then(|| previous.join(",")).as_deref(),
-    );
+    let previous_ips = list_load_balancer_ips(&item.original);
+    let annotation = (!previous_ips.is_empty()).then(|| previous_ips.join(","));
+    object::set_annotation(&mut item.object, PREVIOUS_ADDRESSES, annotation.as_deref());
     let wanted = item.object.clone();
+    let wanted_cluster_ips = Allocations::read(&wanted).cluster_ips;
     for (_, other) in observed.list(&resources::SERVICES).filter(|(key, _)| **key != item.key) {
-        if list_cluster_ips(other).iter().any(|address| list_cluster_ips(&wanted).contains(address))
-        {
+        let taken = Allocations::read(other);
+        if taken.cluster_ips.iter().any(|address| wanted_cluster_ips.contains(address)) {
             release_cluster_ips(&mut item.object);
         }
-        let taken = list_node_ports(other);
-        release_ports(&mut item.object, &|port| taken.contains(&port));
-        if list_external(other).iter().any(|address| previous.contains(address)) {
+        release_ports(&mut item.object, &|port| taken.node_ports.contains(&port));
+        if taken.load_balancer_ips.iter().any(|address| previous_ips.contains(address)) {
             item.wave = usize::MAX;
         }
     }
@@ -38,31 +58,55 @@ pub(crate) fn plan(item: &mut Item, observed: &Observation) {
 
 /// Describes what a restored Service has not got back.
 pub(crate) fn describe_changes(original: &Value, live: &Value) -> Vec<String> {
-    let list_ports = |service| list_node_ports(service).iter().map(u64::to_string).collect();
-    let pairs: [(&str, [Vec<String>; 2]); 3] = [
-        ("cluster IP", [original, live].map(list_cluster_ips)),
-        ("node port", [original, live].map(list_ports)),
-        ("load balancer address", [original, live].map(list_external)),
+    let before = Allocations::read(original);
+    let after = Allocations::read(live);
+    let changes = [
+        describe_change("cluster IP", &before.cluster_ips, &after.cluster_ips),
+        describe_change(
+            "node port",
+            &Vec::from_iter(before.node_ports),
+            &Vec::from_iter(after.node_ports),
+        ),
+        describe_change(
+            "load balancer address",
+            &before.load_balancer_ips,
+            &after.load_balancer_ips,
+        ),
     ];
-    let describe = |(what, [before, after]): (&str, [Vec<String>; 2])| {
-        let subtract = |all: &[String], kept: &[String]| {
-            all.iter().filter(|value| !kept.contains(value)).cloned().collect::<Vec<_>>().join(", ")
-        };
-        match (subtract(&before, &after), subtract(&after, &before)) {
-            (lost, _) if lost.is_empty() => None,
-            (lost, new) if new.is_empty() => Some(format!("it does not have its {what} {lost}")),
-            (lost, new) => Some(format!("its {what} has changed from {lost} to {new}")),
-        }
-    };
-    pairs.into_iter().filter_map(describe).collect()
+    changes.into_iter().flatten().collect()
+}
+
+/// Returns `None` unless a value of `before` is lost.
+fn describe_change<T: PartialEq + ToString>(
+    field: &str,
+    before: &[T],
+    after: &[T],
+) -> Option<String> {
+    let lost = format_difference(before, after);
+    let gained = format_difference(after, before);
+    if lost.is_empty() {
+        None
+    } else if gained.is_empty() {
+        Some(format!("it does not have its {field} {lost}"))
+    } else {
+        Some(format!("its {field} has changed from {lost} to {gained}"))
+    }
+}
+
+fn format_difference<T: PartialEq + ToString>(values: &[T], excluded: &[T]) -> String {
+    let remaining = values.iter().filter(|value| !excluded.contains(value));
+    remaining.map(T::to_string).collect::<Vec<_>>().join(", ")
 }
 
 /// Lets the API server choose a Service's cluster IPs, and their families unless it requires both.
 pub fn release_cluster_ips(service: &mut Value) {
-    if service["spec"]["clusterIP"] != "None" {
+    let spec: ServiceSpec<'_> = read_view(service, &["spec"]);
+    let is_headless = spec.cluster_ip == Some("None");
+    let prefers_dual_stack = spec.ip_family_policy == Some("PreferDualStack");
+    if !is_headless {
         remove_fields(service, "/spec", &["clusterIP", "clusterIPs"]);
     }
-    if service["spec"]["ipFamilyPolicy"] == "PreferDualStack" {
+    if prefers_dual_stack {
         remove_fields(service, "/spec", &["ipFamilies"]);
     }
 }
@@ -72,36 +116,21 @@ pub fn release_node_ports(service: &mut Value) {
 }
 
 fn release_ports(service: &mut Value, is_taken: &dyn Fn(u64) -> bool) {
-    if service["spec"]["healthCheckNodePort"].as_u64().is_some_and(is_taken) {
+    if read_view::<ServiceSpec<'_>>(service, &["spec"]).health_check_node_port.is_some_and(is_taken)
+    {
         remove_fields(service, "/spec", &["healthCheckNodePort"]);
     }
     for port in
         service.pointer_mut("/spec/ports").and_then(Value::as_array_mut).into_iter().flatten()
     {
-        if port["nodePort"].as_u64().is_some_and(is_taken) {
+        if read_view::<ServicePort>(port, &[]).node_port.is_some_and(is_taken) {
             remove_fields(port, "", &["nodePort"]);
         }
     }
 }
 
-pub(crate) fn list_external(service: &Value) -> Vec<String> {
-    list_at(service, &["status", "loadBalancer", "ingress"])
-        .iter()
-        .filter_map(|ingress| ingress["ip"].as_str())
-        .map(str::to_owned)
-        .collect()
-}
-
-fn list_cluster_ips(service: &Value) -> Vec<String> {
-    list_at(service, &["spec", "clusterIPs"])
-        .iter()
-        .filter_map(Value::as_str)
-        .filter(|address| *address != "None")
-        .map(str::to_owned)
-        .collect()
-}
-
-fn list_node_ports(service: &Value) -> BTreeSet<u64> {
-    let ports = list_at(service, &["spec", "ports"]).iter().map(|port| &port["nodePort"]);
-    ports.chain([&service["spec"]["healthCheckNodePort"]]).filter_map(Value::as_u64).collect()
+pub(crate) fn list_load_balancer_ips(service: &Value) -> Vec<&str> {
+    let entries: Vec<LoadBalancerIngress<'_>> =
+        read_view(service, &["status", "loadBalancer", "ingress"]);
+    entries.into_iter().filter_map(|entry| entry.ip).collect()
 }

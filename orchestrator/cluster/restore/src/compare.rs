@@ -39,6 +39,7 @@ pub(crate) fn classify(item: &Item, live: &Value) -> State {
     }
 }
 
+/// Returns the state of an item whose name is taken by another object or version.
 pub(crate) fn describe_obstacle(item: &Item, live: &Value) -> State {
     State::Exists {
         origin: Mark::read(live).map(|mark| mark.origin),
@@ -63,6 +64,7 @@ pub(crate) fn is_other_policy(item: &Item, live: &Value) -> bool {
         && !is_equal(&item.object["spec"], &live["spec"])
 }
 
+/// Whether `live` is a Secret or ConfigMap with other data than the requested version.
 pub(crate) fn has_other_values(item: &Item, live: &Value) -> bool {
     let differs = |field: &str| {
         let [requested, present] = [&item.object, live]
@@ -83,13 +85,16 @@ fn has_same_content(item: &Item, live: &Value, has_same_mark: bool) -> bool {
 
 /// Lists the fields of a custom object that the response to its write lacks. An update ignores the status.
 pub(crate) fn list_dropped_fields(item: &Item, stored: &Value, has_status: bool) -> Vec<String> {
-    let fields =
-        item.object.as_object().filter(|_| item.stage() == Stage::Custom).into_iter().flatten();
+    if item.stage() != Stage::Custom {
+        return Vec::new();
+    }
+    let fields = item.object.as_object().into_iter().flatten();
     let written =
         fields.filter(|(name, _)| *name != "metadata" && (has_status || *name != "status"));
     written.flat_map(|(name, value)| list_missing(name, value, &stored[name])).collect()
 }
 
+/// Lists the paths of the fields that `requested` has and `present` lacks. Both values are at `path`.
 pub(crate) fn list_missing(path: &str, requested: &Value, present: &Value) -> Vec<String> {
     match (requested, present) {
         // An empty value can have a meaning, as in `selfSigned: {}`. A whole spec or status that is empty has none.
@@ -121,7 +126,9 @@ pub(crate) fn describe_differences(item: &Item) -> Option<String> {
     let mut paths = Vec::new();
     for field in list_different_fields(&requested, &present) {
         let nested = list_different_fields(&requested[field], &present[field]);
-        paths.extend(nested.is_empty().then(|| field.to_owned()));
+        if nested.is_empty() {
+            paths.push(field.to_owned());
+        }
         paths.extend(nested.iter().map(|name| format!("{field}.{name}")));
     }
     let rest = if paths.len() > FIELDS_MAX { " and more" } else { "" };
@@ -174,7 +181,8 @@ fn contains(whole: &Value, part: &Value) -> bool {
     }
 }
 
-/// Whether `live` is the ServiceAccount that the cluster has created in a new namespace. It has no settings to overwrite.
+/// Whether `live` is the ServiceAccount that the cluster has created in a new namespace. It has no settings to
+/// overwrite.
 fn is_blank_account(live: &Value) -> bool {
     let mut content = live.clone();
     rewrite::clean_metadata(&mut content);

@@ -24,7 +24,8 @@ pub trait Destination {
         }
     }
 
-    /// Whether every machine runs 0.4.0 or later. Older API servers ignore reservations, statuses and trash entries in requests.
+    /// Whether every machine runs 0.4.0 or later. Older API servers ignore reservations, statuses and trash entries in
+    /// requests.
     fn is_current(&self) -> bool;
 
     /// Waits for a second.
@@ -35,14 +36,14 @@ pub trait Destination {
 
     fn report(&self, _progress: Progress<'_>) {}
 
-    /// Checks that the data of the pending items can be copied, and fits beside all existing volumes. It is called for each plan, before any
-    /// change.
+    /// Checks that the data of the pending items can be copied, and fits beside all existing volumes. It is called for
+    /// each plan, before any change.
     fn approve(&self, _items: &[Item]) -> Result<(), RestoreError> {
         Ok(())
     }
 
-    /// Carries out an item's [`VolumePlan`](crate::VolumePlan) for `claim`. Adapts `volume`, the PersistentVolume that is then created, if
-    /// there is one. A repeated run calls it again.
+    /// Carries out an item's [`VolumePlan`](crate::VolumePlan) for `claim`. Adapts `volume`, the PersistentVolume that
+    /// is then created, if there is one. A repeated run calls it again.
     fn copy_data(
         &self,
         _item: &Item,

@@ -13,6 +13,7 @@ use crate::observe::refer_to_owner;
 use crate::plan::can_own;
 use crate::preflight::check_quotas;
 use crate::remove::Remover;
+use crate::views::{read_claim_ref, read_volume_name};
 use crate::{
     Destination, Item, Progress, Reference, Request, RestoreError, Stage, State, VolumePlan,
     addresses, rewrite, workload,
@@ -27,7 +28,8 @@ pub(crate) struct Executor<'a, D> {
 }
 
 impl<D: Destination> Executor<'_, D> {
-    /// Restores the pending items up to a stage, and records each result in its state. Fails only if the cluster stops responding.
+    /// Restores the pending items up to a stage, and records each result in its state. Fails only if the cluster stops
+    /// responding.
     pub(crate) async fn execute(
         &self,
         items: &mut [Item],
@@ -44,7 +46,7 @@ impl<D: Destination> Executor<'_, D> {
                 break;
             }
             let (earlier, later) = items.split_at_mut(done);
-            block(earlier, &mut later[..length]);
+            block_dependents(earlier, &mut later[..length]);
             for batch in later[..length].chunks_mut(BATCH_OBJECTS) {
                 self.create_batch(batch).await?;
                 done += batch.len();
@@ -56,15 +58,16 @@ impl<D: Destination> Executor<'_, D> {
         Ok(())
     }
 
+    /// Replaces or fills the pending items that exist, one by one, and creates the others concurrently.
     async fn create_batch(&self, batch: &mut [Item]) -> Result<(), RestoreError> {
         let mut new: Vec<&mut Item> = Vec::new();
         for item in batch.iter_mut().filter(|item| item.is_pending()) {
             match (&item.state, item.live.clone()) {
                 (State::Replace, Some(live)) => {
-                    item.state = record(self.replace(item, &live).await)?;
+                    item.state = to_state(self.replace(item, &live).await)?;
                 }
                 (State::Created, Some(live)) if item.filled.is_none() => {
-                    item.state = record(self.fill(item, &live).await)?;
+                    item.state = to_state(self.fill(item, &live).await)?;
                 }
                 (State::Created, _) => {}
                 _ => new.push(item),
@@ -74,7 +77,7 @@ impl<D: Destination> Executor<'_, D> {
         let requests: Vec<Request<'_>> =
             objects.iter().map(|object| Request::Create { object, dry_run: false }).collect();
         for (item, result) in new.into_iter().zip(self.cluster.send_all(&requests).await) {
-            item.state = record(self.follow_creation(item, result).await)?;
+            item.state = to_state(self.follow_creation(item, result).await)?;
         }
         Ok(())
     }
@@ -86,6 +89,7 @@ impl<D: Destination> Executor<'_, D> {
             || object::owner_references(&item.original).next().is_some()
     }
 
+    /// Returns the object to create, with its mark.
     fn build(&self, item: &Item) -> Value {
         let mut object = item.object.clone();
         let mark =
@@ -101,6 +105,8 @@ impl<D: Destination> Executor<'_, D> {
         object
     }
 
+    /// Returns the state of an item after the request to create it. If the name was taken, continues with the object
+    /// that has it.
     async fn follow_creation(
         &self,
         item: &mut Item,
@@ -133,7 +139,8 @@ impl<D: Destination> Executor<'_, D> {
         }
     }
 
-    /// The addresses of a Service may be outside this cluster's ranges.
+    /// Creates a Service that was rejected as invalid again, without its cluster IPs and then without its node ports.
+    /// They may be outside this cluster's ranges.
     async fn retry_without_addresses(
         &self,
         item: &Item,
@@ -162,8 +169,8 @@ impl<D: Destination> Executor<'_, D> {
         }
     }
 
-    /// Updates the object in place, so that a policy is never absent and no operator runs its cleanup. Only a built-in object with other
-    /// immutable fields is deleted.
+    /// Updates the object in place, so that a policy is never absent and no operator runs its cleanup. Only a built-in
+    /// object with other immutable fields is deleted.
     async fn replace(&self, item: &mut Item, planned: &Value) -> Result<State, RestoreError> {
         if let Some(live) = get(self.cluster, Reference::to(planned)).await? {
             let mut object = item.object.clone();
@@ -187,12 +194,9 @@ impl<D: Destination> Executor<'_, D> {
                 resources::PODS,
             ]
             .contains(&item.key.resource);
-            self.remover
-                .delete(
-                    &live,
-                    if owns_only_generated { Propagation::Background } else { Propagation::Orphan },
-                )
-                .await?;
+            let propagation =
+                if owns_only_generated { Propagation::Background } else { Propagation::Orphan };
+            self.remover.delete(&live, propagation).await?;
             self.remover.wait_until_gone(&live).await?;
         }
         let result =
@@ -200,6 +204,7 @@ impl<D: Destination> Executor<'_, D> {
         self.follow_creation(item, result).await
     }
 
+    /// Writes the status of an updated object if necessary, and records the fields that were not stored.
     async fn follow_update(
         &self,
         item: &mut Item,
@@ -232,22 +237,22 @@ impl<D: Destination> Executor<'_, D> {
         Ok(State::Created)
     }
 
-    /// The claim records the volume's name, so a repeated run uses the same one.
+    /// Binds the `saved` PersistentVolume to a new claim, and creates the volume first if it is gone. The claim records
+    /// the volume's name, so a repeated run uses the same one.
     async fn bind(&self, item: &Item, claim: &Value, saved: &Value) -> Result<(), RestoreError> {
-        let name = claim["spec"]["volumeName"].as_str().unwrap_or_default();
+        let name = read_volume_name(claim).unwrap_or_default();
         let reference = Reference::core("PersistentVolume", "", name);
         let claim_ref = json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim",
             "namespace": object::namespace(claim), "name": object::name(claim), "uid": object::uid(claim),
         });
         if let Some(live) = get(self.cluster, reference).await? {
-            let holder = &live["spec"]["claimRef"];
             if is_bound_to(&live, claim) {
                 return Ok(());
-            } else if !holder.is_null() && !is_bound_to(&live, &item.original) {
-                return Err(RestoreError::VolumeTaken(
-                    holder["name"].as_str().unwrap_or_default().to_owned(),
-                ));
+            } else if let Some(holder) = read_claim_ref(&live)
+                && !is_bound_to(&live, &item.original)
+            {
+                return Err(RestoreError::VolumeTaken(holder.to_key().name));
             } else if matches!(item.volume, VolumePlan::Rebind(_)) {
                 let patch = json!({"metadata": {"resourceVersion": object::resource_version(&live)}, "spec": {"claimRef": claim_ref}});
                 return self.cluster.send(Request::Patch(reference, &patch)).await.map(drop);
@@ -280,10 +285,8 @@ impl<D: Destination> Executor<'_, D> {
             if item.state == State::Created
                 && !object::owner_references(&item.original).any(|owner| is_awaited(owner.uid))
             {
-                patches.push((
-                    index,
-                    build_completion(item, self.resolve_owners(item, &by_uid, &mut owners).await?),
-                ));
+                let references = self.resolve_owners(item, &by_uid, &mut owners).await?;
+                patches.push((index, build_completion(item, references)));
             }
         }
         let requests: Vec<Request<'_>> = patches
@@ -297,7 +300,7 @@ impl<D: Destination> Executor<'_, D> {
                 Err(RestoreError::Rejected { code: 404, .. }) if item.is_history() => {
                     State::Restored
                 }
-                result => record(result.map(|_| State::Restored))?,
+                result => to_state(result.map(|_| State::Restored))?,
             };
         }
         Ok(())
@@ -353,7 +356,7 @@ fn build_completion(item: &Item, owners: Vec<Value>) -> Value {
 }
 
 /// Keeps workloads and the objects of operators from starting without their data.
-fn block(earlier: &[Item], wave: &mut [Item]) {
+fn block_dependents(earlier: &[Item], wave: &mut [Item]) {
     let missing: Vec<(ObjectKey, &Item)> = earlier
         .iter()
         .filter(|item| item.stage() == Stage::Data && item.is_unresolved())
@@ -361,23 +364,26 @@ fn block(earlier: &[Item], wave: &mut [Item]) {
         .collect();
     for item in wave.iter_mut().filter(|item| item.is_pending() && item.stage() >= Stage::Workloads)
     {
-        let is_awaited = |(key, data): &&(ObjectKey, &Item)| match item.stage() {
-            // Their servers may be among the blocked workloads.
-            Stage::Extensions => true,
-            stage => {
-                data.key.namespace == item.key.namespace
-                    && (data.blocks_namespace()
-                        || stage == Stage::Custom
-                        || workload::uses(&item.object, key))
-            }
-        };
-        if let Some((key, _)) = missing.iter().find(is_awaited) {
+        if let Some((key, _)) = missing.iter().find(|(key, data)| waits_for(item, data, key)) {
             item.state = State::Failed(RestoreError::Blocked(key.to_string()));
         }
     }
 }
 
-pub(crate) fn record(result: Result<State, RestoreError>) -> Result<State, RestoreError> {
+/// Whether `item` must not be created while `data`, whose new key is `data_key`, is unresolved.
+fn waits_for(item: &Item, data: &Item, data_key: &ObjectKey) -> bool {
+    // The servers of extensions may be among the blocked workloads.
+    if item.stage() == Stage::Extensions {
+        return true;
+    }
+    data.key.namespace == item.key.namespace
+        && (data.blocks_namespace()
+            || item.stage() == Stage::Custom
+            || workload::uses(&item.object, data_key))
+}
+
+/// Turns an error into the state of a failed item, unless it ends the run.
+pub(crate) fn to_state(result: Result<State, RestoreError>) -> Result<State, RestoreError> {
     match result {
         Ok(_) | Err(RestoreError::Interrupted(_)) => result,
         Err(error) => Ok(State::Failed(error)),

@@ -5,6 +5,7 @@ use podium_types::{GroupResource, ObjectKey, kinds, object, trash};
 use serde_json::Value;
 
 use crate::select::volume_key;
+use crate::views::{JobStatus, read_view};
 use crate::{Mark, Origin, RestoreError};
 
 #[derive(Debug, Clone)]
@@ -50,7 +51,8 @@ pub enum VolumePlan {
     None,
     /// The files are copied to a volume that no pod has used since the restore reserved it.
     Copy,
-    /// The files of an earlier copy are compared with the source, and not changed. A difference is [`RestoreError::OutdatedCopy`].
+    /// The files of an earlier copy are compared with the source, and not changed. A difference is
+    /// [`RestoreError::OutdatedCopy`].
     Verify,
     /// The volume exists, and is bound again.
     Rebind(Value),
@@ -99,6 +101,7 @@ pub enum Stage {
 }
 
 impl Stage {
+    /// Returns the stage in which the objects of a resource are created.
     #[must_use]
     pub fn of(resource: &GroupResource) -> Self {
         let Some(built_in) = kinds::stored(resource) else { return Self::Custom };
@@ -158,7 +161,8 @@ impl Item {
             )
     }
 
-    /// Whether all workloads of the namespace wait for this item. If only a webhook is down, its server may be one of them.
+    /// Whether all workloads of the namespace wait for this item. If only a webhook is down, its server may be one of
+    /// them.
     pub(crate) fn blocks_namespace(&self) -> bool {
         let is_transient = matches!(&self.state, State::Failed(error) if error.is_transient());
         self.stage() == Stage::Data
@@ -205,17 +209,21 @@ impl Item {
 
     /// Whether the Job in the way would repeat work that the source of an import has finished.
     pub(crate) fn has_outdated_job(&self) -> bool {
-        let count = |job: &Value| job["status"]["succeeded"].as_u64().unwrap_or_default();
+        let count_succeeded = |job: &Value| {
+            read_view::<JobStatus<'_>>(job, &["status"]).succeeded.unwrap_or_default()
+        };
         let has_finished = |job: &Value| trash::has_finished(&resources::JOBS, job);
         self.key.resource == resources::JOBS
             && self.is_import()
             && self.live.as_ref().is_some_and(|live| {
                 !has_finished(live)
-                    && (has_finished(&self.object) || count(&self.object) > count(live))
+                    && (has_finished(&self.object)
+                        || count_succeeded(&self.object) > count_succeeded(live))
             })
     }
 
-    /// Whether a replacement also writes the status. That of a deletion or backup is older than the present one, unlike an import's.
+    /// Whether a replacement also writes the status. That of a deletion or backup is older than the present one, unlike
+    /// an import's.
     pub(crate) fn replaces_status(&self) -> bool {
         self.is_import() && self.stage() == Stage::Custom && !self.object["status"].is_null()
     }

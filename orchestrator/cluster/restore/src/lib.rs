@@ -1,4 +1,5 @@
-//! Restores objects into a running cluster. `podium undelete`, a partial `podium backup restore` and `podium cluster import` share it.
+//! Restores objects into a running cluster. `podium undelete`, a partial `podium backup restore` and `podium cluster
+//! import` share it.
 //!
 //! ```text
 //!   select ──► observe ──► plan ──► reserve names ──► create, in stages ──► release names ──► verify ──► purge the trash
@@ -6,9 +7,9 @@
 //!                 └── move what is in the way to the trash (--replace)
 //! ```
 //!
-//! The plan is a pure function of the saved objects and of one observation of the cluster. All I/O goes through [`Destination`]. The
-//! state of an interrupted run is in the cluster: the [`Mark`] of each object, and the [reservations](podium_types::reservation).
-//! `docs/internals/invariants.md` has the rules that this crate keeps.
+//! The plan is a pure function of the saved objects and of one observation of the cluster. All I/O goes through
+//! [`Destination`]. The state of an interrupted run is in the cluster: the [`Mark`] of each object, and the
+//! [reservations](podium_types::reservation). `docs/internals/invariants.md` has the rules that this crate keeps.
 
 mod addresses;
 mod compare;
@@ -31,6 +32,7 @@ mod run;
 mod select;
 pub mod trash;
 mod verify;
+mod views;
 mod volumes;
 pub mod workload;
 
@@ -46,7 +48,9 @@ pub use item::{Item, Role, Stage, State, VolumePlan};
 pub use origin::{IMPORTED_FROM, Mark, Origin};
 pub use rewrite::{clean_metadata, remove_fields, strip};
 pub use run::{Input, Outcome, restore};
-pub use select::{Selection, Selector, find_key, find_role, format_key, is_default_role, select};
+pub use select::{
+    InvalidSelector, Selection, Selector, find_key, find_role, format_key, is_default_role, select,
+};
 
 /// Objects by their keys.
 pub type Objects = BTreeMap<ObjectKey, Value>;
@@ -73,7 +77,8 @@ pub enum Source {
     /// The data is still on the cluster's disks.
     #[default]
     Trash,
-    /// [`Destination::copy_data`] creates the storage. The map gives an unused handle for each handle whose data is available.
+    /// [`Destination::copy_data`] creates the storage. The map gives an unused handle for each handle whose data is
+    /// available.
     Backup { name: String, handles: BTreeMap<String, String> },
     /// Another cluster. The claims get new volumes.
     Import,

@@ -55,6 +55,7 @@ pub(crate) fn refer_to_owner<'a>(item: &'a Item, owner: &OwnerReference<'a>) -> 
     }
 }
 
+/// Reads the objects that concern the items, their owners, and the reservations of their namespaces.
 pub(crate) async fn observe(
     cluster: &impl Destination,
     items: &[Item],
@@ -88,6 +89,8 @@ pub(crate) async fn observe(
     Ok(observed)
 }
 
+/// Lists the requests for the items' own names, their namespaces, and the pods, Services and storage that a plan
+/// checks.
 fn list_reads(items: &[Item]) -> Vec<(GroupResource, Request<'_>)> {
     let mut lists = BTreeSet::new();
     let mut names = BTreeMap::<_, BTreeSet<&str>>::new();

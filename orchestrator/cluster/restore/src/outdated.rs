@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::destination::{get, list};
 use crate::rewrite::remove_fields;
+use crate::views::{WorkloadStatus, read_view};
 use crate::{Destination, Item, Reference, Request, RestoreError, State, workload};
 
 /// The time for a controller to see a change.
@@ -62,7 +63,7 @@ pub(crate) async fn remove_pods(
     Ok(())
 }
 
-/// Returns the UIDs of the ReplicaSets that have another template and use reserved data.
+/// Scales the Deployment's ReplicaSets that have another template and use reserved data to zero. Returns their UIDs.
 async fn scale_down_other_revisions(
     cluster: &impl Destination,
     deployment: &Value,
@@ -89,7 +90,7 @@ async fn scale_down_other_revisions(
     Ok(sets.iter().map(|set| object::uid(set).to_owned()).collect())
 }
 
-/// Returns null if the workload is gone.
+/// Waits until the controller has seen the current generation, and returns the workload, or null if it is gone.
 async fn wait_until_observed(
     cluster: &impl Destination,
     workload: &Value,
@@ -97,9 +98,8 @@ async fn wait_until_observed(
     let reference = Reference::to(workload);
     for _ in 0..OBSERVATION_SECONDS {
         let live = get(cluster, reference).await?.unwrap_or_default();
-        if live["status"]["observedGeneration"].as_i64().unwrap_or_default()
-            >= object::generation(&live)
-        {
+        let status: WorkloadStatus = read_view(&live, &["status"]);
+        if status.observed_generation.unwrap_or_default() >= object::generation(&live) {
             return Ok(live);
         }
         cluster.sleep().await;

@@ -1,4 +1,5 @@
-//! The planner: decides from saved objects and an observation of the cluster what to create or replace, in which order. Does no I/O.
+//! The planner: decides from saved objects and an observation of the cluster what to create or replace, in which order.
+//! Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 use crate::item::is_terminating;
 use crate::observe::Observation;
 use crate::select::{find_role, format_key, is_default_role, volume_key};
+use crate::views::has_phase;
 use crate::volumes::{VolumePlanner, find_unprotected, plan_unbound};
 use crate::{
     Item, Mark, Options, RestoreError, Role, Selection, Source, Stage, State, VolumePlan,
@@ -22,7 +24,8 @@ const OWNER_DEPTH_MAX: usize = 16;
 /// The most pods that one note names.
 const NAMED_PODS_MAX: usize = 5;
 
-/// Returns an item for each object, as if the cluster were empty. The PersistentVolume of a claim is part of the claim's item.
+/// Returns an item for each object, as if the cluster were empty. The PersistentVolume of a claim is part of the
+/// claim's item.
 pub(crate) fn prepare(selection: &Selection, options: &Options) -> Vec<Item> {
     let saved = &selection.objects;
     let by_uid: BTreeMap<&str, &Value> =
@@ -32,8 +35,8 @@ pub(crate) fn prepare(selection: &Selection, options: &Options) -> Vec<Item> {
     let mut items = Vec::new();
     for (key, original) in saved.iter().filter(|(key, _)| !claimed.contains(key)) {
         let mut item = prepare_item(selection, key, options);
-        // Dependents come before their owners, so that an operator finds them instead of making new ones. Custom objects without a
-        // status come first of all, because they are the definitions that the others refer to.
+        // Dependents come before their owners, so that an operator finds them instead of making new ones. Custom
+        // objects without a status come first of all, because they are the definitions that the others refer to.
         let owners = std::iter::successors(Some(original), |object| {
             object::owner_references(object).find_map(|owner| by_uid.get(owner.uid).copied())
         });
@@ -45,6 +48,7 @@ pub(crate) fn prepare(selection: &Selection, options: &Options) -> Vec<Item> {
     items
 }
 
+/// Builds the item for one saved object: stripped, and renamed or paused as the options say.
 fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> Item {
     let original = &selection.objects[key];
     let role = if selection.named.contains(key) {
@@ -140,6 +144,7 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
+    /// Sets the state, the volume plan and the notes of one item.
     fn decide(&self, item: &mut Item) {
         let namespace = ObjectKey::of_namespace(object::namespace(&item.object));
         if self.observed.objects.get(&namespace).is_some_and(is_terminating) {
@@ -187,7 +192,7 @@ impl Planner<'_> {
         }
         if item.key.resource == resources::PERSISTENT_VOLUMES
             && item.state == State::Terminating
-            && item.live.as_ref().is_some_and(|live| live["status"]["phase"] == "Bound")
+            && item.live.as_ref().is_some_and(|live| has_phase(live, "Bound"))
         {
             item.state = State::Failed(RestoreError::BoundVolume);
         } else if is_shared(item) {
@@ -216,7 +221,8 @@ impl Planner<'_> {
         self.add_notes(item);
     }
 
-    /// Whether an existing object can stand in for a dependency. A claim, or an object with other values, must be the one that the saved workload used.
+    /// Whether an existing object can stand in for a dependency. A claim, or an object with other values, must be the
+    /// one that the saved workload used.
     fn is_satisfied(&self, item: &Item) -> bool {
         let Some(live) = item.live.as_ref().filter(|live| !is_terminating(live)) else {
             return false;
@@ -227,16 +233,17 @@ impl Planner<'_> {
         {
             return false;
         }
-        !(item.is_claim()
+        let may_differ = item.is_claim()
             || compare::has_other_values(item, live)
-            || compare::is_other_policy(item, live))
-            || object::uid(live) == item.mark.uid
-            || mark.is_some_and(|mark| {
-                mark.uid == item.mark.uid && self.options.source != Source::Trash
-            })
-            || object::creation_timestamp(live) < self.selection.saved_at
+            || compare::is_other_policy(item, live);
+        let is_original = object::uid(live) == item.mark.uid;
+        let is_copy_of_original = mark.is_some_and(|mark| mark.uid == item.mark.uid)
+            && self.options.source != Source::Trash;
+        let existed_when_saved = object::creation_timestamp(live) < self.selection.saved_at;
+        !may_differ || is_original || is_copy_of_original || existed_when_saved
     }
 
+    /// Returns the state of an item whose name is free.
     fn check_new(&self, item: &Item) -> State {
         let Item { key, original, .. } = item;
         // A deleted claim stays in use for as long as its pod runs.
@@ -263,7 +270,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Whether a NetworkPolicy was deleted after the backup, and not with its namespace. It may allow or deny traffic of other pods.
+    /// Whether a NetworkPolicy was deleted after the backup, and not with its namespace. It may allow or deny traffic
+    /// of other pods.
     fn is_withdrawn_policy(&self, item: &Item) -> bool {
         let namespace = self.observed.objects.get(&ObjectKey::of_namespace(&item.key.namespace));
         item.key.resource == resources::NETWORK_POLICIES
@@ -289,6 +297,7 @@ impl Planner<'_> {
         })
     }
 
+    /// Whether an item has owners, and none of them exists or is restored. Data is never an orphan.
     fn is_orphan(&self, item: &Item) -> bool {
         let exists = |owner: OwnerReference<'_>| {
             let mut in_scope = self.observed.owners.iter().filter(|live| {
@@ -300,6 +309,7 @@ impl Planner<'_> {
         item.stage() != Stage::Data && owners.peek().is_some() && !owners.any(exists)
     }
 
+    /// Marks an item for replacement, unless that would erase a volume that the trash cannot keep.
     fn plan_replacement(&self, item: &mut Item) {
         let key = item.new_key();
         let is_namespace = key.resource == resources::NAMESPACES;
@@ -318,13 +328,15 @@ impl Planner<'_> {
         };
     }
 
+    /// Adds what the user should know about the consequences of restoring an item.
     fn add_notes(&self, item: &mut Item) {
         if item.stage() == Stage::Data && (item.state == State::Replace || item.has_conflict()) {
             let key = item.new_key();
             let pods: Vec<&str> =
                 self.observed.list_users(&key).map(object::name).take(NAMED_PODS_MAX).collect();
-            item.notes
-                .extend((!pods.is_empty()).then(|| format!("used by pod {}", pods.join(", "))));
+            if !pods.is_empty() {
+                item.notes.push(format!("used by pod {}", pods.join(", ")));
+            }
             if self.observed.list_users(&key).any(is_running_job) {
                 item.notes.push("a Job counts a stopped pod as failed".to_owned());
             }
@@ -360,17 +372,8 @@ impl Planner<'_> {
                 item.notes.push("its claim templates give it new, empty volumes".to_owned());
             }
         } else if !item.object["status"].is_null() {
-            let has_own_status = item.live.as_ref().is_some_and(|live| {
-                let status = &item.object["status"];
-                let is_written = item.needs_removal()
-                    || (item.state == State::Replace && item.replaces_status());
-                // The status of a restored object may have moved on since.
-                let was_restored = item.mark.find_on(live).is_some()
-                    && !item.replaces_status()
-                    && (item.stage() != Stage::Custom
-                        || compare::list_missing("", status, &live["status"]).is_empty());
-                !is_written && !was_restored && !is_terminating(live) && live["status"] != *status
-            });
+            let has_own_status =
+                item.live.as_ref().is_some_and(|live| keeps_other_status(item, live));
             item.lacks_status = has_own_status || !self.observed.is_current;
             if item.lacks_status {
                 item.notes.push("its status is not restored".to_owned());
@@ -379,12 +382,26 @@ impl Planner<'_> {
     }
 }
 
+/// Whether `live`, the object in the way, stays with a status that is not the saved one.
+fn keeps_other_status(item: &Item, live: &Value) -> bool {
+    let status = &item.object["status"];
+    let is_written =
+        item.needs_removal() || (item.state == State::Replace && item.replaces_status());
+    // The status of a restored object may have moved on since.
+    let was_restored = item.mark.find_on(live).is_some()
+        && !item.replaces_status()
+        && (item.stage() != Stage::Custom
+            || compare::list_missing("", status, &live["status"]).is_empty());
+    !is_written && !was_restored && !is_terminating(live) && live["status"] != *status
+}
+
 fn is_running_job(pod: &Value) -> bool {
     object::controller_of(pod).is_some_and(|owner| owner.kind == "Job")
         && !trash::has_finished(&resources::PODS, pod)
 }
 
-/// Whether the object in the way is never replaced. Other applications may depend on a cluster-scoped object that was here before.
+/// Whether the object in the way is never replaced. Other applications may depend on a cluster-scoped object that was
+/// here before.
 fn is_shared(item: &Item) -> bool {
     let State::Exists { origin, .. } = &item.state else { return false };
     let is_cluster_scoped =
@@ -429,8 +446,8 @@ fn refuse_wider_roles(items: &mut [Item]) {
     }
 }
 
-/// Whether an object takes the place of an owner. A new user with an old name does not inherit the old one's permissions, and a new pod
-/// must not take an old one's claim along.
+/// Whether an object takes the place of an owner. A new user with an old name does not inherit the old one's
+/// permissions, and a new pod must not take an old one's claim along.
 pub(crate) fn can_own(live: &Value, owner: &OwnerReference<'_>) -> bool {
     let needs_same_uid =
         matches!((owner.api_version, owner.kind), ("podium.dev/v1", "Person") | ("v1", "Pod"));
@@ -459,7 +476,8 @@ fn follow_owners(items: &mut [Item]) {
     }
 }
 
-/// Replaces nothing in a namespace unless all its data can be restored, because an application must not run on a mix of versions.
+/// Replaces nothing in a namespace unless all its data can be restored, because an application must not run on a mix of
+/// versions.
 pub(crate) fn refuse_partial_replacement(items: &mut [Item]) {
     let failed = items.iter().filter(|item| {
         (item.stage() == Stage::Data || item.is_container()) && item.is_unresolved()
@@ -476,6 +494,7 @@ pub(crate) fn refuse_partial_replacement(items: &mut [Item]) {
     }
 }
 
+/// Fails if `--paused` would add workloads or their data to a namespace that exists and is not paused.
 fn check_paused(observed: &Observation, items: &[Item]) -> Result<(), RestoreError> {
     let pending = items.iter().filter(|item| item.is_pending());
     let namespaces: BTreeSet<ObjectKey> = pending

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::compare::has_other_values;
 use crate::destination::list;
-use crate::execute::{Executor, record};
+use crate::execute::{Executor, to_state};
 use crate::item::is_terminating;
 use crate::{Destination, Item, Reference, Request, RestoreError, Stage, State, rewrite, workload};
 
@@ -20,12 +20,13 @@ pub(crate) async fn check_data(
         let item = &items[index];
         if item.state == State::Replace && item.stage() == Stage::Data {
             let result = check_item(executor, item, items).await;
-            items[index].state = record(result.map(|()| State::Replace))?;
+            items[index].state = to_state(result.map(|()| State::Replace))?;
         }
     }
     Ok(())
 }
 
+/// Checks that admission and quotas would accept an item, and the successors of the pods that use it.
 async fn check_item(
     executor: &Executor<'_, impl Destination>,
     item: &Item,
@@ -49,7 +50,8 @@ async fn check_item(
     Ok(())
 }
 
-/// A policy or quota that is newer than a pod may reject its successor.
+/// Checks that each running pod that uses an item could be created again. A policy or quota that is newer than a pod
+/// may reject its successor.
 async fn check_users(cluster: &impl Destination, item: &Item) -> Result<(), RestoreError> {
     let key = item.new_key();
     let mut pods = list(cluster, Reference::core("Pod", &key.namespace, "")).await?;
@@ -62,7 +64,8 @@ async fn check_users(cluster: &impl Destination, item: &Item) -> Result<(), Rest
         let successor = rewrite::strip(&resources::PODS, pod);
         let result = match cluster.send(Request::Create { object: &successor, dry_run: true }).await
         {
-            // A webhook that changes a pod a second time may make it invalid, but a controller starts from its template.
+            // A webhook that changes a pod a second time may make it invalid, but a controller starts from its
+            // template.
             Err(RestoreError::Rejected { code: 422, .. })
                 if object::controller_of(pod).is_some() =>
             {
@@ -108,6 +111,7 @@ pub(crate) async fn check_quotas(
     Ok(())
 }
 
+/// Returns the resource of a ResourceQuota that the changes would exceed, or that a new pod does not specify.
 fn find_exceeded(
     quota: &Value,
     resource: &GroupResource,

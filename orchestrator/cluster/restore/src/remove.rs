@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use crate::destination::{get, list, to_objects};
 use crate::item::is_terminating;
-use crate::reserve::{change, list_namespaces};
+use crate::reserve::{list_namespaces, update_reservations};
+use crate::views::{CrdSpec, read_view};
 use crate::{
     Destination, Item, Progress, Reference, Request, RestoreError, State, VolumePlan, rewrite,
     workload,
@@ -79,7 +80,8 @@ impl<D: Destination> Remover<'_, D> {
                 let add = |all: &mut Reservations| {
                     all.insert(object::key_of(resources::PODS, pod), object::uid(pod).to_owned());
                 };
-                reservations.extend(change(self.cluster, object::namespace(pod), &add).await?);
+                reservations
+                    .extend(update_reservations(self.cluster, object::namespace(pod), &add).await?);
             }
             self.cluster.report(Progress::SideEffect(&format!("stopping {}", describe(pod))));
             self.send_deletion(pod, Propagation::Background, None).await?;
@@ -87,12 +89,23 @@ impl<D: Destination> Remover<'_, D> {
         for pod in &pods {
             self.wait_until_gone(pod).await?;
         }
+        self.restart_pods(&reservations, &pods).await
+    }
+
+    /// Creates the stopped pods without a controller again, and releases their reservations.
+    async fn restart_pods(
+        &self,
+        reservations: &Reservations,
+        stopped_pods: &[Value],
+    ) -> Result<(), RestoreError> {
         for (key, uid) in reservations.iter().filter(|(key, _)| key.resource == resources::PODS) {
-            let stopped = pods.iter().find(|pod| object::uid(pod) == uid);
+            let stopped = stopped_pods.iter().find(|pod| object::uid(pod) == uid);
             match self.restart_pod(key, uid, stopped).await {
                 Ok(()) | Err(RestoreError::Rejected { code: 409, .. }) => {
-                    change(self.cluster, &key.namespace, &|all| all.retain(|name, _| name != key))
-                        .await?;
+                    update_reservations(self.cluster, &key.namespace, &|all| {
+                        all.retain(|name, _| name != key);
+                    })
+                    .await?;
                 }
                 Err(error @ RestoreError::Interrupted(_)) => return Err(error),
                 Err(error) => self.cluster.report(Progress::SideEffect(&format!(
@@ -104,7 +117,7 @@ impl<D: Destination> Remover<'_, D> {
         Ok(())
     }
 
-    /// `stopped` is `None` if an earlier run has stopped the pod.
+    /// Creates a pod again. `stopped` is `None` if an earlier run has stopped it; the trash then has its spec.
     async fn restart_pod(
         &self,
         key: &ObjectKey,
@@ -171,6 +184,7 @@ impl<D: Destination> Remover<'_, D> {
         }
     }
 
+    /// Waits for a deletion to finish, and removes operators' finalizers that hold it up.
     pub(crate) async fn wait_until_gone(&self, deleted: &Value) -> Result<(), RestoreError> {
         let grace_seconds =
             object::i64_at(deleted, &["spec", "terminationGracePeriodSeconds"]).unwrap_or_default();
@@ -190,29 +204,24 @@ impl<D: Destination> Remover<'_, D> {
         Err(RestoreError::StillDeleting(describe(deleted)))
     }
 
+    /// Lists the objects that the deletion of a Namespace or CRD takes along.
     async fn list_contents(&self, container: &Value) -> Result<Vec<Value>, RestoreError> {
-        let read = |pointer| container.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-        match read("/kind") {
-            "Namespace" => Ok(to_objects(Some(
-                self.cluster.send(Request::ListContents(object::name(container))).await?,
-            ))),
+        match Reference::to(container).kind {
+            "Namespace" => {
+                let contents =
+                    self.cluster.send(Request::ListContents(object::name(container))).await?;
+                Ok(to_objects(Some(contents)))
+            }
             "CustomResourceDefinition" => {
-                let served = object::list_at(container, &["spec", "versions"])
-                    .iter()
-                    .find(|version| version["served"] == true);
-                let api_version = format!(
-                    "{}/{}",
-                    read("/spec/group"),
-                    served.and_then(|version| version["name"].as_str()).unwrap_or_default()
-                );
+                let spec: CrdSpec<'_> = read_view(container, &["spec"]);
+                let served =
+                    spec.versions.iter().flatten().find(|version| version.served == Some(true));
+                let version = served.and_then(|version| version.name).unwrap_or_default();
+                let api_version = format!("{}/{version}", spec.group.unwrap_or_default());
+                let kind = spec.names.and_then(|names| names.kind).unwrap_or_default();
                 list(
                     self.cluster,
-                    Reference {
-                        api_version: &api_version,
-                        kind: read("/spec/names/kind"),
-                        namespace: "",
-                        name: "",
-                    },
+                    Reference { api_version: &api_version, kind, namespace: "", name: "" },
                 )
                 .await
             }
@@ -220,17 +229,11 @@ impl<D: Destination> Remover<'_, D> {
         }
     }
 
-    /// Removes the finalizers of operators, which were often deleted with the object. The cluster's own finalizers protect data, and stay.
+    /// Removes the finalizers of operators, which were often deleted with the object. The cluster's own finalizers
+    /// protect data, and stay.
     async fn remove_finalizers(&self, live: &Value) -> Result<(), RestoreError> {
-        let is_built_in = |finalizer: &&str| {
-            let domain = finalizer.split('/').next().unwrap_or_default();
-            ["orphan", "foregroundDeletion"].contains(finalizer)
-                || ["kubernetes.io", ".k8s.io", "podium.dev"]
-                    .iter()
-                    .any(|ending| domain.ends_with(ending))
-        };
         let (kept, removed): (Vec<&str>, Vec<&str>) =
-            object::finalizers(live).partition(is_built_in);
+            object::finalizers(live).partition(|finalizer| is_built_in(finalizer));
         if removed.is_empty() || !is_terminating(live) {
             return Ok(());
         }
@@ -245,6 +248,12 @@ impl<D: Destination> Remover<'_, D> {
             result => result.map(drop),
         }
     }
+}
+
+fn is_built_in(finalizer: &str) -> bool {
+    let domain = finalizer.split('/').next().unwrap_or_default();
+    ["orphan", "foregroundDeletion"].contains(&finalizer)
+        || ["kubernetes.io", ".k8s.io", "podium.dev"].iter().any(|ending| domain.ends_with(ending))
 }
 
 fn describe(object: &Value) -> String {

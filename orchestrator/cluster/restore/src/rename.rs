@@ -2,11 +2,12 @@
 
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use serde_json::{Value, json};
 
 use crate::observe::Observation;
 use crate::rewrite::{ANNOTATIONS, remove_fields};
+use crate::views::{PodSpec, ServiceSpec, Subject, read_view};
 use crate::{Item, RestoreError, Role, Stage, State, addresses, format_key, helm, workload};
 
 /// The endings of the kinds that claim a hostname or a port, for the built-in gateway and for other controllers.
@@ -72,8 +73,9 @@ pub(crate) fn apply(item: &mut Item, named: &ObjectKey, new_name: &str) {
 
 /// A binding can also name the ServiceAccounts of a namespace as users or as a group.
 fn rename_subject(subject: &mut Value, old: &str, new: &str) {
-    let name = subject["name"].as_str().unwrap_or_default();
-    if subject["namespace"] == old {
+    let Subject { name, namespace } = read_view(subject, &[]);
+    let name = name.unwrap_or_default();
+    if namespace == Some(old) {
         subject["namespace"] = json!(new);
     } else if name == format!("system:serviceaccounts:{old}") {
         subject["name"] = json!(format!("system:serviceaccounts:{new}"));
@@ -82,6 +84,7 @@ fn rename_subject(subject: &mut Value, old: &str, new: &str) {
     }
 }
 
+/// Removes from a copied Service everything with which it could take an address or a port from the original.
 fn isolate_service(item: &mut Item) {
     let service = &mut item.object;
     addresses::release_cluster_ips(service);
@@ -90,14 +93,17 @@ fn isolate_service(item: &mut Item) {
         annotations
             .retain(|name, _| !ADDRESS_ANNOTATIONS.iter().any(|ending| name.ends_with(ending)));
     }
-    // Any address of a pool may be the one that the original gets back, and a pool of node addresses has only one of each port.
-    if service["spec"]["type"] == "LoadBalancer" {
+    let service_type = read_view::<ServiceSpec<'_>>(service, &["spec"]).type_;
+    let is_node_port = service_type == Some("NodePort");
+    // Any address of a pool may be the one that the original gets back, and a pool of node addresses has only one of each
+    // port.
+    if service_type == Some("LoadBalancer") {
         service["spec"]["type"] = json!("ClusterIP");
         item.notes.push(
             "its type is ClusterIP, so that it takes no address from the original".to_owned(),
         );
     }
-    if service["spec"]["type"] != "NodePort" {
+    if !is_node_port {
         remove_fields(service, "/spec", &["externalTrafficPolicy"]);
     }
     remove_fields(
@@ -137,26 +143,14 @@ pub(crate) fn isolate_workload(item: &mut Item, observed: &Observation) {
     }
 }
 
+/// Names something that the pods of a copy would share with the original's: a directory, host ports, a claim or a
+/// Service.
 fn find_shared(item: &Item, observed: &Observation) -> Option<String> {
-    let spec = &workload::find_template(&item.object)["spec"];
-    let containers =
-        list_at(spec, &["containers"]).iter().chain(list_at(spec, &["initContainers"]));
-    let is_written = |volume: &&Value| {
-        let mut mounts =
-            containers.clone().flat_map(|container| list_at(container, &["volumeMounts"]));
-        mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
-    };
-    let mut written = list_at(spec, &["volumes"]).iter().filter(is_written);
-    if let Some(path) = written
-        .find_map(|volume| volume["hostPath"]["path"].as_str().or(volume["nfs"]["path"].as_str()))
-    {
+    let pod: PodSpec<'_> = read_view(workload::find_template(&item.object), &["spec"]);
+    if let Some(path) = pod.find_writable_directory() {
         return Some(format!("the directory {path}"));
     }
-    if spec["hostNetwork"] == true
-        || containers
-            .flat_map(|container| list_at(container, &["ports"]))
-            .any(|port| port["hostPort"].is_number())
-    {
+    if pod.uses_host_ports() {
         return Some("host ports".to_owned());
     }
     if object::namespace(&item.object) != item.key.namespace {

@@ -13,7 +13,8 @@ use crate::{Destination, Item, Mark, Reference, Request, RestoreError, State, wo
 
 const ATTEMPTS_MAX: usize = 10;
 
-/// Reserves the names of the claims that will be created, and of all data that will be replaced. Returns all reservations.
+/// Reserves the names of the claims that will be created, and of all data that will be replaced. Returns all
+/// reservations.
 pub(crate) async fn reserve(
     cluster: &impl Destination,
     items: &[Item],
@@ -35,7 +36,7 @@ pub(crate) async fn reserve(
                 }
             }
         };
-        all.extend(change(cluster, namespace, &add).await?);
+        all.extend(update_reservations(cluster, namespace, &add).await?);
     }
     Ok(all)
 }
@@ -61,7 +62,7 @@ pub(crate) async fn release(
             .filter(|item| !is_blocked && is_settled(item) && !has_other_user(item))
             .map(Item::new_key)
             .collect();
-        let reservations = change(cluster, namespace, &|reservations| {
+        let reservations = update_reservations(cluster, namespace, &|reservations| {
             reservations.retain(|key, _| !released.contains(key));
         })
         .await?;
@@ -71,7 +72,8 @@ pub(crate) async fn release(
     Ok(remaining)
 }
 
-/// Lets the pods of an earlier, paused restore start, where this one has replaced the namespace by one that is not paused.
+/// Lets the pods of an earlier, paused restore start, where this one has replaced the namespace by one that is not
+/// paused.
 pub(crate) async fn resume_pods(
     cluster: &impl Destination,
     items: &[Item],
@@ -124,7 +126,8 @@ pub(crate) fn list_namespaces(items: &[Item]) -> BTreeSet<&str> {
         .collect()
 }
 
-pub(crate) async fn change(
+/// Edits the reservations in the annotation of a namespace, with retries on conflict, and returns the result.
+pub(crate) async fn update_reservations(
     cluster: &impl Destination,
     name: &str,
     edit: &impl Fn(&mut Reservations),

@@ -55,7 +55,8 @@ impl Outcome {
             && !self.remainders.iter().any(Remainder::is_failure)
     }
 
-    /// Lists the items that need `--replace`. An object without data is among them if it was named, or if nothing could be restored.
+    /// Lists the items that need `--replace`. An object without data is among them if it was named, or if nothing could
+    /// be restored.
     #[must_use]
     pub fn list_obstacles(&self) -> Vec<&Item> {
         let has_work = self.items.iter().any(|item| {
@@ -140,6 +141,7 @@ impl<'a, D: Destination> Run<'a, D> {
         selection.obsolete.iter().filter(|(key, _)| !is_skipped(key)).collect()
     }
 
+    /// Moves obsolete objects to the trash if `is_removed` is set, and returns a remainder for each.
     async fn remove_obsolete(
         &self,
         objects: &[(&ObjectKey, &Value)],
@@ -165,7 +167,7 @@ impl<'a, D: Destination> Run<'a, D> {
         Ok(items)
     }
 
-    /// Waits for as long as the deletions that concern the plan make progress.
+    /// Makes a plan, after waiting for as long as the deletions that concern it make progress.
     async fn plan_after_deletions(&mut self) -> Result<Vec<Item>, RestoreError> {
         let cluster = self.executor.cluster;
         let mut last_counts = None;
@@ -196,6 +198,7 @@ impl<'a, D: Destination> Run<'a, D> {
         }
     }
 
+    /// Restores the data and then all other items, retries transient failures, and notes changed Service addresses.
     async fn carry_out(&mut self, outcome: &mut Outcome) -> Result<(), RestoreError> {
         let cluster = self.executor.cluster;
         let items = &mut outcome.items;

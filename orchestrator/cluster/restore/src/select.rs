@@ -9,6 +9,7 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, kinds, object, trash};
 use serde_json::Value;
 
+use crate::views::{RoleRef, read_view, read_volume_name};
 use crate::{Objects, RestoreError, workload};
 
 /// The saved objects of one restore.
@@ -34,13 +35,17 @@ pub struct Selector {
     name: String,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected KIND/NAME, such as namespace/shop")]
+pub struct InvalidSelector;
+
 impl FromStr for Selector {
-    type Err = &'static str;
+    type Err = InvalidSelector;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parts =
             text.split_once('/').filter(|(kind, name)| !kind.is_empty() && !name.is_empty());
-        let (kind, name) = parts.ok_or("expected KIND/NAME, such as namespace/shop")?;
+        let (kind, name) = parts.ok_or(InvalidSelector)?;
         Ok(Self { kind: kind.to_ascii_lowercase(), name: name.to_owned() })
     }
 }
@@ -114,11 +119,13 @@ pub fn select(saved: &Objects, named: &[ObjectKey]) -> Selection {
 }
 
 impl Selection {
-    /// Adds the named objects with everything that their deletion would take along. An earlier object with the same key stays.
+    /// Adds the named objects with everything that their deletion would take along. An earlier object with the same key
+    /// stays.
     pub(crate) fn add(&mut self, saved: &Objects, named: &[ObjectKey]) {
         self.named.extend(named.iter().cloned());
         let mut keys: BTreeSet<&ObjectKey> = named.iter().collect();
         let mut uids = BTreeSet::new();
+        // Repeat until no more dependents are found.
         loop {
             let count = uids.len();
             for (key, object) in saved {
@@ -141,7 +148,8 @@ impl Selection {
         }
     }
 
-    /// Lists the unselected objects among `available` that the selected ones need, and the NetworkPolicies that may apply to them.
+    /// Lists the unselected objects among `available` that the selected ones need, and the NetworkPolicies that may
+    /// apply to them.
     pub(crate) fn list_needs<'a>(
         &self,
         available: impl Iterator<Item = &'a ObjectKey>,
@@ -177,6 +185,8 @@ impl Selection {
             .collect()
     }
 
+    /// Adds a saved object as a dependency, unless it is a NetworkPolicy that applies to none of the selected
+    /// workloads.
     pub(crate) fn add_dependency(&mut self, saved: &Objects, key: &ObjectKey) {
         let applies = |policy: &Value| {
             key.resource != resources::NETWORK_POLICIES
@@ -212,16 +222,18 @@ fn definition_key(key: &ObjectKey) -> ObjectKey {
 
 /// Returns the key of the PersistentVolume that a claim names.
 pub(crate) fn volume_key(key: &ObjectKey, claim: &Value) -> Option<ObjectKey> {
-    let name = object::str_at(claim, &["spec", "volumeName"])
-        .filter(|_| key.resource == resources::PERSISTENT_VOLUME_CLAIMS)?;
-    Some(ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name))
+    if key.resource != resources::PERSISTENT_VOLUME_CLAIMS {
+        return None;
+    }
+    Some(ObjectKey::new(resources::PERSISTENT_VOLUMES, "", read_volume_name(claim)?))
 }
 
 /// Returns the key of the role that a binding refers to.
 #[must_use]
 pub fn find_role(binding: &Value) -> ObjectKey {
-    let name = binding["roleRef"]["name"].as_str().unwrap_or_default();
-    if binding["roleRef"]["kind"] == "Role" {
+    let RoleRef { kind, name } = read_view(binding, &["roleRef"]);
+    let name = name.unwrap_or_default();
+    if kind == Some("Role") {
         ObjectKey::new(resources::ROLES, object::namespace(binding), name)
     } else {
         ObjectKey::new(resources::CLUSTER_ROLES, "", name)

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
+use podium_types::time::parse_time;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -35,7 +36,8 @@ pub struct Entry {
     pub time: Timestamp,
     /// Whether the store has needed the space of its objects, other than claims.
     pub is_partial: bool,
-    /// Whether a restore has replaced its objects. Only its ID selects such an entry, so that a repeated command does not undo itself.
+    /// Whether a restore has replaced its objects. Only its ID selects such an entry, so that a repeated command does
+    /// not undo itself.
     pub is_replaced: bool,
 }
 
@@ -79,29 +81,47 @@ impl Entry {
         self.keys.iter().filter(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS)
     }
 
-    fn parse(entry: &Value) -> Option<Self> {
-        let parse_key = |key: &Value| ObjectKey::parse(key.as_str()?);
+    /// Returns `None` if a key is invalid.
+    fn parse(entry: ListedEntry) -> Option<Self> {
         Some(Self {
-            id: entry["id"].as_str()?.to_owned(),
-            root: parse_key(&entry["key"])?,
-            keys: entry["objects"].as_array()?.iter().map(parse_key).collect::<Option<_>>()?,
+            id: entry.id,
+            root: ObjectKey::parse(&entry.key)?,
+            keys: entry.objects.iter().map(|key| ObjectKey::parse(key)).collect::<Option<_>>()?,
             // An entry with an unreadable header can still be restored.
-            user: entry["deletedBy"].as_str().unwrap_or_default().to_owned(),
-            time: podium_types::time::time_of(&entry["deletedAt"]).unwrap_or(Timestamp::MAX),
-            is_partial: entry["partial"] == true,
-            is_replaced: entry["replaced"] == true,
+            user: entry.deleted_by.unwrap_or_default(),
+            time: entry.deleted_at.as_deref().and_then(parse_time).unwrap_or(Timestamp::MAX),
+            is_partial: entry.partial == Some(true),
+            is_replaced: entry.replaced == Some(true),
         })
     }
 }
 
+/// The response to [`Request::ListTrash`].
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ListResponse {
+    retention_seconds: u64,
+    entries: Vec<ListedEntry>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ListedEntry {
+    id: String,
+    key: String,
+    objects: Vec<String>,
+    deleted_by: Option<String>,
+    deleted_at: Option<String>,
+    partial: Option<bool>,
+    replaced: Option<bool>,
+}
+
 pub async fn list(cluster: &impl Destination) -> Result<Listing, RestoreError> {
-    let listing = cluster.send(Request::ListTrash).await?;
-    let entries = listing["entries"]
-        .as_array()
-        .and_then(|entries| entries.iter().map(Entry::parse).collect());
-    let (retention_seconds, entries) =
-        listing["retentionSeconds"].as_u64().zip(entries).ok_or(RestoreError::InvalidTrash)?;
-    Ok(Listing { retention_seconds, entries })
+    let response = cluster.send(Request::ListTrash).await?;
+    let ListResponse { retention_seconds, entries } =
+        serde_json::from_value(response).map_err(|_| RestoreError::InvalidTrash)?;
+    let entries: Option<_> = entries.into_iter().map(Entry::parse).collect();
+    Ok(Listing { retention_seconds, entries: entries.ok_or(RestoreError::InvalidTrash)? })
 }
 
 /// Removes these entries, and erases the volumes that are not restored.
@@ -182,7 +202,30 @@ impl Deletions {
             .iter()
             .filter(|entry| !entry.is_replaced || self.objects.contains_key(&entry.id))
             .collect();
-        let distance = |entry: &Entry| entry.time.duration_since(first.time).abs();
+
+        self.add_dependencies(cluster, &usable, first.time, &mut selection).await?;
+        Self::mark_ambiguous(cluster, query, &usable, &mut selection).await?;
+        let is_related = |entry: &&Entry| {
+            entry.user == first.user
+                && entry.time.duration_since(first.time).abs() <= RELATED_WITHIN
+                && !selection.objects.contains_key(&entry.root)
+                && !self.objects.contains_key(&entry.id)
+        };
+        let related: Vec<&Entry> = usable.into_iter().filter(is_related).collect();
+        self.note_related(&related, &selection);
+        Ok(selection)
+    }
+
+    /// Adds the objects that the selection needs, each from a deletion that is already read or else nearest to
+    /// `deleted_at`.
+    async fn add_dependencies(
+        &mut self,
+        cluster: &impl Destination,
+        usable: &[&Entry],
+        deleted_at: Timestamp,
+        selection: &mut Selection,
+    ) -> Result<(), RestoreError> {
+        let distance = |entry: &Entry| entry.time.duration_since(deleted_at).abs();
         for key in selection.list_needs(usable.iter().flat_map(|entry| &entry.keys)) {
             let rank = |entry: &&&Entry| (!self.objects.contains_key(&entry.id), distance(entry));
             let nearest =
@@ -196,19 +239,11 @@ impl Deletions {
                 selection.add_dependency(&self.objects[&entry.id], &key);
             }
         }
-        Self::mark_ambiguous(cluster, query, &usable, &mut selection).await?;
-        let is_related = |entry: &&Entry| {
-            entry.user == first.user
-                && distance(entry) <= RELATED_WITHIN
-                && !selection.objects.contains_key(&entry.root)
-                && !self.objects.contains_key(&entry.id)
-        };
-        let related: Vec<&Entry> = usable.into_iter().filter(is_related).collect();
-        self.note_related(&related, &selection);
-        Ok(selection)
+        Ok(())
     }
 
-    /// Finds the selected claims that another deletion has with another volume. The nearest one may be that of an empty claim, which a
+    /// Finds the selected claims that another deletion has with another volume. The nearest one may be that of an empty
+    /// claim, which a
     /// controller had recreated.
     async fn mark_ambiguous(
         cluster: &impl Destination,
@@ -243,6 +278,7 @@ impl Deletions {
         Ok(())
     }
 
+    /// Records the related deletions that stay in the trash, and their claims that belong to a restored namespace.
     fn note_related(&mut self, related: &[&Entry], selection: &Selection) {
         let has_volume = |entry: &&&Entry| {
             entry.keys.iter().any(|key| key.resource == resources::PERSISTENT_VOLUMES)
@@ -256,9 +292,12 @@ impl Deletions {
                 claims.map(|key| Remainder::Claim { key: key.clone(), id: entry.id.clone() }),
             );
         }
-        self.remainders.extend((!related.is_empty()).then_some(Remainder::Related(related.len())));
+        if !related.is_empty() {
+            self.remainders.push(Remainder::Related(related.len()));
+        }
     }
 
+    /// Fetches the objects of those entries that have not been read yet.
     async fn read(
         &mut self,
         cluster: &impl Destination,

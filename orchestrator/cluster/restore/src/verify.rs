@@ -11,6 +11,7 @@ use crate::compare::{describe_obstacle, has_other_values};
 use crate::item::is_terminating;
 use crate::observe::Observation;
 use crate::select::volume_key;
+use crate::views::read_claim_ref;
 use crate::{Item, Objects, RestoreError, State, VolumePlan, addresses};
 
 /// Corrects the state of each item that another actor has removed or replaced meanwhile.
@@ -57,8 +58,8 @@ fn has_volume(item: &Item, claim: &Value, observed: &Observation) -> bool {
 /// Whether a Service has yet to get a load balancer address.
 pub(crate) fn awaits_address(item: &Item, observed: &Observation) -> bool {
     find_service(item, observed).is_some_and(|live| {
-        addresses::list_external(live).is_empty()
-            && !addresses::list_external(&item.original).is_empty()
+        addresses::list_load_balancer_ips(live).is_empty()
+            && !addresses::list_load_balancer_ips(&item.original).is_empty()
     })
 }
 
@@ -83,21 +84,24 @@ pub(crate) fn list_undone<'a>(
 ) -> Vec<&'a str> {
     let by_uid: BTreeMap<&str, &Item> =
         items.iter().map(|item| (item.mark.uid.as_str(), item)).collect();
-    let is_back = |saved: &Value| match (
-        by_uid.get(object::uid(saved)),
-        saved["spec"]["claimRef"]["uid"].as_str().and_then(|uid| by_uid.get(uid)),
-    ) {
-        // Only the trash has the status of an object that another actor has recreated.
-        (Some(item), _) => item.is_in_place() && !item.lacks_status,
-        (None, Some(claim)) => {
-            claim.state == State::Unchanged
-                || (claim.state == State::Restored && claim.volume != VolumePlan::None)
-        }
-        (None, None) => false,
-    };
+
     deletions
         .iter()
-        .filter(|(_, objects)| objects.values().all(is_back))
+        .filter(|(_, objects)| objects.values().all(|saved| is_restored(saved, &by_uid)))
         .map(|(id, _)| id.as_str())
         .collect()
+}
+
+/// Whether nothing of a saved object is left only in the trash. A PersistentVolume is restored with its claim.
+fn is_restored(saved: &Value, items_by_uid: &BTreeMap<&str, &Item>) -> bool {
+    if let Some(item) = items_by_uid.get(object::uid(saved)) {
+        // Only the trash has the status of an object that another actor has recreated.
+        return item.is_in_place() && !item.lacks_status;
+    }
+    let Some(claim) = read_claim_ref(saved).and_then(|reference| items_by_uid.get(reference.uid?))
+    else {
+        return false;
+    };
+    claim.state == State::Unchanged
+        || (claim.state == State::Restored && claim.volume != VolumePlan::None)
 }

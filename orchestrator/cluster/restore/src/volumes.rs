@@ -11,6 +11,7 @@ use crate::observe::Observation;
 use crate::origin::RESTORED_EMPTY;
 use crate::planted_bugs::{self, Bug};
 use crate::select::volume_key;
+use crate::views::{ClaimSpec, has_phase, read_claim_ref, read_view, read_volume_name};
 use crate::{Item, Mark, Options, Origin, RestoreError, Source, State, VolumePlan, rewrite};
 
 const KEEPS_FILES: &str = "its volume keeps the files that it has here";
@@ -58,27 +59,7 @@ impl VolumePlanner<'_> {
         if matches!(item.state, State::Failed(_)) {
             return;
         }
-        // The reservation has kept all pods away from a claim that was created under it.
-        let is_unused = self
-            .observed
-            .reservations
-            .get(&item.new_key())
-            .is_some_and(|replaced| replaced != object::uid(&live));
-        let has_original_volume = live["spec"]["volumeName"] == item.original["spec"]["volumeName"];
-        let can_continue = match item.volume {
-            _ if planted_bugs::active(Bug::OriginIsIgnored) => true,
-            VolumePlan::Copy
-                if has_mark && !is_unused && (!self.options.replace || has_original_volume) =>
-            {
-                item.volume = VolumePlan::Verify;
-                true
-            }
-            VolumePlan::Copy => is_unused,
-            _ if item.object["spec"]["volumeName"] == item.original["spec"]["volumeName"] => {
-                has_original_volume
-            }
-            _ => is_unused && !has_original_volume,
-        };
+        let can_continue = self.can_continue(item, &live, has_mark);
         item.state = if has_mark && can_continue && !is_empty {
             State::Created
         } else if planted_bugs::active(Bug::ExistingClaimIsAccepted) {
@@ -88,6 +69,32 @@ impl VolumePlanner<'_> {
         };
     }
 
+    /// Whether the restore can go on with `live`, the claim that has the item's name. If pods may have used the volume
+    /// of an earlier copy, changes the plan so that its files are only verified.
+    fn can_continue(&self, item: &mut Item, live: &Value, has_mark: bool) -> bool {
+        if planted_bugs::active(Bug::OriginIsIgnored) {
+            return true;
+        }
+        // The reservation has kept all pods away from a claim that was created under it.
+        let reservation = self.observed.reservations.get(&item.new_key());
+        let is_unused = reservation.is_some_and(|replaced_uid| replaced_uid != object::uid(live));
+        let original_volume = read_volume_name(&item.original);
+        let has_original_volume = read_volume_name(live) == original_volume;
+        let wants_original_volume = read_volume_name(&item.object) == original_volume;
+        match item.volume {
+            VolumePlan::Copy
+                if has_mark && !is_unused && (!self.options.replace || has_original_volume) =>
+            {
+                item.volume = VolumePlan::Verify;
+                true
+            }
+            VolumePlan::Copy => is_unused,
+            _ if wants_original_volume => has_original_volume,
+            _ => is_unused && !has_original_volume,
+        }
+    }
+
+    /// Adapts the claim to the source of its data, or fails the item if it has none.
     fn apply(&self, item: &mut Item, data: Result<VolumePlan, RestoreError>) {
         let claim = &mut item.object;
         match &data {
@@ -119,6 +126,7 @@ impl VolumePlanner<'_> {
         item.volume = data.unwrap_or(VolumePlan::None);
     }
 
+    /// Decides where the data of a claim comes from: a copy, its existing volume, or a volume that is created again.
     fn find_data(&self, item: &Item) -> Result<VolumePlan, RestoreError> {
         if is_unfinished_copy(&item.original) && object::name(&item.object) == item.key.name {
             return Err(RestoreError::UnfinishedCopy);
@@ -132,8 +140,8 @@ impl VolumePlanner<'_> {
         }
         let Some(saved) = self.saved else {
             // The claim of an unfinished restore names a volume that will never appear.
-            let was_waiting = item.original["status"]["phase"] == "Pending"
-                && Mark::read(&item.original).is_none();
+            let was_waiting =
+                has_phase(&item.original, "Pending") && Mark::read(&item.original).is_none();
             return if was_waiting { Ok(VolumePlan::None) } else { Err(RestoreError::NoData) };
         };
         if self.find_handle().is_some() {
@@ -145,34 +153,9 @@ impl VolumePlanner<'_> {
         }
         if let Some(volume) =
             self.observed.objects.get(&object::key_of(resources::PERSISTENT_VOLUMES, saved))
+            && self.can_rebind(item, volume)?
         {
-            let is_own = item
-                .live
-                .as_ref()
-                .is_some_and(|live| is_bound_to(volume, live) && !is_terminating(live));
-            let holder = &volume["spec"]["claimRef"];
-            let holder_key = ObjectKey::new(
-                resources::PERSISTENT_VOLUME_CLAIMS,
-                holder["namespace"].as_str().unwrap_or_default(),
-                holder["name"].as_str().unwrap_or_default(),
-            );
-            let is_held = self
-                .observed
-                .objects
-                .get(&holder_key)
-                .is_some_and(|claim| is_bound_to(volume, claim));
-            let is_released = holder.is_null()
-                || (is_bound_to(volume, &item.original)
-                    && (!is_held || holder_key == item.new_key()));
-            if is_own || (is_released && trash::is_retained(volume) && !is_terminating(volume)) {
-                return Ok(VolumePlan::Rebind(volume.clone()));
-            }
-            if !is_released {
-                return Err(RestoreError::VolumeTaken(format!(
-                    "{}/{}",
-                    holder_key.namespace, holder_key.name
-                )));
-            }
+            return Ok(VolumePlan::Rebind(volume.clone()));
         }
         match trash::find_storage(saved) {
             Some(storage) if is_trash => self.check_storage(item, &storage)?,
@@ -186,6 +169,29 @@ impl VolumePlanner<'_> {
         Ok(VolumePlan::Create(saved.clone()))
     }
 
+    /// Whether the item's claim can be bound to its existing PersistentVolume. Fails if another claim has that volume.
+    fn can_rebind(&self, item: &Item, volume: &Value) -> Result<bool, RestoreError> {
+        if item.live.as_ref().is_some_and(|live| is_bound_to(volume, live) && !is_terminating(live))
+        {
+            return Ok(true);
+        }
+        if let Some(claim_ref) = read_claim_ref(volume) {
+            let holder = claim_ref.to_key();
+            let is_held =
+                self.observed.objects.get(&holder).is_some_and(|claim| is_bound_to(volume, claim));
+            let is_released =
+                is_bound_to(volume, &item.original) && (!is_held || holder == item.new_key());
+            if !is_released {
+                return Err(RestoreError::VolumeTaken(format!(
+                    "{}/{}",
+                    holder.namespace, holder.name
+                )));
+            }
+        }
+        Ok(trash::is_retained(volume) && !is_terminating(volume))
+    }
+
+    /// Checks that the Allotment or ReplicatedVolume with this key still has the data of the item's deletion.
     fn check_storage(&self, item: &Item, key: &ObjectKey) -> Result<(), RestoreError> {
         let storage = self
             .observed
@@ -215,7 +221,8 @@ impl VolumePlanner<'_> {
     }
 }
 
-/// Completes the plan of a claim that had no volume. A volume that it has by now may have the files of an import's rehearsal.
+/// Completes the plan of a claim that had no volume. A volume that it has by now may have the files of an import's
+/// rehearsal.
 pub(crate) fn plan_unbound(item: &mut Item, options: &Options) {
     let is_bound = |live: &&Value| !is_terminating(live) && volume_key(&item.key, live).is_some();
     let Some(live) = item.live.as_ref().filter(is_bound) else { return };
@@ -243,7 +250,7 @@ fn request_new_volume(claim: &mut Value) {
         "/spec",
         &["volumeName", "selector", "dataSource", "dataSourceRef"],
     );
-    if claim["spec"]["storageClassName"] == "" {
+    if read_view::<ClaimSpec<'_>>(claim, &["spec"]).storage_class_name == Some("") {
         rewrite::remove_fields(claim, "/spec", &["storageClassName"]);
     }
 }

@@ -1,4 +1,5 @@
-//! What the pods of a workload use.
+//! The objects that the pods of a workload use. A workload is an object of any kind with a pod template, so it is read
+//! as JSON.
 
 use std::collections::BTreeSet;
 
@@ -7,6 +8,8 @@ use podium_types::object::{self, list_at};
 use podium_types::selector::LabelSelector;
 use podium_types::{ObjectKey, reservation};
 use serde_json::Value;
+
+use crate::views::{WorkloadStatus, read_view};
 
 /// Returns the JSON pointer of an object's pod template, which is the object itself for a pod.
 #[must_use]
@@ -51,10 +54,14 @@ pub fn find_replica(set: &Value, claim: &ObjectKey) -> Option<u64> {
     ordinal.checked_sub(read_first_ordinal(set))
 }
 
-/// Returns the claims that a StatefulSet has had: those of its pods, and those of its first replica, which are created with the set.
+/// Returns the claims that a StatefulSet has had: those of its pods, and those of its first replica, which are created
+/// with the set.
 pub(crate) fn list_created_claims(set: &Value) -> Vec<ObjectKey> {
     const REPLICAS_MAX: u64 = 10_000;
-    let created = set["status"]["replicas"].as_u64().unwrap_or_default().clamp(1, REPLICAS_MAX);
+    let created = read_view::<WorkloadStatus>(set, &["status"])
+        .replicas
+        .unwrap_or_default()
+        .clamp(1, REPLICAS_MAX);
     let count = set["spec"]["replicas"].as_u64().unwrap_or(1).min(created);
     let first = read_first_ordinal(set);
     let names = list_claim_prefixes(set)

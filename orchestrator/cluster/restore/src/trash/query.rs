@@ -68,6 +68,7 @@ impl Query {
             && self.until.is_none_or(|until| entry.time <= until)
     }
 
+    /// Lists the objects to take from an entry: its root if all of it is restored, or else each object in scope.
     fn list_roots(&self, entry: &Entry) -> Vec<ObjectKey> {
         // The parts of a release can be in any namespace.
         let is_in_scope = |key: &ObjectKey| {
@@ -86,7 +87,8 @@ impl Query {
         entry.keys.iter().filter(|key| is_in_scope(key)).cloned().collect()
     }
 
-    /// The latest deletion may be that of an empty claim which a controller had recreated, so an older one with data needs a choice.
+    /// Chooses the latest deletion of one object. Fails if an older one has data, because the latest may be that of an
+    /// empty claim which a controller had recreated.
     fn choose_latest<'a>(
         &self,
         entries: &[&'a Entry],
