@@ -1,5 +1,7 @@
 //! Rewrites the objects of a backup that refer to machines of the original cluster, so that they are valid in the
 //! restored cluster. It adds and removes nothing that counts against a ResourceQuota.
+//!
+//! Fields are read into structs, but objects are edited as JSON, so that they keep every other field.
 
 use std::collections::BTreeMap;
 
@@ -8,9 +10,11 @@ use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, REPAIR_REQUEST};
 use podium_types::kinds::podium::replicated_volume::FIRST_COPY;
-use podium_types::object::{self, at, str_at};
+use podium_types::object::{self, at};
 use podium_types::storage::SELECTED_NODE;
 use podium_types::time::print_time;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
 use super::FirstReplica;
@@ -28,6 +32,47 @@ pub struct ObjectRewriter<'a> {
     volumes: BTreeMap<&'a str, (&'a Volume, &'a str)>,
     taken: String,
     first_replica: FirstReplica,
+}
+
+/// The objects to store in place of one, or why its fields have the wrong type.
+type Rewritten = Result<Vec<Value>, serde_json::Error>;
+
+/// The status of a pod or an Allotment.
+#[derive(Default, Deserialize)]
+struct PhaseStatus {
+    phase: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct CsiSource {
+    driver: Option<String>,
+    volume_handle: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+struct AllotmentSpec {
+    nfs: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ReplicatedSpec {
+    claim: Option<String>,
+    made_for: Option<String>,
+    copies: Option<Vec<Replica>>,
+}
+
+#[derive(Deserialize)]
+struct Replica {
+    id: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct ReplicatedStatus {
+    in_sync: Option<Vec<u64>>,
+    epoch: Option<u64>,
 }
 
 /// The `spec.source` of a restored ReplicatedVolume. Even if no such snapshot exists, it keeps an empty replica from
@@ -71,10 +116,10 @@ impl<'a> ObjectRewriter<'a> {
         let Some(ObjectKey { resource, .. }) = ObjectKey::parse(&key) else {
             return Ok(vec![(key, value)]);
         };
-        let rewrite: fn(&Self, Value) -> Vec<Value> = if resource == resources::PODS {
+        let rewrite: fn(&Self, Value) -> Rewritten = if resource == resources::PODS {
             Self::rewrite_pod
         } else if resource == resources::PERSISTENT_VOLUME_CLAIMS {
-            |_, claim| rewrite_claim(claim)
+            |_, claim| Ok(vec![rewrite_claim(claim)])
         } else if resource == resources::PERSISTENT_VOLUMES {
             Self::rewrite_persistent_volume
         } else if resource == resources::ALLOTMENTS {
@@ -82,18 +127,17 @@ impl<'a> ObjectRewriter<'a> {
         } else if resource == resources::REPLICATED_VOLUMES {
             Self::rewrite_replicated_volume
         } else if resource == resources::BACKUP_PLANS {
-            |_, plan| rewrite_plan(plan)
+            |_, plan| Ok(vec![rewrite_plan(plan)])
         } else {
             return Ok(vec![(key, value)]);
         };
+        let invalid = || BackupError::Inconsistent(format!("{key} is not a valid object"));
         let original = match serde_json::from_slice::<Value>(&value) {
             Ok(object) if object["spec"].is_object() => object,
-            Ok(_) | Err(_) => {
-                return Err(BackupError::Inconsistent(format!("{key} is not a valid object")));
-            }
+            Ok(_) | Err(_) => return Err(invalid()),
         };
         let mut records = Records::new();
-        for object in rewrite(self, original) {
+        for object in rewrite(self, original).map_err(|_| invalid())? {
             // A ReplicatedVolume may come with a new Allotment.
             let key = if object["kind"] == "Allotment" {
                 object::key_of(resources::ALLOTMENTS, &object).storage_key()
@@ -107,9 +151,10 @@ impl<'a> ObjectRewriter<'a> {
 
     /// Resets a non-terminal pod to Pending. Unlike recreating the pod, this needs no admission webhook and also
     /// restores bare pods. DaemonSet pods are deleted, because they are tied to their node.
-    fn rewrite_pod(&self, mut pod: Value) -> Vec<Value> {
-        if matches!(str_at(&pod, &["status", "phase"]), Some("Succeeded" | "Failed")) {
-            return vec![pod];
+    fn rewrite_pod(&self, mut pod: Value) -> Rewritten {
+        let status: PhaseStatus = read_field(&pod, &["status"])?;
+        if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
+            return Ok(vec![pod]);
         }
         let is_daemon = object::controller_of(&pod).is_some_and(|owner| owner.kind == "DaemonSet");
         if is_daemon && object::deletion_timestamp(&pod).is_none() {
@@ -120,13 +165,14 @@ impl<'a> ObjectRewriter<'a> {
         let status = object::child_mut(object::map_of(&mut pod), "status");
         status.retain(|field, _| field == "qosClass");
         status.insert("phase".to_owned(), json!("Pending"));
-        vec![pod]
+        Ok(vec![pod])
     }
 
-    fn rewrite_persistent_volume(&self, mut volume: Value) -> Vec<Value> {
-        let csi = at(&volume, &["spec", "csi"]);
-        if csi["driver"] == LOCAL_DRIVER
-            && let Some(handle) = str_at(csi, &["volumeHandle"])
+    /// Points the node affinity of a local volume at its target machine.
+    fn rewrite_persistent_volume(&self, mut volume: Value) -> Rewritten {
+        let csi: CsiSource = read_field(&volume, &["spec", "csi"])?;
+        if csi.driver.as_deref() == Some(LOCAL_DRIVER)
+            && let Some(handle) = csi.volume_handle.as_deref()
             && let Some((_, machine)) = self.volumes.get(handle)
         {
             let on_machine =
@@ -134,18 +180,19 @@ impl<'a> ObjectRewriter<'a> {
             volume["spec"]["nodeAffinity"] =
                 json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [on_machine]}]}});
         }
-        vec![volume]
+        Ok(vec![volume])
     }
 
     /// Rewrites an Allotment (a volume's storage allocation). An unprovisioned one is dropped, and its owner recreates
     /// it. One without data in the backup is marked Lost, never recreated empty.
-    fn rewrite_allotment(&self, mut allotment: Value) -> Vec<Value> {
-        let phase = str_at(&allotment, &["status", "phase"]);
+    fn rewrite_allotment(&self, mut allotment: Value) -> Rewritten {
+        let spec: AllotmentSpec = read_field(&allotment, &["spec"])?;
+        let status: PhaseStatus = read_field(&allotment, &["status"])?;
         let is_backup_snapshot = object::label(&allotment, crate::wire::LABEL).is_some();
-        if allotment["spec"]["nfs"].is_object() {
-            return vec![allotment];
-        } else if is_backup_snapshot || !matches!(phase, Some("Ready" | "Lost")) {
-            return Vec::new();
+        if spec.nfs.is_some() {
+            return Ok(vec![allotment]);
+        } else if is_backup_snapshot || !matches!(status.phase.as_deref(), Some("Ready" | "Lost")) {
+            return Ok(Vec::new());
         }
         match self.volumes.get(object::name(&allotment)) {
             Some((volume, machine)) => {
@@ -157,17 +204,17 @@ impl<'a> ObjectRewriter<'a> {
                 allotment["status"]["message"] = json!(LOST);
             }
         }
-        vec![allotment]
+        Ok(vec![allotment])
     }
 
     /// Restores a replicated volume with one replica.
-    fn rewrite_replicated_volume(&self, mut record: Value) -> Vec<Value> {
+    fn rewrite_replicated_volume(&self, mut record: Value) -> Rewritten {
         remove_fields(&mut record["spec"], &["snapshot", "acceptedLoss"]);
         let Some(&(volume, machine)) = self.volumes.get(object::name(&record)) else {
             return mark_replicas_lost(record);
         };
         let uid = object::uid(&record).to_owned();
-        let claim = str_at(&record, &["spec", "claim"]).unwrap_or_default();
+        let claim = read_field::<ReplicatedSpec>(&record, &["spec"])?.claim.unwrap_or_default();
         let Volume { handle, bytes, block, disk, .. } = volume;
         let name = name_source(handle);
         let mut replica = json!({"id": FIRST_COPY, "nodeName": machine});
@@ -189,8 +236,8 @@ impl<'a> ObjectRewriter<'a> {
         record["spec"]["source"] = json!(name);
         reset_status(&mut record, json!({}));
         match self.first_replica {
-            FirstReplica::Written => vec![record],
-            FirstReplica::Cloned => vec![source, record],
+            FirstReplica::Written => Ok(vec![record]),
+            FirstReplica::Cloned => Ok(vec![source, record]),
         }
     }
 }
@@ -207,37 +254,46 @@ fn reset_status(storage: &mut Value, mut status: Value) {
 
 /// Marks all replicas of a volume Lost, so that none is recreated under its old ID. The epoch becomes non-zero, which
 /// keeps new replicas from counting as in sync.
-fn mark_replicas_lost(mut record: Value) -> Vec<Value> {
-    if object::list_at(&record, &["status", "inSync"]).is_empty()
-        && !record["spec"]["madeFor"].is_null()
-    {
-        return Vec::new();
+fn mark_replicas_lost(mut record: Value) -> Rewritten {
+    let spec: ReplicatedSpec = read_field(&record, &["spec"])?;
+    let status: ReplicatedStatus = read_field(&record, &["status"])?;
+    if status.in_sync.unwrap_or_default().is_empty() && spec.made_for.is_some() {
+        return Ok(Vec::new());
     }
-    let lost = |copy: &Value| json!({"id": copy["id"], "phase": "Lost", "message": LOST});
-    let copies: Vec<Value> =
-        object::list_at(&record, &["spec", "copies"]).iter().map(lost).collect();
-    let epoch = object::i64_at(&record, &["status", "epoch"]).unwrap_or_default().saturating_add(1);
+    let replicas = spec.copies.iter().flatten();
+    let copies: Vec<Value> = replicas
+        .map(|replica| json!({"id": replica.id, "phase": "Lost", "message": LOST}))
+        .collect();
+    let epoch = status.epoch.unwrap_or_default().saturating_add(1);
     let status = &mut record["status"];
     remove_fields(status, &["writer", "open", "serving"]);
     status["copies"] = json!(copies);
     status["epoch"] = json!(epoch);
-    vec![record]
+    Ok(vec![record])
 }
 
 /// Clears the PVC's selected node, which no longer exists, and cancels its deletion. Only a running pod kept a
 /// Terminating claim, and the backup has no trash, so the restored volume would be erased at once.
-fn rewrite_claim(mut claim: Value) -> Vec<Value> {
+fn rewrite_claim(mut claim: Value) -> Value {
     remove_fields(&mut claim["metadata"], &["deletionTimestamp", "deletionGracePeriodSeconds"]);
     object::set_annotation(&mut claim, SELECTED_NODE, None);
-    vec![claim]
+    claim
 }
 
 /// Suspends the BackupPlan. The original cluster may still run, and two clusters under one bucket prefix would prune
 /// each other's chunks.
-fn rewrite_plan(mut plan: Value) -> Vec<Value> {
+fn rewrite_plan(mut plan: Value) -> Value {
     plan["spec"]["suspend"] = json!(true);
     plan["status"] = json!({});
-    vec![plan]
+    plan
+}
+
+/// Reads the field at `path`, or the default if it is absent or null.
+fn read_field<T: DeserializeOwned + Default>(
+    object: &Value,
+    path: &[&str],
+) -> Result<T, serde_json::Error> {
+    Ok(Option::deserialize(at(object, path))?.unwrap_or_default())
 }
 
 fn remove_fields(object: &mut Value, fields: &[&str]) {

@@ -115,3 +115,18 @@ fn deletion_of_a_claim_in_use_is_cancelled() {
         None
     );
 }
+
+#[test]
+fn rewritten_objects_keep_unknown_fields_and_tolerate_nulls() {
+    for (resource, name) in [
+        (resources::PODS, "a"),
+        (resources::PERSISTENT_VOLUMES, "a"),
+        (resources::ALLOTMENTS, "local"),
+        (resources::REPLICATED_VOLUMES, "mirrored"),
+        (resources::REPLICATED_VOLUMES, "other"),
+    ] {
+        let spec = json!({"future": [1], "csi": null, "nfs": null, "copies": null, "claim": null});
+        let before = json!({"spec": spec, "status": {"phase": "Ready", "inSync": null}});
+        assert_eq!(moved(resource, name, before).pop().unwrap()["spec"]["future"], json!([1]));
+    }
+}
