@@ -1,10 +1,17 @@
-//! Cached views of the storage kinds (PVC, PV, StorageClass, VolumeAttachment and the CSI objects), and the rules for matching them.
+//! Cached views of the storage kinds (PVC, PV, StorageClass, VolumeAttachment and the CSI objects), and the rules for
+//! matching them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use podium_types::k8s::api::core::v1::{Node, NodeSelectorRequirement, NodeSelectorTerm};
+use podium_types::k8s::api::core::v1::{
+    CSIPersistentVolumeSource, Node, NodeSelectorRequirement, NodeSelectorTerm, ObjectReference,
+    TopologySelectorTerm, VolumeNodeAffinity,
+};
+use podium_types::k8s::api::storage::v1::{
+    CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
+};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use podium_types::kind::resources;
 use podium_types::object::{self, at, list_at, str_at};
@@ -23,7 +30,8 @@ use crate::selector::{Labels, selects};
 
 /// PVC annotation with the last selected node and the time. It remains after a provisioner clears the selection.
 const TRIED: &str = "podium.dev/last-selected-node";
-/// Minimum interval between node selections for one PVC, which prevents a hot loop with a provisioner that rejects every node.
+/// Minimum interval between node selections for one PVC, which prevents a hot loop with a provisioner that rejects
+/// every node.
 const PAUSE: Duration = Duration::from_secs(3);
 
 /// The identity and revision of a view's object.
@@ -202,6 +210,16 @@ views! {
 
 type DecodeResult<T> = Result<T, serde_json::Error>;
 
+/// The fields of a PersistentVolume's spec that [`VolumeProperties`] does not cover.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct VolumeSpec {
+    claim_ref: Option<ObjectReference>,
+    csi: Option<CSIPersistentVolumeSource>,
+    node_affinity: Option<VolumeNodeAffinity>,
+    persistent_volume_reclaim_policy: Option<String>,
+}
+
 impl ObjectIdentity {
     fn read(key: &Arc<ObjectKey>, revision: u64, object: &Value) -> Self {
         let terminating = object::deletion_timestamp(object).is_some();
@@ -223,7 +241,7 @@ impl VolumeProperties {
         Self {
             class: storage::class_of(object).to_owned(),
             size,
-            modes: known.filter(|mode| modes.iter().any(|it| it == mode)).collect(),
+            modes: known.filter(|mode| modes.iter().any(|listed| listed == mode)).collect(),
             is_block: storage::is_block(object),
             attributes_class: text(object, &["spec", "volumeAttributesClassName"]),
         }
@@ -232,8 +250,8 @@ impl VolumeProperties {
 
 impl Claim {
     fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
-        let noted = |key| object::annotation(object, key).map(str::to_owned);
-        let tried = object::annotation(object, TRIED).and_then(|it| it.split_once(' '));
+        let annotation = |key| object::annotation(object, key).map(str::to_owned);
+        let tried = object::annotation(object, TRIED).and_then(|value| value.split_once(' '));
         let shape = VolumeProperties::read(object, storage::requested(object));
         let attributes_classes = [
             shape.attributes_class.clone(),
@@ -247,17 +265,17 @@ impl Claim {
             selector: Deserialize::deserialize(at(object, &["spec", "selector"]))?,
             source: ["dataSourceRef", "dataSource"]
                 .iter()
-                .find_map(|it| object["spec"].get(it))
+                .find_map(|field| at(object, &["spec"]).get(field))
                 .cloned(),
             conditions: list_at(object, &["status", "conditions"]).to_vec(),
             volume: text(object, &["spec", "volumeName"]),
             owner: object::controller_of(object).map(|owner| owner.uid.to_owned()),
             provisioning: Provisioning {
-                provisioner: noted(storage::PROVISIONER),
-                node: noted(storage::SELECTED_NODE).filter(|node| !node.is_empty()),
+                provisioner: annotation(storage::PROVISIONER),
+                node: annotation(storage::SELECTED_NODE).filter(|node| !node.is_empty()),
                 tried: tried.and_then(|(node, when)| Some((node.to_owned(), parse_time(when)?))),
             },
-            completed: noted(storage::BIND_COMPLETED).is_some(),
+            completed: annotation(storage::BIND_COMPLETED).is_some(),
             phase: text(object, &["status", "phase"]).unwrap_or_default(),
             attributes_classes: attributes_classes.into_iter().flatten().collect(),
             capacity: quantity::of(at(object, &["status", "capacity", "storage"]))
@@ -272,8 +290,9 @@ impl Claim {
 
     /// The step that requests provisioning for a node.
     pub(crate) fn select(&self, node: &str, now: Now) -> Step {
-        let notes = json!({storage::SELECTED_NODE: node, TRIED: format!("{node} {}", now.time())});
-        self.head.patch(None, json!({"metadata": {"annotations": notes}}))
+        let annotations =
+            json!({storage::SELECTED_NODE: node, TRIED: format!("{node} {}", now.time())});
+        self.head.patch(None, json!({"metadata": {"annotations": annotations}}))
     }
 
     /// The time until a node may be selected again.
@@ -297,9 +316,11 @@ impl Claim {
 
     /// A suitable PV reserved for this unbound PVC, preferring one that references it by UID.
     pub(crate) fn reserved<'a>(&self, cache: &'a Cache) -> Option<&'a Volume> {
-        let kept = cache.linked::<Volume>(&IndexKey::ReservedFor((*self.head.key).clone()));
-        let kept = kept.filter(|volume| volume.is_bound_to(self) || volume.is_prebound_to(self));
-        kept.filter(|volume| volume.mismatch(self).is_none())
+        let reserved = cache.linked::<Volume>(&IndexKey::ReservedFor((*self.head.key).clone()));
+        let reserved =
+            reserved.filter(|volume| volume.is_bound_to(self) || volume.is_prebound_to(self));
+        reserved
+            .filter(|volume| volume.mismatch(self).is_none())
             .min_by_key(|volume| !volume.is_bound_to(self))
     }
 
@@ -310,7 +331,7 @@ impl Claim {
         };
         let free = cache.linked::<Volume>(&IndexKey::Free(self.shape.class.clone()));
         let mut offers: Vec<_> =
-            free.filter(|it| it.mismatch(self).is_none()).filter(is_selected).collect();
+            free.filter(|volume| volume.mismatch(self).is_none()).filter(is_selected).collect();
         offers.sort_by_key(|volume| (volume.shape.size, volume.shape.modes.len()));
         offers
     }
@@ -318,26 +339,28 @@ impl Claim {
 
 impl Volume {
     fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
-        let (spec, noted) = (&object["spec"], |key| object::annotation(object, key).is_some());
-        let claim_ref = text(spec, &["claimRef", "name"]).map(|name| {
-            let namespace = str_at(spec, &["claimRef", "namespace"]).unwrap_or_default();
-            (claim_key(namespace, &name), text(spec, &["claimRef", "uid"]))
+        let spec = Option::<VolumeSpec>::deserialize(at(object, &["spec"]))?.unwrap_or_default();
+        let reference = spec.claim_ref.unwrap_or_default();
+        let claim_ref = non_empty(reference.name).map(|name| {
+            (claim_key(&reference.namespace.unwrap_or_default(), &name), non_empty(reference.uid))
         });
-        let places = at(spec, &["nodeAffinity", "required", "nodeSelectorTerms"]);
+        let csi = spec.csi.filter(|csi| !csi.driver.is_empty() && !csi.volume_handle.is_empty());
+        let node_selector =
+            spec.node_affinity.and_then(|affinity| affinity.required).unwrap_or_default();
         Ok(Self {
             head,
             shape: VolumeProperties::read(object, storage::capacity(object)),
             labels: object::labels(object)
-                .map(|(key, it)| (key.to_owned(), it.to_owned()))
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .collect(),
             claim_ref,
             is_on_hold: podium_types::restore_hold::is_held(object),
-            bound_by_controller: noted(storage::BOUND_BY_CONTROLLER),
-            was_provisioned: noted(storage::PROVISIONED_BY),
-            is_deleted_after: spec["persistentVolumeReclaimPolicy"] == "Delete",
-            csi: text(spec, &["csi", "driver"]).zip(text(spec, &["csi", "volumeHandle"])),
+            bound_by_controller: object::annotation(object, storage::BOUND_BY_CONTROLLER).is_some(),
+            was_provisioned: object::annotation(object, storage::PROVISIONED_BY).is_some(),
+            is_deleted_after: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
+            csi: csi.map(|csi| (csi.driver, csi.volume_handle)),
             unique_name: storage::unique_name(object),
-            places: Option::<Vec<_>>::deserialize(places)?.unwrap_or_default(),
+            places: node_selector.node_selector_terms,
             phase: text(object, &["status", "phase"]).unwrap_or_default(),
         })
     }
@@ -360,25 +383,23 @@ impl Volume {
 
     /// The reason why the PV cannot satisfy a PVC. The class is not checked for a pre-bound PV.
     pub(crate) fn mismatch(&self, claim: &Claim) -> Option<&'static str> {
-        let (has, wants) = (&self.shape, &claim.shape);
-        let against = [
-            (self.head.terminating && !self.is_bound_to(claim), "it is being deleted"),
-            (has.size < wants.size, "it is too small"),
-            (
-                self.claim_ref.is_none() && has.class != wants.class,
-                "its storageClassName does not match",
-            ),
-            (has.is_block != wants.is_block, "its volumeMode does not match"),
-            (
-                !wants.modes.iter().all(|it| has.modes.contains(it)),
-                "it lacks one of the accessModes",
-            ),
-            (
-                has.attributes_class != wants.attributes_class,
-                "its volumeAttributesClassName does not match",
-            ),
-        ];
-        against.into_iter().find_map(|(holds, why)| holds.then_some(why))
+        let offered = &self.shape;
+        let requested = &claim.shape;
+        if self.head.terminating && !self.is_bound_to(claim) {
+            Some("it is being deleted")
+        } else if offered.size < requested.size {
+            Some("it is too small")
+        } else if self.claim_ref.is_none() && offered.class != requested.class {
+            Some("its storageClassName does not match")
+        } else if offered.is_block != requested.is_block {
+            Some("its volumeMode does not match")
+        } else if !requested.modes.iter().all(|mode| offered.modes.contains(mode)) {
+            Some("it lacks one of the accessModes")
+        } else if offered.attributes_class != requested.attributes_class {
+            Some("its volumeAttributesClassName does not match")
+        } else {
+            None
+        }
     }
 
     /// Whether several nodes may attach the PV for a PVC (ReadWriteMany or ReadOnlyMany).
@@ -408,33 +429,31 @@ impl Volume {
     }
 }
 
-#[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
 impl Class {
     fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
-        let requirement = |it: &Value| NodeSelectorRequirement {
-            key: text(it, &["key"]).unwrap_or_default(),
-            operator: "In".to_owned(),
-            values: Deserialize::deserialize(&it["values"]).ok(),
-        };
-        let term = |it: &Value| NodeSelectorTerm {
-            match_expressions: Some(
-                list_at(it, &["matchLabelExpressions"]).iter().map(requirement).collect(),
-            ),
-            match_fields: None,
-        };
+        let class = StorageClass::deserialize(object)?;
+        let is_dynamic =
+            !class.provisioner.is_empty() && class.provisioner != storage::NO_PROVISIONER;
         Ok(Self {
             name: object::name(object).to_owned(),
-            provisioner: text(object, &["provisioner"]).filter(|it| it != storage::NO_PROVISIONER),
+            provisioner: is_dynamic.then_some(class.provisioner),
             terms: ClassParameters {
-                parameters: Deserialize::deserialize(&object["parameters"]).unwrap_or_default(),
-                mount_options: Deserialize::deserialize(&object["mountOptions"])
-                    .unwrap_or_default(),
-                retains: object["reclaimPolicy"] == "Retain",
+                parameters: class.parameters.unwrap_or_default(),
+                mount_options: class.mount_options.unwrap_or_default(),
+                retains: class.reclaim_policy.as_deref() == Some("Retain"),
             },
-            waits: object["volumeBindingMode"] == "WaitForFirstConsumer",
-            default_since: object::creation_timestamp(object)
-                .filter(|_| storage::is_default(object)),
-            places: list_at(object, &["allowedTopologies"]).iter().map(term).collect(),
+            waits: class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"),
+            default_since: if storage::is_default(object) {
+                object::creation_timestamp(object)
+            } else {
+                None
+            },
+            places: class
+                .allowed_topologies
+                .into_iter()
+                .flatten()
+                .map(to_node_selector_term)
+                .collect(),
         })
     }
 
@@ -443,58 +462,59 @@ impl Class {
     }
 }
 
-#[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
 impl Attachment {
     fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
+        let VolumeAttachment { spec, status, .. } = VolumeAttachment::deserialize(object)?;
+        let status = status.unwrap_or_default();
         Ok(Self {
             head,
-            volume: text(object, &["spec", "source", "persistentVolumeName"]).unwrap_or_default(),
-            node: text(object, &["spec", "nodeName"]).unwrap_or_default(),
-            is_attached: object::bool_at(object, &["status", "attached"]),
-            error: text(object, &["status", "attachError", "message"]),
+            volume: spec.source.persistent_volume_name.unwrap_or_default(),
+            node: spec.node_name,
+            is_attached: status.attached,
+            error: status.attach_error.and_then(|error| non_empty(error.message)),
         })
     }
 
-    /// The attachment's PV, if the attachment has the name that the attach/detach controller generates. Other attachments are left to their
-    /// creators.
+    /// The attachment's PV, if the attachment has the name that the attach/detach controller generates. Other
+    /// attachments are left to their creators.
     pub(crate) fn of_cluster<'a>(&self, cache: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = cache.named::<Volume>("", &self.volume)?;
         (volume.attachment_name(&self.node)? == self.head.key.name).then_some(volume)
     }
 }
 
-#[allow(clippy::unnecessary_wraps, reason = "all views are read alike")]
 impl Driver {
     fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
+        let spec = CSIDriver::deserialize(object)?.spec;
         Ok(Self {
             attaches: storage::needs_attachment(Some(object)),
-            publishes_capacity: object::bool_at(object, &["spec", "storageCapacity"]),
-            required_on_node: object::bool_at(object, &["spec", "preventPodSchedulingIfMissing"]),
+            publishes_capacity: spec.storage_capacity == Some(true),
+            required_on_node: spec.prevent_pod_scheduling_if_missing == Some(true),
         })
     }
 }
 
 impl NodeDrivers {
     fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
-        let driver = |it: &Value| -> DecodeResult<_> {
-            let most = Deserialize::deserialize(&it["allocatable"]["count"])?;
-            Ok((text(it, &["name"]).unwrap_or_default(), most))
-        };
-        list_at(object, &["spec", "drivers"])
-            .iter()
-            .map(driver)
-            .collect::<DecodeResult<_>>()
-            .map(Self)
+        let mut drivers = Vec::new();
+        for driver in CSINode::deserialize(object)?.spec.drivers {
+            let count = driver.allocatable.and_then(|allocatable| allocatable.count);
+            let volumes_max =
+                count.map(usize::try_from).transpose().map_err(serde::de::Error::custom)?;
+            drivers.push((driver.name, volumes_max));
+        }
+        Ok(Self(drivers))
     }
 }
 
 impl Capacity {
     fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
+        let capacity = CSIStorageCapacity::deserialize(object)?;
         Ok(Self {
-            class: text(object, &["storageClassName"]).unwrap_or_default(),
-            nodes: Deserialize::deserialize(&object["nodeTopology"])?,
-            free: quantity::of(&object["capacity"]),
-            largest: quantity::of(&object["maximumVolumeSize"]),
+            class: capacity.storage_class_name,
+            nodes: capacity.node_topology,
+            free: capacity.capacity.and_then(|size| Quantity::parse(&size.0).ok()),
+            largest: capacity.maximum_volume_size.and_then(|size| Quantity::parse(&size.0).ok()),
         })
     }
 
@@ -503,8 +523,24 @@ impl Capacity {
     }
 }
 
-fn is_among(places: &[NodeSelectorTerm], node: &Node) -> bool {
-    places.is_empty() || places.iter().any(|term| node_affinity::matches(term, node))
+fn to_node_selector_term(topology: TopologySelectorTerm) -> NodeSelectorTerm {
+    let requirements = topology.match_label_expressions.into_iter().flatten().map(|expression| {
+        NodeSelectorRequirement {
+            key: expression.key,
+            operator: "In".to_owned(),
+            values: Some(expression.values),
+        }
+    });
+    NodeSelectorTerm { match_expressions: Some(requirements.collect()), match_fields: None }
+}
+
+/// Whether a node matches one of the terms. An empty list matches all nodes.
+fn is_among(terms: &[NodeSelectorTerm], node: &Node) -> bool {
+    terms.is_empty() || terms.iter().any(|term| node_affinity::matches(term, node))
+}
+
+fn non_empty(text: Option<String>) -> Option<String> {
+    text.filter(|text| !text.is_empty())
 }
 
 /// The string at `path`, if present and non-empty.

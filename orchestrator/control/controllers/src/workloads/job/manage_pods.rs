@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use podium_types::k8s::api::core::v1::{EnvVar, PodTemplateSpec};
 use podium_types::kinds::core::pod::DISRUPTED;
-use podium_types::object::{add_finalizer, list_at};
-use serde_json::{Value, json};
+use podium_types::object::{add_finalizer, set_annotation};
+use serde_json::json;
 
 use super::JobSync;
 use super::failure_policy::{INDEX, JobPod, Outcome, indexes};
@@ -22,26 +23,39 @@ use crate::workload::pods::{BURST, burst_of};
 const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
+const INDEX_FAILURE_COUNT: &str = "batch.kubernetes.io/job-index-failure-count";
+
+/// The failures from which a backoff is computed.
+#[derive(Clone, Copy)]
+struct Failures {
+    count: u32,
+    latest: Timestamp,
+}
 
 impl JobSync<'_> {
     /// Creates or deletes pods until an unfinished Job has the desired number.
-    pub(super) fn manage_pods(&self, ledger: &PodTracker<'_>, plan: &mut Plan) {
-        let wanted = self.wanted(ledger);
+    pub(super) fn manage_pods(&self, tracker: &PodTracker<'_>, plan: &mut Plan) {
+        let desired = self.count_desired(tracker);
         let mut active: Vec<&JobPod<'_>> = self.active().collect();
         active.sort_by_cached_key(|worker| Reverse(DeletionRank::of(worker.pod, None)));
-        let (mut kept, mut taken) = (0, BTreeSet::new());
+        let mut kept = 0;
+        let mut seen_indexes = BTreeSet::new();
         for JobPod { pod, index, .. } in active {
-            let has_work = indexes(self.spec).is_none() || index.is_some_and(|it| taken.insert(it));
-            if has_work && kept < wanted {
+            // In an Indexed Job, only the first pod of each index has work.
+            let has_work = indexes(self.spec).is_none()
+                || index.is_some_and(|index| seen_indexes.insert(index));
+            if has_work && kept < desired {
                 kept += 1;
-                plan.steps.extend((!is_tracked(pod)).then(|| track(pod, true)));
+                if !is_tracked(pod) {
+                    plan.steps.push(track(pod, true));
+                }
             } else if plan.steps.len() < BURST {
                 self.delete_uncounted(pod, plan);
             }
         }
-        let busy = self.workers.iter().filter(|worker| worker.outcome.is_none()).count();
-        if busy < wanted {
-            self.create_pods(wanted - busy, ledger, plan);
+        let unfinished = self.workers.iter().filter(|worker| worker.outcome.is_none()).count();
+        if unfinished < desired {
+            self.create_pods(desired - unfinished, tracker, plan);
         }
     }
 
@@ -52,11 +66,12 @@ impl JobSync<'_> {
         }
     }
 
-    fn wanted(&self, ledger: &PodTracker<'_>) -> usize {
-        let succeeded = ledger.succeeded(self.spec);
+    /// Returns how many pods should be running.
+    fn count_desired(&self, tracker: &PodTracker<'_>) -> usize {
+        let succeeded = tracker.succeeded(self.spec);
         let needed = match self.spec.completions {
             _ if self.is_suspended() => 0,
-            all @ Some(_) => size(all).saturating_sub(succeeded),
+            completions @ Some(_) => size(completions).saturating_sub(succeeded),
             None if succeeded > 0 => self.active().count(),
             None => usize::MAX,
         };
@@ -65,101 +80,122 @@ impl JobSync<'_> {
 
     /// Deletes a pod without counting it as succeeded or failed.
     fn delete_uncounted(&self, pod: &Pod, plan: &mut Plan) {
-        plan.steps.extend(is_tracked(pod).then(|| track(pod, false)));
+        if is_tracked(pod) {
+            plan.steps.push(track(pod, false));
+        }
         self.workload.delete(pod, plan);
     }
 
-    fn create_pods(&self, count: usize, ledger: &PodTracker<'_>, plan: &mut Plan) {
-        let has_own_tries = self.spec.backoff_limit_per_index.is_some();
-        if !has_own_tries && self.is_backing_off(self.failures_in_a_row(), plan) {
+    /// Creates up to `count` pods, unless a backoff is active.
+    fn create_pods(&self, count: usize, tracker: &PodTracker<'_>, plan: &mut Plan) {
+        let backs_off_per_index = self.spec.backoff_limit_per_index.is_some();
+        if !backs_off_per_index && self.is_backing_off(self.find_consecutive_failures(), plan) {
             return;
         }
-        if self.workers.iter().any(|worker| self.delays_replacement(worker, ledger, plan)) {
+        if self.workers.iter().any(|worker| self.delays_replacement(worker, tracker, plan)) {
             return;
         }
         let mut template = json!(self.spec.template);
         add_finalizer(&mut template, TRACKING);
         let count = count.min(burst_of(&template));
-        let (workload, job) = (self.workload, &self.workload.object.key.name);
-        let pods = workload.fingerprint(self.cache);
-        let Some(end) = indexes(self.spec) else {
-            let names = workload.fresh_names(self.cache, job, pods).take(count);
-            return names.for_each(|name| workload.create(&template, &name, plan));
+        let workload = self.workload;
+        let job_name = &workload.object.key.name;
+        let name_seed = workload.fingerprint(self.cache);
+        let Some(index_count) = indexes(self.spec) else {
+            for name in workload.fresh_names(self.cache, job_name, name_seed).take(count) {
+                workload.create(&template, &name, plan);
+            }
+            return;
         };
-        let mut taken = ledger.completed.union(&ledger.failed_indexes);
-        let busy = self.workers.iter().filter(|worker| worker.outcome.is_none());
-        busy.filter_map(|worker| worker.index).for_each(|index| taken.insert(index));
-        let past = |index| ledger.latest.get(&index).map(|it| (it.failures(), it.ended()));
-        let due = taken.missing(end).filter(|index| !self.is_backing_off(past(*index), plan));
+        let mut taken = tracker.completed.union(&tracker.failed_indexes);
+        let unfinished = self.workers.iter().filter(|worker| worker.outcome.is_none());
+        unfinished.filter_map(|worker| worker.index).for_each(|index| taken.insert(index));
+        let due = taken
+            .missing(index_count)
+            .filter(|index| !self.is_backing_off(find_failures(tracker, *index), plan));
         for index in due.take(count).collect::<Vec<_>>() {
-            let host = format!("{job}-{index}");
-            let mut template = with_index(template.clone(), index, &host);
-            if has_own_tries {
-                let failures = past(index).map_or(0, |(failures, _)| failures).to_string();
-                template["metadata"]["annotations"]["batch.kubernetes.io/job-index-failure-count"] =
-                    json!(failures);
+            let hostname = format!("{job_name}-{index}");
+            let mut template = json!(add_index(self.spec.template.clone(), index, &hostname));
+            add_finalizer(&mut template, TRACKING);
+            if backs_off_per_index {
+                let failures = find_failures(tracker, index).map_or(0, |failures| failures.count);
+                set_annotation(&mut template, INDEX_FAILURE_COUNT, Some(&failures.to_string()));
             }
             // Truncating a long name may cut off the index.
-            let name =
-                workload.fresh_names(self.cache, &host, pods.wrapping_add(index.into())).next();
+            let name = workload
+                .fresh_names(self.cache, &hostname, name_seed.wrapping_add(index.into()))
+                .next();
             workload.create(&template, &name.unwrap_or_default(), plan);
         }
     }
 
-    /// Whether this pod was evicted from the node that the template's `nodeName` names, and its replacement, which would be evicted too,
-    /// must still wait. The pod is kept during the delay as the only record of the eviction time.
+    /// Whether this pod was evicted from the node that the template's `nodeName` names, and its replacement, which
+    /// would be evicted too, must still wait. The pod is kept during the delay as the only record of the eviction time.
     pub(super) fn delays_replacement(
         &self,
         worker: &JobPod<'_>,
-        ledger: &PodTracker<'_>,
+        tracker: &PodTracker<'_>,
         plan: &mut Plan,
     ) -> bool {
         let node = self.spec.template.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
-        let (pod, failures) = (worker.pod, u32::try_from(ledger.failed()).unwrap_or(u32::MAX));
+        let pod = worker.pod;
+        let count = u32::try_from(tracker.failed()).unwrap_or(u32::MAX);
         node.is_some_and(|node| !node.is_empty())
             && self.spec.backoff_limit_per_index.is_none()
             && pod.terminating()
             && is_tracked(pod)
-            && worker.outcome.as_ref().is_some_and(|it| *it != Outcome::Success)
-            && pod.conditions().iter().any(|it| it.type_ == DISRUPTED)
-            && self.is_backing_off(Some((failures, worker.ended())), plan)
+            && worker.outcome.as_ref().is_some_and(|outcome| *outcome != Outcome::Success)
+            && pod.conditions().iter().any(|condition| condition.type_ == DISRUPTED)
+            && self.is_backing_off(Some(Failures { count, latest: worker.ended() }), plan)
     }
 
-    /// The number of failures since the last success, and the time of the latest. Deleted pods are excluded.
-    fn failures_in_a_row(&self) -> Option<(u32, Timestamp)> {
+    /// Returns the failures since the last success. Deleted pods are excluded.
+    fn find_consecutive_failures(&self) -> Option<Failures> {
         let finished =
-            || self.workers.iter().filter(|it| it.pod.finished() && !it.pod.terminating());
-        let good = finished().filter(|it| it.outcome == Some(Outcome::Success));
-        let since = good.map(JobPod::ended).max();
-        let ends = || finished().map(JobPod::ended).filter(|ended| Some(*ended) > since);
-        Some((u32::try_from(ends().count()).unwrap_or(u32::MAX), ends().max()?))
+            self.workers.iter().filter(|worker| worker.pod.finished() && !worker.pod.terminating());
+        let succeeded = finished.clone().filter(|worker| worker.outcome == Some(Outcome::Success));
+        let last_success = succeeded.map(JobPod::ended).max();
+        let failure_times = finished.map(JobPod::ended).filter(|ended| Some(*ended) > last_success);
+        let count = u32::try_from(failure_times.clone().count()).unwrap_or(u32::MAX);
+        Some(Failures { count, latest: failure_times.max()? })
     }
 
     /// Whether the backoff after these failures is still active. If so, requeues the plan for its end.
-    fn is_backing_off(&self, failures: Option<(u32, Timestamp)>, plan: &mut Plan) -> bool {
-        let Some((count, last)) = failures else { return false };
-        let pause = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
-        remaining_delay(pause.min(MAX_BACKOFF), last, self.now)
-            .inspect(|rest| plan.wake(*rest))
-            .is_some()
+    fn is_backing_off(&self, failures: Option<Failures>, plan: &mut Plan) -> bool {
+        let Some(Failures { count, latest }) = failures else { return false };
+        let backoff = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(count.saturating_sub(1)));
+        let Some(remaining) = remaining_delay(backoff.min(MAX_BACKOFF), latest, self.now) else {
+            return false;
+        };
+        plan.wake(remaining);
+        true
     }
 }
 
+/// Returns the failures of one completion index, as recorded on its latest pod.
+fn find_failures(tracker: &PodTracker<'_>, index: u32) -> Option<Failures> {
+    let worker = tracker.latest.get(&index)?;
+    Some(Failures { count: worker.failures(), latest: worker.ended() })
+}
+
 /// Exposes the completion index in the pod's hostname, a label, an annotation and the environment.
-fn with_index(mut template: Value, index: u32, host: &str) -> Value {
-    let index = json!(index.to_string());
-    template["metadata"]["labels"][INDEX] = index.clone();
-    template["metadata"]["annotations"][INDEX] = index.clone();
-    template["spec"]["hostname"] = json!(host);
-    for list in ["initContainers", "containers"] {
-        let containers = template["spec"].get_mut(list).and_then(Value::as_array_mut);
-        for container in containers.into_iter().flatten() {
-            let mut variables = list_at(container, &["env"]).to_vec();
-            if variables.iter().all(|variable| variable["name"] != INDEX_VARIABLE) {
-                // Insert it first, so that other variables can reference it.
-                variables.insert(0, json!({"name": INDEX_VARIABLE, "value": index}));
-                container["env"] = variables.into();
-            }
+fn add_index(mut template: PodTemplateSpec, index: u32, hostname: &str) -> PodTemplateSpec {
+    let index = index.to_string();
+    let metadata = template.metadata.get_or_insert_default();
+    metadata.labels.get_or_insert_default().insert(INDEX.to_owned(), index.clone());
+    metadata.annotations.get_or_insert_default().insert(INDEX.to_owned(), index.clone());
+    let spec = template.spec.get_or_insert_default();
+    spec.hostname = Some(hostname.to_owned());
+    for container in spec.init_containers.iter_mut().flatten().chain(&mut spec.containers) {
+        let variables = container.env.get_or_insert_default();
+        if variables.iter().all(|variable| variable.name != INDEX_VARIABLE) {
+            // Insert it first, so that other variables can reference it.
+            let variable = EnvVar {
+                name: INDEX_VARIABLE.to_owned(),
+                value: Some(index.clone()),
+                value_from: None,
+            };
+            variables.insert(0, variable);
         }
     }
     template
