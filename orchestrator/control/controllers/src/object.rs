@@ -127,9 +127,9 @@ pub enum TypedView {
     Allotment(Arc<Allotment>),
     ReplicatedVolume(Arc<ReplicatedVolume>),
     /// A VolumeSnapshot, VolumeSnapshotContent or VolumeSnapshotClass; see [`crate::volumes::volume_snapshot`].
-    Snapshotting(Arc<serde_json::Value>),
+    Snapshotting(Arc<crate::volumes::volume_snapshot::SnapshotObject>),
     /// A DeviceClass, ResourceClaim, ResourceClaimTemplate or ResourceSlice.
-    Devices(Arc<serde_json::Value>),
+    Devices(Arc<crate::workloads::resource_claim::DeviceObject>),
     /// A CustomResourceDefinition.
     Outline(Arc<CrdSummary>),
     /// A Secret, or a ConfigMap other than `kube-root-ca.crt`.
@@ -326,9 +326,11 @@ impl Object {
         } else if key.resource == ReplicationController::RESOURCE {
             Some(ReplicationController::decode(json))
         } else if crate::volumes::volume_snapshot::is_kind(&key.resource) {
-            Some(read(json).map(|object| TypedView::Snapshotting(Arc::new(object))))
+            let view = crate::volumes::volume_snapshot::SnapshotObject::decode(&key.resource, json);
+            Some(view.map(|object| TypedView::Snapshotting(Arc::new(object))))
         } else if crate::workloads::resource_claim::is_kind(&key.resource) {
-            Some(read(json).map(|object| TypedView::Devices(Arc::new(object))))
+            let view = crate::workloads::resource_claim::DeviceObject::decode(&key.resource, json);
+            Some(view.map(|object| TypedView::Devices(Arc::new(object))))
         } else if key.resource == CrdSummary::RESOURCE {
             Some(read(json).map(|outline| TypedView::Outline(Arc::new(outline))))
         } else if key.resource == resources::SECRETS
@@ -380,10 +382,7 @@ impl Object {
         let known = kinds::stored(&self.key.resource).map(|resource| &resource.kind);
         match (&self.view, known) {
             (TypedView::Bare(bare), _) if !bare.kind.is_empty() => (&bare.api_version, &bare.kind),
-            (TypedView::Snapshotting(json), _) => {
-                let text = |field: &str| json[field].as_str().unwrap_or_default();
-                (text("apiVersion"), text("kind"))
-            }
+            (TypedView::Snapshotting(view), _) => (&view.api_version, &view.kind),
             (_, Some(kind)) => (kind.api_version(), &kind.name),
             (_, None) => ("", ""),
         }

@@ -13,7 +13,8 @@ use podium_types::kind::resources::RESOURCE_SLICES;
 use serde_json::Value;
 
 use crate::cache::Cache;
-use crate::object::{Object, TypedView};
+use crate::object::Object;
+use crate::workloads::resource_claim::views::as_slice_json;
 
 /// The most concurrent selector evaluations: half of the CEL workers, because admission needs the others.
 const IN_FLIGHT_MAX: usize = 2;
@@ -97,10 +98,7 @@ pub(crate) fn requests(
     }
     let slices: BTreeMap<_, _> = cache
         .of(&RESOURCE_SLICES)
-        .filter_map(|slice| match &slice.view {
-            TypedView::Devices(json) => Some((version(slice), Arc::clone(json))),
-            _ => None,
-        })
+        .filter_map(|slice| Some((version(slice), Arc::clone(as_slice_json(slice)?))))
         .collect();
     let cached = &mut cache.selectors.0;
     if cached.len() > CACHED_MAX {

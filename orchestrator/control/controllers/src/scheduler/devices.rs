@@ -1,8 +1,9 @@
 //! Device allocation for ResourceClaims (the counterpart of kube-scheduler's DynamicResources plugin).
 //!
-//! A pod is bound only once the cache shows all its claims as allocated and reserved for it. Before that, one cycle adds the claim's
-//! finalizer and the next writes the allocation. Each write is conditional on the claim's resourceVersion and each cycle sees the writes of
-//! the previous one, so no device is allocated twice. A pod that no longer fits gives up its reservations, which frees the devices.
+//! A pod is bound only once the cache shows all its claims as allocated and reserved for it. Before that, one cycle
+//! adds the claim's finalizer and the next writes the allocation. Each write is conditional on the claim's
+//! resourceVersion and each cycle sees the writes of the previous one, so no device is allocated twice. A pod that no
+//! longer fits gives up its reservations, which frees the devices.
 
 mod allocator;
 mod capacity;
@@ -12,9 +13,9 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use podium_types::ObjectKey;
+use podium_types::k8s::api::resource::v1::{AllocationResult, ResourceClaimConsumerReference};
 use podium_types::kind::resources::{DEVICE_CLASSES, RESOURCE_CLAIM_TEMPLATES, RESOURCE_CLAIMS};
-use podium_types::object::list_at;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::candidates::Candidates;
 use super::device_selectors::{RETRY_DELAY, Selectors};
@@ -23,8 +24,9 @@ use crate::cache::Cache;
 use crate::object::Object;
 use crate::plan::Plan;
 use crate::pod::{Pod, ResourceClaimUse, Spec};
+use crate::workloads::resource_claim::views::{ClaimView, NamedRequest, as_claim, as_class};
 use crate::workloads::resource_claim::{
-    FINALIZER, RESERVATIONS_MAX, includes, json_of, references, reservation, reservations,
+    FINALIZER, RESERVATIONS_MAX, build_reservation, includes, references,
 };
 
 use allocator::{Alternative, Failure, Request};
@@ -38,11 +40,35 @@ pub(super) struct AssumedClaims<'a> {
     selectors: RefCell<BTreeSet<Selectors>>,
 }
 
+/// A ResourceClaim in the cache.
+#[derive(Clone, Copy)]
+struct Claim<'a> {
+    object: &'a Object,
+    view: &'a ClaimView,
+}
+
+impl<'a> Claim<'a> {
+    fn find(cache: &'a Cache, key: &ObjectKey) -> Option<Self> {
+        let object = cache.object(key)?;
+        Some(Self { object, view: as_claim(object)? })
+    }
+
+    fn is_reserved_for(&self, pod: &Pod) -> bool {
+        includes(&self.view.reserved_for, pod)
+    }
+}
+
+impl PartialEq for Claim<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        self.object.key == other.object.key
+    }
+}
+
 /// The status that a claim should have after this cycle.
 struct ClaimUpdate<'a> {
-    claim: &'a Object,
-    allocation: Value,
-    reserved: Vec<Value>,
+    claim: Claim<'a>,
+    allocation: Option<AllocationResult>,
+    reserved: Vec<ResourceClaimConsumerReference>,
 }
 
 impl<'a> AssumedClaims<'a> {
@@ -54,14 +80,13 @@ impl<'a> AssumedClaims<'a> {
     /// Adds the claim writes and the selectors in use to the cycle's plan.
     pub(super) fn finish(self, cache: &Cache, plan: &mut Plan) {
         for ClaimUpdate { claim, allocation, reserved } in self.updates.into_values() {
-            let is_new = json_of(claim)["status"]["allocation"].is_null();
-            plan.push(match is_new && !claim.metadata.has_finalizer(FINALIZER) {
-                true => claim.add_finalizer(FINALIZER),
-                false => claim.patch(
-                    Some("status"),
-                    json!({"status": {"allocation": allocation, "reservedFor": reserved}}),
-                ),
-            });
+            let Claim { object, view } = claim;
+            if view.allocation.is_none() && !object.metadata.has_finalizer(FINALIZER) {
+                plan.push(object.add_finalizer(FINALIZER));
+            } else {
+                let patch = json!({"status": {"allocation": allocation, "reservedFor": reserved}});
+                plan.push(object.patch(Some("status"), patch));
+            }
         }
         plan.device_selectors = self.selectors.into_inner();
         let mut results =
@@ -73,23 +98,30 @@ impl<'a> AssumedClaims<'a> {
 
     /// Removes an unschedulable pod from the `reservedFor` lists of its ResourceClaims.
     pub(super) fn unreserve(&mut self, cache: &'a Cache, pod: &Pod) {
-        for claim in references(pod).filter_map(|key| cache.object(&key)) {
-            if includes(reservations(claim), pod) {
-                self.update(claim).reserved.retain(|consumer| consumer["uid"] != *pod.metadata.uid);
+        for claim in references(pod).filter_map(|key| Claim::find(cache, &key)) {
+            if claim.is_reserved_for(pod) {
+                self.update(claim).reserved.retain(|consumer| consumer.uid != *pod.metadata.uid);
             }
         }
     }
 
-    fn allocation<'s>(&'s self, claim: &'s Object) -> &'s Value {
-        self.updates
-            .get(&*claim.key)
-            .map_or(&json_of(claim)["status"]["allocation"], |update| &update.allocation)
+    /// Returns a claim's allocation, including one that this cycle has made.
+    fn allocation<'s>(&'s self, claim: Claim<'s>) -> Option<&'s AllocationResult> {
+        let update = self.updates.get(&*claim.object.key);
+        update.map_or(&claim.view.allocation, |update| &update.allocation).as_ref()
     }
 
-    fn update(&mut self, claim: &'a Object) -> &mut ClaimUpdate<'a> {
-        self.updates.entry(&claim.key).or_insert_with(|| {
-            let allocation = json_of(claim)["status"]["allocation"].clone();
-            ClaimUpdate { claim, allocation, reserved: reservations(claim).to_vec() }
+    /// Whether a claim has no room for another reservation.
+    fn is_full(&self, claim: Claim<'_>) -> bool {
+        let update = self.updates.get(&*claim.object.key);
+        update.map_or(&claim.view.reserved_for, |update| &update.reserved).len() >= RESERVATIONS_MAX
+    }
+
+    fn update(&mut self, claim: Claim<'a>) -> &mut ClaimUpdate<'a> {
+        self.updates.entry(&claim.object.key).or_insert_with(|| ClaimUpdate {
+            claim,
+            allocation: claim.view.allocation.clone(),
+            reserved: claim.view.reserved_for.clone(),
         })
     }
 }
@@ -104,18 +136,19 @@ enum ClaimError<'a> {
     #[error("resourceclaim {0:?} is being deleted")]
     Terminating(&'a str),
     #[error("request {request}: device class {class} does not exist")]
-    DeviceClassNotFound { request: String, class: &'a str },
+    DeviceClassNotFound { request: &'a str, class: &'a str },
 }
 
 /// The ResourceClaims of a group of equivalent pods.
 #[derive(Default)]
 pub(super) struct Claims<'a> {
-    claims: Vec<&'a Object>,
+    claims: Vec<Claim<'a>>,
     /// The requests of the claims that are not allocated.
     requests: Vec<Request<'a>>,
     /// The reason why the pods can run on no node, if there is one.
     pub(super) obstacle: Option<String>,
-    /// Whether a ResourceClaim or a selector result is about to arrive, so that a scheduling failure is not worth reporting.
+    /// Whether a ResourceClaim or a selector result is about to arrive, so that a scheduling failure is not worth
+    /// reporting.
     pub(super) is_undecided: Cell<bool>,
 }
 
@@ -130,6 +163,7 @@ impl<'a> Claims<'a> {
         claims
     }
 
+    /// Adds the claim of one entry of `spec.resourceClaims`, and its requests if it is not allocated.
     fn add<'e>(
         &mut self,
         candidates: &Candidates<'a>,
@@ -139,25 +173,27 @@ impl<'a> Claims<'a> {
     where
         'a: 'e,
     {
-        let get = |resource, name: &str| {
-            candidates.cache.object(&ObjectKey::new(resource, namespace, name))
-        };
+        let cache = candidates.cache;
         let Some(name) = &entry.claim else {
             let template = entry.template.as_deref().unwrap_or_default();
-            self.is_undecided.set(get(RESOURCE_CLAIM_TEMPLATES, template).is_some());
+            let key = ObjectKey::new(RESOURCE_CLAIM_TEMPLATES, namespace, template);
+            self.is_undecided.set(cache.object(&key).is_some());
             return Err(ClaimError::TemplateNotFound(template));
         };
-        let claim = get(RESOURCE_CLAIMS, name).ok_or(ClaimError::NotFound(name))?;
-        if claim.terminating() {
+        let key = ObjectKey::new(RESOURCE_CLAIMS, namespace, name);
+        let claim = Claim::find(cache, &key).ok_or(ClaimError::NotFound(name))?;
+        if claim.object.terminating() {
             return Err(ClaimError::Terminating(name));
         }
-        if self.claims.iter().any(|added| added.key == claim.key) {
+        if self.claims.contains(&claim) {
             return Ok(());
         }
         self.claims.push(claim);
-        if candidates.devices.allocation(claim).is_null() {
-            for request in list_at(json_of(claim), &["spec", "devices", "requests"]) {
-                let alternatives = resolve_alternatives(candidates, request)?;
+        if candidates.devices.allocation(claim).is_none() {
+            for alternatives in &claim.view.requests {
+                let resolved =
+                    alternatives.iter().map(|request| resolve_alternative(candidates, request));
+                let alternatives = resolved.collect::<Result<_, _>>()?;
                 self.requests.push(Request { claim, alternatives });
             }
         }
@@ -180,18 +216,14 @@ impl<'a> Claims<'a> {
 
     /// Returns true if the pod can be bound.
     pub(super) fn are_reserved_for(&self, pod: &Pod) -> bool {
-        self.obstacle.is_none()
-            && self.claims.iter().all(|claim| includes(reservations(claim), pod))
+        self.obstacle.is_none() && self.claims.iter().all(|claim| claim.is_reserved_for(pod))
     }
 
-    /// Allocates the claims for a node and reserves them for the pod. Returns false if a claim has no room for another pod.
+    /// Allocates the claims for a node and reserves them for the pod. Returns false if a claim has no room for another
+    /// pod.
     pub(super) fn reserve(&self, candidates: &mut Candidates<'a>, pod: &Pod, node: usize) -> bool {
-        let unreserved = self.claims.iter().filter(|claim| !includes(reservations(claim), pod));
-        let is_full = |claim: &&Object| {
-            let update = candidates.devices.updates.get(&*claim.key);
-            update.map_or(reservations(claim), |update| &update.reserved).len() >= RESERVATIONS_MAX
-        };
-        if unreserved.clone().any(is_full) {
+        let unreserved = self.claims.iter().filter(|claim| !claim.is_reserved_for(pod));
+        if unreserved.clone().any(|claim| candidates.devices.is_full(*claim)) {
             return false;
         }
         let Ok(allocations) = self.allocate(candidates, node) else { return false };
@@ -199,10 +231,10 @@ impl<'a> Claims<'a> {
             if let Some(inventory) = candidates.devices.inventory.get_mut() {
                 inventory.add_allocation(&allocation);
             }
-            candidates.devices.update(claim).allocation = allocation;
+            candidates.devices.update(claim).allocation = Some(allocation);
         }
         for claim in unreserved {
-            candidates.devices.update(claim).reserved.push(reservation(pod));
+            candidates.devices.update(*claim).reserved.push(build_reservation(pod));
         }
         true
     }
@@ -212,60 +244,50 @@ impl<'a> Claims<'a> {
         &self,
         candidates: &Candidates<'_>,
         node: usize,
-    ) -> Result<Vec<(&'a Object, Value)>, Failure> {
+    ) -> Result<Vec<(Claim<'a>, AllocationResult)>, Failure> {
         let unavailable = || Failure::Rejected("resourceclaim not available on the node".into());
         if self.obstacle.is_some() {
             return Err(unavailable());
         }
         let node = candidates.nodes[node].node_info.node.as_ref().ok_or_else(unavailable)?;
         let assumed = &candidates.devices;
-        let mut selectors =
-            self.claims.iter().filter_map(|claim| assumed.allocation(claim).get("nodeSelector"));
+        let mut selectors = self
+            .claims
+            .iter()
+            .filter_map(|claim| assumed.allocation(*claim)?.node_selector.as_ref());
         if !selectors.all(|selector| inventory::selects(selector, node)) {
             return Err(unavailable());
         }
-        let is_pending = |claim: &Object| assumed.allocation(claim).is_null();
+        let is_pending = |claim: Claim<'_>| assumed.allocation(claim).is_none();
         let requests: Vec<_> =
             self.requests.iter().filter(|request| is_pending(request.claim)).collect();
         let inventory = assumed.inventory.get_or_init(|| Inventory::new(candidates.cache));
         let picks = allocator::search(inventory, &requests, node, &|work| candidates.count(work))?;
-        let pending = self.claims.iter().filter(|claim| is_pending(claim));
+        let pending = self.claims.iter().filter(|claim| is_pending(**claim));
         Ok(pending
-            .map(|claim| (*claim, allocator::build_allocation(claim, &picks, node)))
+            .map(|claim| (*claim, allocator::build_allocation(*claim, &picks, node)))
             .collect())
     }
 }
 
-/// Resolves a request's `exactly` or `firstAvailable`.
-fn resolve_alternatives<'a>(
-    candidates: &Candidates<'a>,
-    request: &'a Value,
-) -> Result<Vec<Alternative<'a>>, ClaimError<'a>> {
-    let request_name = text(&request["name"]);
-    let exact = request.get("exactly").map(|spec| (request_name.to_owned(), spec));
-    let subrequests = list_at(request, &["firstAvailable"])
-        .iter()
-        .map(|spec| (format!("{request_name}/{}", text(&spec["name"])), spec));
-    let alternatives = exact.into_iter().chain(subrequests);
-    alternatives.map(|(name, spec)| resolve_alternative(candidates, name, spec)).collect()
-}
-
-/// Looks up the DeviceClass and the selector results of an exact request or a subrequest, and records that its selectors are in use.
+/// Looks up the DeviceClass and the selector results of an exact request or a subrequest, and records that its
+/// selectors are in use.
 fn resolve_alternative<'a>(
     candidates: &Candidates<'a>,
-    name: String,
-    spec: &'a Value,
+    NamedRequest { name, spec }: &'a NamedRequest,
 ) -> Result<Alternative<'a>, ClaimError<'a>> {
     let cache = candidates.cache;
-    let class_name = text(&spec["deviceClassName"]);
-    let Some(class) = cache.object(&ObjectKey::new(DEVICE_CLASSES, "", class_name)) else {
+    let class_name = spec.device_class_name.as_str();
+    let Some(class) =
+        cache.object(&ObjectKey::new(DEVICE_CLASSES, "", class_name)).and_then(as_class)
+    else {
         return Err(ClaimError::DeviceClassNotFound { request: name, class: class_name });
     };
-    let class = &json_of(class)["spec"];
-    let selectors: Selectors = [class, spec]
+    let selectors: Selectors = [&class.selectors, &spec.selectors]
         .into_iter()
-        .flat_map(|owner| list_at(owner, &["selectors"]))
-        .map(|selector| text(&selector["cel"]["expression"]).to_owned())
+        .flatten()
+        .flatten()
+        .map(|selector| selector.cel.clone().unwrap_or_default().expression)
         .collect();
     let selects_all = selectors.is_empty();
     let results = cache.selectors.get(&selectors);
@@ -273,12 +295,4 @@ fn resolve_alternative<'a>(
         candidates.devices.selectors.borrow_mut().insert(selectors);
     }
     Ok(Alternative { name, spec, class, selects_all, results })
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn entries(map: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    map.as_object().into_iter().flatten()
 }

@@ -5,24 +5,30 @@
 //!                         └─ VolumeSnapshotClass: driver and deletion policy
 //! ```
 //!
-//! [`SnapshotController`] binds the two and copies the content's status to the snapshot. [`SnapshotProtection`] keeps contents and source
-//! PVCs while they are needed. Finalizers and annotations are those of the `csi-snapshotter` sidecar.
+//! [`SnapshotController`] binds the two and copies the content's status to the snapshot. [`SnapshotProtection`] keeps
+//! contents and source PVCs while they are needed. Finalizers and annotations are those of the `csi-snapshotter`
+//! sidecar.
 //!
-//! Invariant: a snapshot is bound only if it and its content reference each other, the content by UID. A user therefore cannot restore
-//! another user's snapshot.
+//! Invariant: a snapshot is bound only if it and its content reference each other, the content by UID. A user therefore
+//! cannot restore another user's snapshot.
 
 mod binding;
 mod protection;
+mod views;
 
-use podium_types::object::{self, bool_at, str_at};
 use podium_types::{GroupResource, Now, ObjectKey, Step};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::cache::Cache;
 use crate::object::{Object, TypedView};
 
 pub use binding::SnapshotController;
 pub use protection::SnapshotProtection;
+pub use views::SnapshotObject;
+use views::{
+    ClassFields, ContentSpec, ContentStatus, Fields, SnapshotSpec, SnapshotStatus, SpecAndStatus,
+    StatusError,
+};
 
 /// The API group of the three snapshot kinds.
 pub const GROUP: &str = "snapshot.storage.k8s.io";
@@ -33,7 +39,8 @@ pub const CONTENTS: GroupResource = GroupResource::new(GROUP, "volumesnapshotcon
 /// The API resource of VolumeSnapshotClasses.
 pub const CLASSES: GroupResource = GroupResource::new(GROUP, "volumesnapshotclasses");
 
-/// The finalizer that keeps a VolumeSnapshotContent until the driver has applied its deletion policy. The driver removes the finalizer.
+/// The finalizer that keeps a VolumeSnapshotContent until the driver has applied its deletion policy. The driver
+/// removes the finalizer.
 pub(crate) const CONTENT_PROTECTION: &str =
     "snapshot.storage.kubernetes.io/volumesnapshotcontent-bound-protection";
 /// Finalizer that keeps a PVC until its snapshots have been taken.
@@ -46,26 +53,44 @@ pub(crate) fn is_kind(resource: &GroupResource) -> bool {
     [SNAPSHOTS, CONTENTS, CLASSES].contains(resource)
 }
 
-fn json_of<'a>(object: &'a Object, resource: &GroupResource) -> Option<&'a Value> {
-    let TypedView::Snapshotting(json) = &object.view else { return None };
-    (object.key.resource == *resource).then_some(json)
+fn as_snapshot_object(object: &Object) -> Option<&SnapshotObject> {
+    if let TypedView::Snapshotting(view) = &object.view { Some(view) } else { None }
 }
 
-/// The string at `path`, if present and non-empty.
-fn text<'a>(json: &'a Value, path: &[&str]) -> Option<&'a str> {
-    str_at(json, path).filter(|text| !text.is_empty())
+fn read_annotation<'a>(object: &'a Object, name: &str) -> Option<&'a str> {
+    as_snapshot_object(object)?.annotations.get(name).map(String::as_str)
+}
+
+/// A VolumeSnapshotClass.
+#[derive(Clone, Copy)]
+struct SnapshotClass<'a> {
+    object: &'a Object,
+    fields: &'a ClassFields,
+}
+
+impl<'a> SnapshotClass<'a> {
+    /// Returns `None` unless the object is a class of this driver.
+    fn for_driver(object: &'a Object, driver: &str) -> Option<Self> {
+        let Fields::Class(fields) = &as_snapshot_object(object)?.fields else { return None };
+        (fields.driver.as_deref() == Some(driver)).then_some(Self { object, fields })
+    }
 }
 
 /// A VolumeSnapshot.
 #[derive(Clone, Copy)]
 pub(crate) struct Snapshot<'a> {
     object: &'a Object,
-    json: &'a Value,
+    spec: &'a SnapshotSpec,
+    status: &'a SnapshotStatus,
 }
 
 impl<'a> Snapshot<'a> {
     fn of(object: &'a Object) -> Option<Self> {
-        Some(Self { object, json: json_of(object, &SNAPSHOTS)? })
+        let Fields::Snapshot(SpecAndStatus { spec, status }) = &as_snapshot_object(object)?.fields
+        else {
+            return None;
+        };
+        Some(Self { object, spec, status })
     }
 
     pub(crate) fn named(cache: &'a Cache, namespace: &str, name: &str) -> Option<Self> {
@@ -78,20 +103,19 @@ impl<'a> Snapshot<'a> {
 
     /// The name of the source PVC.
     fn claim(&self) -> Option<&'a str> {
-        text(self.json, &["spec", "source", "persistentVolumeClaimName"])
+        self.spec.source.persistent_volume_claim_name.get()
     }
 
     /// The key of the bound or expected VolumeSnapshotContent. Once the snapshot is bound, `spec.source` is ignored.
     fn content_key(&self) -> ObjectKey {
-        let named =
-            self.bound_name().or(text(self.json, &["spec", "source", "volumeSnapshotContentName"]));
+        let named = self.bound_name().or(self.spec.source.volume_snapshot_content_name.get());
         let name =
             named.map_or_else(|| format!("snapcontent-{}", self.object.uid()), str::to_owned);
         ObjectKey::new(CONTENTS, "", name)
     }
 
     fn bound_name(&self) -> Option<&'a str> {
-        text(self.json, &["status", "boundVolumeSnapshotContentName"])
+        self.status.bound_volume_snapshot_content_name.as_deref().filter(|name| !name.is_empty())
     }
 
     /// The snapshot's VolumeSnapshotContent, if the two reference each other.
@@ -101,8 +125,7 @@ impl<'a> Snapshot<'a> {
     }
 
     fn is_taken(&self) -> bool {
-        bool_at(self.json, &["status", "readyToUse"])
-            || self.json["status"]["creationTime"].is_string()
+        self.status.ready_to_use == Some(true) || self.status.creation_time.is_some()
     }
 }
 
@@ -110,12 +133,17 @@ impl<'a> Snapshot<'a> {
 #[derive(Clone, Copy)]
 pub(crate) struct Content<'a> {
     pub(crate) object: &'a Object,
-    pub(crate) json: &'a Value,
+    spec: &'a ContentSpec,
+    status: &'a ContentStatus,
 }
 
 impl<'a> Content<'a> {
     pub(crate) fn of(object: &'a Object) -> Option<Self> {
-        Some(Self { object, json: json_of(object, &CONTENTS)? })
+        let Fields::Content(SpecAndStatus { spec, status }) = &as_snapshot_object(object)?.fields
+        else {
+            return None;
+        };
+        Some(Self { object, spec, status })
     }
 
     pub(crate) fn all(cache: &'a Cache) -> impl Iterator<Item = Self> {
@@ -123,51 +151,59 @@ impl<'a> Content<'a> {
     }
 
     pub(crate) fn driver(&self) -> &'a str {
-        text(self.json, &["spec", "driver"]).unwrap_or_default()
+        self.spec.driver.get().unwrap_or_default()
     }
 
     /// The driver's snapshot handle, once it exists.
     pub(crate) fn handle(&self) -> Option<&'a str> {
-        let given = text(self.json, &["spec", "source", "snapshotHandle"]);
-        text(self.json, &["status", "snapshotHandle"]).or(given)
+        let given = self.spec.source.snapshot_handle.get();
+        self.status.snapshot_handle.get().or(given)
     }
 
     /// The driver's handle of the source volume.
     pub(crate) fn volume_handle(&self) -> Option<&'a str> {
-        text(self.json, &["spec", "source", "volumeHandle"])
+        self.spec.source.volume_handle.get()
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        bool_at(self.json, &["status", "readyToUse"])
+        self.status.ready_to_use == Some(true)
+    }
+
+    /// The time of the snapshot, in nanoseconds since the Unix epoch.
+    pub(crate) fn creation_time(&self) -> Option<i64> {
+        self.status.creation_time.as_ref()?.as_i64()
     }
 
     /// Whether the content is unbound or its snapshot has been deleted.
     pub(crate) fn is_released(&self) -> bool {
-        self.snapshot_uid().is_none() || object::annotation(self.json, RELEASED).is_some()
+        self.snapshot_uid().is_none() || read_annotation(self.object, RELEASED).is_some()
     }
 
     /// Whether the snapshot data should be erased.
     pub(crate) fn is_due(&self) -> bool {
-        self.object.terminating() && self.is_released() && self.goes_with_snapshot()
+        self.object.terminating() && self.is_released() && self.is_deleted_with_snapshot()
     }
 
     /// The step that records a driver error, unless it is already recorded.
-    pub(crate) fn fail(&self, why: &str, now: Now) -> Option<Step> {
-        fail(self.object, self.json, why, now)
+    pub(crate) fn fail(&self, message: &str, now: Now) -> Option<Step> {
+        record_error(self.object, self.status.error.as_ref(), message, now)
     }
 
-    fn goes_with_snapshot(&self) -> bool {
-        self.json["spec"]["deletionPolicy"] == "Delete"
+    fn is_deleted_with_snapshot(&self) -> bool {
+        self.spec.deletion_policy.get() == Some("Delete")
     }
 
     fn snapshot_key(&self) -> ObjectKey {
-        let named =
-            |field| text(self.json, &["spec", "volumeSnapshotRef", field]).unwrap_or_default();
-        ObjectKey::new(SNAPSHOTS, named("namespace"), named("name"))
+        let reference = &self.spec.volume_snapshot_ref;
+        ObjectKey::new(
+            SNAPSHOTS,
+            reference.namespace.get().unwrap_or_default(),
+            reference.name.get().unwrap_or_default(),
+        )
     }
 
     fn snapshot_uid(&self) -> Option<&'a str> {
-        text(self.json, &["spec", "volumeSnapshotRef", "uid"])
+        self.spec.volume_snapshot_ref.uid.get()
     }
 
     fn release(&self) -> Step {
@@ -175,9 +211,16 @@ impl<'a> Content<'a> {
     }
 }
 
-/// Sets `status.error`, which has the same form on snapshots and contents.
-fn fail(object: &Object, json: &Value, why: &str, now: Now) -> Option<Step> {
-    let status = json!({"readyToUse": false, "error": {"message": why, "time": now.time()}});
-    (json["status"]["error"]["message"] != why)
-        .then(|| object.patch(Some("status"), json!({"status": status})))
+/// Returns the step that sets `status.error`, unless the `current` error has this message.
+fn record_error(
+    object: &Object,
+    current: Option<&StatusError>,
+    message: &str,
+    now: Now,
+) -> Option<Step> {
+    if current.and_then(|error| error.message.as_deref()) == Some(message) {
+        return None;
+    }
+    let status = json!({"readyToUse": false, "error": {"message": message, "time": now.time()}});
+    Some(object.patch(Some("status"), json!({"status": status})))
 }

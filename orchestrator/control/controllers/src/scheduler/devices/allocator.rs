@@ -1,26 +1,31 @@
 //! Backtracking search for devices that satisfy all requests of a pod on one node (structured parameters, KEP-4381).
 
-use podium_types::k8s::api::core::v1::Node;
-use podium_types::object::list_at;
-use serde_json::{Value, json};
+use podium_types::k8s::api::core::v1::{
+    Node, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm,
+};
+use podium_types::k8s::api::resource::v1::{
+    AllocationResult, DeviceAllocationConfiguration, DeviceAllocationResult, DeviceClassSpec,
+    DeviceConstraint, DeviceRequestAllocationResult, DeviceTaint, DeviceToleration,
+    ExactDeviceRequest,
+};
 
+use super::Claim;
+use super::capacity::{self, Share};
 use super::inventory::{Device, Inventory};
-use super::{capacity, text};
-use crate::object::Object;
 use crate::scheduler::device_selectors::{Abort, Results};
 use crate::scheduler::filter::Reason;
-use crate::workloads::resource_claim::json_of;
 
 /// The API's limit on the devices in one claim's allocation.
 const DEVICES_PER_CLAIM_MAX: usize = 32;
 /// The most devices allocated to one pod. The search recurses once per device, so this limit bounds its stack.
 const DEVICES_PER_POD_MAX: usize = 256;
-/// The limit on search attempts, since the search is exponential in the worst case. It covers all subsets of twelve devices.
+/// The limit on search attempts, since the search is exponential in the worst case. It covers all subsets of twelve
+/// devices.
 const ATTEMPTS_MAX: usize = 5000;
 
 /// One entry of a claim's `spec.devices.requests`.
 pub(super) struct Request<'a> {
-    pub(super) claim: &'a Object,
+    pub(super) claim: Claim<'a>,
     /// The ways to satisfy the request, the preferred one first.
     pub(super) alternatives: Vec<Alternative<'a>>,
 }
@@ -28,10 +33,9 @@ pub(super) struct Request<'a> {
 /// An exact request or a subrequest.
 pub(super) struct Alternative<'a> {
     /// The request's name, as `request` or `request/subrequest`.
-    pub(super) name: String,
-    pub(super) spec: &'a Value,
-    /// The spec of the DeviceClass.
-    pub(super) class: &'a Value,
+    pub(super) name: &'a str,
+    pub(super) spec: &'a ExactDeviceRequest,
+    pub(super) class: &'a DeviceClassSpec,
     /// Whether every device matches, because neither the DeviceClass nor the request has selectors.
     pub(super) selects_all: bool,
     pub(super) results: Option<&'a Results>,
@@ -46,11 +50,11 @@ pub(super) enum Failure {
 /// A device chosen for a request.
 #[derive(Clone)]
 pub(super) struct Pick<'a> {
-    claim: &'a Object,
+    claim: Claim<'a>,
     request: &'a Alternative<'a>,
     device: Device<'a>,
     /// The consumed capacity, if the device allows multiple allocations.
-    share: Option<Value>,
+    share: Option<Share>,
 }
 
 /// The candidate devices for one request or subrequest, of which `count` must be allocated.
@@ -101,7 +105,7 @@ impl<'a> Search<'a> {
     /// Finds the devices of a node that could serve a request, regardless of the other requests.
     fn find_candidates(
         &self,
-        claim: &'a Object,
+        claim: Claim<'a>,
         request: &'a Alternative<'a>,
         node_devices: &[Device<'a>],
     ) -> Result<Choice<'a>, Failure> {
@@ -110,13 +114,14 @@ impl<'a> Search<'a> {
             if request.selects(device)?
                 && let Some(consumed) = capacity::compute_consumption(device, request.spec)
             {
-                let share = (device.json["allowMultipleAllocations"] == true).then_some(consumed);
+                let share =
+                    (device.spec.allow_multiple_allocations == Some(true)).then_some(consumed);
                 devices.push(Pick { claim, request, device: *device, share });
             }
         }
-        let count = match text(&request.spec["allocationMode"]) {
-            "All" => devices.len().max(1),
-            _ => request.spec["count"].as_u64().map_or(1, |count| count as usize),
+        let count = match request.spec.allocation_mode.as_deref() {
+            Some("All") => devices.len().max(1),
+            _ => request.spec.count.and_then(|count| usize::try_from(count).ok()).unwrap_or(1),
         };
         devices.retain(|pick| {
             pick.device.is_allocatable()
@@ -131,7 +136,8 @@ impl<'a> Search<'a> {
         alternatives.iter().any(|choice| self.take(&choice.devices, choice.count, later))
     }
 
-    /// Takes `count` of the devices such that the later requests can be satisfied too. On failure the picks are unchanged.
+    /// Takes `count` of the devices such that the later requests can be satisfied too. On failure the picks are
+    /// unchanged.
     fn take(&mut self, mut devices: &[Pick<'a>], count: usize, later: &[Vec<Choice<'a>>]) -> bool {
         let Some(remaining) = count.checked_sub(1) else { return self.satisfy(later) };
         while let Some((pick, rest)) = devices.split_first()
@@ -160,7 +166,7 @@ impl<'a> Search<'a> {
                 .picks
                 .iter()
                 .filter(is_same_device)
-                .any(|other| other.claim.key == pick.claim.key);
+                .any(|other| other.claim == pick.claim);
         }
         let consuming_picks = self.picks.iter().filter(|other| !other.request.is_admin());
         let picked_uses = consuming_picks.clone().filter(is_same_device).map(|other| &other.share);
@@ -184,23 +190,26 @@ impl<'a> Search<'a> {
             })
     }
 
+    /// Returns true if the pick keeps its claim and pod within the device limits, and meets the claim's constraints.
     fn meets_constraints(&self, pick: &Pick<'a>) -> bool {
-        let claim_picks = self.picks.iter().filter(|other| other.claim.key == pick.claim.key);
+        let claim_picks = self.picks.iter().filter(|other| other.claim == pick.claim);
         if claim_picks.clone().count() >= DEVICES_PER_CLAIM_MAX
             || self.picks.len() >= DEVICES_PER_POD_MAX
         {
             return false;
         }
-        let constraints = list_at(json_of(pick.claim), &["spec", "devices", "constraints"]);
-        let mut applicable =
-            constraints.iter().filter(|constraint| pick.request.is_named_by(constraint));
+        let constraints = pick.claim.view.constraints.iter();
+        let mut applicable = constraints.filter(|constraint| pick.request.is_bound_by(constraint));
         applicable.all(|constraint| {
-            let match_attribute = constraint.get("matchAttribute");
-            let must_be_equal = match_attribute.is_some();
-            let name = text(match_attribute.unwrap_or(&constraint["distinctAttribute"]));
+            let must_be_equal = constraint.match_attribute.is_some();
+            let name = constraint
+                .match_attribute
+                .as_deref()
+                .or(constraint.distinct_attribute.as_deref())
+                .unwrap_or_default();
             let Some(value) = pick.device.find_attribute(name) else { return false };
             let mut others =
-                claim_picks.clone().filter(|other| other.request.is_named_by(constraint));
+                claim_picks.clone().filter(|other| other.request.is_bound_by(constraint));
             others.all(|other| (other.device.find_attribute(name) == Some(value)) == must_be_equal)
         })
     }
@@ -208,7 +217,7 @@ impl<'a> Search<'a> {
 
 impl Alternative<'_> {
     fn is_admin(&self) -> bool {
-        self.spec["adminAccess"] == true
+        self.spec.admin_access == Some(true)
     }
 
     fn selects(&self, device: &Device<'_>) -> Result<bool, Failure> {
@@ -216,7 +225,7 @@ impl Alternative<'_> {
             return Ok(true);
         }
         let results = self.results.ok_or(Failure::SelectorsPending)?;
-        match (results.find_matches(device.slice), &results.aborted) {
+        match (results.find_matches(device.slice.object), &results.aborted) {
             (Some(Ok(indexes)), _) => Ok(indexes.contains(&device.index)),
             (Some(Err(cause)), _) | (None, Some(Abort { cause, .. })) => Err(Failure::Rejected(
                 format!("cannot evaluate the CEL selectors of request {}: {cause:.200}", self.name)
@@ -227,96 +236,122 @@ impl Alternative<'_> {
     }
 
     fn tolerates(&self, device: &Device<'_>) -> bool {
-        let tolerations = list_at(self.spec, &["tolerations"]);
-        list_at(device.json, &["taints"])
-            .iter()
-            .filter(|taint| matches!(text(&taint["effect"]), "NoSchedule" | "NoExecute"))
+        let tolerations = self.spec.tolerations.as_deref().unwrap_or_default();
+        let taints = device.spec.taints.iter().flatten();
+        taints
+            .filter(|taint| matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute"))
             .all(|taint| tolerations.iter().any(|toleration| matches_taint(toleration, taint)))
     }
 
-    /// Returns true if a constraint or a configuration applies to this request.
-    fn is_named_by(&self, entry: &Value) -> bool {
-        let names = list_at(entry, &["requests"]);
-        names.is_empty()
-            || names
-                .iter()
-                .any(|name| *name == *self.name || name.as_str() == self.name.split('/').next())
+    fn is_bound_by(&self, constraint: &DeviceConstraint) -> bool {
+        self.is_among(constraint.requests.as_deref().unwrap_or_default())
+    }
+
+    /// Returns true if the `requests` of a constraint or a configuration cover this one. An empty list covers all.
+    fn is_among(&self, names: &[String]) -> bool {
+        let parent_name = self.name.split_once('/').map_or(self.name, |(parent, _)| parent);
+        names.is_empty() || names.iter().any(|name| name == self.name || name == parent_name)
     }
 }
 
-fn matches_taint(toleration: &Value, taint: &Value) -> bool {
-    let covers =
-        |field: &str| text(&toleration[field]).is_empty() || toleration[field] == taint[field];
-    covers("key")
-        && covers("effect")
-        && (toleration["operator"] == "Exists"
-            || text(&toleration["value"]) == text(&taint["value"]))
+fn matches_taint(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
+    let key = toleration.key.as_deref().unwrap_or_default();
+    let effect = toleration.effect.as_deref().unwrap_or_default();
+    let has_same_value = toleration.value.as_deref().unwrap_or_default()
+        == taint.value.as_deref().unwrap_or_default();
+    (key.is_empty() || key == taint.key)
+        && (effect.is_empty() || effect == taint.effect)
+        && (toleration.operator.as_deref() == Some("Exists") || has_same_value)
 }
 
 /// Builds a claim's `status.allocation`.
-pub(super) fn build_allocation(claim: &Object, picks: &[Pick<'_>], node: &Node) -> Value {
-    let picks: Vec<_> = picks.iter().filter(|pick| pick.claim.key == claim.key).collect();
+pub(super) fn build_allocation(
+    claim: Claim<'_>,
+    picks: &[Pick<'_>],
+    node: &Node,
+) -> AllocationResult {
+    let picks: Vec<_> = picks.iter().filter(|pick| pick.claim == claim).collect();
+    let results = picks.iter().enumerate().map(|(index, pick)| build_result(index, pick)).collect();
+    let term = build_node_selector_term(&picks, node);
+    AllocationResult {
+        devices: Some(DeviceAllocationResult {
+            results: Some(results),
+            config: Some(collect_config(claim, &picks)),
+        }),
+        node_selector: term.map(|term| NodeSelector { node_selector_terms: vec![term] }),
+        allocation_timestamp: None,
+    }
+}
+
+/// Collects the driver configuration for the requests of a claim's picks: that of their classes, then the claim's own.
+fn collect_config(claim: Claim<'_>, picks: &[&Pick<'_>]) -> Vec<DeviceAllocationConfiguration> {
     let mut requests: Vec<_> = picks.iter().map(|pick| pick.request).collect();
     requests.dedup_by(|first, second| first.name == second.name);
     let mut config = Vec::new();
     for request in &requests {
-        let entries = list_at(request.class, &["config"]).iter();
-        config.extend(entries.map(
-            |entry| json!({"source": "FromClass", "requests": [request.name], "opaque": entry["opaque"]}),
-        ));
-    }
-    for entry in list_at(json_of(claim), &["spec", "devices", "config"]) {
-        if requests.iter().any(|request| request.is_named_by(entry)) {
-            config.push(json!({"source": "FromClaim", "requests": list_at(entry, &["requests"]), "opaque": entry["opaque"]}));
+        for entry in request.class.config.iter().flatten() {
+            config.push(DeviceAllocationConfiguration {
+                source: "FromClass".to_owned(),
+                requests: Some(vec![request.name.to_owned()]),
+                opaque: entry.opaque.clone(),
+            });
         }
     }
-    let results: Vec<_> =
-        picks.iter().enumerate().map(|(index, pick)| build_result(index, pick)).collect();
-    let mut allocation = json!({"devices": {"results": results, "config": config}});
-    if let Some(term) = build_node_selector_term(&picks, node) {
-        allocation["nodeSelector"] = json!({"nodeSelectorTerms": [term]});
+    for entry in &claim.view.config {
+        let names = entry.requests.as_deref().unwrap_or_default();
+        if requests.iter().any(|request| request.is_among(names)) {
+            config.push(DeviceAllocationConfiguration {
+                source: "FromClaim".to_owned(),
+                requests: Some(names.to_vec()),
+                opaque: entry.opaque.clone(),
+            });
+        }
     }
-    allocation
+    config
 }
 
 /// Builds one entry of `status.allocation.devices.results`.
-fn build_result(index: usize, pick: &Pick<'_>) -> Value {
-    let [driver, pool, device] = pick.device.id;
-    let mut result =
-        json!({"request": pick.request.name, "driver": driver, "pool": pool, "device": device});
-    for field in ["adminAccess", "tolerations"] {
-        if let Some(value) = pick.request.spec.get(field) {
-            result[field] = value.clone();
-        }
+fn build_result(index: usize, pick: &Pick<'_>) -> DeviceRequestAllocationResult {
+    let [driver, pool, device] = pick.device.id.map(str::to_owned);
+    // A plan has no randomness, so the UUID of a share is derived from that of the claim.
+    let uid_suffix = pick.claim.object.uid().get(2..).unwrap_or_default();
+    DeviceRequestAllocationResult {
+        request: pick.request.name.to_owned(),
+        driver,
+        pool,
+        device,
+        admin_access: pick.request.spec.admin_access,
+        tolerations: pick.request.spec.tolerations.clone(),
+        share_id: pick.share.is_some().then(|| format!("{index:02x}{uid_suffix}")),
+        consumed_capacity: pick.share.clone(),
+        ..DeviceRequestAllocationResult::default()
     }
-    if let Some(consumed) = &pick.share {
-        // A plan has no randomness, so the UUID is derived from that of the claim.
-        result["shareID"] =
-            json!(format!("{index:02x}{}", pick.claim.uid().get(2..).unwrap_or_default()));
-        result["consumedCapacity"] = consumed.clone();
-    }
-    result
 }
 
 /// Returns the node selector term for the nodes that can reach all devices, or `None` if every node can.
-fn build_node_selector_term(picks: &[&Pick<'_>], node: &Node) -> Option<Value> {
+fn build_node_selector_term(picks: &[&Pick<'_>], node: &Node) -> Option<NodeSelectorTerm> {
     if picks.iter().any(|pick| pick.device.is_node_local()) {
-        return Some(
-            json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node.metadata.name]}]}),
-        );
+        let has_name = NodeSelectorRequirement {
+            key: "metadata.name".to_owned(),
+            operator: "In".to_owned(),
+            values: Some(vec![node.metadata.name.clone().unwrap_or_default()]),
+        };
+        return Some(NodeSelectorTerm {
+            match_expressions: None,
+            match_fields: Some(vec![has_name]),
+        });
     }
     // The API allows only one term in the selector of a device.
-    let mut terms: Vec<_> = picks
-        .iter()
-        .flat_map(|pick| list_at(pick.device.node_scope(), &["nodeSelector", "nodeSelectorTerms"]))
-        .collect();
+    let selectors = picks.iter().filter_map(|pick| pick.device.node_scope().selector);
+    let mut terms: Vec<_> = selectors.flat_map(|selector| &selector.node_selector_terms).collect();
     terms.dedup();
     if terms.is_empty() {
         return None;
     }
-    let merge =
-        |field: &str| terms.iter().flat_map(|term| list_at(term, &[field])).collect::<Vec<_>>();
-    Some(
-        json!({"matchExpressions": merge("matchExpressions"), "matchFields": merge("matchFields")}),
-    )
+    let expressions = terms.iter().flat_map(|term| term.match_expressions.iter().flatten());
+    let fields = terms.iter().flat_map(|term| term.match_fields.iter().flatten());
+    Some(NodeSelectorTerm {
+        match_expressions: Some(expressions.cloned().collect()),
+        match_fields: Some(fields.cloned().collect()),
+    })
 }

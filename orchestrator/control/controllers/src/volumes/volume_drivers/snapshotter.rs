@@ -132,7 +132,7 @@ fn take_snapshot<'a>(
 /// Returns the status update for a complete snapshot. An existing `creationTime` is kept.
 fn mark_ready(content: &Content<'_>, handle: &str, snapshot: &Allotment, now: Now) -> Step {
     let status = &snapshot.status;
-    let recorded = content.json["status"]["creationTime"].as_i64();
+    let recorded = content.creation_time();
     let captured_at = status.captured_at.as_deref().and_then(time::parse_time).unwrap_or(now.wall);
     let creation_time =
         recorded.unwrap_or(i64::try_from(captured_at.as_nanosecond()).unwrap_or_default());

@@ -1,16 +1,18 @@
 //! VolumeSnapshot lifecycle: class selection, binding to a VolumeSnapshotContent, and deletion.
 //!
-//! Each reconcile makes one write, conditional on the resourceVersion. `status.error` explains why a snapshot is pending.
+//! Each reconcile makes one write, conditional on the resourceVersion. `status.error` explains why a snapshot is
+//! pending.
 
 use jiff::Timestamp;
-use podium_types::object::{self, at};
+use podium_types::object;
 use podium_types::time::print_time;
 use podium_types::{Now, ObjectKey, Propagation, Quantity, Severity, Step};
 use serde_json::{Value, json};
 
+use super::views::{SnapshotStatus, Text};
 use super::{
     CLASSES, CONTENT_PROTECTION, CONTENTS, Content, GROUP, SNAPSHOTS, SOURCE_PROTECTION, Snapshot,
-    fail, json_of, text,
+    SnapshotClass, read_annotation, record_error,
 };
 use crate::cache::{Cache, Change};
 use crate::cleanup::garbage_collector::remove_finalizer;
@@ -21,7 +23,8 @@ use crate::volumes::storage::{Claim, Volume, claim_key};
 
 const COMPONENT: &str = "snapshot-controller";
 const DEFAULT_CLASS: &str = "snapshot.storage.kubernetes.io/is-default-class";
-/// The finalizers that keep a VolumeSnapshot while a volume is restored from it, and until its VolumeSnapshotContent is deleted.
+/// The finalizers that keep a VolumeSnapshot while a volume is restored from it, and until its VolumeSnapshotContent is
+/// deleted.
 const FINALIZERS: [&str; 2] = [
     "snapshot.storage.kubernetes.io/volumesnapshot-as-source-protection",
     "snapshot.storage.kubernetes.io/volumesnapshot-bound-protection",
@@ -97,7 +100,9 @@ impl Controller for SnapshotController {
             Ok(step) => plan.steps.extend(step),
             Err(error) => {
                 let message = error.to_string();
-                if let Some(step) = fail(object, snapshot.json, &message, now) {
+                if let Some(step) =
+                    record_error(object, snapshot.status.error.as_ref(), &message, now)
+                {
                     plan.push_with_event(
                         step,
                         object.notice(COMPONENT, Severity::Warning, "SnapshotFailed", message),
@@ -151,15 +156,14 @@ fn request_snapshot<'a>(
         cache.get_with_object::<Claim>(&key).ok_or(BindError::ClaimNotFound(claim_name))?;
     let volume = claim.bound(cache).ok_or(BindError::ClaimUnbound(claim_name))?;
     let (driver, _) = volume.csi.as_ref().ok_or(BindError::ClaimNotCsi(claim_name))?;
-    let Some(class_name) = text(snapshot.json, &["spec", "volumeSnapshotClassName"]) else {
+    let Some(class_name) = snapshot.spec.volume_snapshot_class_name.get() else {
         let patch =
             json!({"spec": {"volumeSnapshotClassName": find_default_class(cache, driver)?}});
         return Ok(Some(snapshot.object.patch(None, patch)));
     };
     let class = cache
         .object(&ObjectKey::new(CLASSES, "", class_name))
-        .and_then(|class| json_of(class, &CLASSES))
-        .filter(|class| class["driver"] == *driver)
+        .and_then(|class| SnapshotClass::for_driver(class, driver))
         .ok_or(BindError::ClassNotFound { class: class_name, driver })?;
     if claim_object.metadata.has_finalizer(SOURCE_PROTECTION) {
         Ok(Some(Step::Create {
@@ -174,24 +178,26 @@ fn request_snapshot<'a>(
 }
 
 fn find_default_class<'a>(cache: &'a Cache, driver: &'a str) -> Result<&'a str, BindError<'a>> {
-    let classes = cache.of(&CLASSES).filter_map(|class| json_of(class, &CLASSES));
-    let is_default = |class: &&Value| {
-        class["driver"] == driver && object::annotation(class, DEFAULT_CLASS) == Some("true")
-    };
-    match classes.filter(is_default).collect::<Vec<_>>().as_slice() {
-        [class] => Ok(object::name(class)),
+    let classes = cache.of(&CLASSES).filter_map(|class| SnapshotClass::for_driver(class, driver));
+    let defaults: Vec<_> = classes
+        .filter(|class| read_annotation(class.object, DEFAULT_CLASS) == Some("true"))
+        .collect();
+    match defaults.as_slice() {
+        [class] => Ok(&class.object.key.name),
         defaults => Err(BindError::NoUniqueDefaultClass { driver, count: defaults.len() }),
     }
 }
 
-fn build_content(snapshot: Snapshot<'_>, volume: &Volume, class: &Value) -> Value {
+/// Builds the VolumeSnapshotContent that asks the class's driver for a snapshot of `volume`.
+fn build_content(snapshot: Snapshot<'_>, volume: &Volume, class: SnapshotClass<'_>) -> Value {
     let key = &snapshot.object.key;
     let name = snapshot.content_key().name;
     let mut content = json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "VolumeSnapshotContent",
         "metadata": {"name": name, "finalizers": [CONTENT_PROTECTION]},
         "spec": {
-            "driver": class["driver"], "deletionPolicy": class["deletionPolicy"], "volumeSnapshotClassName": object::name(class),
+            "driver": class.fields.driver, "deletionPolicy": class.fields.deletion_policy,
+            "volumeSnapshotClassName": class.object.key.name,
             "source": {"volumeHandle": volume.csi.as_ref().map(|(_, handle)| handle)},
             "sourceVolumeMode": if volume.shape.is_block { "Block" } else { "Filesystem" },
             "volumeSnapshotRef": {
@@ -200,11 +206,13 @@ fn build_content(snapshot: Snapshot<'_>, volume: &Volume, class: &Value) -> Valu
             },
         },
     });
-    // Record the Secret, which the driver needs after the class may be gone. Users choose snapshot names, so these must not select the
-    // namespace.
+    // Record the Secret, which the driver needs after the class may be gone. Users choose snapshot names, so these must
+    // not select the namespace.
     for (part, snapshot_name) in [("name", key.name.as_str()), ("namespace", "")] {
         let parameter = format!("csi.storage.k8s.io/snapshotter-secret-{part}");
-        let Some(template) = text(class, &["parameters", &parameter]) else { continue };
+        let Some(template) = class.fields.parameters.get(&parameter).and_then(Text::get) else {
+            continue;
+        };
         let value = template
             .replace("${volumesnapshotcontent.name}", &name)
             .replace("${volumesnapshot.namespace}", &key.namespace)
@@ -215,32 +223,38 @@ fn build_content(snapshot: Snapshot<'_>, volume: &Volume, class: &Value) -> Valu
     content
 }
 
+/// Returns the step that copies a content's status to its snapshot, unless that is up to date.
 fn copy_status(snapshot: Snapshot<'_>, content: Content<'_>) -> Option<Step> {
-    let content_status = |field| at(content.json, &["status", field]);
-    let creation_time = content_status("creationTime")
-        .as_i64()
-        .and_then(|nanos| Timestamp::from_nanosecond(nanos.into()).ok());
-    let status = json!({
-        "boundVolumeSnapshotContentName": content.object.key.name,
-        "readyToUse": content.is_ready(),
-        "creationTime": creation_time.map(print_time),
-        "restoreSize": content_status("restoreSize").as_i64().map(|bytes| Quantity::from_bytes(bytes).to_string()),
-        "error": content_status("error"),
-    });
-    if is_up_to_date(&snapshot.json["status"], &status) {
+    let creation_time =
+        content.creation_time().and_then(|nanos| Timestamp::from_nanosecond(nanos.into()).ok());
+    let restore_bytes = content.status.restore_size.as_ref().and_then(serde_json::Number::as_i64);
+    let status = SnapshotStatus {
+        bound_volume_snapshot_content_name: Some(content.object.key.name.clone()),
+        ready_to_use: Some(content.is_ready()),
+        creation_time: creation_time.map(print_time),
+        restore_size: restore_bytes.map(|bytes| Quantity::from_bytes(bytes).to_string()).into(),
+        error: content.status.error.clone(),
+    };
+    if is_up_to_date(snapshot.status, &status) {
         return None;
     }
     Some(snapshot.object.patch(Some("status"), json!({"status": status})))
 }
 
 /// Whether a VolumeSnapshot's status already has the desired values.
-fn is_up_to_date(current: &Value, desired: &Value) -> bool {
-    let fields = ["boundVolumeSnapshotContentName", "readyToUse", "creationTime", "restoreSize"];
-    // A merge patch keeps fields of an earlier error that the new one lacks.
-    let message = &desired["error"]["message"];
-    fields.iter().all(|field| current[field] == desired[field])
-        && current["error"].is_null() == desired["error"].is_null()
-        && (message.is_null() || current["error"]["message"] == *message)
+fn is_up_to_date(current: &SnapshotStatus, desired: &SnapshotStatus) -> bool {
+    let has_same_error = match (&current.error, &desired.error) {
+        // A merge patch keeps fields of an earlier error that the new one lacks.
+        (Some(current), Some(desired)) => {
+            desired.message.is_none() || current.message == desired.message
+        }
+        (current, desired) => current.is_none() && desired.is_none(),
+    };
+    current.bound_volume_snapshot_content_name == desired.bound_volume_snapshot_content_name
+        && current.ready_to_use == desired.ready_to_use
+        && current.creation_time == desired.creation_time
+        && current.restore_size == desired.restore_size
+        && has_same_error
 }
 
 /// Whether a PVC is still waiting to be restored from the VolumeSnapshot with this name.
@@ -255,6 +269,8 @@ fn is_restoring(claim: &Claim, snapshot_name: &str) -> bool {
         && claim.source.as_ref().is_some_and(names_snapshot)
 }
 
+/// Returns the next step for a deleted VolumeSnapshot: wait for restores from it, release its content, delete that if
+/// its policy says so, and remove the finalizers.
 fn finalize(cache: &Cache, snapshot: Snapshot<'_>) -> Option<Step> {
     let object = snapshot.object;
     let content = snapshot.bound(cache);
@@ -270,7 +286,7 @@ fn finalize(cache: &Cache, snapshot: Snapshot<'_>) -> Option<Step> {
             None
         }
         Some(content) if !content.is_released() => Some(content.release()),
-        Some(content) if content.goes_with_snapshot() => {
+        Some(content) if content.is_deleted_with_snapshot() => {
             (!content.object.terminating()).then(|| content.object.delete(Propagation::Background))
         }
         Some(_) | None => Some(remove_finalizer(object, finalizer)),

@@ -1,5 +1,5 @@
-//! Snapshot protection finalizers: keep a source PVC until its snapshots are taken, and a VolumeSnapshotContent until the driver has
-//! handled its data.
+//! Snapshot protection finalizers: keep a source PVC until its snapshots are taken, and a VolumeSnapshotContent until
+//! the driver has handled its data.
 
 use podium_types::{Now, ObjectKey, Step};
 
@@ -21,40 +21,48 @@ impl Controller for SnapshotProtection {
     }
 
     fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let of_snapshot = change.sides().filter_map(Snapshot::of).flat_map(|it| {
-            let claim = it.claim().map(|name| claim_key(&change.key.namespace, name));
-            claim.into_iter().chain([it.content_key()])
-        });
-        let is_own = change.after::<Claim>().is_some()
-            || change.after.as_ref().and_then(Content::of).is_some();
-        of_snapshot.chain(is_own.then(|| (*change.key).clone())).collect()
+        let mut keys = Vec::new();
+        for snapshot in change.sides().filter_map(Snapshot::of) {
+            keys.extend(snapshot.claim().map(|name| claim_key(&change.key.namespace, name)));
+            keys.push(snapshot.content_key());
+        }
+        if change.after::<Claim>().is_some()
+            || change.after.as_ref().and_then(Content::of).is_some()
+        {
+            keys.push((*change.key).clone());
+        }
+        keys
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let step = cache.object(key).and_then(|object| match Content::of(object) {
-            Some(content) => of_content(cache, content),
-            None => of_claim(cache, object, Claim::of(&object.view)?),
+            Some(content) => plan_content(cache, content),
+            None => plan_claim(cache, object, Claim::of(&object.view)?),
         });
         Plan::of(step.into_iter().collect())
     }
 }
 
-fn of_content(cache: &Cache, content: Content<'_>) -> Option<Step> {
+/// Adds a content's finalizer, and releases the content if its snapshot no longer exists.
+fn plan_content(cache: &Cache, content: Content<'_>) -> Option<Step> {
     let object = content.object;
     if !object.terminating() && !object.metadata.has_finalizer(CONTENT_PROTECTION) {
         return Some(object.add_finalizer(CONTENT_PROTECTION));
     }
     // Release but do not delete an orphaned content: objects restored from a backup have new UIDs.
-    let is_alone = cache.by_uid(content.snapshot_uid()?).is_none();
-    (is_alone && !content.is_released()).then(|| content.release())
+    let is_orphan = cache.by_uid(content.snapshot_uid()?).is_none();
+    (is_orphan && !content.is_released()).then(|| content.release())
 }
 
-fn of_claim(cache: &Cache, object: &Object, claim: &Claim) -> Option<Step> {
-    let needs_it = |it: Snapshot<'_>| {
-        it.claim() == Some(&object.key.name) && !it.is_taken() && !it.object.terminating()
+/// Keeps the finalizer on a bound PVC for as long as a snapshot of it has yet to be taken.
+fn plan_claim(cache: &Cache, object: &Object, claim: &Claim) -> Option<Step> {
+    let needs_claim = |snapshot: Snapshot<'_>| {
+        snapshot.claim() == Some(&object.key.name)
+            && !snapshot.is_taken()
+            && !snapshot.object.terminating()
     };
     let is_source =
-        claim.volume.is_some() && Snapshot::within(cache, &object.key.namespace).any(needs_it);
+        claim.volume.is_some() && Snapshot::within(cache, &object.key.namespace).any(needs_claim);
     match (is_source, object.metadata.has_finalizer(SOURCE_PROTECTION)) {
         (true, false) if !object.terminating() => Some(object.add_finalizer(SOURCE_PROTECTION)),
         (false, true) => Some(remove_finalizer(object, SOURCE_PROTECTION)),
