@@ -91,6 +91,7 @@ help:
 	@echo "make test-arm64    test a cluster of both architectures"
 	@echo "make check-macos   check that the CLI compiles for macOS"
 	@echo "make differential  compare the API server with kube-apiserver (ONLY=REGEX SEED=$(SEED))"
+	@echo "make suite         run one extended test suite (ONLY=traffic)"
 	@echo "make campaign      run the extended test suites (MINUTES=$(MINUTES))"
 	@echo "make bench         compare Podium with its peers; see docs/reference/benchmarks.md"
 	@echo "make scale         load-test the control plane with hollow nodes (NODES=100,1000,5000,10000 MEMBERS=1)"
@@ -169,16 +170,16 @@ loss:
 	cargo run --release --locked -p podium-sim -- loss --seeds 1 --first $(SEED) $(if $(GUARANTEE),--guarantee $(GUARANTEE))
 
 # Upgrades from the commit FROM, whose CLI and image are built once: docs/internals/upgrade-test.md.
+# That build is a step of its own, because tests run as root.
 upgrade-test: test-build image
-	PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(TESTING)/podium-e2e \
-	release-upgrade --from $(FROM) $(if $(PARTS),--parts $(PARTS))
+	$(TESTING)/podium-e2e build-release $(FROM)
+	PODIUM_UPGRADE_FROM=$(FROM) PODIUM_UPGRADE_PARTS=$(PARTS) $(call run_suite,$(call suite_tests,release-upgrade))
 
 # Runs on an x86-64 host.
 test-arm64: toolchain-arm64 test-build image
 	$(call install,$(QEMU_PACKAGES_arm64))
 	@$(MAKE) image ARCH=arm64
-	PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(TESTING)/podium-e2e \
-	arm64 --arm64-image $(abspath $(call image_of,arm64))
+	PODIUM_ARM64_IMAGE=$(abspath $(call image_of,arm64)) $(call run_suite,$(call suite_tests,arm64))
 
 check-macos:
 	scripts/check-macos.sh
@@ -193,12 +194,8 @@ bench: test-deps image
 	$(if $(SUDO),; code=$$?; sudo chown -hR "$$(id -u):$$(id -g)" .podium; exit $$code)
 
 # Runs the extended suites for MINUTES: docs/internals/extended-suites.md. ONLY=seeds,cuts selects suites.
-campaign: test-build image simulator
-	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) $(LIBVIRT_PACKAGES))
-	$(call install,$(BROWSER_PACKAGES))
-	$(TEST_BUILD) --message-format json-render-diagnostics > .podium/artifacts.json
-	PODIUM=$(PODIUM) $(TESTING)/podium-e2e campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \
-	--artifacts .podium/artifacts.json --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
+campaign: suite-build simulator
+	$(TESTING)/podium-e2e campaign --simulator $(RELEASE)/podium-sim --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY))
 
 # Fuzzes one parser of untrusted input with libFuzzer for MINUTES. SEED selects the parser and seeds the fuzzer.
 # The coverage instrumentation works on stable Rust. Shipped binaries contain no fuzzing code.

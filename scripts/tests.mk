@@ -1,7 +1,7 @@
-# The Makefile's targets for `make test` and `make test-full`: docs/internals/testing.md.
+# The Makefile's targets for `make test`, `make test-full` and `make suite`: docs/internals/testing.md.
 
 .PHONY: test test-deps xtask lint lint-scripts deny advisories test-build test-image test-crate unit e2e vm native sim-sample kube-apiserver
-.PHONY: test-full long random-properties simulator sim-all loss-all planted differential update-snapshots update-schemas
+.PHONY: test-full long random-properties simulator sim-all loss-all planted differential suite suite-build update-snapshots update-schemas
 
 TESTING = $(CARGO_TARGET_DIR)/$(TARGET)/debug
 TEST_IMAGE = .podium/test-image
@@ -14,11 +14,12 @@ NEXTEST = PROPTEST_RNG_SEED=$(SEED) $(WITH_CLIPPY) $(XTASK) nextest
 STAGES = .podium/stages
 
 # Sets of tests, as nextest filters. The RAID 1 tests run inside a QEMU test.
-END_TO_END = binary(=vm)
+SUITES = (binary(=vm) & test(/^suites::/))
+END_TO_END = (binary(=vm) - $(SUITES))
 EXTENDED = test(extended::)
 PLANTED = (binary(planted) + test(planted::))
 SLOW = (binary_id(podium-sim::planted) + binary_id(podium-image::reproducible))
-UNIT = not ($(END_TO_END) + $(EXTENDED) + $(SLOW) + binary_id(podium-disks::mirror))
+UNIT = not ($(END_TO_END) + $(SUITES) + $(EXTENDED) + $(SLOW) + binary_id(podium-disks::mirror))
 NATIVE = ($(END_TO_END) & test(native::) - $(EXTENDED))
 QEMU = ($(END_TO_END) - test(native::) - $(EXTENDED))
 SMOKE = ($(QEMU) & test(/^smoke::/))
@@ -26,8 +27,12 @@ BOOT = test(/^(boot|boot_slots|crash_logs|machine_config|power_loss|upgrade_vali
 FAULTS = test(/^(bootstrap|maintenance_pause|multi_node|replicated_volumes|extended::(fault_injection|recovery|snapshot))::/)
 
 # e2e: a filter, and optionally a number of threads (.config/nextest.toml).
-e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) PODIUM_BUILD_PROFILE=$(BUILD_PROFILE) \
-	$(NEXTEST) --profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' $(ONLY)
+e2e = $(WITH_IMAGE) $(NEXTEST) --profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' $(ONLY)
+WITH_IMAGE = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) PODIUM_BUILD_PROFILE=$(BUILD_PROFILE)
+# suite_tests: the name of a suite, or of a module or test in it, such as traffic::gateway. Returns a filter.
+suite_tests = (binary(=vm) & test(/^suites::$(subst -,_,$(1))\b/))
+# run_suite: a filter. Runs its tests one at a time, with their output visible and without a time limit.
+run_suite = $(WITH_IMAGE) $(NEXTEST) --profile suite --no-capture --no-tests=fail -E '$(1)'
 
 test-deps: run-deps
 	$(call install,$(TEST_PACKAGES))
@@ -195,3 +200,15 @@ full-differential differential: xtask
 	PODIUM_DIFFERENTIAL_SEED=$(SEED) PODIUM_DIFFERENTIAL_ONLY='$(value ONLY)' PODIUM_DIFFERENTIAL_CACHE=$(abspath $(CACHE)) \
 	PODIUM_DIFFERENTIAL_REPORT=$(abspath .podium/differential) \
 	$(NEXTEST) --no-capture -E 'package(podium-differential) & $(EXTENDED)'
+
+# Runs one of docs/internals/extended-suites.md. The campaign sets SUITE_TESTS to select other tests.
+SUITE_TESTS = $(if $(ONLY),$(call suite_tests,$(ONLY)))
+$(if $(filter suite,$(MAKECMDGOALS)),$(if $(SUITE_TESTS),,$(error make suite needs ONLY=NAME: see docs/internals/extended-suites.md)))
+suite: suite-build
+	$(call run_suite,$(SUITE_TESTS))
+
+suite-build: test-build image
+	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) $(LIBVIRT_PACKAGES))
+	$(call install,$(BROWSER_PACKAGES))
+	@# Tests run as root, which must not own files in the user's Cargo cache. Only the suites that build this client need it.
+	$(if $(SUDO),-cargo fetch --locked --quiet --manifest-path qemu-tests/fixtures/clients/kube/Cargo.toml)

@@ -102,6 +102,8 @@ pub(super) fn made_with_kube(cache: &Path, name: &str) -> anyhow::Result<PathBuf
     let mut build = Command::new("cargo");
     build.args(["build", "--locked", "--quiet", "--bin", name, "--target-dir"]).arg(&folder);
     build.current_dir(files().join("kube"));
+    // Tests inherit Clippy as their compiler, which is set up only for the workspace.
+    build.env_remove("RUSTC_WORKSPACE_WRAPPER");
     debian::run(build)?;
     Ok(folder.join("x86_64-unknown-linux-gnu/debug").join(name))
 }

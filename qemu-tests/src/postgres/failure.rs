@@ -9,7 +9,7 @@ use podium_local_cluster::write_cache::Rng;
 use super::protocol::Connection;
 use super::{CLAIM, Database};
 use crate::scenario::Rig;
-use crate::suite;
+use crate::timing;
 
 /// A kind of failure of the database's machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ impl Database {
         })?;
         let (from, to) = (machine_name(lost), machine_name(first.machine));
         let what = format!("{loss:?} of {from}: {to} acknowledges");
-        suite::print_span(rig, &what, first.answered - began);
+        timing::print_span(rig, &what, first.answered - began);
         if loss == MachineFault::Cable {
             let old = Connection::open(self.writer.way_to(lost)).and_then(Connection::sign_in);
             ensure!(old.is_err(), "the database on {from} still lets clients in");

@@ -19,9 +19,9 @@ use podium_qemu_tests::versions::{BaseImage, NextVersion};
 
 mod bios;
 
-/// Three attempts would take minutes under emulation. `podium_init::slots` and `make campaign ONLY=faults` test the counting.
+/// Three attempts would take minutes under emulation. `podium_init::slots` and `make suite ONLY=boot-assessment` test the counting.
 const ONE_TRY: BootCounter = BootCounter { left: 1, done: 0 };
-/// Number of power cuts; each costs a boot. `make campaign ONLY=upgrade-cuts` tries all cut points.
+/// Number of power cuts; each costs a boot. `make suite ONLY=upgrade-power-loss` tries all cut points.
 const CUTS: usize = 2;
 
 pub(crate) fn options(name: &str) -> anyhow::Result<ClusterOptions> {

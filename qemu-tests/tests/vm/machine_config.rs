@@ -1,5 +1,5 @@
 //! Machine config lifecycle test: initial setup, a valid change, rollback of a bad change, and reset. Tests that need the bare-metal image
-//! are in `podium-e2e bare-metal`.
+//! are in `make suite ONLY=bare-metal`.
 
 use anyhow::ensure;
 use podium_local_cluster::ClusterOptions;

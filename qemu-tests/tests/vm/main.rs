@@ -1,7 +1,7 @@
 //! End-to-end tests of the shipped image. They share one executable to save compile and link time.
 //!
 //! Tests in a module named `native` use the native provider; the others boot QEMU. `make test` runs those in `native` and
-//! [`smoke`], unless they are also in a module named `extended`. `make test-full` runs all.
+//! [`smoke`], unless they are also in a module named `extended`. `make test-full` runs all except [`suites`].
 
 mod add_ons;
 mod binary_size;
@@ -39,6 +39,7 @@ mod release;
 mod replicated_volumes;
 mod single_node;
 mod smoke;
+mod suites;
 mod traffic;
 mod undelete;
 mod upgrade_validation;

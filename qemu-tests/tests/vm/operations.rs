@@ -1,4 +1,4 @@
-//! Single-node tests of backup, join tokens, image verification, key rotation and encryption at rest. `podium-e2e operations` has the
+//! Single-node tests of backup, join tokens, image verification, key rotation and encryption at rest. `make suite ONLY=operations` has the
 //! longer tests.
 
 pub(crate) mod backup;

@@ -1,5 +1,5 @@
-//! Volume failover test: PostgreSQL's machine fails three times under write load without losing an acknowledged transaction. `podium-e2e
-//! volume-failover` adds more failures and volatile disk caches.
+//! Volume failover test: PostgreSQL's machine fails three times under write load without losing an acknowledged transaction. `make suite
+//! ONLY=volume-failover` adds more failures and volatile disk caches.
 
 mod extended;
 

@@ -1,4 +1,4 @@
-//! Two-node tests of dual stack, Services, NetworkPolicies, load balancers and the gateway. `podium-e2e traffic` has the longer tests.
+//! Two-node tests of dual stack, Services, NetworkPolicies, load balancers and the gateway. `make suite ONLY=traffic` has the longer tests.
 
 mod acme;
 mod dual_stack;

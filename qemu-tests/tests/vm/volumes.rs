@@ -1,4 +1,4 @@
-//! Single-node tests of PersistentVolumeClaims, `local` volumes and CSI prerequisites. `podium-e2e volumes` has the longer tests.
+//! Single-node tests of PersistentVolumeClaims, `local` volumes and CSI prerequisites. `make suite ONLY=volumes` has the longer tests.
 
 mod claims;
 mod csi;

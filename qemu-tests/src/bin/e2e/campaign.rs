@@ -8,15 +8,13 @@ mod progress;
 
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use clap::builder::PossibleValue;
 use podium_local_cluster::debian;
 use podium_qemu_tests::scenario::project;
 
-use program::{BuildArtifacts, Program, Variable};
+use program::{Program, Variable};
 use progress::{Finding, Progress};
 
 /// An extended test suite with numbered cases.
@@ -100,196 +98,205 @@ const CAMPAIGNS: [Suite; 39] = [
         case: "a machine whose power and disk cache are cut twenty times under writes",
         round: 1,
         share: 2,
-        program: Program::Test("vm", "power_loss::", Variable::First("PODIUM_SEED")),
+        program: Program::Tests(
+            "binary(=vm) & test(power_loss::) - test(/^suites::/)",
+            Variable::First("PODIUM_SEED"),
+        ),
     },
     Suite {
         name: "withdrawal",
         case: "a pod that is replaced, by an update, a drain or a leader's reboot, under clients that never try again",
         round: 500,
         share: 2,
-        program: Program::Test("vm", "endpoint_draining::", Variable::Cases("PODIUM_PODS")),
+        program: Program::Tests(
+            "binary(=vm) & test(/^endpoint_draining::/)",
+            Variable::Cases("PODIUM_PODS"),
+        ),
     },
     Suite {
         name: "policies",
         case: "NetworkPolicies drawn by chance, and all pairs of pods on two nodes tried against a model of them",
         round: 500,
         share: 1,
-        program: Program::Test("packets", "", Variable::Cases("PODIUM_MATRICES")),
+        program: Program::Tests(
+            "binary_id(podium-network-policy-rules::packets)",
+            Variable::Cases("PODIUM_MATRICES"),
+        ),
     },
     Suite {
-        name: "turnover",
+        name: "node-replacement",
         case: "five machines: any two are off, four are destroyed in turn, then three at once, and a spare replaces the fifth",
         round: 1,
         share: 1,
-        program: Program::Suite("node-replacement"),
+        program: Program::Suite,
     },
     Suite {
-        name: "rollout",
+        name: "rolling-upgrade",
         case: "three machines that go to the next version, under clients of the API and of a Service",
         round: 1,
         share: 1,
-        program: Program::Suite("rolling-upgrade"),
+        program: Program::Suite,
     },
     Suite {
         name: "planned-work",
         case: "a patch and a reboot of three machines during an upgrade, under clients of a Service",
         round: 1,
         share: 1,
-        program: Program::Suite("planned-work"),
+        program: Program::Suite,
     },
     Suite {
-        name: "setbacks",
+        name: "failed-upgrades",
         case: "in turn: a bad version that is offered to five machines, an upgrade whose leader loses its power at each step, and one that leaves a version out",
         round: 1,
         share: 1,
-        program: Program::Numbered("failed-upgrades"),
+        program: Program::Numbered,
     },
     Suite {
-        name: "faults",
+        name: "boot-assessment",
         case: "a machine that tries a version which does not serve, for one of fifteen reasons or because a phase of its boot hangs",
         round: 11,
         share: 2,
-        program: Program::Numbered("boot-assessment"),
+        program: Program::Numbered,
     },
     Suite {
-        name: "upgrade-cuts",
+        name: "upgrade-power-loss",
         case: "an upgrade that is cut off after one of its writes or flushes",
         round: 500,
         share: 2,
-        program: Program::Numbered("upgrade-power-loss"),
+        program: Program::Numbered,
     },
     Suite {
-        name: "attack",
+        name: "isolation",
         case: "three machines, and pods that take all they can get",
         round: 1,
         share: 1,
-        program: Program::Suite("isolation"),
+        program: Program::Suite,
     },
     Suite {
         name: "clients",
         case: "all that kubectl of four versions, helm of two, and programs in three languages do in their first hour",
         round: 1,
         share: 1,
-        program: Program::Suite("clients"),
+        program: Program::Suite,
     },
     Suite {
         name: "operators",
         case: "an operator made with kopf and one made with kube, in pods, while the leader dies and their machine is drained",
         round: 1,
         share: 1,
-        program: Program::Suite("operators"),
+        program: Program::Suite,
     },
     Suite {
         name: "extensions",
         case: "an operator with a kind of two versions and three webhooks, while it renews its certificate, is upgraded, and the cluster is",
         round: 1,
         share: 1,
-        program: Program::Suite("extensions"),
+        program: Program::Suite,
     },
     Suite {
         name: "autoscaling",
         case: "a web service whose load doubles and halves",
         round: 1,
         share: 1,
-        program: Program::Suite("autoscaling"),
+        program: Program::Suite,
     },
     Suite {
         name: "tutorials",
         case: "a guestbook, a replicated database, a log shipper and a Job",
         round: 1,
         share: 1,
-        program: Program::Suite("tutorials"),
+        program: Program::Suite,
     },
     Suite {
         name: "stack",
         case: "an hour of Argo CD, Patroni, Vault, Prometheus and a web application under faults",
         round: 1,
         share: 1,
-        program: Program::Suite("stack"),
+        program: Program::Suite,
     },
     Suite {
-        name: "pages",
+        name: "docs",
         case: "the commands of all task pages, typed as they stand",
         round: 1,
         share: 1,
-        program: Program::Suite("docs"),
+        program: Program::Suite,
     },
     Suite {
-        name: "troubles",
+        name: "diagnostics",
         case: "fifteen faults in a running cluster, and what `podium why` and the page say of each",
         round: 1,
         share: 1,
-        program: Program::Suite("diagnostics"),
+        program: Program::Suite,
     },
     Suite {
-        name: "page",
+        name: "dashboard",
         case: "the web page in Chromium: signing in, a rollout watched, a log followed, a dead machine seen",
         round: 1,
         share: 1,
-        program: Program::Suite("dashboard"),
+        program: Program::Suite,
     },
     Suite {
         name: "traffic",
         case: "subnets, NAT and a hidden MTU; addresses that move; policies and the gateway under load",
         round: 1,
         share: 1,
-        program: Program::Suite("traffic"),
+        program: Program::Suite,
     },
     Suite {
-        name: "disks",
+        name: "volumes",
         case: "a database under power cuts; an NFS server that goes and comes; a CSI driver whose node dies",
         round: 1,
         share: 1,
-        program: Program::Suite("volumes"),
+        program: Program::Suite,
     },
     Suite {
-        name: "replicated",
+        name: "replicated-volumes",
         case: "replicated volumes under broken disks, short memory, shutdowns and deaths during a resync; growing, snapshots, rebuilding",
         round: 1,
         share: 1,
-        program: Program::Suite("replicated-volumes"),
+        program: Program::Suite,
     },
     Suite {
-        name: "snapshots",
+        name: "volume-snapshots",
         case: "five backups of PostgreSQL under load, power loss during a sixth, and the write pause of snapshots of two sizes",
         round: 1,
         share: 1,
-        program: Program::Suite("volume-snapshots"),
+        program: Program::Suite,
     },
     Suite {
-        name: "failovers",
+        name: "volume-failover",
         case: "PostgreSQL on a replicated volume loses its machine under a checking writer: cable, pause, power, or both copies' power",
         round: 4,
         share: 3,
-        program: Program::Numbered("volume-failover"),
+        program: Program::Numbered,
     },
     Suite {
-        name: "years",
+        name: "operations",
         case: "backups, joining and keys: all replaced under load, machines lost or stolen, and five years on the rig's clock",
         round: 1,
         share: 1,
-        program: Program::Suite("operations"),
+        program: Program::Suite,
     },
     Suite {
-        name: "metal",
+        name: "bare-metal",
         case: "machines that are installed from media and over the network, given twenty bad configs, and booted securely",
         round: 1,
         share: 1,
-        program: Program::Suite("bare-metal"),
+        program: Program::Suite,
     },
     Suite {
         name: "libvirt",
         case: "the commands of the libvirt guide, which create three VMs and run Redis",
         round: 1,
         share: 1,
-        program: Program::Suite("libvirt"),
+        program: Program::Suite,
     },
     Suite {
         name: "shapes",
         case: "an installation on random hardware: NICs, disk, sector size, CPUs, serial port and clock",
         round: 5,
         share: 1,
-        program: Program::Numbered("shapes"),
+        program: Program::Numbered,
     },
     Suite {
         name: "soak",
@@ -313,11 +320,12 @@ pub(crate) struct Arguments {
     /// Run time in minutes. A started round always finishes, so 0 runs one round.
     #[arg(long, default_value_t = 60)]
     minutes: u64,
-    /// Only these campaigns; the name of a subcommand selects its campaign too.
-    #[arg(long, value_delimiter = ',', value_parser = CAMPAIGNS.map(|it| PossibleValue::new(it.name).aliases(it.program.subcommand())))]
+    /// Only these suites.
+    #[arg(long, value_delimiter = ',', value_parser = CAMPAIGNS.map(|suite| suite.name))]
     only: Vec<String>,
-    #[command(flatten)]
-    built: BuildArtifacts,
+    /// The `podium-sim` binary.
+    #[arg(long)]
+    simulator: PathBuf,
     /// The progress file.
     #[arg(long, default_value = ".podium/campaigns.json")]
     progress: PathBuf,
@@ -334,7 +342,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
         let chosen = (0..CAMPAIGNS.len())
             .filter(|at| {
                 (arguments.only.is_empty() && CAMPAIGNS[*at].share > 0)
-                    || is_named(&arguments.only, *at)
+                    || arguments.only.iter().any(|name| name == CAMPAIGNS[*at].name)
             })
             .min_by_key(|at| spent[*at] / CAMPAIGNS[*at].share.max(1))
             .context("no campaign is left")?;
@@ -359,30 +367,30 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn is_named(names: &[String], campaign: usize) -> bool {
-    let campaign = &CAMPAIGNS[campaign];
-    names
-        .iter()
-        .any(|name| name == campaign.name || campaign.program.subcommand() == Some(name.as_str()))
-}
-
 /// Runs one round and returns its failure, if any.
 fn run_round(
     arguments: &Arguments,
     campaign: &Suite,
     first: u64,
 ) -> anyhow::Result<Option<Finding>> {
-    let mut command = campaign.program.command(&arguments.built, first, campaign.round)?;
-    let mut child = command.stdout(Stdio::piped()).spawn().context(campaign.name)?;
-    let output = child.stdout.take().context("its output is piped")?;
-    let mut said = Vec::new();
-    for line in BufReader::new(output).lines() {
-        let line = line?;
+    let mut command = campaign.command(&arguments.simulator, first);
+    // A failed test prints its error to standard error.
+    let (reader, writer) = std::io::pipe()?;
+    command.stdout(writer.try_clone()?).stderr(writer);
+    let mut child = command.spawn().context(campaign.name)?;
+    // The command holds the write end of the pipe, which would never reach its end.
+    drop(command);
+    let mut lines = Vec::new();
+    for bytes in BufReader::new(reader).split(b'\n') {
+        let line = String::from_utf8_lossy(&bytes?).into_owned();
         println!("{line}");
-        said.push(line);
+        lines.push(line);
     }
     let status = child.wait()?;
-    Ok((!status.success()).then(|| Finding::of(first, &said, &status.to_string())))
+    if status.success() {
+        return Ok(None);
+    }
+    Ok(Some(Finding::of(first, &lines, &status.to_string())))
 }
 
 fn table(progress: &mut Progress) -> String {

@@ -1,5 +1,5 @@
 //! Quorum recovery test: two of three machines fail, the third is recovered with one command, and the two return without split brain. Then
-//! a blank machine replaces a destroyed voter. `podium-e2e node-replacement` covers five machines.
+//! a blank machine replaces a destroyed voter. `make suite ONLY=node-replacement` covers five machines.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Tests of backup to a file and of backup failure reporting. `podium-e2e operations` tests restore.
+//! Tests of backup to a file and of backup failure reporting. `make suite ONLY=operations` tests restore.
 
 use anyhow::ensure;
 use podium_qemu_tests::scenario::{Rig, Scenario, refused};

@@ -1,4 +1,4 @@
-//! Tests of join token commands, image signatures and pull secrets. `podium-e2e operations` tests joining with tokens.
+//! Tests of join token commands, image signatures and pull secrets. `make suite ONLY=operations` tests joining with tokens.
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::cluster::GATEWAY;

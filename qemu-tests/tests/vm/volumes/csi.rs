@@ -1,4 +1,4 @@
-//! Tests of the host paths and mount propagation that CSI node plugins need. The agent's tests cover the protocol, and `podium-e2e volumes`
+//! Tests of the host paths and mount propagation that CSI node plugins need. The agent's tests cover the protocol, and `make suite ONLY=volumes`
 //! a complete driver.
 
 use anyhow::ensure;

@@ -91,17 +91,22 @@ impl SuiteProgress {
 
 impl Finding {
     pub(crate) fn of(first: u64, output: &[String], status: &str) -> Self {
-        let telling = |line: &&String| {
-            ["violates", "to repeat it", "never happened", "panicked"]
-                .iter()
-                .any(|word| line.contains(word))
-        };
-        let mut said: Vec<String> =
-            output.iter().filter(telling).take(LINES_KEPT).cloned().collect();
+        let mut said: Vec<String> = output
+            .iter()
+            .filter(|line| describes_failure(line))
+            .take(LINES_KEPT)
+            .cloned()
+            .collect();
         if said.is_empty() {
             said = output[output.len().saturating_sub(LINES_KEPT)..].to_vec();
         }
         said.push(status.to_owned());
         Self { first, said }
     }
+}
+
+/// Whether a line names a failed test or property, gives its error, or shows how to repeat it.
+fn describes_failure(line: &str) -> bool {
+    let markers = ["violates", "to repeat it", "never happened", "panicked", " FAIL ["];
+    line.starts_with("Error: ") || markers.iter().any(|marker| line.contains(marker))
 }

@@ -1,0 +1,5 @@
+//! Certificate tests: key rotation under load, and expiry over five simulated years.
+
+mod clients;
+mod expiry;
+mod rotation;

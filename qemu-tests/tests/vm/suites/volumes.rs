@@ -1,0 +1,4 @@
+//! Volume suite, for tests that need more machines or time than `vm::volumes`. `make suite ONLY=volumes` runs it.
+
+mod csi;
+mod local;
