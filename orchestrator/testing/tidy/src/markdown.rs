@@ -9,7 +9,7 @@ use crate::{files, project};
 
 /// The directory of the documentation pages whose commands are run by a test.
 pub const TASKS: &str = "docs/guides";
-/// The guide that needs a host of its own, which `podium-e2e libvirt` provides.
+/// The guide that needs a host of its own, which `make suite ONLY=libvirt` provides.
 pub const LIBVIRT_GUIDE: &str = "docs/guides/libvirt.md";
 
 /// A parsed Markdown page.

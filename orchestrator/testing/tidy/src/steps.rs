@@ -7,7 +7,7 @@
 //! # fails: …forbidden…                       the same, of a command that has to fail
 //! ```
 //!
-//! A command is one line, continued by a backslash or a here-document. `podium-e2e docs` runs the commands.
+//! A command is one line, continued by a backslash or a here-document. `make suite ONLY=docs` runs the commands.
 
 use anyhow::{Context as _, ensure};
 

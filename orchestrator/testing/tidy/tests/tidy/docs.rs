@@ -1,4 +1,4 @@
-//! Static documentation checks. The CLI's tests parse the documented commands, and `podium-e2e docs` runs them.
+//! Static documentation checks. The CLI's tests parse the documented commands, and `make suite ONLY=docs` runs them.
 
 use std::path::{Path, PathBuf};
 
