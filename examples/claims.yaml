@@ -1,4 +1,4 @@
-# A StatefulSet with a persistent volume of the default StorageClass. See docs/concepts/volumes.md.
+# A StatefulSet with a persistent volume of the default StorageClass. See docs/storage/volumes.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,4 +1,4 @@
-# Routes web.example.org on port 80 to the Service in web.yaml, and redirects /old to /. See docs/concepts/gateway.md.
+# Routes web.example.org on port 80 to the Service in web.yaml, and redirects /old to /. See docs/network/gateway.md.
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata:

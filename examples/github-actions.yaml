@@ -1,4 +1,4 @@
-# Runs tests on a local cluster. Save as .github/workflows/test.yaml. See docs/getting-started/test-clusters.md.
+# Runs tests on a local cluster. Save as .github/workflows/test.yaml. See docs/install/test-clusters.md.
 # Checked with actionlint, but never run on GitHub.
 #
 # Set the variable PODIUM_RELEASE to the URL of a release directory, and commit the release's public key as ci/podium.pub.

@@ -1,4 +1,4 @@
-# Runs tests on a local cluster. Save as .gitlab-ci.yml. See docs/getting-started/test-clusters.md.
+# Runs tests on a local cluster. Save as .gitlab-ci.yml. See docs/install/test-clusters.md.
 # Never run on GitLab.
 #
 # Set the variable PODIUM_RELEASE to the URL of a release directory, and commit the release's public key as ci/podium.pub.

@@ -1,4 +1,4 @@
-# Enables IPv4/IPv6 dual-stack on a running cluster. Choose ranges unused on your network. See docs/concepts/networking.md.
+# Enables IPv4/IPv6 dual-stack on a running cluster. Choose ranges unused on your network. See docs/network/networking.md.
 apiVersion: networking.k8s.io/v1
 kind: ServiceCIDR
 metadata:

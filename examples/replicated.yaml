@@ -1,4 +1,4 @@
-# A StatefulSet whose volume fails over when its machine is lost. See docs/concepts/replicated-volumes.md.
+# A StatefulSet whose volume fails over when its machine is lost. See docs/storage/replicated-volumes.md.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,4 +1,4 @@
-# A web server with two replicas and a NodePort Service. See docs/guides/first-application.md.
+# A web server with two replicas and a NodePort Service. See docs/applications/first-application.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,4 +1,4 @@
-# A StatefulSet, a DaemonSet and a CronJob. See docs/concepts/workloads.md.
+# A StatefulSet, a DaemonSet and a CronJob. See docs/applications/workloads.md.
 #
 #   kubectl apply -f examples/workloads.yaml
 #   kubectl rollout status statefulset/member

@@ -113,7 +113,7 @@ static_libraries() {
     for library in c seccomp elf z; do
         echo 'int main(void) { return 0; }' | "$1" -static -x c - "-l$library" -o /dev/null ||
             fail "$1 cannot link lib$library.a. If your distribution has no package with it, build the library and add its" \
-                "directory to LIBRARY_PATH. To install Podium without building it, see docs/getting-started/installation.md."
+                "directory to LIBRARY_PATH. To install Podium without building it, see docs/install/installation.md."
     done
 }
 

@@ -2,7 +2,7 @@
 //!
 //! It encodes eleven commands from "Trusted Platform Module Library", part 3, directly, because existing libraries
 //! either link C code or offer little more than [`sized`]. Loaded objects are flushed when the device is closed. The
-//! secret is not encrypted in transit to the TPM (docs/concepts/secure-boot.md).
+//! secret is not encrypted in transit to the TPM (docs/security/secure-boot.md).
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};

@@ -107,7 +107,7 @@
     - {mismatch: '^(Accepted|MissingCause) .endpoints: conflict', request: '^\S+/EndpointSlice scenario apply'}
 
 - summary: A new pod gets no default tolerations, and a new Node no `not-ready` taint.
-  reason: The [eviction delay](../concepts/node-failure.md) is a cluster setting, and the scheduler reads the Ready condition.
+  reason: The [eviction delay](../operate/node-failure.md) is a cluster setting, and the scheduler reads the Ready condition.
   category: intended
   matches:
     - mismatch: '^Object \S*\.spec(\.tolerations|\.taints)?: expected .*node.kubernetes.io/not-ready'

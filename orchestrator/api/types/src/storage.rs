@@ -7,7 +7,7 @@
 //!                  └─ class ─► provisioner
 //! ```
 //!
-//! Binding and attachment are in `podium_controllers::volumes::storage`. See also `docs/concepts/volumes.md`.
+//! Binding and attachment are in `podium_controllers::volumes::storage`. See also `docs/storage/volumes.md`.
 
 use std::fmt::Write as _;
 

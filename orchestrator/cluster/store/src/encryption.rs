@@ -9,7 +9,7 @@
 //!
 //! Keys never leave the member's disk; replicated data is protected only by the transport. The keys are stored in one small file that is
 //! overwritten in place, so erasing a key also makes freed disk blocks unreadable. The underlying disk protects that file against theft
-//! (docs/concepts/encryption-at-rest.md).
+//! (docs/security/encryption-at-rest.md).
 //!
 //! Invariants: a key is durable before it is used. It is overwritten only when no live file needs it. No nonce is reused, because each
 //! process counts up from a random one.

@@ -1,6 +1,6 @@
 //! Rotation schedule for the store's encryption-at-rest key. The first key is created once every rollback version
 //! supports encryption. Later keys are created monthly or when the Machine requests one. The store performs the
-//! rotation; see docs/concepts/encryption-at-rest.md.
+//! rotation; see docs/security/encryption-at-rest.md.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Decides which store feature level this voter offers. The cluster's level never falls, so a level waits until no
-//! rollback needs a lower one; see docs/concepts/consistency.md.
+//! rollback needs a lower one; see docs/operate/consistency.md.
 
 use std::sync::Arc;
 

@@ -10,7 +10,7 @@ use crate::{files, project};
 /// The directory of the documentation pages whose commands are run by a test.
 pub const TASKS: &str = "docs/guides";
 /// The guide that needs a host of its own, which `make suite ONLY=libvirt` provides.
-pub const LIBVIRT_GUIDE: &str = "docs/guides/libvirt.md";
+pub const LIBVIRT_GUIDE: &str = "docs/install/libvirt.md";
 
 /// A parsed Markdown page.
 #[derive(Debug, Default)]
@@ -24,6 +24,8 @@ pub struct DocPage {
     /// Inline code spans.
     pub spans: Vec<String>,
     pub blocks: Vec<Block>,
+    /// A test runs the page's commands.
+    pub is_guide: bool,
 }
 
 /// A code block of a Markdown page.
@@ -47,7 +49,8 @@ impl DocPage {
     /// Parses a page.
     #[must_use]
     pub fn read(path: &Path, text: &str) -> Self {
-        let mut page = Self { path: path.to_owned(), ..Self::default() };
+        let is_guide = text.lines().any(|line| line == GUIDE_MARKER);
+        let mut page = Self { path: path.to_owned(), is_guide, ..Self::default() };
         // Text and language of the current heading or code block.
         let (mut words, mut language) = (String::new(), String::new());
         for event in Parser::new_ext(text, Options::ENABLE_TABLES) {

@@ -238,13 +238,13 @@ fn a_deleted_pod_leaves_no_volume_but_the_hosts(rig: &mut Rig) -> anyhow::Result
     Ok(())
 }
 
-/// The first column of the rows of `docs/concepts/security.md` that begin with this word.
+/// The first column of the rows of `docs/security/model.md` that begin with this word.
 fn documented(word: &str) -> anyhow::Result<Vec<String>> {
-    let page = std::fs::read_to_string(project().join("docs/concepts/security.md"))?;
+    let page = std::fs::read_to_string(project().join("docs/security/model.md"))?;
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
     let rows = rows.filter_map(|(first, _)| first.strip_prefix(word)).map(str::to_owned);
     let rows: Vec<_> = rows.collect();
-    ensure!(!rows.is_empty(), "docs/concepts/security.md has no rows of {word:?}");
+    ensure!(!rows.is_empty(), "docs/security/model.md has no rows of {word:?}");
     Ok(rows)
 }
 
@@ -258,7 +258,7 @@ fn what_is_open_and_writable_is_documented(rig: &mut Rig) -> anyhow::Result<()> 
         println!("open: {port}");
         // The test pod's own web server.
         let known = port.ends_with(":8081") || ports.contains(&port);
-        ensure!(known, "{port} is open, and docs/concepts/security.md does not say why");
+        ensure!(known, "{port} is open, and docs/security/model.md does not say why");
     }
     for mount in host(rig, "cat /proc/1/mounts")?.lines() {
         let words: Vec<_> = mount.split(' ').collect();
@@ -266,7 +266,7 @@ fn what_is_open_and_writable_is_documented(rig: &mut Rig) -> anyhow::Result<()> 
         if options.split(',').any(|option| option == "rw") {
             println!("writable: {path} ({kind})");
             let known = places.iter().any(|it| path == it || path.starts_with(&format!("{it}/")));
-            ensure!(known, "{path} is writable, and docs/concepts/security.md does not say why");
+            ensure!(known, "{path} is writable, and docs/security/model.md does not say why");
         }
     }
     Ok(())

@@ -20,7 +20,7 @@ mod workloads;
 
 #[test]
 fn every_reason_is_documented() {
-    let page = include_str!("../../../../../docs/reference/troubleshooting.md");
+    let page = include_str!("../../../../../docs/operate/troubleshooting.md");
     for reason in podium_diagnostics::Reason::ALL {
         let word = format!("`{}`", reason.as_str());
         assert!(page.lines().any(|row| row.starts_with('|') && row.contains(&word)), "{word}");

@@ -78,7 +78,7 @@ fn page(differences: &[Difference]) -> String {
          <!-- `make update-snapshots` generates this page from orchestrator/testing/differential/differences.yaml. -->\n\n\
          The [differential test](../internals/differential-test.md) compares Podium's responses with those of kube-apiserver {VERSION}.\n\
          This page lists the differences that it accepts. Any other difference is a bug; the test's page describes the known ones.\n\
-         For design and runtime behaviour, see [Differences from Kubernetes](../concepts/differences-from-kubernetes.md).\n"
+         For design and runtime behaviour, see [Differences from Kubernetes](differences-from-kubernetes.md).\n"
     );
     for (category, heading) in [
         (Category::Intended, "Intended differences"),

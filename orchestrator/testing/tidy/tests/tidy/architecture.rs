@@ -38,10 +38,10 @@ fn source_files_have_headers_and_bounded_length() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Checks that the tests cited in `docs/concepts/security.md` exist.
+/// Checks that the tests cited in `docs/security/model.md` exist.
 #[test]
 fn security_page_cites_existing_tests() {
-    let page = std::fs::read_to_string(root().join("docs/concepts/security.md")).expect("the page");
+    let page = std::fs::read_to_string(root().join("docs/security/model.md")).expect("the page");
     let rows = page.lines().skip_while(|line| *line != "| attack | tests |").skip(2);
     let all: Vec<String> =
         sources().iter().map(|file| std::fs::read_to_string(file).expect("a source")).collect();

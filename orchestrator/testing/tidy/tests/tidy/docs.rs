@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use podium_tidy::markdown::{self, DocPage, LIBVIRT_GUIDE, TASKS};
+use podium_tidy::markdown::{self, DocPage, LIBVIRT_GUIDE};
 use podium_tidy::project;
 use podium_tidy::steps::{self, Step};
 
@@ -63,7 +63,7 @@ fn every_page_is_in_the_index() {
 fn code_blocks_in_guides_are_runnable_or_marked_as_not_run() {
     let all = markdown::all().expect("the pages");
     let (mut run, mut wrong) = (0, Vec::new());
-    for page in all.iter().filter(|page| page.path.starts_with(TASKS)) {
+    for page in all.iter().filter(|page| page.is_guide) {
         let name = page.path.display();
         for block in &page.blocks {
             match block.language.as_str() {
