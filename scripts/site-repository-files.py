@@ -9,29 +9,33 @@ import json
 import os
 import re
 import sys
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 DOCS = REPOSITORY / "docs"
 # The path in a relative Markdown link, without its anchor.
 LINK_PATH = re.compile(r"(?<=\]\()[^\s:#)]+(?=[#)])")
 
+JsonObject = dict[str, Any]
 
-def is_in_book(file):
+
+def is_in_book(file: Path) -> bool:
     return file.is_relative_to(DOCS) and file != DOCS / "SUMMARY.md"
 
 
-def path_in_book(file):
+def path_in_book(file: Path) -> Path:
     if is_in_book(file):
         return file.relative_to(DOCS)
     page = file if file.suffix == ".md" else file.with_name(file.name + ".md")
     return "repository" / page.relative_to(REPOSITORY)
 
 
-def rewrite_links(text, file, linked_files):
+def rewrite_links(text: str, file: Path, linked_files: list[Path]) -> str:
     """Returns the text of `file` with links for the site, and adds their targets outside the book to `linked_files`."""
 
-    def rewrite(link):
+    def rewrite(link: re.Match[str]) -> str:
         target = (file.parent / link[0]).resolve()
         if target.is_dir():
             target /= "README.md"
@@ -44,20 +48,20 @@ def rewrite_links(text, file, linked_files):
     return LINK_PATH.sub(rewrite, text)
 
 
-def walk_chapters(items):
+def walk_chapters(items: Sequence[object]) -> Iterator[JsonObject]:
     for item in items:
         if isinstance(item, dict) and "Chapter" in item:
             yield item["Chapter"]
             yield from walk_chapters(item["Chapter"]["sub_items"])
 
 
-def make_chapter(name, path, content, sub_items=()):
+def make_chapter(name: str, path: Path, content: str, sub_items: Sequence[JsonObject] = ()) -> JsonObject:
     chapter = {"name": name, "path": str(path), "content": content, "sub_items": list(sub_items), "parent_names": []}
     return {"Chapter": chapter}
 
 
-def add_repository_files(book):
-    linked_files = []
+def add_repository_files(book: JsonObject) -> None:
+    linked_files: list[Path] = []
     for chapter in walk_chapters(book["items"]):
         chapter["content"] = rewrite_links(chapter["content"], DOCS / chapter["path"], linked_files)
 
@@ -76,7 +80,7 @@ def add_repository_files(book):
     for name in sorted(chapters):
         index += f"- [{name}]({chapters[name]['Chapter']['path']})\n"
     sub_items = [chapters[name] for name in sorted(chapters)]
-    book["items"].append(make_chapter("Repository files", "repository-files.md", index, sub_items))
+    book["items"].append(make_chapter("Repository files", Path("repository-files.md"), index, sub_items))
 
 
 # mdBook first calls `supports RENDERER`, which only has to succeed.
