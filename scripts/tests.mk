@@ -1,6 +1,6 @@
 # The Makefile's targets for `make test`, `make test-full` and `make suite`: docs/internals/testing.md.
 
-.PHONY: test test-deps xtask lint lint-scripts deny advisories test-build test-image test-crate unit e2e vm native sim-sample kube-apiserver
+.PHONY: test test-deps xtask lint lint-scripts deny advisories site test-build test-image test-crate unit e2e vm native sim-sample kube-apiserver
 .PHONY: test-full long random-properties simulator sim-all loss-all planted differential suite suite-build update-snapshots update-schemas
 
 TESTING = $(CARGO_TARGET_DIR)/$(TARGET)/debug
@@ -87,6 +87,11 @@ advisories: build-deps
 	@scripts/fetch-tools.sh cargo-deny
 	cargo deny --locked check advisories
 
+# Builds the manual in .podium/site, and checks its links.
+site: build-deps
+	$(call install,bzip2 curl unzip zstd)
+	scripts/build-site.sh
+
 test-build: xtask
 	$(TEST_BUILD)
 
@@ -138,7 +143,7 @@ test-full long: xtask
 	@rm -f $(STAGES)
 	@code=0; for part in $(SELECTED_PARTS); do $(call stage,full-$$part) || code=1; done; cat $(STAGES); exit $$code
 
-full-build: test-build image
+full-build: test-build image site
 	$(NEXTEST) -E '$(SLOW) - $(PLANTED)'
 	$(EXPORT_SCHEMAS)
 	@cmp .podium/kubernetes.json $(SCHEMAS) || { echo "Run make update-schemas." >&2; exit 1; }

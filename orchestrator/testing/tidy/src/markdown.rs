@@ -7,8 +7,6 @@ use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
 use crate::{files, project};
 
-/// The directory of the documentation pages whose commands are run by a test.
-pub const TASKS: &str = "docs/guides";
 /// The guide that needs a host of its own, which `make suite ONLY=libvirt` provides.
 pub const LIBVIRT_GUIDE: &str = "docs/install/libvirt.md";
 

@@ -1,4 +1,4 @@
-//! Client compatibility suite, which generates the table in `docs/reference/clients.md`.
+//! Client compatibility suite, which generates the table in `docs/internals/clients.md`.
 //!
 //! `make suite ONLY=clients` runs it against the shipped image. `PODIUM_CLIENTS_KUBECONFIG` selects another cluster, such
 //! as the hollow nodes of `cargo run -p podium-scale --example hollow`.
@@ -71,7 +71,7 @@ fn client_commands_succeed() -> anyhow::Result<()> {
             let layout = rig.cluster.layout();
             let (kubeconfig, cache) = (layout.kubeconfig(), layout.cache());
             let place = TestEnv { kubeconfig: &kubeconfig, cache: &cache, node: &machine_name(0) };
-            let page = page.unwrap_or_else(|| project().join("docs/reference/clients.md"));
+            let page = page.unwrap_or_else(|| project().join("docs/internals/clients.md"));
             (all(&place)?, Some(page))
         }
     };

@@ -1,4 +1,4 @@
-//! Documentation test: runs the shell blocks of `docs/guides` with the real `podium` and kubectl
+//! Documentation test: runs the shell blocks of the guides with the real `podium` and kubectl
 //! (`make suite ONLY=docs`).
 //!
 //! The guides share the three-machine cluster `demo`, in a directory that looks like a checkout. A guide may also start a
@@ -16,7 +16,7 @@ use podium_local_cluster::registry::content;
 use podium_qemu_tests::docs::runner::DocRunner;
 use podium_qemu_tests::scenario::{image, project};
 use podium_qemu_tests::tools::Tool;
-use podium_tidy::markdown::{self, DocPage, LIBVIRT_GUIDE, TASKS};
+use podium_tidy::markdown::{self, DocPage, LIBVIRT_GUIDE};
 
 use crate::suites::parameters;
 
@@ -39,7 +39,7 @@ fn guides_work_as_printed() -> anyhow::Result<()> {
     let is_native = parameters::docs_are_native()?;
     let mut pages = chosen(&parameters::scenarios()?)?;
     pages.retain(|page| !is_native || !QEMU_ONLY.contains(&name(page)));
-    ensure!(!pages.is_empty(), "no guide to run in {TASKS}");
+    ensure!(!pages.is_empty(), "no guide to run");
     let up = ["up", "--offline", "--provider", if is_native { "native" } else { "qemu" }];
     let up_command = format!("podium {} ", up.join(" "));
     for block in pages.iter_mut().flat_map(|page| &mut page.blocks) {
@@ -64,9 +64,9 @@ fn guides_work_as_printed() -> anyhow::Result<()> {
 
 fn chosen(only: &[String]) -> anyhow::Result<Vec<DocPage>> {
     let mut pages = markdown::all()?;
-    pages.retain(|page| page.path.starts_with(TASKS) && page.path != Path::new(LIBVIRT_GUIDE));
+    pages.retain(|page| page.is_guide && page.path != Path::new(LIBVIRT_GUIDE));
     for wanted in only {
-        ensure!(pages.iter().any(|page| name(page) == wanted), "{TASKS} has no {wanted}.md");
+        ensure!(pages.iter().any(|page| name(page) == wanted), "no guide is named {wanted}.md");
     }
     pages.retain(|page| only.is_empty() || only.iter().any(|wanted| wanted == name(page)));
     pages.sort_by_key(|page| (name(page) != FIRST, name(page) == LAST));

@@ -41,7 +41,8 @@ fn source_files_have_headers_and_bounded_length() {
 /// Checks that the tests cited in `docs/security/model.md` exist.
 #[test]
 fn security_page_cites_existing_tests() {
-    let page = std::fs::read_to_string(root().join("docs/security/model.md")).expect("the page");
+    let page =
+        std::fs::read_to_string(root().join("docs/internals/security-tests.md")).expect("the page");
     let rows = page.lines().skip_while(|line| *line != "| attack | tests |").skip(2);
     let all: Vec<String> =
         sources().iter().map(|file| std::fs::read_to_string(file).expect("a source")).collect();

@@ -49,14 +49,14 @@ fn documentation_links_resolve() {
 #[test]
 fn every_page_is_in_the_index() {
     let all = markdown::all().expect("the pages");
-    let index = all.iter().find(|it| it.path == Path::new("docs/README.md")).expect("the index");
+    let index = all.iter().find(|it| it.path == Path::new("docs/SUMMARY.md")).expect("the index");
     let named: Vec<_> = index.links.iter().map(|link| target(index, link).0).collect();
     let paths = all.iter().filter(|it| !named.contains(&target(it, "").0)).map(|it| &it.path);
     let missing: Vec<_> = paths
         .filter(|it| it.starts_with("docs") && !it.starts_with("docs/internals/decisions"))
         .filter(|it| **it != index.path)
         .collect();
-    assert!(missing.is_empty(), "docs/README.md does not lead to {missing:?}");
+    assert!(missing.is_empty(), "docs/SUMMARY.md does not list {missing:?}");
 }
 
 #[test]
