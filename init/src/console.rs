@@ -3,10 +3,11 @@
 //! A missing or blocked console must not stall the machine, so output goes through [`podium_init::stderr`]. Each line
 //! is also written to the kernel log, where the flight recorder ([`crate::recorder_supervisor`]) reads it.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use podium_init::flight_recorder::kmsg::KmsgWriter;
+use podium_std_ext::MutexExt as _;
 
 static LOG: KmsgWriter = KmsgWriter::new("init");
 static LAST_WARNING: Mutex<Option<String>> = Mutex::new(None);
@@ -34,12 +35,12 @@ pub(crate) fn info(text: &str) {
 pub(crate) fn warn(text: &str) {
     info(&format!("!! {text}"));
     let warning = format!("after {} s: {text}", uptime().as_secs());
-    *LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner) = Some(warning);
+    *LAST_WARNING.lock_unpoisoned() = Some(warning);
 }
 
 /// Returns the most recent warning, with its uptime.
 pub(crate) fn last_warning() -> Option<String> {
-    LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    LAST_WARNING.lock_unpoisoned().clone()
 }
 
 /// Formats an error and its causes on one line.

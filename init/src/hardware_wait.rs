@@ -4,8 +4,10 @@
 //! long holds a [`Guard`]. Until the guard's timeout, another thread feeds the watchdog. The time counts neither toward
 //! boot assessment nor against a node whose reports PID 1 could not read.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+
+use podium_std_ext::MutexExt as _;
 
 use crate::console::uptime;
 
@@ -44,7 +46,7 @@ pub(crate) fn total() -> Duration {
 }
 
 fn waits() -> MutexGuard<'static, Waits> {
-    WAITS.lock().unwrap_or_else(PoisonError::into_inner)
+    WAITS.lock_unpoisoned()
 }
 
 struct Waits {

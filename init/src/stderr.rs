@@ -9,6 +9,8 @@ use std::io::{self, Write};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use podium_std_ext::MutexExt as _;
+
 /// About 20 s of output at 115,200 baud.
 const QUEUE_BYTES: usize = 256 << 10;
 /// How long a stopped console can delay an exit or a reboot.
@@ -110,7 +112,7 @@ impl Queue {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     fn push(&self, message: &[u8]) {

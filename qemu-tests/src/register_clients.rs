@@ -4,13 +4,14 @@
 //! machine is down. The history records each response, or that a write's outcome is unknown.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use podium_local_cluster::Cluster;
 use podium_local_cluster::links::machine_name;
+use podium_std_ext::MutexExt as _;
 use serde_json::{Value, json};
 
 use crate::linearizability::{Action, Operation};
@@ -194,7 +195,7 @@ impl Clients {
                 bail!("a client has panicked");
             }
         }
-        let mut history = self.shared.history.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut history = self.shared.history.lock_unpoisoned();
         Ok(std::mem::take(&mut history))
     }
 }
@@ -235,7 +236,7 @@ impl Client {
             };
             let client = self.number;
             let operation = Operation { client, register, action, called, answered };
-            self.shared.history.lock().unwrap_or_else(PoisonError::into_inner).push(operation);
+            self.shared.history.lock_unpoisoned().push(operation);
             if answered.is_none() {
                 std::thread::park_timeout(PAUSE);
             } else if self.writes {

@@ -4,10 +4,11 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, ensure};
+use podium_std_ext::MutexExt as _;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -133,12 +134,12 @@ impl HttpsClient {
     fn get_and_keep(&self, mut session: Session, path: &str) -> anyhow::Result<HttpResponse> {
         let response = session.request("GET", path, &Value::Null)?;
         let idle = IdleSession { session, since: Instant::now() };
-        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(idle);
+        *self.idle.lock_unpoisoned() = Some(idle);
         Ok(response)
     }
 
     fn take_idle_session(&self) -> Option<Session> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+        let idle = self.idle.lock_unpoisoned().take()?;
         (idle.since.elapsed() < self.idle_max).then_some(idle.session)
     }
 }

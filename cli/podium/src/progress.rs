@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use podium_std_ext::MutexExt as _;
 
 use crate::output::sanitize;
 
@@ -27,7 +29,7 @@ pub(crate) fn set_detail(topic: &'static str, detail: &str) {
 
 fn lock_details() -> MutexGuard<'static, BTreeMap<&'static str, String>> {
     static DETAILS: Mutex<BTreeMap<&'static str, String>> = Mutex::new(BTreeMap::new());
-    DETAILS.lock().unwrap_or_else(PoisonError::into_inner)
+    DETAILS.lock_unpoisoned()
 }
 
 /// Prints a permanent progress line.

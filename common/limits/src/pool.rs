@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Poll, Waker};
 use std::time::Duration;
+
+use podium_std_ext::MutexExt as _;
 
 use crate::{Limit, LimitReached, QuotaLimits, source};
 
@@ -150,7 +152,7 @@ impl<Closer, Owner: Ord + Clone> ConnectionPool<Closer, Owner> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table<Closer, Owner>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use podium_std_ext::MutexExt as _;
 
 use crate::{Limit, LimitReached, QuotaLimits};
 
@@ -82,7 +84,7 @@ impl<Who: Ord + Clone> Quota<Who> {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, QuotaUsage<Who>> {
-        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+        self.usage.lock_unpoisoned()
     }
 }
 

@@ -17,7 +17,7 @@ mod upstream;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
@@ -25,6 +25,7 @@ use futures::stream::FuturesUnordered;
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, RecordType};
 use podium_limits::{Quota, QuotaPermit, sizing, source};
+use podium_std_ext::MutexExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -98,7 +99,7 @@ impl Default for Forwarder {
 impl Forwarder {
     /// Replaces the upstreams and returns them. Unchanged servers keep their health state.
     pub(crate) fn route(&self, upstreams: &Upstreams) -> Vec<Arc<UpstreamServer>> {
-        let mut routes = lock(&self.routes);
+        let mut routes = self.routes.lock_unpoisoned();
         if routes.upstreams != *upstreams {
             let stubs =
                 upstreams.stubs.iter().map(|(domain, addresses)| (normalize(domain), addresses));
@@ -125,13 +126,13 @@ impl Forwarder {
 
     /// Answers from the cache or forwards the query. `normalized` is the name in the zone's normal form.
     pub(crate) fn resolve(&self, client: IpAddr, key: CacheKey, normalized: &str) -> ForwardResult {
-        let routes = Arc::clone(&lock(&self.routes));
+        let routes = Arc::clone(&self.routes.lock_unpoisoned());
         let remotes = routes.remotes_of(normalized);
         if remotes.is_empty() || remotes.iter().any(|remote| remote.is_loop_probe(normalized)) {
             return ForwardResult::Now(Source::Cluster, Reply::of(ResponseCode::Refused));
         }
         let failure = || ForwardResult::Now(Source::Upstream, Reply::of(ResponseCode::ServFail));
-        let mut queries = lock(&routes.queries);
+        let mut queries = routes.queries.lock_unpoisoned();
         if let Some((response, age)) = queries.cache.get(&key, Instant::now()) {
             return ForwardResult::Now(Source::Cache, response.reply(age));
         }
@@ -155,7 +156,7 @@ impl Forwarder {
         // Use a separate task, because the first client may disconnect.
         tokio::spawn(async move {
             let response = query_hedged(candidates, &key).await;
-            let mut queries = lock(&routes.queries);
+            let mut queries = routes.queries.lock_unpoisoned();
             queries.pending.remove(&key);
             queries.cache.put(key, response.clone(), Instant::now());
             response_tx.send_replace(Some(response));
@@ -221,9 +222,4 @@ async fn query_hedged(mut remotes: Vec<Arc<UpstreamServer>>, key: &CacheKey) -> 
             None => return last_refusal,
         }
     }
-}
-
-/// Locks and ignores poisoning, because a panic leaves only complete entries.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,13 +3,14 @@
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::{Arc, RwLock, RwLockWriteGuard};
 
 use hickory_resolver::proto::ProtoError;
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::rdata::{CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use hickory_resolver::proto::serialize::binary::{BinEncodable as _, BinEncoder, NameEncoding};
+use podium_std_ext::RwLockExt as _;
 
 use crate::forward::{CacheKey, ForwardResult, Forwarder, PendingQuery, Upstreams};
 use crate::stats::{DnsStats, Outcome, Source};
@@ -92,7 +93,7 @@ impl DnsResolver {
 
     /// Locks the zone for writing. This blocks all queries, so hold it for one Service at a time.
     pub fn zone(&self) -> RwLockWriteGuard<'_, Zone> {
-        self.0.zone.write().unwrap_or_else(PoisonError::into_inner)
+        self.0.zone.write_unpoisoned()
     }
 
     pub(crate) fn stats(&self) -> &DnsStats {
@@ -116,7 +117,7 @@ impl DnsResolver {
             Err(invalid) => return self.refuse(invalid, &mut buffers.out),
         };
         let (aliases, name) = {
-            let zone = self.0.zone.read().unwrap_or_else(PoisonError::into_inner);
+            let zone = self.0.zone.read_unpoisoned();
             wire::normalize(&query.query.name, &mut buffers.name);
             let answer = zone.lookup(&buffers.name, to_query_type(&query));
             if let Some((code, fast_reply)) = self.find_fast_reply(&zone, &buffers.name, &answer) {

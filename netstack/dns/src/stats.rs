@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use serde::{Deserialize, Serialize};
 
 use crate::forward::UpstreamServer;
@@ -105,7 +106,7 @@ impl DnsStats {
     #[must_use]
     pub fn upstreams(&self) -> Vec<Upstream> {
         let mut by_address: BTreeMap<SocketAddr, Upstream> = BTreeMap::new();
-        for remote in self.upstreams.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for remote in self.upstreams.lock_unpoisoned().iter() {
             let report = remote.report();
             by_address
                 .entry(remote.address)
@@ -126,7 +127,7 @@ impl DnsStats {
     }
 
     pub(crate) fn set_upstreams(&self, remotes: Vec<Arc<UpstreamServer>>) {
-        *self.upstreams.lock().unwrap_or_else(PoisonError::into_inner) = remotes;
+        *self.upstreams.lock_unpoisoned() = remotes;
     }
 }
 

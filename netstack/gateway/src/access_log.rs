@@ -6,9 +6,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use podium_std_ext::MutexExt as _;
 use podium_telemetry::{Exposition, Histogram};
 
-use crate::lock;
 use crate::route_health::{ResponseClass, ResponseHistory, RouteHealth};
 
 /// The maximum number of log entries, which take at most about 2 MiB.
@@ -88,7 +88,7 @@ impl AccessLog {
     pub(crate) fn note(&self, mut entry: AccessLogEntry) {
         let now = Instant::now();
         entry.took = now.saturating_duration_since(entry.began);
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock_unpoisoned();
         let stats = state.route_stats.entry(entry.route.clone()).or_default();
         let total = stats.by_status.entry(entry.status).or_default();
         *total = total.saturating_add(1);
@@ -106,13 +106,16 @@ impl AccessLog {
 
     /// Drops the metrics of deleted routes.
     pub(crate) fn keep_routes(&self, exists: impl Fn(&str) -> bool) {
-        lock(&self.0).route_stats.retain(|route, _| route.as_deref().is_none_or(&exists));
+        self.0
+            .lock_unpoisoned()
+            .route_stats
+            .retain(|route, _| route.as_deref().is_none_or(&exists));
     }
 
     /// Judges the routes that have had a failure.
     pub(crate) fn judge_routes(&self) -> BTreeMap<String, RouteHealth> {
         let now = Instant::now();
-        let state = lock(&self.0);
+        let state = self.0.lock_unpoisoned();
         let judged = state.route_stats.iter().filter_map(|(route, stats)| {
             let health = stats.history.judge(now)?;
             Some((route.as_deref()?.to_owned(), health))
@@ -124,7 +127,7 @@ impl AccessLog {
         let now = Instant::now();
         let wall = SystemTime::now();
         let mut text = String::new();
-        for line in &lock(&self.0).lines {
+        for line in &self.0.lock_unpoisoned().lines {
             let AccessLogEntry {
                 began,
                 took,
@@ -152,7 +155,7 @@ impl AccessLog {
     }
 
     pub(crate) fn write(&self, exposition: &mut Exposition) {
-        let state = lock(&self.0);
+        let state = self.0.lock_unpoisoned();
         let by_route = || {
             state.route_stats.iter().map(|(route, stats)| (route.as_deref().unwrap_or(""), stats))
         };

@@ -14,12 +14,12 @@ use http::{Request, Response, Uri};
 use hyper::body::{Body as _, Incoming};
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use podium_std_ext::MutexExt as _;
 use tokio::net::TcpStream;
 
 use crate::backend_tls::Connector;
 use crate::body::Body;
 use crate::connection::{BUFFER_BYTES, HEAD_BYTES_MAX, Socket, WINDOW_BYTES};
-use crate::lock;
 
 /// The connect timeout, which allows one SYN retransmission.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -68,7 +68,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn find_tls_error(&self) -> Option<String> {
-        lock(&self.tls.as_ref()?.last_error).clone()
+        self.tls.as_ref()?.last_error.lock_unpoisoned().clone()
     }
 
     pub(crate) fn new(tls: Option<Arc<Connector>>) -> Self {
@@ -81,11 +81,14 @@ impl Pool {
     }
 
     pub(crate) fn contains(&self, address: SocketAddr) -> bool {
-        lock(&self.endpoints).binary_search_by_key(&address, |endpoint| endpoint.address).is_ok()
+        self.endpoints
+            .lock_unpoisoned()
+            .binary_search_by_key(&address, |endpoint| endpoint.address)
+            .is_ok()
     }
 
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        lock(&self.endpoints).iter().map(|endpoint| endpoint.address).collect()
+        self.endpoints.lock_unpoisoned().iter().map(|endpoint| endpoint.address).collect()
     }
 
     /// Selects an endpoint without connecting to it.
@@ -95,7 +98,7 @@ impl Pool {
 
     /// Replaces the endpoints. Requests in flight to removed ones continue.
     pub(crate) fn set(&self, addresses: &[SocketAddr]) {
-        let mut endpoints = lock(&self.endpoints);
+        let mut endpoints = self.endpoints.lock_unpoisoned();
         let reuse_or_create = |address: &SocketAddr| match endpoints
             .binary_search_by_key(address, |endpoint| endpoint.address)
         {
@@ -109,15 +112,16 @@ impl Pool {
 
     /// Closes expired idle connections.
     pub(crate) fn sweep(&self) {
-        for endpoint in lock(&self.endpoints).iter() {
+        for endpoint in self.endpoints.lock_unpoisoned().iter() {
             for idle in &endpoint.idle {
-                lock(idle).retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
+                idle.lock_unpoisoned().retain(|(_, since)| since.elapsed() < IDLE_TIMEOUT);
             }
         }
     }
 
     fn find_reachable(&self, address: SocketAddr) -> Option<Arc<Endpoint>> {
-        lock(&self.endpoints)
+        self.endpoints
+            .lock_unpoisoned()
             .iter()
             .find(|endpoint| endpoint.address == address && !endpoint.is_backing_off())
             .cloned()
@@ -125,11 +129,12 @@ impl Pool {
 
     /// Selects the next endpoint in round-robin order. If all have failed recently, takes the one that failed first.
     fn next(&self) -> Result<Arc<Endpoint>, Failure> {
-        let endpoints = lock(&self.endpoints);
+        let endpoints = self.endpoints.lock_unpoisoned();
         let mut candidates = (0..endpoints.len())
             .map(|_| &endpoints[self.cursor.fetch_add(1, Ordering::Relaxed) % endpoints.len()]);
         let chosen = candidates.find(|endpoint| !endpoint.is_backing_off());
-        let failed_first = || endpoints.iter().min_by_key(|endpoint| *lock(&endpoint.failed));
+        let failed_first =
+            || endpoints.iter().min_by_key(|endpoint| *endpoint.failed.lock_unpoisoned());
         chosen.or_else(failed_first).cloned().ok_or(Failure::NoEndpoint)
     }
 
@@ -222,14 +227,14 @@ impl Endpoint {
     }
 
     fn is_backing_off(&self) -> bool {
-        lock(&self.failed).is_some_and(|at| at.elapsed() < FAILURE_BACKOFF)
+        self.failed.lock_unpoisoned().is_some_and(|at| at.elapsed() < FAILURE_BACKOFF)
     }
 
     async fn connect(&self, traffic: Traffic) -> io::Result<TcpStream> {
         let connected =
             tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await;
         let connected = connected.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        *lock(&self.failed) = connected.is_err().then(Instant::now);
+        *self.failed.lock_unpoisoned() = connected.is_err().then(Instant::now);
         let stream = connected?;
         stream.set_nodelay(true)?;
         if matches!(traffic, Traffic::Bounded) {
@@ -242,13 +247,13 @@ impl Endpoint {
         let stream = self.connect(traffic).await.ok()?;
         let Some(tls) = &self.tls else { return Some(TokioIo::new(Box::new(stream))) };
         let stream = Box::pin(tls.connect(stream, protocol)).await;
-        *lock(&self.failed) = stream.is_err().then(Instant::now);
+        *self.failed.lock_unpoisoned() = stream.is_err().then(Instant::now);
         Some(TokioIo::new(Box::new(stream.ok()?)))
     }
 
     async fn take_idle_http1(&self, traffic: Traffic) -> Option<http1::SendRequest<Body>> {
         loop {
-            let (mut sender, _) = lock(&self.idle[traffic as usize]).pop()?;
+            let (mut sender, _) = self.idle[traffic as usize].lock_unpoisoned().pop()?;
             if sender.ready().await.is_ok() {
                 return Some(sender);
             }
@@ -306,7 +311,7 @@ impl Endpoint {
             return Some((sender.clone(), true));
         }
         // Requests that waited for a failed attempt fail without repeating it.
-        if lock(&self.failed).is_some_and(|at| at > requested_at) {
+        if self.failed.lock_unpoisoned().is_some_and(|at| at > requested_at) {
             return None;
         }
         let mut builder = http2::Builder::new(TokioExecutor::new());
@@ -361,7 +366,7 @@ impl PooledConnection {
     }
 
     fn put_back(self) {
-        let mut idle = lock(&self.endpoint.idle[self.traffic as usize]);
+        let mut idle = self.endpoint.idle[self.traffic as usize].lock_unpoisoned();
         if idle.len() < IDLE_MAX {
             idle.push((self.sender, Instant::now()));
         }

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use podium_std_ext::MutexExt as _;
 use podium_tls::TrustStore;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -61,7 +62,7 @@ impl Connector {
             .await
             .map_err(io::Error::from)
             .flatten();
-        *crate::lock(&self.last_error) = result.as_ref().err().map(ToString::to_string);
+        *self.last_error.lock_unpoisoned() = result.as_ref().err().map(ToString::to_string);
         result
     }
 }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
+use podium_std_ext::MutexExt as _;
 use tokio::time::{Instant, Sleep};
 
 use crate::backend::PooledConnection;
@@ -79,7 +80,7 @@ impl hyper::body::Body for Body {
             }
             Self::Tracked(incoming, upload) => {
                 let poll = Pin::new(incoming).poll_frame(context).map_err(Error::from);
-                let mut upload = crate::lock(upload);
+                let mut upload = upload.lock_unpoisoned();
                 upload.progressed_at = poll.is_ready().then(Instant::now);
                 if let Poll::Ready(Some(Ok(frame))) = &poll {
                     let bytes = frame.data_ref().map_or(0, Bytes::len);

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use podium_std_ext::MutexExt as _;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -15,7 +16,6 @@ use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use x509_parser::objects::{oid_registry, oid2abbrev};
 use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
-use crate::lock;
 use crate::policy::ClientCertificate;
 
 /// How long a verification counts for later requests on the connection.
@@ -67,7 +67,7 @@ impl PeerCertificate {
 
     pub(crate) fn verify(&self, verifier: &Verifier, intermediates_max: usize) -> bool {
         let now = UnixTime::now();
-        let mut last_result = lock(&self.last_result);
+        let mut last_result = self.last_result.lock_unpoisoned();
         if let Some(last) = &*last_result
             && Arc::ptr_eq(&last.verifier, verifier)
             && now.as_secs().abs_diff(last.at.as_secs()) < CACHE_SECONDS

@@ -12,6 +12,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use podium_limits::ConnectionSlot;
+use podium_std_ext::MutexExt as _;
 use rustls::ServerConfig;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
@@ -25,7 +26,7 @@ use crate::query_encoder::QueryEncoder;
 use crate::rate_limit::Permit;
 use crate::routing::Action;
 use crate::table::{HTTPS_PORT, TlsMode};
-use crate::{lock, policy, proxy_protocol, request, tls};
+use crate::{policy, proxy_protocol, request, tls};
 
 /// The body buffer size, which also limits HTTP/1.1 headers.
 pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
@@ -268,7 +269,9 @@ async fn serve_http(client: Arc<Client>, socket: Socket) -> io::Result<()> {
         async move { Ok::<_, Infallible>(request::answer(client, request).await) }
     });
     builder.serve_connection_with_upgrades(socket, service).await.map_err(io::Error::other)?;
-    let Some([downstream, upstream]) = lock(&client.upgrade).take() else { return Ok(()) };
+    let Some([downstream, upstream]) = client.upgrade.lock_unpoisoned().take() else {
+        return Ok(());
+    };
     client.activity.tunnel();
     let (downstream, upstream) =
         tokio::try_join!(downstream, upstream).map_err(io::Error::other)?;

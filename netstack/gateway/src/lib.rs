@@ -41,11 +41,6 @@ pub mod template;
 mod tls;
 mod udp;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 pub use proxy::{Options, Proxy};
-
-/// Locks and ignores poisoning, because no holder can leave partial changes.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use podium_limits::sizing::GATEWAY_CONNECTIONS;
 use podium_limits::{Quota, QuotaLimits, UnauthenticatedPool};
+use podium_std_ext::MutexExt as _;
 use podium_telemetry::Exposition;
 use rustls::server::{ServerSessionMemoryCache, StoresServerSessions};
 use socket2::{Domain, Socket, Type};
@@ -22,7 +23,7 @@ use crate::rate_limit::RateLimiter;
 use crate::request::PasswordChecker;
 use crate::routing::Routing;
 use crate::table::{Endpoints, Table};
-use crate::{connection, lock, udp};
+use crate::{connection, udp};
 
 /// The listen backlog.
 const BACKLOG: i32 = 4096;
@@ -89,7 +90,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn routing(&self) -> Arc<Routing> {
-        Arc::clone(&lock(&self.routing))
+        Arc::clone(&self.routing.lock_unpoisoned())
     }
 }
 
@@ -130,10 +131,10 @@ impl Proxy {
 
     /// Activates a route table. Backends missing from `endpoints` keep their current endpoints.
     pub fn serve(&self, table: Table, endpoints: &Endpoints) {
-        let mut ports = lock(&self.ports);
+        let mut ports = self.ports.lock_unpoisoned();
         let routing = Arc::new(self.shared.routing().next(table, &self.sessions));
         update_endpoints(&routing, endpoints);
-        *lock(&self.shared.routing) = Arc::clone(&routing);
+        *self.shared.routing.lock_unpoisoned() = Arc::clone(&routing);
         let routes: BTreeSet<&str> = routing.routes().collect();
         self.shared.access_log.keep_routes(|route| routes.contains(route));
         self.listen(&mut ports);
@@ -141,13 +142,13 @@ impl Proxy {
 
     /// Updates backend endpoints. After it returns, no new request goes to a removed endpoint.
     pub fn update_endpoints(&self, endpoints: &Endpoints) {
-        let _changing = lock(&self.ports);
+        let _changing = self.ports.lock_unpoisoned();
         update_endpoints(&self.shared.routing(), endpoints);
     }
 
     /// Periodic maintenance: retries failed listeners and closes idle backend connections.
     pub fn maintain(&self) {
-        self.listen(&mut lock(&self.ports));
+        self.listen(&mut self.ports.lock_unpoisoned());
         self.shared.routing().pools.values().for_each(|pool| pool.sweep());
     }
 
@@ -193,7 +194,7 @@ impl Proxy {
     /// A readable list of the ports that could not be bound and why; empty if there are none.
     #[must_use]
     pub fn listener_errors(&self) -> String {
-        let ports = lock(&self.ports);
+        let ports = self.ports.lock_unpoisoned();
         let closed =
             ports.iter().filter_map(|(port, listener)| Some((port, listener.as_ref().err()?)));
         closed.map(|(port, error)| format!("port {port}: {error}")).collect::<Vec<_>>().join("; ")
@@ -225,7 +226,7 @@ impl Proxy {
             "podium_gateway_listening",
             "Whether the gateway is listening on a configured port.",
         );
-        for (port, listening) in lock(&self.ports).iter() {
+        for (port, listening) in self.ports.lock_unpoisoned().iter() {
             exposition.count(&[("port", &port.to_string())], listening.is_ok().into());
         }
         self.shared.access_log.write(&mut exposition);

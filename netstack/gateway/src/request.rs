@@ -18,13 +18,13 @@ use http::header::{CONTENT_TYPE, LOCATION};
 use http::request::Parts;
 use http::{HeaderValue, Request, Response, StatusCode, Version};
 use hyper::body::Incoming;
+use podium_std_ext::MutexExt as _;
 
 use podium_limits::source;
 
 use crate::backend::{self, BackendResponse, Failure, PooledConnection};
 use crate::body::{Body, ResponseBody};
 use crate::connection::{BUFFER_BYTES, Client, InFlightRequest};
-use crate::lock;
 use crate::route_health::ResponseClass;
 use crate::routing::{Action, below};
 use crate::table::{ACME_PATH, ACME_PORT, Backend, Filter};
@@ -247,7 +247,7 @@ impl MatchedRequest<'_> {
         *response.version_mut() = Version::HTTP_11;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let upgrade = upgrade.ok_or(StatusCode::BAD_GATEWAY)?;
-            *lock(&self.client.upgrade) =
+            *self.client.upgrade.lock_unpoisoned() =
                 Some([upgrade.connection, hyper::upgrade::on(&mut response)]);
             head::set_upgrade_headers(response.headers_mut(), protocol.unwrap_or(upgrade.protocol));
             lease = None;

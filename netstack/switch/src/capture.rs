@@ -5,8 +5,10 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
+
+use podium_std_ext::MutexExt as _;
 
 use crate::fabric::{Delivery, PortId};
 
@@ -128,7 +130,7 @@ impl Recorder {
 
 /// Locks and ignores poisoning, because readers modify nothing.
 fn lock(recorded: &Mutex<CaptureBuffer>) -> MutexGuard<'_, CaptureBuffer> {
-    recorded.lock().unwrap_or_else(PoisonError::into_inner)
+    recorded.lock_unpoisoned()
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! etcd leader failover benchmark, with the same method as the store's: each follower gets a write every 10 ms, and the result is the
 //! longest gap between responses.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::process::Child;
+use podium_std_ext::MutexExt as _;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::etcd::{connect, move_leader, put_one, status};
@@ -60,7 +61,7 @@ async fn longest_gap(
     leave: impl Future<Output = anyhow::Result<()>> + Send + 'static,
 ) -> anyhow::Result<Duration> {
     let answers = ResponseTimes::default();
-    let lock = || answers.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || answers.lock_unpoisoned();
     let begun = Instant::now();
     let leaves = tokio::spawn(async move {
         tokio::time::sleep(BEFORE).await;
@@ -73,7 +74,7 @@ async fn longest_gap(
             tokio::spawn(async move {
                 let sent = Instant::now();
                 if put_one(&mut sender, "/gap").await.is_ok() {
-                    let mut answers = answers.lock().unwrap_or_else(PoisonError::into_inner);
+                    let mut answers = answers.lock_unpoisoned();
                     answers.push((Instant::now(), sent));
                 }
             });

@@ -1,8 +1,10 @@
 //! Write load for PostgreSQL: one thread per machine inserts numbered rows whenever a database responds there.
 
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+
+use podium_std_ext::MutexExt as _;
 
 use super::protocol::Connection;
 
@@ -102,7 +104,7 @@ impl Drop for Writer {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, WriteHistory> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 
     /// Writes until the connection fails. Returns `Ok` when the writer is stopped.

@@ -4,8 +4,9 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate};
 
 use crate::error::{DiskError, failed};
@@ -129,7 +130,7 @@ impl Disk {
         if ranges.is_empty() {
             return Ok(());
         }
-        let _guard = self.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.allocation_lock.lock_unpoisoned();
         self.check_space(sparse_copy::sum(ranges))?;
         for range in ranges {
             fallocate(file, FallocateFlags::KEEP_SIZE, range.offset, range.bytes)

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use podium_init::ext4::{self, VOLUMES};
+use podium_std_ext::MutexExt as _;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use crate::disk::{Disk, FileKind, Purpose, VolumeFile, create_directory, is_mounted};
@@ -239,7 +240,7 @@ impl Disks {
     }
 
     fn disk(&self, name: String, folder: PathBuf) -> Disk {
-        let mut locks = self.allocation_locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.allocation_locks.lock_unpoisoned();
         let allocation_lock = Arc::clone(locks.entry(name.clone()).or_default());
         Disk { name, folder, allocation_lock }
     }

@@ -18,9 +18,10 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
+use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::Duration;
 
+use podium_std_ext::MutexExt as _;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
@@ -99,7 +100,7 @@ impl Client {
     fn detached(&self, export: Export) -> Result<OwnedFd, DiskError> {
         let server = export.server();
         let source = PathBuf::from(export.source());
-        let timed_out = || self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
+        let timed_out = || self.timed_out.lock_unpoisoned();
         timed_out().retain(|_, export| export.strong_count() > 0);
         let is_still_mounting = timed_out().contains_key(&server);
         if is_still_mounting || probe(server).is_err() {

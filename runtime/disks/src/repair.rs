@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::UNIX_EPOCH;
 
 use podium_init::ext4::{self, Repair};
 use podium_init::replicated_volumes::named;
+use podium_std_ext::MutexExt as _;
 
 use crate::disk::{Disk, create_directory};
 use crate::error::{DiskError, failed};
@@ -137,7 +138,7 @@ impl Disks {
     }
 
     pub(crate) fn repairs(&self) -> MutexGuard<'_, Repairs> {
-        self.repairs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.repairs.lock_unpoisoned()
     }
 }
 

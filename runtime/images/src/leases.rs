@@ -2,7 +2,9 @@
 //! pulls and garbage collection wait for each other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+
+use podium_std_ext::MutexExt as _;
 
 use crate::reference::Digest;
 
@@ -41,7 +43,7 @@ impl Leases {
 
     fn counts(&self) -> MutexGuard<'_, BTreeMap<Digest, usize>> {
         // A panic cannot leave the map inconsistent.
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock_unpoisoned()
     }
 }
 

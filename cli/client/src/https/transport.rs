@@ -8,12 +8,13 @@ use std::io::{self, Read, Write as _};
 use std::net::TcpStream;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker};
 
 use anyhow::{anyhow, bail};
 use hyper::client::conn::http1;
 use hyper::rt::ReadBufCursor;
+use podium_std_ext::MutexExt as _;
 use rustls::{ClientConnection, StreamOwned};
 
 /// The maximum plaintext size of a TLS record.
@@ -134,7 +135,7 @@ struct SharedBuffers(Arc<Mutex<Buffers>>);
 
 impl SharedBuffers {
     fn lock(&self) -> MutexGuard<'_, Buffers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 

@@ -18,7 +18,7 @@ use std::fs::{self, File};
 use std::io::Read as _;
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::net::{UnixDatagram, UnixStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
 use anyhow::Context as _;
@@ -26,6 +26,7 @@ use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
 use podium_link::netlink::{Netlink, Vxlan};
 use podium_link::packet::PacketSocket;
+use podium_std_ext::MutexExt as _;
 use podium_switch::{MacAddress, PortConfig};
 use rustix::event::{PollFd, PollFlags, poll};
 
@@ -115,12 +116,12 @@ impl Network {
             from_switch.push(input);
             to_switch.insert(port.mac.0, output);
         }
-        let outputs = Arc::clone(&lock(&self.bridge).outputs);
+        let outputs = Arc::clone(&self.bridge.lock_unpoisoned().outputs);
         let relay = Relay { tap: self.tap.try_clone()?, from_switch, to_switch, outputs };
         let (owner, stop) = UnixStream::pair()?;
         let thread =
             std::thread::Builder::new().name("relay".to_owned()).spawn(move || relay.run(&stop))?;
-        *lock(&self.relay) = Some((owner, thread));
+        *self.relay.lock_unpoisoned() = Some((owner, thread));
         Ok(())
     }
 
@@ -129,7 +130,7 @@ impl Network {
         unshare(CloneFlags::CLONE_NEWNET)?;
         let machine_namespace = File::open(NAMESPACE)?;
         let mut inside = Netlink::open()?;
-        let mut bridge = lock(&self.bridge);
+        let mut bridge = self.bridge.lock_unpoisoned();
         let name = machine_name(machine);
         bridge.netlink.add_veth(&name, "eth0", machine_namespace.as_fd(), MTU)?;
         let veth = find_link(&mut bridge.netlink, &name)?;
@@ -151,26 +152,26 @@ impl Network {
 
     /// Deletes a machine's veth. The kernel would do so too, but possibly after the next boot has begun.
     pub(super) fn remove(&self, machine: u16) -> anyhow::Result<()> {
-        let mut bridge = lock(&self.bridge);
-        lock(&bridge.outputs).remove(&machine);
+        let mut bridge = self.bridge.lock_unpoisoned();
+        bridge.outputs.lock_unpoisoned().remove(&machine);
         let veth = bridge.ports.entry(machine).or_default().veth.take();
         Ok(veth.map_or(Ok(()), |(index, _)| bridge.netlink.delete_link(index))?)
     }
 
     /// A disconnected machine keeps its carrier, but no frame passes.
     pub(super) fn set_connected(&self, machine: u16, connected: bool) -> anyhow::Result<()> {
-        lock(&self.bridge).update(machine, |port| port.is_connected = connected)
+        self.bridge.lock_unpoisoned().update(machine, |port| port.is_connected = connected)
     }
 
     /// Chooses whether all frames to a machine pass through the userspace switch.
     pub(crate) fn set_through_switch(&self, machine: u16, enabled: bool) -> anyhow::Result<()> {
-        lock(&self.bridge).update(machine, |port| port.through_switch = enabled)
+        self.bridge.lock_unpoisoned().update(machine, |port| port.through_switch = enabled)
     }
 }
 
 impl Drop for Network {
     fn drop(&mut self) {
-        if let Some((owner, thread)) = lock(&self.relay).take() {
+        if let Some((owner, thread)) = self.relay.lock_unpoisoned().take() {
             drop(owner);
             let _ = thread.join();
         }
@@ -183,12 +184,12 @@ impl Bridge {
         change(port);
         let Some((veth, socket)) = &port.veth else { return Ok(()) };
         if !port.is_connected {
-            lock(&self.outputs).remove(&machine);
+            self.outputs.lock_unpoisoned().remove(&machine);
             return Ok(self.netlink.set_bridge(*veth, None)?);
         }
         self.netlink.set_bridge(*veth, Some(self.index))?;
         self.netlink.restrict_bridge_port(*veth, !port.through_switch)?;
-        lock(&self.outputs).insert(machine, Arc::clone(socket));
+        self.outputs.lock_unpoisoned().insert(machine, Arc::clone(socket));
         Ok(())
     }
 }
@@ -216,7 +217,7 @@ impl Relay {
             }
             let ports = (0..).zip(&self.from_switch).zip(&fds[2..]);
             for ((machine, port), _) in ports.filter(|(_, fd)| !fd.revents().is_empty()) {
-                let output = lock(&self.outputs).get(&machine).cloned();
+                let output = self.outputs.lock_unpoisoned().get(&machine).cloned();
                 for _ in 0..BURST {
                     let Ok(length) = port.recv(&mut buffer) else { break };
                     if let Some(output) = &output {
@@ -255,8 +256,4 @@ fn fallback_overlay(netlink: &mut Netlink) -> Option<&'static str> {
 
 fn find_link(netlink: &mut Netlink, name: &str) -> anyhow::Result<u32> {
     Ok(netlink.link(name)?.with_context(|| format!("link {name} not found"))?.index)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

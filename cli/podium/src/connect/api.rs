@@ -3,14 +3,15 @@
 //! The last responsive server is tried first. An interrupted read is retried once on the next server. A write is resent
 //! only after a rejection for an expired token. A read prefers a server that has a leader.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_client::exit::ExitReason;
 use podium_client::https::{Events, HttpResponse, HttpsClient, Session};
 use podium_client::kubeconfig::Context;
+use podium_std_ext::MutexExt as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -70,12 +71,12 @@ impl Api {
 
     /// Reuses connections from now on, for a command that sends many requests.
     pub(crate) fn reuse_connections(&self) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default();
+        self.idle.lock_unpoisoned().get_or_insert_default();
     }
 
     fn take_idle(&self) -> Option<(usize, Session)> {
         let IdleConnection { server, session, since } =
-            self.idle.lock().unwrap_or_else(PoisonError::into_inner).as_mut()?.pop()?;
+            self.idle.lock_unpoisoned().as_mut()?.pop()?;
         (since.elapsed() < IDLE_LIMIT && server == self.current.load(Ordering::Relaxed))
             .then_some((server, session))
     }
@@ -190,7 +191,7 @@ impl Api {
             return Ok(response);
         }
         let login = ClientAuth::load(&self.context)?;
-        *self.login.lock().unwrap_or_else(PoisonError::into_inner) = login;
+        *self.login.lock_unpoisoned() = login;
         send()
     }
 
@@ -222,8 +223,7 @@ impl Api {
             path.bytes().all(|byte| byte.is_ascii_graphic()),
             "invalid characters in the API path {path:?}"
         );
-        let ClientAuth { tls, token } =
-            self.login.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let ClientAuth { tls, token } = self.login.lock_unpoisoned().clone();
         let tls_name = self.context.cluster["tls-server-name"].as_str().map(str::to_owned);
         let connect = move |server: &Server| {
             let name = tls_name.as_deref().unwrap_or(&server.name);
@@ -279,8 +279,7 @@ impl Api {
                     }
                     // The server may close the connection after it has rejected a body.
                     if (response.status < 300 || (is_read && response.status == 404))
-                        && let Some(idle) =
-                            &mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+                        && let Some(idle) = &mut *self.idle.lock_unpoisoned()
                     {
                         idle.push(IdleConnection { server, session, since: Instant::now() });
                     }

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use podium_std_ext::MutexExt as _;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -62,7 +63,7 @@ impl Log {
     fn append(&self, message: &str) {
         let text = message.strip_prefix("<6>").unwrap_or(message).replace('\\', "\\x5c");
         let now = Duration::try_from(clock_gettime(ClockId::Boottime)).unwrap_or_default();
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.lock_unpoisoned();
         let at = now.as_micros().max(records.back().map_or(1, |(at, _)| at.saturating_add(1)));
         if records.len() == RECORDS_MAX {
             records.pop_front();
@@ -79,7 +80,7 @@ impl Log {
     }
 
     fn next_after(&self, last: u128) -> (u128, String) {
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.lock_unpoisoned();
         loop {
             if let Some(record) = records.get(records.partition_point(|(at, _)| *at <= last)) {
                 return record.clone();

@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use podium_std_ext::MutexExt as _;
 
 use super::{Flow, Scan, Translation, delete_matching};
 use crate::nft::failed;
@@ -77,7 +79,7 @@ impl FlowCleaner {
 
     /// Blocks until [`FlowCleaner::clean`] has work.
     pub fn wait(&self) {
-        let mut pending = lock(&self.0.pending);
+        let mut pending = self.0.pending.lock_unpoisoned();
         loop {
             pending = match pending.due_in(Instant::now()) {
                 Some(Duration::ZERO) => return,
@@ -98,15 +100,15 @@ impl FlowCleaner {
     /// # Errors
     /// The kernel rejects a request. The work stays pending.
     pub fn clean(&self, now: Instant) -> Result<(), DataplaneError> {
-        let socket = lock(&self.0.socket);
-        let mut due = lock(&self.0.pending).clone();
+        let socket = self.0.socket.lock_unpoisoned();
+        let mut due = self.0.pending.lock_unpoisoned().clone();
         due.endpoints.retain(|_, time| *time <= now);
         for family in [Family::V4, Family::V6] {
             let Some(scan) = due.scan_for(family) else { continue };
             delete_matching(&socket, family, scan, |flow| due.covers(flow))
                 .map_err(failed("delete conntrack entries"))?;
         }
-        let mut pending = lock(&self.0.pending);
+        let mut pending = self.0.pending.lock_unpoisoned();
         pending.local_pods.retain(|address| !due.local_pods.contains(address));
         pending.remote_pods.retain(|address| !due.remote_pods.contains(address));
         pending.endpoints.retain(|translation, time| due.endpoints.get(translation) != Some(time));
@@ -125,7 +127,7 @@ impl FlowCleaner {
 
     /// Deletes what the previous pods of these addresses left, unless that is done already.
     pub(crate) fn prepare_reuse(&self, addresses: &[IpAddr]) -> Result<(), DataplaneError> {
-        let is_pending = |address| lock(&self.0.pending).local_pods.contains(address);
+        let is_pending = |address| self.0.pending.lock_unpoisoned().local_pods.contains(address);
         if addresses.iter().any(is_pending) { self.clean(Instant::now()) } else { Ok(()) }
     }
 
@@ -149,7 +151,7 @@ impl FlowCleaner {
         if service.protocol == Protocol::Udp {
             return;
         }
-        let mut pending = lock(&self.0.pending);
+        let mut pending = self.0.pending.lock_unpoisoned();
         for endpoint in after.into_iter().flat_map(ServiceRow::all_endpoints) {
             pending.endpoints.remove(&(service, *endpoint));
         }
@@ -160,12 +162,7 @@ impl FlowCleaner {
     }
 
     fn update(&self, change: impl FnOnce(&mut Pending)) {
-        change(&mut lock(&self.0.pending));
+        change(&mut self.0.pending.lock_unpoisoned());
         self.0.added.notify_one();
     }
-}
-
-/// Locks and ignores poisoning, because no update leaves a partial state.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

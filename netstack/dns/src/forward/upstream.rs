@@ -15,9 +15,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use hickory_resolver::proto::rr::RecordType;
+use podium_std_ext::MutexExt as _;
 
 use super::cache::CachedResponse;
-use super::{CacheKey, exchange, lock};
+use super::{CacheKey, exchange};
 use crate::stats::Upstream;
 use crate::wire::{self, DnssecFlags};
 
@@ -63,7 +64,7 @@ struct InFlightGuard<'a>(&'a UpstreamServer);
 
 impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock_unpoisoned();
         state.open = state.open.saturating_sub(1);
     }
 }
@@ -75,7 +76,7 @@ pub(super) fn in_order(
 ) -> Vec<Arc<UpstreamServer>> {
     let mut ranked = Vec::new();
     for remote in remotes {
-        let mut state = lock(&remote.state);
+        let mut state = remote.state.lock_unpoisoned();
         if state.is_silent {
             state.sample_query = Some(key.clone());
         } else if !state.loops {
@@ -96,7 +97,7 @@ impl UpstreamServer {
     }
 
     pub(crate) fn report(&self) -> Upstream {
-        let state = lock(&self.state);
+        let state = self.state.lock_unpoisoned();
         let domain = if self.domain.is_empty() { "." } else { &self.domain };
         Upstream {
             address: self.address,
@@ -116,7 +117,7 @@ impl UpstreamServer {
         limit: Duration,
     ) -> Option<CachedResponse> {
         let open = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock_unpoisoned();
             state.sent = state.sent.saturating_add(1);
             state.open = state.open.saturating_add(1);
             InFlightGuard(self)
@@ -124,7 +125,7 @@ impl UpstreamServer {
         let sent = tokio::time::timeout(limit, exchange::send_query(self.address, key, recursive));
         let response = sent.await.ok()?.ok()?;
         {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock_unpoisoned();
             state.answered = state.answered.saturating_add(1);
             state.failed_rounds = 0;
             state.is_silent = false;
@@ -138,7 +139,7 @@ impl UpstreamServer {
         if name != self.marker {
             return false;
         }
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock_unpoisoned();
         // Only probing clears the loop state, so set it only while probing.
         if state.is_suspect {
             state.loop_detected = true;
@@ -149,7 +150,7 @@ impl UpstreamServer {
 
     /// Marks a slow server as suspect, so that others are queried first until it passes a probe round.
     pub(super) fn mark_suspect(self: &Arc<Self>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock_unpoisoned();
         if !state.is_suspect {
             state.is_suspect = true;
             tokio::spawn(watch(Arc::downgrade(self)));
@@ -160,7 +161,7 @@ impl UpstreamServer {
     /// query, and a pod's recent query.
     async fn probe(&self) {
         let sample_query = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock_unpoisoned();
             state.failed_rounds = state.failed_rounds.saturating_add(1);
             state.loop_detected = false;
             state.sample_query.take()
@@ -178,7 +179,7 @@ impl UpstreamServer {
             query(key(&self.marker, RecordType::A), true),
             query(sample_query, true),
         );
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock_unpoisoned();
         state.loops = state.loop_detected;
         state.is_silent |= state.failed_rounds >= ROUNDS_TO_SILENCE;
     }
@@ -189,7 +190,7 @@ async fn watch(remote: Weak<UpstreamServer>) {
     while let Some(remote) = remote.upgrade() {
         remote.probe().await;
         tokio::time::sleep(PAUSE).await;
-        let mut state = lock(&remote.state);
+        let mut state = remote.state.lock_unpoisoned();
         if state.failed_rounds == 0 && !state.loops {
             state.is_suspect = false;
             state.sample_query = None;

@@ -6,13 +6,12 @@
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-
-use crate::lock;
 
 #[derive(Default)]
 pub(crate) struct Bundle {
@@ -81,7 +80,7 @@ impl Bundle {
     }
 
     fn build_verifier(&self, anchors: Vec<usize>) -> Option<Arc<dyn ClientCertVerifier>> {
-        let mut last = lock(&self.last);
+        let mut last = self.last.lock_unpoisoned();
         if let Some((_, verifier)) = last.as_ref().filter(|(cached, _)| *cached == anchors) {
             return Some(Arc::clone(verifier));
         }

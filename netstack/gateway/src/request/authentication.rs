@@ -10,6 +10,7 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, SET_COOKIE, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
 use hyper::body::Body as _;
+use podium_std_ext::MutexExt as _;
 use ring::digest::{SHA256, digest};
 
 use super::policy::{BROKEN, Reply, expand_headers};
@@ -19,7 +20,7 @@ use crate::connection::{BUFFER_BYTES, Client};
 use crate::policy::{BasicAuth, ClientCertificate, ForwardAuth, Requirement};
 use crate::routing::Action;
 use crate::template::Variables;
-use crate::{lock, passwords, path, table};
+use crate::{passwords, path, table};
 
 /// The header that marks a request to an authentication server, which may be behind the gateway too.
 pub(super) const SUBREQUEST: &str = "x-podium-authentication";
@@ -164,7 +165,7 @@ impl CompiledPolicy {
         };
         let password = credentials.password().to_vec();
         let key = digest(&SHA256, &[hash.as_bytes(), b"\n", &password].concat()).as_ref().to_vec();
-        if lock(&checker.verified).contains(&key) {
+        if checker.verified.lock_unpoisoned().contains(&key) {
             return true;
         }
         // Each route has one place in the queue, so that guesses at one do not lock out the users of others.
@@ -175,7 +176,7 @@ impl CompiledPolicy {
             (passwords::verify(&password, &hash), hashing_guard)
         });
         let Ok((is_correct, _)) = task.await else { return false };
-        let mut verified = lock(&checker.verified);
+        let mut verified = checker.verified.lock_unpoisoned();
         if verified.len() >= REMEMBERED_MAX {
             verified.clear();
         }

@@ -9,6 +9,7 @@ use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Uri};
 use hyper::body::{Body as _, Incoming};
+use podium_std_ext::MutexExt as _;
 use regex_automata::Span;
 use regex_automata::meta::Regex;
 use tokio::time::{Instant, timeout};
@@ -24,7 +25,7 @@ use crate::path::decoded;
 use crate::policy::{Limits, Policy, ResponseHeaders, contains};
 use crate::route_health::ResponseClass;
 use crate::template::{Template, Variables};
-use crate::{lock, path, table};
+use crate::{path, table};
 
 /// The status for a setting that cannot be applied.
 pub(super) const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
@@ -160,7 +161,7 @@ impl CompiledPolicy {
         if policy.limits != Limits::default()
             && !contains(&policy.limits.exempt_sources, variables.address)
         {
-            let permit = lock(&matched.client.shared.rate_limiter).admit(
+            let permit = matched.client.shared.rate_limiter.lock_unpoisoned().admit(
                 &matched.action.route,
                 variables.address,
                 &policy.limits,
@@ -318,14 +319,17 @@ impl CompiledPolicy {
         let mut response = pin!(matched.follow(head, body, in_flight));
         let outcome = loop {
             let Some(limit) = self.spec.backend_timeout else { break response.await };
-            let silence =
-                lock(&upload).progressed_at.map(|time| time.elapsed()).unwrap_or_default();
+            let silence = upload
+                .lock_unpoisoned()
+                .progressed_at
+                .map(|time| time.elapsed())
+                .unwrap_or_default();
             let left = limit.checked_sub(silence).ok_or(StatusCode::GATEWAY_TIMEOUT)?;
             if let Ok(outcome) = timeout(left, &mut response).await {
                 break outcome;
             }
         };
-        if lock(&upload).bytes_left.is_none() {
+        if upload.lock_unpoisoned().bytes_left.is_none() {
             return Err(StatusCode::PAYLOAD_TOO_LARGE);
         }
         outcome

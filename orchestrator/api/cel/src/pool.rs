@@ -5,9 +5,10 @@ mod process;
 
 use std::borrow::Cow;
 use std::ffi::OsString;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures::future::BoxFuture;
+use podium_std_ext::MutexExt as _;
 use podium_types::object;
 use podium_types::time::InstantExt as _;
 use podium_types::validation::Cause;
@@ -167,7 +168,7 @@ impl Pool {
 
 impl Shared {
     fn idle(&self) -> MutexGuard<'_, IdleWorkers> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock_unpoisoned()
     }
 
     async fn exchange(

@@ -25,9 +25,10 @@ mod policy;
 mod queue;
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use podium_std_ext::MutexExt as _;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::audit_log::CLUSTER;
 use podium_types::object::{bool_at, i64_at};
@@ -115,10 +116,7 @@ impl Auditor {
         let omitted = match origin.is_unauthenticated() {
             true => {
                 let now = self.environment.clock.now().monotonic;
-                self.unauthenticated_budget
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .try_admit(now)?
+                self.unauthenticated_budget.lock_unpoisoned().try_admit(now)?
             }
             false => 0,
         };

@@ -3,8 +3,9 @@
 //! The cache never changes behavior: a cached value always equals the result of parsing the record again.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use podium_store::Record;
 
 /// Maximum number of cache entries; exceeding it clears the cache. No cluster that fits in the store needs this many.
@@ -39,7 +40,7 @@ impl<Parsed> DecodeCache<Parsed> {
         records: impl Fn() -> Records,
         read: impl FnOnce(&[Arc<Record>]) -> Parsed,
     ) -> Arc<Parsed> {
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.0.lock_unpoisoned();
         let cached = lock().get(cache_key).cloned();
         // Records are immutable, so pointer equality is enough.
         if let Some(cached) = cached

@@ -8,8 +8,9 @@ mod crd;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock};
 
+use podium_std_ext::MutexExt as _;
 use podium_store::{Record, Revision, StoreHandle};
 use podium_types::crd::priority;
 use podium_types::kinds::resources::CUSTOM_RESOURCE_DEFINITIONS;
@@ -176,7 +177,7 @@ impl Registry {
     }
 
     fn compile(&self, store: &dyn StoreHandle) -> Arc<Resources> {
-        let _compiling = self.compiling.lock().unwrap_or_else(PoisonError::into_inner);
+        let _compiling = self.compiling.lock_unpoisoned();
         if let Some(resources) = self.find_current(store) {
             return resources;
         }
@@ -189,7 +190,7 @@ impl Registry {
     }
 
     fn lock_latest(&self) -> MutexGuard<'_, (Arc<Resources>, Revision)> {
-        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.latest.lock_unpoisoned()
     }
 }
 

@@ -14,9 +14,11 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
+
+use podium_std_ext::MutexExt as _;
 
 use crate::ObjectKey;
 
@@ -134,7 +136,7 @@ fn record(component: &'static str, payload: &(dyn Any + Send)) -> Panic {
     if let Some(resumed) = payload.downcast_ref::<Panic>() {
         return Panic { location: resumed.location.clone(), ..panic };
     }
-    let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut counts = COUNTS.lock_unpoisoned();
     let count = counts.entry(component).or_default();
     *count = count.saturating_add(1);
     drop(counts);
@@ -209,5 +211,5 @@ pub fn quarantined() -> usize {
 /// The number of panics that this process has caught, by component.
 #[must_use]
 pub fn counts() -> BTreeMap<&'static str, u64> {
-    COUNTS.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    COUNTS.lock_unpoisoned().clone()
 }

@@ -1,9 +1,10 @@
 //! The progress of a running job.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use podium_backup::bucket::Link;
 use podium_limits::sizing::BACKUP_BUFFER_BYTES;
+use podium_std_ext::MutexExt as _;
 
 pub(super) struct Progress {
     pub(super) link: Arc<Link>,
@@ -16,11 +17,11 @@ impl Progress {
     }
 
     pub(super) fn set_step(&self, step: &str) {
-        *self.step.lock().unwrap_or_else(PoisonError::into_inner) = format!("{step}; ");
+        *self.step.lock_unpoisoned() = format!("{step}; ");
     }
 
     pub(super) fn describe(&self, task: &str) -> String {
-        let step = self.step.lock().unwrap_or_else(PoisonError::into_inner);
+        let step = self.step.lock_unpoisoned();
         format!(
             "{task}: {step}{} MiB uploaded, {} MiB downloaded",
             self.link.sent_bytes() >> 20,

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -14,6 +14,7 @@ use podium_bootstrap::{
     Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse, MachineIdentity, MemberSet,
     PeerRequestError, ReceivedHello,
 };
+use podium_std_ext::MutexExt as _;
 use podium_store::{MemberId, Message, Transport};
 use podium_tasks::ThreadPool;
 use socket2::SockRef;
@@ -138,7 +139,7 @@ pub(crate) struct Sessions(Mutex<BTreeMap<Fingerprint, mpsc::Sender<Command>>>);
 
 impl Sessions {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Fingerprint, mpsc::Sender<Command>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 
     /// Registers a session. Returns `false` if one already exists.
@@ -328,12 +329,7 @@ impl Peers {
     pub async fn open(&self, to: &[u8], protocol: Protocol) -> Result<Session, ReachError> {
         let key = Fingerprint::of(to);
         let mut addresses = self.shared.peer_addresses(&key);
-        let fallback = self
-            .fallback_addresses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&key)
-            .copied();
+        let fallback = self.fallback_addresses.lock_unpoisoned().get(&key).copied();
         if let Some(address) = fallback {
             addresses.push(SocketAddr::new(address, self.shared.port));
         }
@@ -358,8 +354,7 @@ impl Peers {
     /// Sets fallback addresses for [`Peers::open`], for machines that are unreachable at their own addresses. Fallback
     /// addresses are not gossiped, and are not used for discovery or Raft.
     pub fn set_fallback_addresses(&self, fallback_addresses: BTreeMap<Fingerprint, IpAddr>) {
-        *self.fallback_addresses.lock().unwrap_or_else(PoisonError::into_inner) =
-            fallback_addresses;
+        *self.fallback_addresses.lock_unpoisoned() = fallback_addresses;
     }
 
     /// Returns the store's transport to other members.
@@ -425,7 +420,7 @@ impl Peers {
 
     /// Returns the other addresses that were reported for this machine's key since the last call.
     pub fn take_clone_hints(&self) -> BTreeSet<IpAddr> {
-        std::mem::take(&mut self.shared.clone_hints.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.shared.clone_hints.lock_unpoisoned())
     }
 
     /// Records a probe from a clone that did not arrive over IP.
@@ -456,7 +451,7 @@ impl Peers {
 impl Drop for Peers {
     fn drop(&mut self) {
         self.tasks.abort();
-        self.shared.links.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.shared.links.lock_unpoisoned().take();
     }
 }
 
@@ -492,7 +487,7 @@ impl Shared {
     }
 
     pub(crate) fn address_book(&self) -> MutexGuard<'_, AddressBook> {
-        self.address_book.lock().unwrap_or_else(PoisonError::into_inner)
+        self.address_book.lock_unpoisoned()
     }
 
     pub(crate) fn own_addresses(&self) -> Vec<SocketAddr> {
@@ -503,7 +498,7 @@ impl Shared {
     /// Adds addresses to the address book, with the machine's key if known.
     pub(crate) fn learn(&self, addresses: &[SocketAddr], key: Option<Fingerprint>) {
         if key == Some(self.me) {
-            let mut hints = self.clone_hints.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut hints = self.clone_hints.lock_unpoisoned();
             let capacity = crate::address_book::PER_MACHINE_MAX.saturating_sub(hints.len());
             hints.extend(
                 addresses
@@ -550,7 +545,7 @@ impl Shared {
         }
         let now = self.now();
         let order = HelloSequence { epoch: frame.epoch, count: frame.count };
-        let mut hello_tracker = self.hello_tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hello_tracker = self.hello_tracker.lock_unpoisoned();
         let is_response = origin == HelloOrigin::Response;
         self.hellos.send_if_modified(|hellos| {
             hello_tracker.record(hellos, (key, frame.hello, order), is_response, now)
@@ -596,7 +591,7 @@ impl Shared {
 
     /// Returns the request queue for a member.
     pub(crate) fn link(self: &Arc<Self>, to: MemberId, class: TrafficClass) -> mpsc::Sender<Call> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock_unpoisoned();
         match links.as_mut() {
             Some(links) => links
                 .entry((to, class))

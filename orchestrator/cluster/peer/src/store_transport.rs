@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use podium_bootstrap::{ClusterId, Fingerprint};
+use podium_std_ext::MutexExt as _;
 use podium_store::{MemberId, Message, MessageKind, Transport, TransportError};
 use tokio::io::{AsyncRead, AsyncWrite, split};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -216,7 +217,7 @@ async fn run_connection(
 }
 
 fn lock(pending: &Mutex<Pending>) -> std::sync::MutexGuard<'_, Pending> {
-    pending.lock().unwrap_or_else(PoisonError::into_inner)
+    pending.lock_unpoisoned()
 }
 
 async fn write_calls(

@@ -1,8 +1,10 @@
 //! Rate-limited warnings about peer errors.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use podium_std_ext::MutexExt as _;
 
 /// Minimum interval between logs of the same warning.
 const REPEAT: Duration = Duration::from_secs(60);
@@ -33,7 +35,7 @@ impl RateLimitedWarnings {
 
     fn insert(&self, text: String, repeat: Option<Duration>) {
         let now = Instant::now();
-        let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warnings = self.0.lock_unpoisoned();
         warnings.retain(|_, times| now.duration_since(times.seen) < EXPIRY);
         if let Some(times) = warnings.get_mut(&text) {
             times.seen = now;
@@ -53,7 +55,7 @@ impl RateLimitedWarnings {
     /// Returns the most recent unexpired warning.
     pub(crate) fn last(&self) -> Option<String> {
         let now = Instant::now();
-        let warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let warnings = self.0.lock_unpoisoned();
         let live = warnings.iter().filter(|(_, times)| now.duration_since(times.seen) < EXPIRY);
         live.max_by_key(|(_, times)| times.seen).map(|(text, _)| text.clone())
     }

@@ -18,9 +18,10 @@ pub(crate) mod file;
 
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use podium_std_ext::MutexExt as _;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::rand::{SecureRandom as _, SystemRandom};
 
@@ -89,7 +90,7 @@ impl Key {
     }
 
     fn nonce(&self) -> [u8; NONCE_LEN] {
-        let mut next = self.next_nonce.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next_nonce.lock_unpoisoned();
         *next = next.wrapping_add(1);
         let bytes = next.to_le_bytes();
         std::array::from_fn(|at| bytes[at])
@@ -172,7 +173,7 @@ impl Keys {
     }
 
     fn held(&self) -> MutexGuard<'_, Option<KeyState>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock_unpoisoned()
     }
 
     /// Returns the key for new writes.

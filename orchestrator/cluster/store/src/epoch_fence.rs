@@ -9,11 +9,12 @@
 //! its peers first, and until then it neither votes nor accepts entries: see `store::peer_probe`.
 
 use std::cmp::Ordering;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering as Access};
-use std::sync::{Mutex, PoisonError};
 
 use futures::channel::oneshot;
 use futures::future::{BoxFuture, FutureExt, Shared};
+use podium_std_ext::MutexExt as _;
 
 use crate::consensus::network::CallError;
 use crate::format::v1;
@@ -82,7 +83,7 @@ impl EpochFence {
     pub(crate) fn classify(&self, from: MemberId, term: u64) -> SenderEpoch {
         let theirs = era(term);
         let ours = {
-            let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut own = self.own.lock_unpoisoned();
             if planted_bugs::active(Bug::FollowLaterEra) {
                 *own = (*own).max(Some(theirs));
             }
@@ -129,7 +130,7 @@ impl EpochFence {
     /// Records that the cluster was recovered without this member.
     pub(crate) fn supersede(&self) {
         self.superseded.store(true, Access::Release);
-        if let Some(notify) = self.notify.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(notify) = self.notify.lock_unpoisoned().take() {
             // There may be no waiter.
             let _ = notify.send(());
         }

@@ -25,11 +25,12 @@ pub(crate) mod writer;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use futures::channel::{mpsc, oneshot};
 use openraft::AsyncRuntime;
 use openraft::storage::IOFlushed;
+use podium_std_ext::MutexExt as _;
 
 use crate::consensus::{Entry, TypeConfig, Vote, entry_bytes, position};
 use crate::state::Position;
@@ -157,7 +158,7 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn memory(&self) -> MutexGuard<'_, LogCache> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+        self.memory.lock_unpoisoned()
     }
 }
 

@@ -14,9 +14,10 @@ mod tests;
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use podium_std_ext::MutexExt as _;
 
 use crate::disk::{Disk, DiskFile, passes};
 use crate::encryption::Keys;
@@ -106,7 +107,7 @@ impl Snapshots {
     }
 
     pub(crate) fn failure(&self) -> Option<String> {
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.failure.lock_unpoisoned().clone()
     }
 
     /// Marks the current snapshot as corrupt, so that it is rewritten from memory.
@@ -128,7 +129,7 @@ impl Snapshots {
     }
 
     pub(crate) fn current(&self) -> Option<Snapshot> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock_unpoisoned().clone()
     }
 
     /// Whether the snapshot is encrypted with the key that a new snapshot would use.
@@ -153,8 +154,7 @@ impl Snapshots {
     async fn replace(&self, state: &State) -> io::Result<Snapshot> {
         let written = self.write_new(state).await;
         let failure = written.as_ref().err().filter(|error| !passes(error));
-        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) =
-            failure.map(ToString::to_string);
+        *self.failure.lock_unpoisoned() = failure.map(ToString::to_string);
         if written.is_err() {
             // Free the space. If this fails too, the next write replaces the file.
             let _ = self.disk.remove(NEW).await;
@@ -211,7 +211,7 @@ impl Snapshots {
     }
 
     fn set_current(&self, snapshot: Snapshot) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
+        *self.current.lock_unpoisoned() = Some(snapshot);
     }
 }
 

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -35,6 +35,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::metrics::RaftServerMetrics;
 use openraft::{AsyncRuntime, Raft, ServerState};
+use podium_std_ext::MutexExt as _;
 
 use crate::config::Config;
 use crate::consensus::pre_votes::PreVotes;
@@ -214,7 +215,7 @@ impl<R: AsyncRuntime> Store<R> {
 
     /// Sets the feature level that this member announces. Call it once no rollback needs a lower one: the cluster's level never falls.
     pub fn offer(&self, level: FeatureLevel) {
-        *self.core.offer.lock().unwrap_or_else(PoisonError::into_inner) = Some(level);
+        *self.core.offer.lock_unpoisoned() = Some(level);
     }
 
     /// Raises the cluster's store format version (feature level) if every member has announced support for it. Call it on the leader.

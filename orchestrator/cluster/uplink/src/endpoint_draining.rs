@@ -10,12 +10,13 @@
 //! Every voter (control-plane machine) tracks all nodes and responds, so losing one voter does not block draining.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use podium_controllers::networking::endpoint_draining::{
     EndpointState, PodEndpoints, ProxyRevisions,
 };
+use podium_std_ext::MutexExt as _;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::{Node, Pod};
@@ -142,8 +143,7 @@ impl DrainProgress {
     fn update_nodes(&self, change: impl FnOnce(&mut ProxyRevisions)) {
         let everywhere = {
             // No holder of the lock can leave it half changed.
-            let mut node_revisions =
-                self.node_revisions.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut node_revisions = self.node_revisions.lock_unpoisoned();
             change(&mut node_revisions);
             node_revisions.min_revision()
         };

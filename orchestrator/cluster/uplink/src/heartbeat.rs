@@ -25,7 +25,7 @@ mod session;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -34,6 +34,7 @@ use jiff::{SignedDuration, Timestamp};
 use podium_api::host_traits::{Clock, HeartbeatSource};
 use podium_controllers::machines::node_health::{Heartbeat, PeerTracker, Timings};
 use podium_peer::frame::{self, FrameError};
+use podium_std_ext::MutexExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::io::split;
 use tokio::sync::watch;
@@ -198,11 +199,11 @@ impl HeartbeatTable {
     }
 
     fn tracker(&self) -> MutexGuard<'_, PeerTracker> {
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tracker.lock_unpoisoned()
     }
 
     fn inbox(&self) -> MutexGuard<'_, Weak<Inbox>> {
-        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inbox.lock_unpoisoned()
     }
 
     fn now(&self) -> Duration {

@@ -2,12 +2,13 @@
 //! multiplexed [`MuxConnection`] for all sessions.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use podium_api::node_watch::STREAM_TIMEOUT;
 use podium_peer::{Peers, Protocol, ReachError};
+use podium_std_ext::MutexExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
@@ -139,7 +140,7 @@ impl MuxTransport {
     }
 
     fn find_connection(&self, voter: &[u8]) -> Arc<tokio::sync::Mutex<VoterConnection>> {
-        let mut voters = self.voters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut voters = self.voters.lock_unpoisoned();
         Arc::clone(voters.entry(voter.to_vec()).or_default())
     }
 }

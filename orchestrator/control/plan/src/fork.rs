@@ -1,7 +1,7 @@
 //! A private, writable copy of the cluster's store, on which `podium plan` simulates changes. It has its own API
 //! request pipeline and a simulated clock.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -9,6 +9,7 @@ use futures::executor::block_on;
 use podium_api::host_traits::Clock;
 use podium_api::{Pipeline, Status, User, step_executor};
 use podium_controllers::ObjectEvent;
+use podium_std_ext::MutexExt as _;
 use podium_store::{
     EphemeralStore, Operation, StoreHandle as _, Transaction, TransactionId, View, Watch,
 };
@@ -19,7 +20,7 @@ struct SimulatedClock(Mutex<Now>);
 
 impl Clock for SimulatedClock {
     fn now(&self) -> Now {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock_unpoisoned()
     }
 }
 
@@ -49,7 +50,7 @@ impl Fork {
     }
 
     pub(crate) fn advance_clock(&self, span: Duration) {
-        let mut now = self.clock.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut now = self.clock.0.lock_unpoisoned();
         now.monotonic = now.monotonic.saturating_add(span);
         now.wall = now.wall.checked_add(span).unwrap_or(now.wall);
     }

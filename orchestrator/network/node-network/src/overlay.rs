@@ -22,7 +22,7 @@ mod peers;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
@@ -33,6 +33,7 @@ use podium_init::config::Overlay as ConfiguredOverlay;
 use podium_link::Cidr;
 use podium_link::netlink::LinkWatch;
 use podium_node_common::atomic_file;
+use podium_std_ext::MutexExt as _;
 use podium_store::{Revision, Role, StoreError, StoreHandle};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -152,8 +153,7 @@ pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
         let mut peers = Peers::new(context.name.clone(), &context.config);
         let mut last_problem = "not programmed yet".to_owned();
         let mut failures = 0_u32;
-        let cleaner =
-            context.dataplane.lock().unwrap_or_else(PoisonError::into_inner).flow_cleaner();
+        let cleaner = context.dataplane.lock_unpoisoned().flow_cleaner();
         let mut routed_addresses = BTreeSet::new();
         loop {
             let mut have_links_changed = false;
@@ -305,17 +305,17 @@ fn program_blocking(
 ) -> anyhow::Result<String> {
     let peer_addresses = table.list_peer_addresses();
     let mut problems = table.ignored;
-    let mut overlay = overlay.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut overlay = overlay.lock_unpoisoned();
     if let Some(ipv6) = local.ipv6 {
         // An IPv6 failure must not block IPv4.
-        let added = dataplane.lock().unwrap_or_else(PoisonError::into_inner).add_family(ipv6);
+        let added = dataplane.lock_unpoisoned().add_family(ipv6);
         if let Err(error) = added {
             problems.push(format!("IPv6: {:#}", anyhow!(error)));
         }
         overlay.add_ipv6(ipv6.cluster_pods);
     }
     // Exempt the pod network from masquerading before adding routes to it.
-    dataplane.lock().unwrap_or_else(PoisonError::into_inner).apply_network(local.cluster_pods)?;
+    dataplane.lock_unpoisoned().apply_network(local.cluster_pods)?;
     overlay.set_network(local.cluster_pods);
     overlay.set_underlay(table.underlay);
     let applied = overlay.apply(local.machine_address, &table.peers)?;
@@ -331,7 +331,7 @@ fn program_blocking(
     // Only with direct routes does the underlay carry pod addresses, and replies to them could not pass through NAT.
     let is_direct = !overlay.is_tunnel() && !table.underlay.behind_nat;
     let nodes = if is_direct { peer_addresses } else { BTreeSet::new() };
-    let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut dataplane = dataplane.lock_unpoisoned();
     dataplane.apply_nodes(&nodes)?;
     dataplane.apply_mtu(applied.mtu_bytes)?;
     Ok(problems.join("; "))

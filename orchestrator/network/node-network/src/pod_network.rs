@@ -12,7 +12,7 @@ use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
@@ -20,6 +20,7 @@ use podium_agent::{BoxFuture, NetworkError, PodNetwork, PodRef};
 use podium_dataplane::{Dataplane, FamilyConfig, FlowCleaner, PodLink, link_name};
 use podium_link::Cidr;
 use podium_node_common::atomic_file;
+use podium_std_ext::MutexExt as _;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -165,10 +166,10 @@ impl Network {
     ) -> anyhow::Result<Self> {
         bounds(range)?;
         let mut addresses = Addresses::read(&file);
-        let attached = dataplane.lock().unwrap_or_else(PoisonError::into_inner).attached();
+        let attached = dataplane.lock_unpoisoned().attached();
         addresses.record_attached(attached.context("cannot list pod network interfaces")?);
         let addresses = Arc::new(Mutex::new(addresses));
-        let cleaner = dataplane.lock().unwrap_or_else(PoisonError::into_inner).flow_cleaner();
+        let cleaner = dataplane.lock_unpoisoned().flow_cleaner();
         let thread = std::thread::Builder::new().name("conntrack".to_owned());
         thread
             .spawn(move || clean_flows(&cleaner))
@@ -193,8 +194,8 @@ impl Network {
         let file = self.file.clone();
         let task = podium_tasks::spawn_blocking(move || {
             // Lock poisoning is harmless: every call re-examines the state on disk and in the kernel.
-            let mut addresses = addresses.lock().unwrap_or_else(PoisonError::into_inner);
-            let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut addresses = addresses.lock_unpoisoned();
+            let mut dataplane = dataplane.lock_unpoisoned();
             work(&mut dataplane, &mut addresses, range, &file)
         });
         let result = task.await.map_err(|error| NetworkError(error.to_string()))?;

@@ -21,11 +21,12 @@ pub mod service_cidrs;
 
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use podium_dataplane::{Dataplane, DataplaneError};
+use podium_std_ext::MutexExt as _;
 use podium_store::{Revision, StoreHandle};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -138,9 +139,7 @@ async fn program<T: Send + 'static>(
     work: impl FnOnce(&mut Dataplane) -> Result<T, DataplaneError> + Send + 'static,
 ) -> bool {
     let dataplane = Arc::clone(dataplane);
-    let task = podium_tasks::spawn_blocking(move || {
-        work(&mut dataplane.lock().unwrap_or_else(PoisonError::into_inner))
-    });
+    let task = podium_tasks::spawn_blocking(move || work(&mut dataplane.lock_unpoisoned()));
     let error = match task.await {
         Ok(Ok(_)) => return true,
         Ok(Err(error)) => anyhow::Error::from(error),

@@ -6,10 +6,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use podium_pod_lifecycle::{Instance, NodePods, Rejection};
+use podium_std_ext::MutexExt as _;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kind::resources;
@@ -147,7 +148,7 @@ impl Agent {
 
     async fn apply_pod_list(&self, pods: Vec<Arc<Pod>>) {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        let recovered = self.recovered.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let recovered = self.recovered.lock_unpoisoned().take();
         if let Some(recovered) = &recovered {
             self.reconcile_network(&pods, recovered).await;
             // A pod's directory exists from before it requests a volume until it has released all of them.

@@ -23,10 +23,11 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use podium_plugin_api::server::{self, Handler};
 use podium_shim_protocol::ContainerConfig;
+use podium_std_ext::MutexExt as _;
 use podium_types::k8s::api::core::v1::{Container, Pod};
 use podium_types::requirements::is_extended;
 use tokio::sync::{Notify, mpsc, watch};
@@ -244,7 +245,7 @@ impl DeviceManager {
 
     fn state(&self) -> MutexGuard<'_, State> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 }
 

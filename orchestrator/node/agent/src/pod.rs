@@ -8,11 +8,12 @@ pub(crate) mod runtime;
 pub(crate) mod spec;
 mod status_reporter;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use podium_pod_lifecycle::{CommandResult, PodCommand, PodEvent, PodRecord};
 use podium_shim_protocol as protocol;
+use podium_std_ext::MutexExt as _;
 use podium_types::panic_containment::{contain, contain_future};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
@@ -178,7 +179,7 @@ impl PodEffects {
 
     fn listener(&self) -> MutexGuard<'_, Option<JoinHandle<()>>> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.listener.lock().unwrap_or_else(PoisonError::into_inner)
+        self.listener.lock_unpoisoned()
     }
 }
 

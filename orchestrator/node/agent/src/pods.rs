@@ -8,12 +8,13 @@ pub(crate) mod adopt;
 pub(crate) mod records;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use podium_pod_lifecycle::{
     CommandResult, Instance, NodeCommand, NodePods, PodEvent, Rejection, Settings,
 };
+use podium_std_ext::MutexExt as _;
 use podium_types::Now;
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::{mpsc, watch};
@@ -203,7 +204,7 @@ impl Pods {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock_unpoisoned()
     }
 }
 

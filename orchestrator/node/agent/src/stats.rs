@@ -8,10 +8,11 @@ mod network;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use podium_pod_lifecycle::Instance;
+use podium_std_ext::MutexExt as _;
 use podium_tasks::spawn_blocking;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kinds::metrics::summary::{
@@ -110,7 +111,7 @@ impl StatsCollector {
         let read =
             |path: PathBuf| cgroup::cpu_nanos(&path).map(|used| (path, (Instant::now(), used)));
         let sample = groups.into_iter().filter_map(read).collect();
-        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.samples.lock_unpoisoned();
         samples.truncate(1);
         samples.push_front(sample);
     }
@@ -134,7 +135,7 @@ impl StatsCollector {
     fn load(&self, path: &Path) -> Option<Load> {
         let now = Instant::now();
         let mut load = cgroup::load(path, self.host.now().wall)?;
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.lock_unpoisoned();
         let mut earlier = samples
             .iter()
             .filter_map(|sample| sample.get(path))

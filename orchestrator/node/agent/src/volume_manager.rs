@@ -36,9 +36,10 @@ mod vol_data;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use podium_std_ext::MutexExt as _;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::{Pod, Volume};
 use podium_types::time::InstantExt as _;
@@ -301,7 +302,7 @@ impl VolumeManager {
 
     fn table(&self) -> MutexGuard<'_, Table> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock_unpoisoned()
     }
 }
 

@@ -5,10 +5,11 @@
 //! quarantine is reported as an Event on the Node, with the object in the message and in `fieldPath`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use podium_api::client::SharedClient;
 use podium_api::host_traits::Clock;
+use podium_std_ext::MutexExt as _;
 use podium_store::StoreHandle;
 use podium_types::panic_containment::{
     PANICKED, Panic, QuarantineToken, RESUMED, RESUMED_MESSAGE, RETRY_INTERVAL, contain,
@@ -96,5 +97,5 @@ pub async fn report(
 }
 
 fn entries() -> MutexGuard<'static, Entries> {
-    ENTRIES.lock().unwrap_or_else(PoisonError::into_inner)
+    ENTRIES.lock_unpoisoned()
 }

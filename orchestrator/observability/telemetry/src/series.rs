@@ -1,7 +1,9 @@
 //! Labelled metric series with bounded cardinality.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use podium_std_ext::MutexExt as _;
 
 use crate::Labels;
 
@@ -30,7 +32,7 @@ impl<const N: usize, Value: Default> Series<N, Value> {
     /// Changes the value that has these labels.
     pub fn change(&self, labels: [&str; N], change: impl FnOnce(&mut Value)) {
         let mut labels = labels.map(str::to_owned);
-        let mut values = self.values.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut values = self.values.lock_unpoisoned();
         if values.len() >= SERIES_MAX && !values.contains_key(&labels) {
             labels = [OTHER; N].map(str::to_owned);
         }
@@ -39,7 +41,7 @@ impl<const N: usize, Value: Default> Series<N, Value> {
 
     /// Visits each value with its labels.
     pub fn each(&self, mut visit: impl FnMut(&Labels<'_>, &Value)) {
-        for (labels, value) in &*self.values.lock().unwrap_or_else(PoisonError::into_inner) {
+        for (labels, value) in &*self.values.lock_unpoisoned() {
             let labels: [_; N] =
                 std::array::from_fn(|index| (self.names[index], labels[index].as_str()));
             visit(&labels, value);

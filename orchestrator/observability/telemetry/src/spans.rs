@@ -1,7 +1,9 @@
 //! Request tracing: sampling (W3C Trace Context) and the queue of spans awaiting export.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+
+use podium_std_ext::MutexExt as _;
 
 /// Maximum number of queued spans: one second's worth on a busy server that traces every request. With their attributes
 /// they take 1 MiB.
@@ -93,7 +95,7 @@ impl Spans {
     }
 
     fn queue(&self) -> MutexGuard<'_, SpanQueue> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 

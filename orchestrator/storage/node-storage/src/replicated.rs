@@ -20,7 +20,7 @@ mod reconciler;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use futures::future::BoxFuture;
 use podium_agent::{
@@ -29,6 +29,7 @@ use podium_agent::{
 use podium_api::client::SharedClient;
 use podium_disks::Disks;
 use podium_replicated_volumes::{Identity, MountRequest, Timings};
+use podium_std_ext::MutexExt as _;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -100,7 +101,7 @@ impl Replicator {
 
     fn tasks(&self) -> MutexGuard<'_, BTreeMap<String, UnboundedSender<TaskMessage>>> {
         // Lock poisoning is harmless: no holder can leave the map inconsistent.
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tasks.lock_unpoisoned()
     }
 }
 

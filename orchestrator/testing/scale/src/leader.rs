@@ -1,7 +1,7 @@
 //! The clock, heartbeats and status reporting that the leader's controllers run with in scale tests.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, pending};
@@ -10,6 +10,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use podium_controllers::driver::{Backlog, Driver, Input};
 use podium_controllers::machines::node_health::{Heartbeat, NodeHealth, Timings};
 use podium_leader::LeaderEnv;
+use podium_std_ext::MutexExt as _;
 use podium_types::{Now, ObjectKey};
 use serde::{Deserialize, Serialize};
 
@@ -51,7 +52,7 @@ impl Leader {
     }
 
     fn state(&self) -> MutexGuard<'_, Leadership> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 }
 

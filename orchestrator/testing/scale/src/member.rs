@@ -8,7 +8,7 @@ mod ports;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, anyhow};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -21,6 +21,7 @@ use podium_scale::control_plane::{ControlPlane, STORE_THREADS};
 use podium_scale::hollow::{self, Pod, Stage};
 use podium_scale::leader::{Leader, Leadership};
 use podium_scale::usage;
+use podium_std_ext::MutexExt as _;
 use podium_store::{MemberId, StoreHandle};
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
@@ -207,7 +208,7 @@ impl Member {
     }
 
     fn look(&self, living: usize) -> MemberReport {
-        let suspects = self.suspects.lock().unwrap_or_else(PoisonError::into_inner);
+        let suspects = self.suspects.lock_unpoisoned();
         let first_dead = hollow::name(living);
         MemberReport {
             leadership: self.leader.leadership(),
@@ -255,10 +256,7 @@ async fn suspect(store: Arc<dyn StoreHandle>, suspects: Suspects) {
     loop {
         for ((_, name), node) in objects::<Node>(&nodes.next().await) {
             if let Some(node) = node.filter(|node| condition::is(node, "Ready", "Unknown")) {
-                suspects
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .insert(name, is_dead(&node));
+                suspects.lock_unpoisoned().insert(name, is_dead(&node));
             }
         }
     }

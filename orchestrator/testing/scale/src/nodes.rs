@@ -6,11 +6,12 @@
 mod node;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use podium_controllers::machines::node_health::Timings;
 use podium_peer::{NodeKey, PeerTimeouts};
 use podium_scale::usage;
+use podium_std_ext::MutexExt as _;
 use podium_uplink::heartbeat::{beats_apart, datagram};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -101,7 +102,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 impl SharedContext {
     fn seen(&self) -> MutexGuard<'_, ObservedPods> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+        self.seen.lock_unpoisoned()
     }
 }
 

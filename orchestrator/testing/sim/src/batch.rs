@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use podium_sim::cluster::WorkloadKind;
 use podium_sim::fault::{Coverage, Fault};
 use podium_sim::{Options, PlantedBugs, Report, USUAL_TIME, run};
+use podium_std_ext::MutexExt as _;
 
 use crate::seeds::conclude;
 use crate::{BatchArgs, mistakes_of};
@@ -101,7 +102,7 @@ fn all_seeds(many: &BatchArgs, mistakes: PlantedBugs) -> Total {
             load: many.load.map(Into::into),
         });
         let failed = report.violation.is_some() || report.is_short();
-        total.lock().unwrap_or_else(PoisonError::into_inner).add(&report);
+        total.lock_unpoisoned().add(&report);
         if failed && !many.keep_going {
             stop.store(true, Ordering::Relaxed);
         }

@@ -9,10 +9,11 @@ mod start;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use podium_api::registry::Registry;
+use podium_std_ext::MutexExt as _;
 use podium_store::{LogLimits, Member, MemberId, Revision, Status, Store, StoreHandle, View, era};
 
 use crate::agent::host::{Host, RunningPods};
@@ -209,22 +210,22 @@ impl Cluster {
 
     /// Returns the record of bootstrap messages.
     pub(crate) fn census(&self) -> MutexGuard<'_, BootstrapChecker> {
-        self.census.lock().unwrap_or_else(PoisonError::into_inner)
+        self.census.lock_unpoisoned()
     }
 
     /// Returns the software version that each node runs, for version skew runs.
     fn versions(&self) -> MutexGuard<'_, Versions> {
-        self.versions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.versions.lock_unpoisoned()
     }
 
     /// Returns the workers' watch caches.
     pub(crate) fn followers(&self) -> MutexGuard<'_, Followers> {
-        self.followers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.followers.lock_unpoisoned()
     }
 
     /// Returns the OS versions that the machines have installed and run, for upgrade runs.
     pub(crate) fn fleet(&self) -> MutexGuard<'_, Fleet> {
-        self.fleet.lock().unwrap_or_else(PoisonError::into_inner)
+        self.fleet.lock_unpoisoned()
     }
 
     /// Drops all nodes after a run, to break their reference cycle with the cluster.
@@ -245,7 +246,7 @@ impl Cluster {
 
     /// Returns the API objects according to the canonical history.
     pub fn rules(&self) -> MutexGuard<'_, Invariants> {
-        self.rules.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rules.lock_unpoisoned()
     }
 
     /// Returns a node's simulated runtime, if it runs pods.
@@ -316,12 +317,12 @@ impl Cluster {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u16, Node>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.nodes.lock_unpoisoned()
     }
 
     /// Returns the consistency checker.
     pub fn ledger(&self) -> MutexGuard<'_, ConsistencyChecker> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ledger.lock_unpoisoned()
     }
 
     /// The network between the nodes.

@@ -11,8 +11,10 @@ mod content;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
+
+use podium_std_ext::MutexExt as _;
 
 use crate::executor::Core;
 use crate::fault::{Coverage, Fault};
@@ -114,7 +116,7 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     /// Sets the active disk faults.

@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use podium_std_ext::MutexExt as _;
 
 /// A kind of simulated fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -149,25 +151,20 @@ pub struct Coverage {
 
 impl Coverage {
     pub fn count(&self, fault: Fault) {
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner).entry(fault).or_default() += 1;
+        *self.counts.lock_unpoisoned().entry(fault).or_default() += 1;
     }
 
     /// How often `fault` took effect.
     #[must_use]
     pub fn of(&self, fault: Fault) -> u64 {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).get(&fault).copied().unwrap_or(0)
+        self.counts.lock_unpoisoned().get(&fault).copied().unwrap_or(0)
     }
 
     /// Adds another run's counts.
     pub fn add(&self, other: &Self) {
         for fault in Fault::ALL {
             let count = other.of(fault);
-            *self
-                .counts
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .entry(fault)
-                .or_default() += count;
+            *self.counts.lock_unpoisoned().entry(fault).or_default() += count;
         }
     }
 

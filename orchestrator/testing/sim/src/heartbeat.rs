@@ -5,11 +5,12 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use futures::future::{Either, select};
 use podium_controllers::machines::node_health::{Heartbeat, PeerTracker, Timings};
+use podium_std_ext::MutexExt as _;
 
 use crate::api_client::now_of;
 use crate::cluster::Cluster;
@@ -48,7 +49,7 @@ enum HeartbeatMessage {
 
 impl Heartbeats {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     /// Returns the node's service table and its peers' revisions.

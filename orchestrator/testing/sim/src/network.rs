@@ -6,11 +6,12 @@
 pub mod adapter;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
+use podium_std_ext::MutexExt as _;
 
 use crate::executor::{self, Incarnation};
 use crate::fault::{Coverage, Fault};
@@ -86,7 +87,7 @@ impl Network {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     /// Routes the node's address to this boot.
@@ -177,7 +178,7 @@ impl Network {
             Sleep::after(LOST_AFTER).await;
             return;
         }
-        let sender = reply.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let sender = reply.lock_unpoisoned().take();
         if let Some(sender) = sender {
             drop(sender.send(outcome));
         }

@@ -5,11 +5,12 @@
 //! checks unique keys; [`crate::voters`] tests recovery with the full [`crate::consistency`] checker.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::rt::AsyncRuntime;
+use podium_std_ext::MutexExt as _;
 use podium_store::{
     LogLimits, Operation, Outcome, Revision, Role, StoreHandle, Transaction, TransactionId, era,
 };
@@ -195,7 +196,7 @@ pub(crate) async fn go_on(cluster: &Cluster, survivor: u16) -> Result<(), Violat
 
 impl Writers {
     fn lock(&self) -> MutexGuard<'_, Vec<AcknowledgedWrite>> {
-        self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
+        self.acknowledged.lock_unpoisoned()
     }
 
     /// Writes a new key through a random node, several times a second, until the run ends.

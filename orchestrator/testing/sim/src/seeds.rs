@@ -4,6 +4,7 @@ use std::process::ExitCode;
 use std::sync::{Mutex, PoisonError};
 
 use clap::Args;
+use podium_std_ext::MutexExt as _;
 use rand::RngExt as _;
 
 /// Range of random seeds: above all sequential seeds, and short enough to type.
@@ -54,13 +55,13 @@ impl SelectedSeeds {
     pub(crate) fn run<T: Send>(self, one: impl Fn(u64) -> T + Sync) -> Vec<T> {
         let next = Mutex::new(self.each());
         let outcomes = Mutex::new(Vec::new());
-        let locked = || next.lock().unwrap_or_else(PoisonError::into_inner).next();
+        let locked = || next.lock_unpoisoned().next();
         std::thread::scope(|scope| {
             for _ in 0..self.seeds.threads.max(1) {
                 scope.spawn(|| {
                     while let Some(seed) = locked() {
                         let outcome = one(seed);
-                        outcomes.lock().unwrap_or_else(PoisonError::into_inner).push(outcome);
+                        outcomes.lock_unpoisoned().push(outcome);
                     }
                 });
             }

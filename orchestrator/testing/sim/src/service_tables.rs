@@ -5,13 +5,14 @@
 //! `podium_controllers::networking::endpoint_draining` decides when a pod may be stopped, and no live node may still route to it then.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::FutureExt;
 use podium_controllers::networking::endpoint_draining::{
     EndpointState, PodEndpoints, ProxyRevisions, is_dead,
 };
+use podium_std_ext::MutexExt as _;
 use podium_store::{Record, StoreHandle, View, Watch, WatchError};
 use podium_types::k8s::api::core::v1::{Node, Pod};
 use podium_types::kind::resources;
@@ -46,7 +47,7 @@ struct State {
 
 impl ServiceTables {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 
     /// Returns the revision of this node's table.

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::SystemTime;
 
+use podium_std_ext::MutexExt as _;
 use rustix::fs::OFlags;
 
 use super::{Disks, FileSpec, whole_mib};
@@ -118,7 +119,7 @@ impl Disks {
     }
 
     fn begun_snapshots(&self) -> MutexGuard<'_, BegunSnapshots> {
-        self.begun.lock().unwrap_or_else(PoisonError::into_inner)
+        self.begun.lock_unpoisoned()
     }
 }
 

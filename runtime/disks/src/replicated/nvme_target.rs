@@ -9,9 +9,10 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use podium_init::replicated_volumes::{TARGET, close_export, named, namespace};
+use podium_std_ext::MutexExt as _;
 use rustix::mount::{MountFlags, mount};
 
 use super::PORT;
@@ -87,7 +88,7 @@ fn subsystem_path(name: &str) -> PathBuf {
 /// Finds or creates the NVMe target (nvmet) port for an address. The port listens while it is linked to an export.
 fn find_or_create_port(address: Ipv4Addr) -> Result<PathBuf, DiskError> {
     static PORTS_LOCK: Mutex<()> = Mutex::new(());
-    let _guard = PORTS_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = PORTS_LOCK.lock_unpoisoned();
     if !Path::new(TARGET).exists() {
         let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
         mount("configfs", CONFIGFS, "configfs", flags, None)

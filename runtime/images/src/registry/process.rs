@@ -11,11 +11,12 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use podium_sandbox::{DOWNLOAD_USER, Mount, Privileges, Sandbox, frame};
+use podium_std_ext::MutexExt as _;
 use podium_tls::{TrustStore, Url};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -86,7 +87,7 @@ impl DownloadProcess {
     }
 
     fn connect(&self) -> io::Result<(UnixStream, Arc<Running>)> {
-        let mut current = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.running.lock_unpoisoned();
         if let Some(running) = &*current
             && let Ok(socket) = running.connect()
         {

@@ -5,12 +5,13 @@
 //! asked for it.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
+use podium_std_ext::MutexExt as _;
 use podium_tls::{Proxy, TrustStore};
 use reqwest::header::{ACCEPT, HeaderMap, LOCATION, RANGE, WWW_AUTHENTICATE};
 use reqwest::redirect::Policy;
@@ -338,7 +339,7 @@ impl Transport {
     }
 
     fn authorizations(&self) -> MutexGuard<'_, BTreeMap<String, Authorization>> {
-        self.authorizations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.authorizations.lock_unpoisoned()
     }
 }
 

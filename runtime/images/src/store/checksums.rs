@@ -10,8 +10,9 @@ use std::io::{self, Read as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
@@ -35,13 +36,13 @@ pub(super) struct VerifiedLayers(Mutex<BTreeMap<Digest, Arc<Mutex<bool>>>>);
 
 impl VerifiedLayers {
     fn get(&self, diff_id: &Digest) -> Arc<Mutex<bool>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock_unpoisoned();
         Arc::clone(all.entry(diff_id.clone()).or_default())
     }
 
     /// Keeps only the layers for which `stays` is true.
     pub(super) fn retain(&self, stays: impl Fn(&Digest) -> bool) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|layer, _| stays(layer));
+        self.0.lock_unpoisoned().retain(|layer, _| stays(layer));
     }
 }
 
@@ -50,7 +51,7 @@ impl Store {
     pub(crate) fn adopt_layer(&self, unpacked: &Path, diff_id: &Digest) -> Result<(), StoreError> {
         let path = self.layer(diff_id);
         let state = self.verified.get(diff_id);
-        let mut is_verified = state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_verified = state.lock_unpoisoned();
         if path.is_dir() {
             return Ok(());
         }
@@ -65,7 +66,7 @@ impl Store {
     pub(crate) fn is_intact(&self, diff_id: &Digest) -> Result<bool, StoreError> {
         let path = self.layer(diff_id);
         let state = self.verified.get(diff_id);
-        let mut is_verified = state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut is_verified = state.lock_unpoisoned();
         if *is_verified || !path.is_dir() {
             return Ok(path.is_dir());
         }

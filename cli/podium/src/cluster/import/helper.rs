@@ -1,10 +1,11 @@
 //! The temporary pods that mount a claim during its copy.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use podium_std_ext::MutexExt as _;
 use podium_types::object;
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -125,7 +126,7 @@ impl<'a> Helpers<'a> {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, &'a Api>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock_unpoisoned()
     }
 }
 

@@ -1,11 +1,12 @@
 //! Sends the requests of a restore over HTTP.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use podium_client::exit::ExitReason;
 use podium_restore::{Reference, Request, RestoreError};
+use podium_std_ext::MutexExt as _;
 use podium_types::trash::{ENTRY_PARAMETER, PATH, RESTORE_PARAMETER};
 use podium_types::version_gate::{MachineVersion, Version};
 use podium_types::{Propagation, object};
@@ -152,7 +153,7 @@ impl<'a> Sender<'a> {
         &self,
         Reference { api_version, kind, .. }: Reference<'_>,
     ) -> Result<Collection, RestoreError> {
-        let mut versions = self.collections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut versions = self.collections.lock_unpoisoned();
         let cached = versions.entry(api_version.to_owned()).or_default();
         if cached.iter().all(|collection| collection.kind != kind) {
             *cached = discovery::read_version(self.api, api_version).map_err(interrupt)?;

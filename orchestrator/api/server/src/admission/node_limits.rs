@@ -7,10 +7,11 @@
 //! Each API server counts independently, using its own clock. Components that run on control-plane machines are exempt.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use podium_std_ext::MutexExt as _;
 use podium_types::kind::resources;
 use podium_types::{GroupResource, canonical, object};
 use serde_json::Value;
@@ -67,7 +68,7 @@ impl ValidatingPlugin for NodeLimits {
 impl NodeLimits {
     /// Counts one write against the node's rate limits, or returns the time to wait.
     fn spend(&self, node: &str, creates_event: bool, now: Duration) -> Result<(), Duration> {
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.lock_unpoisoned();
         if nodes.len().is_power_of_two() && !nodes.contains_key(node) {
             // Drop nodes whose buckets are full. With thousands of nodes, this scan is too costly to run on every
             // write.

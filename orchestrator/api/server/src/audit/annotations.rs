@@ -7,8 +7,9 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use serde_json::Value;
 
 use super::objects::ObjectRedaction;
@@ -50,7 +51,7 @@ pub(crate) struct AuditAnnotations {
 /// Updates the current request's audit context. Returns false if the request is not audited.
 pub(crate) fn note(add: impl FnOnce(&mut AuditAnnotations)) -> bool {
     let current = CURRENT.with_borrow(Clone::clone);
-    current.map(|notes| add(&mut notes.lock().unwrap_or_else(PoisonError::into_inner))).is_some()
+    current.map(|notes| add(&mut notes.lock_unpoisoned())).is_some()
 }
 
 /// Runs a request's future with `notes` as its audit context.

@@ -8,9 +8,10 @@
 
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use podium_std_ext::MutexExt as _;
 use serde_json::{Map, Value, json};
 
 use super::annotations::{self, AuditAnnotations, cut};
@@ -185,7 +186,7 @@ impl AuditContext {
     }
 
     fn notes(&self) -> MutexGuard<'_, AuditAnnotations> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.notes.lock_unpoisoned()
     }
 
     /// Builds the event of a stage and queues it for all sinks, unless the policy omits the stage.

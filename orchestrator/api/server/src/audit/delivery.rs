@@ -4,10 +4,11 @@
 //! A failed batch is retried with exponential backoff, each time with the sink's current configuration. No events are
 //! lost if a wrong URL is corrected before the queue fills. A sink may receive a batch twice.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use podium_std_ext::MutexExt as _;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
@@ -57,7 +58,7 @@ impl Auditor {
     }
 
     fn queue(&self, queue_index: usize) -> MutexGuard<'_, Queue> {
-        self.queues[queue_index].lock().unwrap_or_else(PoisonError::into_inner)
+        self.queues[queue_index].lock_unpoisoned()
     }
 
     /// Delivers the batches of one queue until it is empty.

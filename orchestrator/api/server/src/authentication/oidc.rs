@@ -16,8 +16,9 @@ mod jwt;
 mod key_cache;
 mod provider;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use podium_store::{Record, View};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -183,7 +184,7 @@ impl OidcProviders {
     /// Parses the stored IdentityProviders. Providers with the same key source share a key cache, and keep their old
     /// one.
     fn load(&self, records: &[Arc<Record>]) -> Vec<Arc<CachedProvider>> {
-        let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut caches = self.caches.lock_unpoisoned();
         let old_caches = std::mem::take(&mut *caches);
         let mut providers = Vec::new();
         for provider in records.iter().filter_map(|record| Provider::read(&record.value)) {

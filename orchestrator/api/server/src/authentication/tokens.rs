@@ -17,8 +17,9 @@ mod claims;
 mod keys;
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use podium_store::{Guard, Operation, Revision, Transaction, TransactionId, View};
 
 pub use claims::{BoundObjects, Claims, ObjectRef};
@@ -68,7 +69,7 @@ impl KeyRing {
     /// Returns the keys, or `None` if the cluster has none yet.
     pub(crate) fn of(&self, state: &View) -> Option<Arc<Keys>> {
         let record = state.get(KEY)?;
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock_unpoisoned();
         if let Some((revision, keys)) = &*cached
             && *revision == record.mod_revision
         {

@@ -26,9 +26,10 @@ mod proxy;
 mod registration;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use podium_std_ext::MutexExt as _;
 use podium_store::{Record, Revision, View};
 use podium_types::ObjectKey;
 use podium_types::kinds::apiregistration::api_service::{self, REPLACEABLE};
@@ -127,7 +128,7 @@ impl Aggregator {
     }
 
     fn discovery_caches(&self) -> MutexGuard<'_, BTreeMap<String, DiscoveryCache>> {
-        self.discovery_caches.lock().unwrap_or_else(PoisonError::into_inner)
+        self.discovery_caches.lock_unpoisoned()
     }
 
     async fn wait_for_change(&self, prefix: &str, since: Revision) {

@@ -18,7 +18,7 @@ use std::future::poll_fn;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{self, Poll};
 use std::time::Duration;
 
@@ -27,6 +27,7 @@ use futures::stream;
 use http::HeaderValue;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
+use podium_std_ext::MutexExt as _;
 use podium_store::View;
 use podium_telemetry::Exposition;
 use podium_types::ObjectKey;
@@ -179,7 +180,7 @@ impl AllocatorState {
 impl SeatAllocator {
     /// Runs a closure under the lock, then wakes the requests that have been given seats.
     fn update<T>(&self, action: impl FnOnce(&mut AllocatorState, Duration) -> T) -> T {
-        let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locked = self.locked.lock_unpoisoned();
         let result = action(&mut locked, self.origin.elapsed());
         let AllocatorState { dispatcher, wakers, .. } = &mut *locked;
         dispatcher.take_dispatched().for_each(|ticket| drop(wakers.remove(&ticket)));

@@ -6,13 +6,14 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{Either, select};
 use futures::task::AtomicWaker;
+use podium_std_ext::MutexExt as _;
 use podium_store::{Revision, StoreError, StoreHandle, View, WatchError};
 
 use super::router::{FollowerId, ROOT, Router};
@@ -206,7 +207,7 @@ impl NodeWatches {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Router>> {
-        self.0.router.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.router.lock_unpoisoned()
     }
 }
 

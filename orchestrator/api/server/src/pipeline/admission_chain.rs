@@ -5,9 +5,10 @@ mod pod_security_level;
 mod reinvocation;
 mod webhook_metrics;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
+use podium_std_ext::MutexExt as _;
 use podium_store::View;
 use podium_types::kinds::certificates::pem::OMITTED;
 use podium_types::resource::Action;
@@ -93,7 +94,7 @@ pub struct Warnings(Mutex<Vec<String>>);
 impl Warnings {
     /// Adds a warning.
     pub fn say(&self, warning: String) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(warning);
+        self.0.lock_unpoisoned().push(warning);
     }
 
     /// Moves the warnings to a rejection.
@@ -104,7 +105,7 @@ impl Warnings {
     /// Removes and returns the warnings, in the order they were added.
     #[must_use]
     pub fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.lock_unpoisoned())
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,6 +18,7 @@ use podium_diagnostics::{
     Admission, ClusterState, DiagnosisContext, LookupError, PodCandidate, Trouble,
 };
 use podium_gateway_routes::CertificateCache;
+use podium_std_ext::MutexExt as _;
 use podium_store::View;
 use podium_types::cidr::Cidr;
 use podium_types::kind::resources;
@@ -98,7 +99,7 @@ impl ClusterState for DiagnosisInputs {
 
     fn ingress_problem(&self, namespace: &str, name: &str) -> Option<(IngressProblem, &str)> {
         let problems = self.ingress_problems.get_or_init(|| {
-            let mut certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut certificates = self.certificates.lock_unpoisoned();
             podium_gateway_routes::translate(&GatewayView(&self.view), &mut certificates)
                 .statuses
                 .ingress_problems()

@@ -9,8 +9,9 @@
 //! see the quota is therefore retried.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::sync::{Arc, Mutex as StdMutex};
 
+use podium_std_ext::MutexExt as _;
 use podium_store::{Outcome, Record, View};
 use podium_types::kinds::resources;
 use podium_types::problem::WriteRejection;
@@ -42,7 +43,7 @@ impl QuotaLocks {
             return None;
         }
         let lock = {
-            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut locks = self.0.lock_unpoisoned();
             locks.retain(|_, lock| Arc::strong_count(lock) > 1);
             Arc::clone(locks.entry(namespace.to_owned()).or_default())
         };

@@ -9,8 +9,9 @@
 //! This module chooses the limit and reports the state.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use podium_store::View;
 use podium_types::GroupResource;
 use podium_types::kind::resources;
@@ -110,7 +111,7 @@ struct ReportedLevel {
 impl CapacityAlarm {
     /// Returns true if user writes are rejected.
     pub(super) fn is_full(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).level == Level::Full
+        self.0.lock_unpoisoned().level == Level::Full
     }
 
     /// Updates the alarm after a write and logs transitions.
@@ -129,7 +130,7 @@ impl CapacityAlarm {
     /// resources.
     fn update_level(&self, view: &View, quota: u64, is_refused: bool) -> String {
         let used = view.bytes() as u64;
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock_unpoisoned();
         let level = if is_refused { Level::Full } else { state.level.next(used, quota) };
         let previous_level = std::mem::replace(&mut state.level, level);
         // This scans all keys, so recompute only after a significant change.

@@ -1,10 +1,11 @@
 //! Computes the size limit of the store, like etcd's `--quota-backend-bytes`. The limit is either configured, or
 //! derived from the memory of the smallest control-plane machine.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use podium_limits::{MachineSize, sizing};
+use podium_std_ext::MutexExt as _;
 use podium_store::View;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object, quantity};
@@ -28,7 +29,7 @@ impl Pipeline {
             return bytes;
         }
         let now = self.clock.now().monotonic;
-        let mut cached = self.default_quota.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.default_quota.lock_unpoisoned();
         cached.take_if(|(_, computed)| now.saturating_sub(*computed) >= CACHE_TIME);
         if cached.is_none() {
             *cached = default_quota(&self.store.local()).map(|bytes| (bytes, now));

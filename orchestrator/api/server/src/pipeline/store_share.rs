@@ -2,8 +2,9 @@
 //! eighth.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use podium_store::View;
 use podium_types::ObjectKey;
 
@@ -27,7 +28,7 @@ struct Usage {
 
 impl LargestNamespace {
     fn holds_majority(&self, view: &View, quota: u64, namespace: &str) -> bool {
-        let mut usage = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.0.lock_unpoisoned();
         let is_outdated = usage.store_bytes.abs_diff(view.bytes() as u64) > quota / 64
             || usage.revision.abs_diff(view.revision().0) > view.len() as u64 / 64;
         if is_outdated {

@@ -1,8 +1,9 @@
 //! The update and patch verbs, which share one read-modify-write loop.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kinds::resources;
 use podium_types::resource::{Action, Verb};
@@ -116,7 +117,7 @@ impl Pipeline {
         // Few writes take a second attempt. They read the body again, so that the others need no copy of the object.
         let first_decoded = Mutex::new(Some(decode_input()?));
         let update = |_: &Value, _: &Value| -> Result<UpdatedObject, Status> {
-            let unused = first_decoded.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let unused = first_decoded.lock_unpoisoned().take();
             let decoded = match unused {
                 Some(decoded) => decoded,
                 None => decode_input()?,

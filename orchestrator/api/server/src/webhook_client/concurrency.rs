@@ -2,8 +2,9 @@
 //! node.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use podium_std_ext::MutexExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub(crate) struct KeyedSemaphore {
@@ -19,7 +20,7 @@ impl KeyedSemaphore {
     /// Waits for a permit for `name`. Dropping the result releases it.
     pub(crate) async fn acquire(&self, name: &str) -> Option<OwnedSemaphorePermit> {
         let semaphore = {
-            let mut semaphores = self.semaphores.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut semaphores = self.semaphores.lock_unpoisoned();
             semaphores.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
             let new = || Arc::new(Semaphore::new(self.permits));
             Arc::clone(semaphores.entry(name.to_owned()).or_insert_with(new))

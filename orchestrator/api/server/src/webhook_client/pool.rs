@@ -1,12 +1,13 @@
 //! Pool of idle connections to webhooks and other servers that the API server calls. The pool is small and its
 //! connections expire quickly, so a cluster that makes no such calls keeps no connections and runs no cleanup task.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::client::conn::http1::SendRequest;
+use podium_std_ext::MutexExt as _;
 use podium_types::time::InstantExt as _;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::OwnedSemaphorePermit;
@@ -121,7 +122,7 @@ impl ConnectionPool {
 }
 
 fn lock(idle: &Mutex<IdleConnections>) -> MutexGuard<'_, IdleConnections> {
-    idle.lock().unwrap_or_else(PoisonError::into_inner)
+    idle.lock_unpoisoned()
 }
 
 /// Closes expired connections until the pool is empty.

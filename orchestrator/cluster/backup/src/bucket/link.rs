@@ -1,10 +1,11 @@
 //! Single HTTP exchanges with a bucket: rate limit, stall detection and traffic counters.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use podium_std_ext::MutexExt as _;
 use reqwest::{Body, RequestBuilder, StatusCode};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -165,7 +166,7 @@ impl Link {
     }
 
     fn lock(&self) -> MutexGuard<'_, LinkState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 }
 

@@ -8,7 +8,9 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
+
+use podium_std_ext::RwLockExt as _;
 
 use super::ChunkId;
 use crate::Repository;
@@ -65,7 +67,7 @@ impl SharedIndex {
     }
 
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.read_unpoisoned()
     }
 
     pub(crate) async fn extend(
@@ -94,11 +96,8 @@ impl SharedIndex {
         change: impl FnOnce(&mut Index) -> io::Result<()> + Send + 'static,
     ) -> Result<(), BackupError> {
         let shared = self.clone();
-        run_blocking(move || {
-            change(&mut shared.0.write().unwrap_or_else(PoisonError::into_inner))
-                .map_err(BackupError::Index)
-        })
-        .await
+        run_blocking(move || change(&mut shared.0.write_unpoisoned()).map_err(BackupError::Index))
+            .await
     }
 }
 

@@ -3,10 +3,11 @@
 //! This CA is separate from the cluster CA and issues no certificates on request, because the holder of such a
 //! certificate can impersonate any user to those servers.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
 use podium_api::http::{Aggregator, FRONT_PROXY, FRONT_PROXY_AUTHORITY, FrontProxy};
+use podium_std_ext::MutexExt as _;
 use podium_store::StoreHandle;
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose};
 use rustls::sign::CertifiedKey;
@@ -60,7 +61,7 @@ impl FrontProxy for FrontProxyCa {
     }
 
     fn certificate(&self) -> Result<Arc<CertifiedKey>, String> {
-        let mut cached = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.issued.lock_unpoisoned();
         let issued = match cached.take().filter(|issued| self.authority.is_fresh(issued)) {
             Some(issued) => issued,
             None => {

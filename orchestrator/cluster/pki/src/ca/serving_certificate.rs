@@ -3,9 +3,10 @@
 //! It is renewed during a TLS handshake if it is stale. There is no timer, so no clock jump can be missed.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use anyhow::bail;
+use podium_std_ext::MutexExt as _;
 use rustls::pki_types::CertificateDer;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -75,7 +76,7 @@ impl ServingCertificate {
     }
 
     fn lock(&self) -> MutexGuard<'_, ServingState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 }
 

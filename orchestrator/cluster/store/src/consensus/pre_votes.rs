@@ -5,7 +5,9 @@
 //! in case it cannot win itself.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
+
+use podium_std_ext::MutexExt as _;
 
 use crate::member::MemberId;
 
@@ -22,14 +24,14 @@ impl PreVotes {
     /// Records a pre-vote request as in flight, until the result is dropped.
     pub(crate) fn begin(&self, to: MemberId) -> Arc<()> {
         let request = Arc::new(());
-        let mut rivals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rivals = self.0.lock_unpoisoned();
         rivals.entry(to).or_default().request = Arc::downgrade(&request);
         request
     }
 
     /// Returns whether to refuse the pre-vote of a member with a higher ID and the same log.
     pub(crate) fn refuse(&self, from: MemberId, term: u64) -> bool {
-        let mut rivals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rivals = self.0.lock_unpoisoned();
         let Some(rival) = rivals.get_mut(&from) else { return false };
         let refuses = rival.request.strong_count() > 0 && rival.refused_term < term;
         if refuses {

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::{BoxFuture, ready};
+use podium_std_ext::MutexExt as _;
 
 use super::{Disk, DiskFile, EMFILE};
 
@@ -66,13 +67,9 @@ struct Directory {
 
 impl Directory {
     fn has_space_for(&self, more: usize) -> bool {
-        let used: usize = self.files.values().map(|file| lock(file).now.len()).sum();
+        let used: usize = self.files.values().map(|file| file.lock_unpoisoned().now.len()).sum();
         self.capacity.is_none_or(|capacity| used + more <= capacity)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// An in-memory disk. Clones share the same contents.
@@ -90,25 +87,25 @@ impl MemoryDisk {
 
     /// Limits the total size of all files.
     pub fn set_capacity(&self, bytes: Option<usize>) {
-        lock(&self.folder).capacity = bytes;
+        self.folder.lock_unpoisoned().capacity = bytes;
     }
 
     /// Sets whether file creation fails as if too many files were open.
     pub fn refuse_files(&self, refuses: bool) {
-        lock(&self.folder).refuses_files = refuses;
+        self.folder.lock_unpoisoned().refuses_files = refuses;
     }
 
     /// Makes every later sync fail.
     pub fn break_down(&self) {
-        lock(&self.folder).broken = true;
+        self.folder.lock_unpoisoned().broken = true;
     }
 
     /// Returns the disk as it would be after a power loss now.
     #[must_use]
     pub fn after_power_cut(&self) -> Self {
         let mut folder = Directory::default();
-        for (name, file) in &lock(&self.folder).durable {
-            let bytes = lock(file).durable.clone();
+        for (name, file) in &self.folder.lock_unpoisoned().durable {
+            let bytes = file.lock_unpoisoned().durable.clone();
             folder.insert(name, bytes);
         }
         Self { folder: Arc::new(Mutex::new(folder)) }
@@ -116,37 +113,37 @@ impl MemoryDisk {
 
     /// Starts recording the durable state after each sync.
     pub fn record_power_cuts(&self) {
-        lock(&self.folder).cuts = Some(Vec::new());
+        self.folder.lock_unpoisoned().cuts = Some(Vec::new());
     }
 
     /// Stops recording and returns the durable state after each sync.
     #[must_use]
     pub fn power_cuts(&self) -> Vec<Self> {
-        lock(&self.folder).cuts.take().unwrap_or_default()
+        self.folder.lock_unpoisoned().cuts.take().unwrap_or_default()
     }
 
     fn record_sync(&self) {
-        if lock(&self.folder).cuts.is_some() {
+        if self.folder.lock_unpoisoned().cuts.is_some() {
             let left = self.after_power_cut();
-            lock(&self.folder).cuts.get_or_insert_default().push(left);
+            self.folder.lock_unpoisoned().cuts.get_or_insert_default().push(left);
         }
     }
 
     /// Returns the number of file syncs.
     #[must_use]
     pub fn syncs(&self) -> usize {
-        lock(&self.folder).syncs
+        self.folder.lock_unpoisoned().syncs
     }
 
     /// Returns a file's contents, if it exists.
     #[must_use]
     pub fn contents(&self, name: &str) -> Option<Vec<u8>> {
-        lock(&self.folder).files.get(name).map(|file| lock(file).now.clone())
+        self.folder.lock_unpoisoned().files.get(name).map(|file| file.lock_unpoisoned().now.clone())
     }
 
     /// Durably replaces a file's contents.
     pub fn set_contents(&self, name: &str, bytes: Vec<u8>) {
-        lock(&self.folder).insert(name, bytes);
+        self.folder.lock_unpoisoned().insert(name, bytes);
     }
 }
 
@@ -165,22 +162,22 @@ fn now<T: Send + 'static>(value: T) -> BoxFuture<'static, T> {
 
 impl Disk for MemoryDisk {
     fn open(&self, name: &str) -> BoxFuture<'_, io::Result<Option<Arc<dyn DiskFile>>>> {
-        let file = lock(&self.folder).files.get(name).cloned();
+        let file = self.folder.lock_unpoisoned().files.get(name).cloned();
         let open = |file| Arc::new(MemoryFile { file, disk: self.clone() }) as Arc<dyn DiskFile>;
         now(Ok(file.map(open)))
     }
 
     fn create(&self, name: &str) -> BoxFuture<'_, io::Result<Arc<dyn DiskFile>>> {
-        if lock(&self.folder).refuses_files {
+        if self.folder.lock_unpoisoned().refuses_files {
             return now(Err(io::Error::from_raw_os_error(EMFILE)));
         }
         let file = Arc::<Mutex<Contents>>::default();
-        lock(&self.folder).files.insert(name.to_owned(), file.clone());
+        self.folder.lock_unpoisoned().files.insert(name.to_owned(), file.clone());
         now(Ok(Arc::new(MemoryFile { file, disk: self.clone() })))
     }
 
     fn rename(&self, from: &str, to: &str) -> BoxFuture<'_, io::Result<()>> {
-        let mut folder = lock(&self.folder);
+        let mut folder = self.folder.lock_unpoisoned();
         let Some(file) = folder.files.remove(from) else {
             return now(Err(io::ErrorKind::NotFound.into()));
         };
@@ -189,16 +186,16 @@ impl Disk for MemoryDisk {
     }
 
     fn remove(&self, name: &str) -> BoxFuture<'_, io::Result<()>> {
-        lock(&self.folder).files.remove(name);
+        self.folder.lock_unpoisoned().files.remove(name);
         now(Ok(()))
     }
 
     fn list(&self) -> BoxFuture<'_, io::Result<Vec<String>>> {
-        now(Ok(lock(&self.folder).files.keys().cloned().collect()))
+        now(Ok(self.folder.lock_unpoisoned().files.keys().cloned().collect()))
     }
 
     fn sync_directory(&self) -> BoxFuture<'_, io::Result<()>> {
-        let mut folder = lock(&self.folder);
+        let mut folder = self.folder.lock_unpoisoned();
         folder.durable = folder.files.clone();
         drop(folder);
         self.record_sync();
@@ -214,22 +211,22 @@ struct MemoryFile {
 
 impl MemoryFile {
     fn grow(&self, end: usize, write: Write) -> io::Result<()> {
-        let length = lock(&self.file).now.len();
-        if end > length && !lock(&self.disk.folder).has_space_for(end - length) {
+        let length = self.file.lock_unpoisoned().now.len();
+        if end > length && !self.disk.folder.lock_unpoisoned().has_space_for(end - length) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        lock(&self.file).write(write);
+        self.file.lock_unpoisoned().write(write);
         Ok(())
     }
 }
 
 impl DiskFile for MemoryFile {
     fn length(&self) -> BoxFuture<'_, io::Result<u64>> {
-        now(Ok(lock(&self.file).now.len() as u64))
+        now(Ok(self.file.lock_unpoisoned().now.len() as u64))
     }
 
     fn read(&self, offset: u64, length: usize) -> BoxFuture<'_, io::Result<Bytes>> {
-        let contents = lock(&self.file);
+        let contents = self.file.lock_unpoisoned();
         let begin = (offset as usize).min(contents.now.len());
         let end = (begin + length).min(contents.now.len());
         now(Ok(Bytes::copy_from_slice(&contents.now[begin..end])))
@@ -242,23 +239,23 @@ impl DiskFile for MemoryFile {
 
     fn reserve(&self, length: u64) -> BoxFuture<'_, io::Result<()>> {
         let length = length as usize;
-        if length <= lock(&self.file).now.len() {
+        if length <= self.file.lock_unpoisoned().now.len() {
             return now(Ok(()));
         }
         now(self.grow(length, Write::Length(length)))
     }
 
     fn truncate(&self, length: u64) -> BoxFuture<'_, io::Result<()>> {
-        lock(&self.file).write(Write::Length(length as usize));
+        self.file.lock_unpoisoned().write(Write::Length(length as usize));
         now(Ok(()))
     }
 
     fn sync(&self) -> BoxFuture<'_, io::Result<()>> {
-        if lock(&self.disk.folder).broken {
+        if self.disk.folder.lock_unpoisoned().broken {
             return now(Err(io::Error::other("the disk is broken")));
         }
-        lock(&self.file).sync();
-        let mut folder = lock(&self.disk.folder);
+        self.file.lock_unpoisoned().sync();
+        let mut folder = self.disk.folder.lock_unpoisoned();
         folder.syncs = folder.syncs.saturating_add(1);
         drop(folder);
         self.disk.record_sync();

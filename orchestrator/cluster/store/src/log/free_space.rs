@@ -1,9 +1,10 @@
 //! Tracks whether the disk of the Raft log is full, and notifies the writes that are waiting for the log.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 use futures::channel::oneshot;
+use podium_std_ext::MutexExt as _;
 
 /// Tracks whether the log is blocked on a resource, usually disk space.
 #[derive(Debug, Default)]
@@ -51,7 +52,7 @@ impl SpaceMonitor {
     }
 
     fn waiting(&self) -> MutexGuard<'_, Vec<oneshot::Sender<()>>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock_unpoisoned()
     }
 }
 

@@ -12,10 +12,11 @@
 //! This module only chooses the time. openraft runs a pre-vote, which changes nothing until a majority reports neither a live leader nor a
 //! longer log. Its random timeout remains the fallback.
 
-use std::sync::{PoisonError, Weak};
+use std::sync::Weak;
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
+use podium_std_ext::MutexExt as _;
 
 use super::Core;
 
@@ -49,7 +50,7 @@ pub(super) async fn resolve_split_vote<R: AsyncRuntime>(core: Weak<Core<R>>) {
 impl<R: AsyncRuntime> Core<R> {
     /// Records contact with the leader.
     pub(super) fn record_leader_contact(&self) {
-        *self.last_contact.lock().unwrap_or_else(PoisonError::into_inner) = R::Instant::now();
+        *self.last_contact.lock_unpoisoned() = R::Instant::now();
     }
 
     /// Returns when this member may start an election if the leader stays silent.
@@ -67,7 +68,7 @@ impl<R: AsyncRuntime> Core<R> {
             .count();
         // One slot is long enough for a candidate to win or lose.
         let (timings, slots) = (&self.config.timings, before as u32 + 1);
-        let heard = *self.last_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        let heard = *self.last_contact.lock_unpoisoned();
         heard + timings.election_max + timings.heartbeat / 2 * slots
     }
 

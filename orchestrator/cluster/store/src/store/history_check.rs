@@ -6,10 +6,11 @@
 //! discards them or recovers the quorum from them.
 
 use std::collections::BTreeSet;
-use std::sync::{MutexGuard, PoisonError, Weak};
+use std::sync::{MutexGuard, Weak};
 
 use futures::future::join_all;
 use openraft::{AsyncRuntime, Instant as _};
+use podium_std_ext::MutexExt as _;
 
 use super::history_files::{self, DISCARDED, DIVERGED};
 use super::{Core, Store, saved_membership, standing};
@@ -96,7 +97,7 @@ impl<R: AsyncRuntime> Store<R> {
 
 impl<R: AsyncRuntime> Core<R> {
     fn lock_comparisons(&self) -> MutexGuard<'_, Comparisons<R>> {
-        self.comparisons.lock().unwrap_or_else(PoisonError::into_inner)
+        self.comparisons.lock_unpoisoned()
     }
 
     fn list_conflicts(&self) -> BTreeSet<MemberId> {

@@ -1,10 +1,11 @@
 //! Periodic store maintenance: snapshots, erasing old encryption keys, history compaction, agreeing on the store format version (feature
 //! level), and detecting that Raft has stopped.
 
-use std::sync::{PoisonError, Weak};
+use std::sync::Weak;
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::{Instant, WatchReceiver};
+use podium_std_ext::MutexExt as _;
 
 use super::key_rotation::Rotation;
 use super::{Core, saved_membership, stopped};
@@ -94,7 +95,7 @@ impl<R: AsyncRuntime> Core<R> {
 
     /// Returns the feature level to announce. An offer of the newest level survives a restart, until another offer replaces it.
     fn offered_level(&self) -> FeatureLevel {
-        let offer = *self.offer.lock().unwrap_or_else(PoisonError::into_inner);
+        let offer = *self.offer.lock_unpoisoned();
         let earlier = self
             .replica
             .announced(self.member())

@@ -7,9 +7,8 @@
 //!
 //! The corruption marker survives restarts, and the leader is queried again after each.
 
-use std::sync::PoisonError;
-
 use openraft::AsyncRuntime;
+use podium_std_ext::MutexExt as _;
 
 use super::Core;
 use crate::log::recover;
@@ -38,12 +37,12 @@ impl Repair {
 
 impl<R: AsyncRuntime> Core<R> {
     pub(super) fn is_damaged(&self) -> bool {
-        self.repair.lock().unwrap_or_else(PoisonError::into_inner).damaged
+        self.repair.lock_unpoisoned().damaged
     }
 
     /// On a damaged member, returns a membership later than `position`, which is the last that remains in the log.
     pub(super) fn membership_lost_after(&self, position: Option<Position>) -> Option<Membership> {
-        let repair = self.repair.lock().unwrap_or_else(PoisonError::into_inner);
+        let repair = self.repair.lock_unpoisoned();
         let members = repair.members.as_ref()?;
         (repair.damaged && members.position > position).then(|| members.membership.clone())
     }
@@ -53,7 +52,7 @@ impl<R: AsyncRuntime> Core<R> {
         if !self.is_damaged() {
             return;
         }
-        let target = self.repair.lock().unwrap_or_else(PoisonError::into_inner).target;
+        let target = self.repair.lock_unpoisoned().target;
         match target {
             Some((position, _)) if self.log.holds(position) => self.finish_repair().await,
             Some((position, checks)) if checks < CHECKS_MAX => {
@@ -67,7 +66,7 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     fn set_target(&self, target: Option<(Position, u32)>) {
-        self.repair.lock().unwrap_or_else(PoisonError::into_inner).target = target;
+        self.repair.lock_unpoisoned().target = target;
     }
 
     async fn fetch_target(&self) -> Option<Position> {
@@ -81,7 +80,7 @@ impl<R: AsyncRuntime> Core<R> {
             tracing::warn!(%error, "the log is repaired, but the corruption marker cannot be removed");
             return;
         }
-        self.repair.lock().unwrap_or_else(PoisonError::into_inner).damaged = false;
+        self.repair.lock_unpoisoned().damaged = false;
         self.raft.runtime_config().elect(!self.fence.is_probing());
         tracing::info!("the log is repaired; this member votes again");
     }

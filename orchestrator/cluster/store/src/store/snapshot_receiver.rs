@@ -7,12 +7,13 @@
 //! A request may be cancelled at any point, and an interrupted transfer resumes at its offset. The installation is a task of its own, which
 //! the leader polls, so no timeout limits its duration. No other transfer starts until it ends, because it renames the received file.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures::FutureExt as _;
 use futures::channel::oneshot;
 use futures::future::Shared;
 use openraft::AsyncRuntime;
+use podium_std_ext::MutexExt as _;
 
 use super::Core;
 use super::serve::failed;
@@ -54,7 +55,7 @@ impl Transfer {
 
 impl SnapshotReceiver {
     pub(super) fn percent(&self) -> Option<u64> {
-        *self.percent.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.percent.lock_unpoisoned()
     }
 
     /// Ends the progress report. A new leader may continue with log entries instead of finishing a transfer.
@@ -64,7 +65,7 @@ impl SnapshotReceiver {
 
     /// Records the progress, and logs each tenth of it.
     fn report(&self, percent: Option<u64>, bytes: u64) {
-        let mut reported = self.percent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.percent.lock_unpoisoned();
         if let Some(percent) = percent
             && reported.is_none_or(|previous| previous / 10 != percent / 10)
         {

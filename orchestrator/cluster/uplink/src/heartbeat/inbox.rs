@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::IntoValues;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_controllers::machines::node_health::Heartbeat;
+use podium_std_ext::MutexExt as _;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -60,6 +61,6 @@ impl Inbox {
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<String, Heartbeat>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock_unpoisoned()
     }
 }

@@ -4,10 +4,11 @@
 //! overloaded voter thus queues one call per node instead of one per pod, and does not spend its time rejecting
 //! retries.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use futures::future::BoxFuture;
 use podium_peer::frame::{self, FrameError};
+use podium_std_ext::MutexExt as _;
 use podium_types::ObjectKey;
 use podium_types::Step;
 use serde_json::Value;
@@ -64,11 +65,11 @@ impl RemoteClient {
     }
 
     fn pop(&self) -> Option<Box<dyn Session>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop()
+        self.idle.lock_unpoisoned().pop()
     }
 
     fn push(&self, session: Box<dyn Session>) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock_unpoisoned();
         if idle.len() < IDLE_MAX {
             idle.push(session);
         }

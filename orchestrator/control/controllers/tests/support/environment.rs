@@ -1,11 +1,12 @@
 //! Deterministic, test-controlled clock and ID generator.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use podium_api::host_traits::{Clock, IdSource};
+use podium_std_ext::MutexExt as _;
 use podium_types::Now;
 
 /// A monotonic and a wall clock that move only when advanced.
@@ -33,13 +34,13 @@ impl TestClock {
     }
 
     fn change(&self, change: impl FnOnce(&mut Now)) {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.0.lock_unpoisoned());
     }
 }
 
 impl Clock for TestClock {
     fn now(&self) -> Now {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock_unpoisoned()
     }
 }
 

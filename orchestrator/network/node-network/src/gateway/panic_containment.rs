@@ -2,9 +2,10 @@
 //! objects at once, so the offending object is found by bisection.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use podium_node_common::quarantine;
+use podium_std_ext::MutexExt as _;
 use podium_store::{Revision, View};
 use podium_types::ObjectKey;
 use podium_types::gateway::{
@@ -34,7 +35,7 @@ pub(super) fn isolate<T>(view: &View, translate: impl FnMut(Keys) -> T) -> T {
         by_age.into_iter().map(|(_, key)| key)
     };
     let (result, culprits) = bisect(kinds.into_iter().flat_map(list_by_age).collect(), translate);
-    let mut omitted = OMITTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut omitted = OMITTED.lock_unpoisoned();
     for key in omitted.iter().chain(culprits.keys()) {
         if let Some(object) = ObjectKey::parse(key) {
             quarantine::set(COMPONENT, object, culprits.get(key).cloned());

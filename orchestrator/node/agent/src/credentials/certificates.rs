@@ -12,10 +12,11 @@
 //! its certificate until a replacement arrives, even across a restart of this process, which submits a new request.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use podium_pod_lifecycle::{CommandResult, LifecycleEvent, PodEvent};
+use podium_std_ext::MutexExt as _;
 use podium_types::Severity;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -123,7 +124,7 @@ impl Certificates {
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<String, Sources>> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock_unpoisoned()
     }
 }
 

@@ -11,10 +11,11 @@
 //! immediately. While the API issues no replacement, a pod keeps its token, even one fetched before a process restart.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use podium_pod_lifecycle::{CommandResult, PodEvent};
+use podium_std_ext::MutexExt as _;
 use podium_types::time::InstantExt as _;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -126,7 +127,7 @@ impl Tokens {
 
     fn held(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock_unpoisoned()
     }
 }
 

@@ -1,10 +1,11 @@
 //! Disk-pressure eviction loop (the kubelet's eviction manager). Measures disk usage, lets `podium_pod_lifecycle::eviction` select the
 //! victims, and evicts them.
 
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use podium_pod_lifecycle::eviction::{DiskUsage, Eviction, Evictions, PodDiskUsage, is_limited};
+use podium_std_ext::MutexExt as _;
 use podium_types::k8s::api::core::v1::Pod;
 
 use crate::filesystem::disk_usage;
@@ -89,6 +90,6 @@ impl Host {
 
     fn evictions<T>(&self, use_them: impl FnOnce(&mut Evictions) -> T) -> T {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        use_them(&mut self.evictions.lock().unwrap_or_else(PoisonError::into_inner))
+        use_them(&mut self.evictions.lock_unpoisoned())
     }
 }

@@ -12,10 +12,11 @@ use std::fs;
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use podium_pod_lifecycle::{Instance, PodCommand, PodEvent};
 use podium_shim_protocol::{self as protocol, paths};
+use podium_std_ext::MutexExt as _;
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::{AcquireError, Notify};
 use tokio::task::JoinError;
@@ -398,7 +399,7 @@ impl PodRuntime {
 
     fn with_state<T>(&self, access: impl FnOnce(&mut RuntimeState) -> T) -> T {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        access(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.state.lock_unpoisoned())
     }
 
     async fn blocking<T: Send + 'static, E: From<JoinError> + Send + 'static>(

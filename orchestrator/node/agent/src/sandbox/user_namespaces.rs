@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use podium_shim_protocol::{POD_IDS, PodConfig, paths, record};
+use podium_std_ext::MutexExt as _;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use crate::sandbox::describe;
@@ -36,7 +37,7 @@ pub(crate) enum IdRangeError {
 /// Writes a shim configuration with an ID range that no other pod in `run_dir` uses. Blocks.
 pub(crate) fn write_with_ids(run_dir: &Path, config: PodConfig) -> Result<(), IdRangeError> {
     static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
-    let _alone = ALLOCATION_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALLOCATION_LOCK.lock_unpoisoned();
     let mut taken = BTreeSet::new();
     for entry in fs::read_dir(run_dir).map_err(IdRangeError::ListPods)? {
         let path = paths::pod_config(&entry.map_err(IdRangeError::ListPods)?.path());

@@ -1,10 +1,11 @@
 //! The list of running pods and containers for which the node reports metrics.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use podium_pod_lifecycle::Instance;
+use podium_std_ext::MutexExt as _;
 use podium_telemetry::Histogram;
 use podium_telemetry::containers::Cgroup;
 use podium_types::k8s::api::core::v1::{Pod, PodStatus};
@@ -37,15 +38,12 @@ impl PendingSince {
 
     /// Records the pod's start latency, once it runs. Rejected pods never start and are not counted.
     pub(crate) fn observe(&self, status: &PodStatus, host: &Host) {
-        let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.0.lock_unpoisoned();
         let since = since.take_if(|_| !is_pending(status));
         if let Some(since) = since
             && status.phase.as_deref() != Some("Failed")
         {
-            host.pod_starts
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .observe(since.elapsed(), 1);
+            host.pod_starts.lock_unpoisoned().observe(since.elapsed(), 1);
         }
     }
 }
@@ -59,7 +57,7 @@ impl StatsCollector {
         let running =
             self.residents().into_iter().filter(|resident| !resident.instances.is_empty());
         let groups = running.flat_map(|resident| list_cgroups(&resident)).collect();
-        let pod_starts = *self.host.pod_starts.lock().unwrap_or_else(PoisonError::into_inner);
+        let pod_starts = *self.host.pod_starts.lock_unpoisoned();
         let volumes = self.host.claims.usage();
         PodInventory { root: self.host.config.cgroup_root.clone(), groups, pod_starts, volumes }
     }

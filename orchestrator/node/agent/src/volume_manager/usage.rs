@@ -1,8 +1,9 @@
 //! Volume usage statistics. Drivers are queried on demand, with at most one outstanding query per volume.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant};
 
+use podium_std_ext::MutexExt as _;
 use podium_types::storage;
 
 use super::driver::VolumeUsage;
@@ -40,7 +41,7 @@ struct UsageSample {
 impl UsageCache {
     fn reading(&self) -> MutexGuard<'_, UsageSample> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 

@@ -1,12 +1,13 @@
 //! Startup of NetworkPolicy enforcement, which sits between the agent and the pod network.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use podium_node_network::network_policy_enforcement::{
     PolicyContext, PolicyPodNetwork, drop_events,
 };
 use podium_node_network::pod_network::Network;
+use podium_std_ext::MutexExt as _;
 
 use super::{API_PORT, NodeContext};
 
@@ -16,9 +17,8 @@ impl NodeContext {
         &self,
         network: Network,
     ) -> anyhow::Result<PolicyPodNetwork<Network>> {
-        let attached = self.dataplane.lock().unwrap_or_else(PoisonError::into_inner).attached();
-        let flow_cleaner =
-            self.dataplane.lock().unwrap_or_else(PoisonError::into_inner).flow_cleaner();
+        let attached = self.dataplane.lock_unpoisoned().attached();
+        let flow_cleaner = self.dataplane.lock_unpoisoned().flow_cleaner();
         podium_tasks::spawn(drop_events::run(
             Arc::clone(&self.state),
             self.name.clone(),

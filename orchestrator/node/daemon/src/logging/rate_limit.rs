@@ -2,9 +2,10 @@
 //! otherwise fill the console and push the cause of the failure out of the kernel log.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use podium_std_ext::MutexExt as _;
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
@@ -41,7 +42,7 @@ impl<Announce: Fn(&str)> RateLimit<Announce> {
     }
 
     fn count(&self, statement: Identifier, now: Instant) -> u64 {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows.lock_unpoisoned();
         windows.entry(statement).or_insert(Window { start: now, events: 0 }).count(now)
     }
 }

@@ -1,12 +1,13 @@
 //! Control-plane metrics of a voter (control-plane machine): disk syncs and leader changes under etcd's metric names,
 //! and scheduling under kube-scheduler's.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use podium_api::http::ExtraMetrics;
 use podium_controllers::driver::Backlog;
 use podium_leader::SchedulingAttempts;
+use podium_std_ext::MutexExt as _;
 use podium_store::{StoreHandle, View};
 use podium_telemetry::{Exposition, Histogram};
 
@@ -75,7 +76,7 @@ impl VoterMetrics {
     }
 
     fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock_unpoisoned()
     }
 }
 

@@ -2,11 +2,12 @@
 //! heartbeats with the control plane to detect that this node is itself partitioned.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use podium_announce::quorum_contact::majority_silence;
 use podium_api::client::SharedClient;
+use podium_std_ext::MutexExt as _;
 use podium_store::StoreHandle;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -105,6 +106,6 @@ impl Reachability {
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<String, PeerState>> {
         // Lock poisoning is harmless: no holder can leave the map inconsistent.
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock_unpoisoned()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -10,6 +10,7 @@ use podium_api::host_traits::{Clock as _, SystemClock};
 use podium_api::node_watch::{RETRY, STREAM_TIMEOUT};
 use podium_peer::{Dialer, NodeKey, Protocol, frame};
 use podium_scale::hollow::{self, Pod, Stage};
+use podium_std_ext::MutexExt as _;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_uplink::endpoint_draining::DrainStatus;
@@ -101,7 +102,7 @@ impl Node {
     }
 
     fn pods(&self) -> MutexGuard<'_, HashMap<Arc<str>, Stage>> {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pods.lock_unpoisoned()
     }
 
     async fn beat(self: Arc<Self>, voter: usize) {

@@ -3,10 +3,11 @@
 //! Names are never reused, which exposes leaks in maps keyed by name.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
+use podium_std_ext::MutexExt as _;
 use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -79,8 +80,7 @@ impl Load {
 
     /// Takes the recorded latencies, sorted.
     pub(crate) fn take_waits(&self) -> Vec<Duration> {
-        let mut waits =
-            std::mem::take(&mut *self.waits.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut waits = std::mem::take(&mut *self.waits.lock_unpoisoned());
         waits.sort_unstable();
         waits
     }
@@ -172,7 +172,7 @@ impl Load {
                 _ => matches!(status, 200 | 404),
             };
             ensure!(is_right, "change {stage} of {one} does not find those before it: {answer}");
-            self.waits.lock().unwrap_or_else(PoisonError::into_inner).push(begun.elapsed());
+            self.waits.lock_unpoisoned().push(begun.elapsed());
             self.changes.fetch_add(1, Ordering::Relaxed);
             count += 1;
         }

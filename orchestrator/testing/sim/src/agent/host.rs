@@ -4,13 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use jiff::Timestamp;
 use openraft::rt::AsyncRuntime;
 use podium_pod_lifecycle::{
     Exit, Instance, InstanceState, PodRecord, RecoveredState, Sandbox, WITHDRAW_LIMIT,
 };
+use podium_std_ext::MutexExt as _;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity;
 use podium_types::kinds::podium::announcement::OFFER;
@@ -56,19 +57,19 @@ impl Host {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     /// Returns the machine's volume disk.
     pub(super) fn files(&self) -> MutexGuard<'_, Files> {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner)
+        self.files.lock_unpoisoned()
     }
 
     /// Simulates power loss: processes stop and disk contents remain.
     pub(crate) fn lose_power(&self) {
         let mut state = self.state();
         for uid in std::mem::take(&mut state.sandboxes).into_keys() {
-            self.running.lock().unwrap_or_else(PoisonError::into_inner).remove(&uid);
+            self.running.lock_unpoisoned().remove(&uid);
         }
         state.addresses.clear();
     }
@@ -176,11 +177,7 @@ impl Host {
 
     pub(super) fn start_sandbox(&self, uid: &str) {
         self.state().sandboxes.entry(uid.to_owned()).or_default().alive = true;
-        let other = self
-            .running
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(uid.to_owned(), self.number);
+        let other = self.running.lock_unpoisoned().insert(uid.to_owned(), self.number);
         if let Some(other) = other.filter(|other| *other != self.number) {
             self.accuse(format!("pod {uid} runs on node {other} and on node {}", self.number));
         }
@@ -188,7 +185,7 @@ impl Host {
 
     pub(super) fn stop_sandbox(&self, uid: &str) {
         if self.state().sandboxes.remove(uid).is_some() {
-            self.running.lock().unwrap_or_else(PoisonError::into_inner).remove(uid);
+            self.running.lock_unpoisoned().remove(uid);
         }
     }
 

@@ -1,9 +1,10 @@
 //! API writes of the simulated agent: ordered and coalesced pod statuses, Events and pod deletions.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use podium_pod_lifecycle::{LifecycleEvent, merge_status};
+use podium_std_ext::MutexExt as _;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::PodStatus;
 use serde_json::json;
@@ -27,7 +28,7 @@ impl Reports {
     /// Writes a pod's status in the background. A newer status replaces one that is not sent yet.
     pub(super) fn status(&self, key: &ObjectKey, uid: &str, status: PodStatus) {
         let sending = {
-            let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut waiting = self.waiting.lock_unpoisoned();
             waiting.insert(uid.to_owned(), Some(status)).is_some()
         };
         if sending {
@@ -71,7 +72,7 @@ impl Reports {
 }
 
 fn newest(waiting: &PendingStatuses, uid: &str) -> Option<PodStatus> {
-    let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut waiting = waiting.lock_unpoisoned();
     let status = waiting.get_mut(uid)?.take();
     if status.is_none() {
         waiting.remove(uid);

@@ -1,6 +1,6 @@
 //! Simulated peer discovery: the sessions that one machine has with its peers between a boot and the next shutdown.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, TryFutureExt as _, select};
@@ -9,6 +9,7 @@ use podium_bootstrap::{BootstrapPeers, Bootstrapper, HelloSource, Hellos, PeerRe
 use podium_bootstrap::{
     Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse, MachineIdentity, MemberSet,
 };
+use podium_std_ext::MutexExt as _;
 
 use super::boot::give_place;
 use super::{HELLO, PATIENCE};
@@ -105,7 +106,7 @@ impl Discovery {
 
     fn hear(&self, frame: Frame, asked: bool) {
         let now = now_of(self.0.node).monotonic;
-        let mut hearing = self.0.hearing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hearing = self.0.hearing.lock_unpoisoned();
         self.0.heard.0.send_if_modified(|heard| hearing.record(heard, frame, asked, now));
     }
 

@@ -5,8 +5,10 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Wake, Waker};
+
+use podium_std_ext::MutexExt as _;
 
 use super::Incarnation;
 
@@ -29,7 +31,7 @@ pub(super) struct ReadyQueue {
 
 impl ReadyQueue {
     fn ids(&self) -> MutexGuard<'_, Vec<u64>> {
-        self.ids.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ids.lock_unpoisoned()
     }
 
     pub(super) fn push(&self, id: u64) {

@@ -2,11 +2,12 @@
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Poll, Waker};
 
 use openraft::OptionalSend;
 use openraft::rt::{Mpsc, MpscReceiver, MpscSender, MpscWeakSender, SendError, TryRecvError};
+use podium_std_ext::MutexExt as _;
 
 /// The bounded channel of the simulated runtime.
 pub struct SimMpsc;
@@ -24,7 +25,7 @@ struct Queue<T> {
 type Shared<T> = Arc<Mutex<Queue<T>>>;
 
 fn lock<T>(shared: &Mutex<Queue<T>>) -> MutexGuard<'_, Queue<T>> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+    shared.lock_unpoisoned()
 }
 
 /// A guard that exists as long as any sender does.

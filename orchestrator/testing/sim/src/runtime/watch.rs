@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use std::task::{Poll, Waker};
 
 use openraft::rt::watch::SendError;
 use openraft::rt::{RecvError, Watch, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
+use podium_std_ext::{MutexExt as _, RwLockExt as _};
 
 /// The watch channel of the simulated runtime.
 pub struct SimWatch;
@@ -29,11 +30,11 @@ struct State {
 
 impl<T> Shared<T> {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 
     fn read(&self) -> Ref<'_, T> {
-        Ref(self.value.read().unwrap_or_else(PoisonError::into_inner))
+        Ref(self.value.read_unpoisoned())
     }
 
     fn announce(&self, change: impl FnOnce(&mut State)) {
@@ -107,10 +108,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<SimWatch, T> for Sender<T> {
         if self.0.state().receivers == 0 {
             return Err(SendError(value));
         }
-        let old = std::mem::replace(
-            &mut *self.0.value.write().unwrap_or_else(PoisonError::into_inner),
-            value,
-        );
+        let old = std::mem::replace(&mut *self.0.value.write_unpoisoned(), value);
         drop(old);
         self.0.announce(|state| state.version += 1);
         Ok(())
@@ -120,7 +118,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<SimWatch, T> for Sender<T> {
     where
         F: FnOnce(&mut T) -> bool,
     {
-        let modified = modify(&mut self.0.value.write().unwrap_or_else(PoisonError::into_inner));
+        let modified = modify(&mut self.0.value.write_unpoisoned());
         if modified {
             self.0.announce(|state| state.version += 1);
         }

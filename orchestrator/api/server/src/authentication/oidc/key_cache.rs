@@ -4,12 +4,13 @@
 //! Any client can send a token with an unknown key, so refreshes are single-flight and rate-limited. Tokens with cached
 //! keys never wait for a refresh. While the provider is unreachable, the cached keys stay valid.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::channel::oneshot;
 use futures::future::Shared;
+use podium_std_ext::MutexExt as _;
 use serde_json::Value;
 use tokio::runtime::Handle;
 
@@ -161,7 +162,7 @@ impl KeyCache {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 }
 

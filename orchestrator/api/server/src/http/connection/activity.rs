@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
+use podium_std_ext::MutexExt as _;
 use podium_types::panic_containment::contain;
 use podium_types::time::InstantExt as _;
 use tokio::time::{Instant, sleep_until};
@@ -60,7 +61,7 @@ impl Activity {
 
     /// Sets the idle timeout.
     pub(super) fn set_idle_timeout(&self, idle: Duration) {
-        *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = idle;
+        *self.idle.lock_unpoisoned() = idle;
     }
 
     /// Returns the number of in-flight requests.
@@ -79,7 +80,7 @@ impl Activity {
     /// Completes when the connection is idle or stalled for too long.
     pub(super) async fn timed_out(&self) -> CloseReason {
         loop {
-            let idle = *self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            let idle = *self.idle.lock_unpoisoned();
             let checked = self.lock().check_timeouts(Instant::now(), idle, self.stall);
             match checked {
                 Ok(deadline) => sleep_until(deadline).await,
@@ -89,7 +90,7 @@ impl Activity {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock_unpoisoned()
     }
 }
 

@@ -13,9 +13,10 @@
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use http::HeaderMap;
+use podium_std_ext::MutexExt as _;
 use tokio::sync::{Notify, watch};
 
 use crate::audit::AuditContext;
@@ -178,14 +179,14 @@ impl Authenticator {
     /// Keeps an upgrade request's audit context alive until the connection closes.
     pub(in crate::http) fn end_with(&self, audit: Box<AuditContext>) {
         if let Some(guards) = self.guards.upgrade() {
-            guards.lock().unwrap_or_else(PoisonError::into_inner).audit = Some(audit);
+            guards.lock_unpoisoned().audit = Some(audit);
         }
     }
 
     /// Authenticates an OIDC token. Does not wait.
     fn authenticate_oidc(&self, server: &Server, text: String) -> AuthenticationResult {
         let providers = &server.providers;
-        let mut cached = self.last_oidc_token.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.last_oidc_token.lock_unpoisoned();
         let is_reusable = |entry: &&CachedOidcToken| {
             entry.text == text && providers.is_still_valid(&entry.verified)
         };
@@ -242,8 +243,7 @@ impl Authenticator {
     /// Verifies a service account token's signature and audience, unless it is the cached one.
     fn verify_signature(&self, server: &Server, text: &str) -> Option<Arc<PresentedToken>> {
         let keys = server.pipeline.token_keys()?;
-        let mut cached =
-            self.last_service_account_token.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.last_service_account_token.lock_unpoisoned();
         let is_reusable = |presented: &&Arc<PresentedToken>| {
             presented.text == text && Arc::ptr_eq(&presented.keys, &keys)
         };
@@ -282,7 +282,7 @@ impl Authenticator {
         // Set this first, because releasing the unauthenticated slot looks like an eviction.
         self.authenticated.send_replace(true);
         if let Some(guards) = self.guards.upgrade() {
-            guards.lock().unwrap_or_else(PoisonError::into_inner).permit = permit;
+            guards.lock_unpoisoned().permit = permit;
         }
         Ok(Arc::clone(client))
     }

@@ -2,11 +2,12 @@
 //! encoding.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use podium_limits::sizing::API_ENCODING_CACHE_BYTES;
+use podium_std_ext::MutexExt as _;
 use podium_store::{Record, Revision};
 use podium_types::Resource;
 
@@ -89,7 +90,7 @@ impl EncodingCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 

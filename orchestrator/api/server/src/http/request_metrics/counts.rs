@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::iter::once;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use podium_std_ext::MutexExt as _;
 use podium_telemetry::{Exposition, Histogram, OTHER};
 
 /// Maximum number of distinct label sets. Each takes half a KiB in this server and forty series in Prometheus.
@@ -147,7 +148,7 @@ impl Counts {
     }
 
     fn lock(&self) -> MutexGuard<'_, CounterState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock_unpoisoned()
     }
 }
 

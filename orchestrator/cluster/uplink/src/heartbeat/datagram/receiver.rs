@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use podium_controllers::machines::node_health::Heartbeat;
 use podium_peer::frame::{self, FrameError};
+use podium_std_ext::MutexExt as _;
 use ring::{hmac, rand};
 use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
@@ -145,6 +146,6 @@ impl Receiver {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Sender>> {
-        self.senders.lock().unwrap_or_else(PoisonError::into_inner)
+        self.senders.lock_unpoisoned()
     }
 }

@@ -1,10 +1,11 @@
 //! Registered CSI drivers, and their entries in the Node and the CSINode. [`crate::plugin_watcher`] finds the drivers.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use podium_plugin_api::client::CallError;
 use podium_plugin_api::registration::PluginInfo;
+use podium_std_ext::MutexExt as _;
 
 use super::Plugin;
 use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX, Socket};
@@ -51,7 +52,7 @@ impl Registry {
 
     fn plugins(&self) -> MutexGuard<'_, Vec<(Socket, Arc<Plugin>)>> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.plugins.lock().unwrap_or_else(PoisonError::into_inner)
+        self.plugins.lock_unpoisoned()
     }
 }
 

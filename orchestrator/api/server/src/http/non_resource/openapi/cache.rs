@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::io::{self, Write as _};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::HeaderValue;
 use http::header::{CONTENT_ENCODING, ETAG, VARY};
+use podium_std_ext::MutexExt as _;
 use tokio::sync::OnceCell;
 
 use crate::http::RequestContext;
@@ -74,7 +75,7 @@ impl DocumentCache {
     /// Returns the entry for this version of a document, replacing any other version. The entry expires [`LIFETIME`]
     /// after the first version was added.
     fn find_or_add(&self, id: DocumentId, etag: &HeaderValue) -> Arc<CachedDocument> {
-        let mut documents = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut documents = self.0.lock_unpoisoned();
         if let Some(document) = documents.get(&id).filter(|document| document.etag == etag) {
             return Arc::clone(document);
         }
@@ -87,7 +88,7 @@ impl DocumentCache {
             let documents = Arc::clone(&self.0);
             podium_tasks::spawn(async move {
                 tokio::time::sleep(LIFETIME).await;
-                documents.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);
+                documents.lock_unpoisoned().remove(&id);
             });
         }
         document
