@@ -8,8 +8,6 @@ use std::path::Path;
 use anyhow::{Context as _, bail};
 use ring::digest::{Context, SHA256};
 
-use crate::bytes::hex;
-
 pub(crate) const SUMS: &str = "SHA256SUMS";
 
 /// Writes the checksum file and returns its contents.
@@ -61,5 +59,5 @@ fn hash_file(path: &Path) -> anyhow::Result<String> {
     while let length @ 1.. = file.read(&mut chunk)? {
         hash.update(&chunk[..length]);
     }
-    Ok(hex(hash.finish().as_ref()))
+    Ok(hex::encode(hash.finish().as_ref()))
 }

@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use podium_init::Architecture;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-use crate::bytes::{hex, sha256_hex};
+use crate::bytes::sha256_hex;
 use crate::deb;
 use crate::lock::{Input, Role};
 
@@ -120,7 +120,7 @@ impl Archive {
         let input = index.newest_of_series(role.series())?.clone();
         let bytes =
             self.fetch_package(&input).with_context(|| format!("downloading {}", input.package))?;
-        let sha1 = hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &bytes).as_ref());
+        let sha1 = hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &bytes).as_ref());
         Ok((Input { sha1, ..input }, bytes))
     }
 

@@ -12,7 +12,7 @@ use std::process::Command;
 use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use podium_init::{os_image, sealing};
+use podium_init::sealing;
 use ring::rand::SystemRandom;
 use ring::rsa::{KeyPair, PublicKeyComponents};
 use ring::signature::RSA_PKCS1_SHA256;
@@ -121,7 +121,7 @@ impl Signer {
             self.key()?.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), &policy, &mut signature);
         signed.map_err(|error| anyhow!("signing the TPM's policy: {error}"))?;
         let pcr = sealing::PCR;
-        let policy = os_image::hex(&policy);
+        let policy = hex::encode(policy);
         let signature = STANDARD.encode(signature);
         Ok(format!(
             r#"{{"sha256": [{{"pcrs": [{pcr}], "pol": "{policy}", "sig": "{signature}"}}]}}"#

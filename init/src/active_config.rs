@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use podium_init::config::{self, ConfigError, MachineConfig};
 use podium_init::protocol::{ConfigSource, ConfigStatus};
-use podium_init::{os_image, sealing};
+use podium_init::sealing;
 
 use crate::console::warn;
 use crate::modules::ModuleLoader;
@@ -42,7 +42,7 @@ impl ParsedConfig {
     /// Short digest that identifies the config.
     pub(crate) fn digest(&self) -> String {
         let [a, b, c, d, e, f, ..] = sealing::sha256(&[self.text.as_bytes()]);
-        os_image::hex(&[a, b, c, d, e, f])
+        hex::encode([a, b, c, d, e, f])
     }
 }
 

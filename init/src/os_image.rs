@@ -166,7 +166,7 @@ impl Manifest {
             text.push_str("bios=true\n");
         }
         for (section, digest) in contents {
-            text.push_str(&format!("{section}={}\n", hex(digest)));
+            text.push_str(&format!("{section}={}\n", hex::encode(digest)));
         }
         text
     }
@@ -263,12 +263,7 @@ pub fn sections(head: &[u8]) -> Result<Vec<Section>, NotAnImage> {
 
 /// Returns the message that an image signature covers.
 pub fn signed_line(sha256: &[u8; 32]) -> String {
-    format!("podium os image sha256:{}", hex(sha256))
-}
-
-/// Encodes bytes as lower-case hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("podium os image sha256:{}", hex::encode(sha256))
 }
 
 fn unhex(text: &str) -> Option<[u8; 32]> {

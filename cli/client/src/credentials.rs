@@ -229,7 +229,7 @@ impl NewKey {
 #[must_use]
 pub fn compute_fingerprint(key_pem: &str) -> Option<String> {
     let public = KeyPair::from_pem(key_pem).ok()?.subject_public_key_info();
-    Some(podium_init::os_image::hex(&podium_init::sealing::sha256(&[&public])))
+    Some(hex::encode(podium_init::sealing::sha256(&[&public])))
 }
 
 /// Returns a private key's public key in base64, as in a machine config.

@@ -92,7 +92,7 @@ impl OsImage {
     pub fn digest(&self) -> anyhow::Result<String> {
         let uki = std::fs::read(self.uki()).with_context(|| self.uki().display().to_string())?;
         let digest = ring::digest::digest(&ring::digest::SHA256, &uki);
-        Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+        Ok(hex::encode(digest))
     }
 
     /// Returns the version recorded in the unified kernel image.

@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use sha2::{Digest as _, Sha256};
 
 use super::OsImage;
-use crate::bytes::{hex, u64_le};
+use crate::bytes::u64_le;
 use crate::export::{self, Format};
 use crate::{Hardware, host_tools};
 
@@ -102,7 +102,7 @@ fn normalize_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let (front, rest) =
         text.split_once("\nCID=").context("the output of qemu-img is not a valid VMDK")?;
     let (_, rest) = rest.split_once('\n').context("the output of qemu-img is not a valid VMDK")?;
-    let mut normalized = format!("{front}\nCID={}\n{rest}", hex(id)).into_bytes();
+    let mut normalized = format!("{front}\nCID={}\n{rest}", hex::encode(id)).into_bytes();
     normalized.resize(descriptor.len(), 0);
     Ok(file.write_all_at(&normalized, offset)?)
 }

@@ -2,7 +2,6 @@
 //! immutable fields.
 
 use super::{MachineConfig, Problem};
-use crate::os_image::hex;
 use crate::sealing::sha256;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -164,7 +163,10 @@ pub fn list_shared(config: &MachineConfig) -> Vec<String> {
 fn format_setting(field: &str, value: Value) -> String {
     match value {
         Value::Array(items) if !items.is_empty() => {
-            format!("{field}=sha256:{:.8}", hex(&sha256(&[json!(items).to_string().as_bytes()])))
+            format!(
+                "{field}=sha256:{:.8}",
+                hex::encode(sha256(&[json!(items).to_string().as_bytes()]))
+            )
         }
         Value::Null | Value::Array(_) => format!("{field}=unset"),
         Value::String(text) => format!("{field}={text}"),

@@ -243,7 +243,7 @@ fn copy_changes(target: &mut Value, before: &Value, after: &Value, path: &str) {
 /// Returns the SHA-256 of a patch's text in hexadecimal.
 #[must_use]
 pub fn digest(text: &str) -> String {
-    crate::os_image::hex(&crate::sealing::sha256(&[text.as_bytes()]))
+    hex::encode(crate::sealing::sha256(&[text.as_bytes()]))
 }
 
 /// Compares two configs field by field.

@@ -9,7 +9,6 @@ use std::sync::LazyLock;
 use std::sync::mpsc::{self, SyncSender};
 use std::{fs, io, thread};
 
-use podium_init::os_image::hex;
 use podium_init::{hardware, native};
 
 use crate::console::warn;
@@ -189,9 +188,12 @@ fn list_ids(disk: &Path) -> Vec<String> {
         match kind & 0x3f {
             0 => ids.push(format!("scsi-0{vendor}_{model}_{}", escape(id))),
             1 => ids.push(format!("scsi-1{}", escape(id))),
-            2 if id.len() <= 16 => ids.push(format!("scsi-2{}", hex(id))),
+            2 if id.len() <= 16 => ids.push(format!("scsi-2{}", hex::encode(id))),
             3 if id.len() <= 16 => {
-                ids.extend([format!("scsi-3{}", hex(id)), format!("wwn-0x{}", hex(id))]);
+                ids.extend([
+                    format!("scsi-3{}", hex::encode(id)),
+                    format!("wwn-0x{}", hex::encode(id)),
+                ]);
             }
             _ => {}
         }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use podium_init::config::Encryption;
 use podium_init::device_mapper::{DeviceMapper, Target};
-use podium_init::{os_image, sealing};
+use podium_init::sealing;
 use serde::{Deserialize, Serialize};
 
 use super::scan::{self, KERNEL_SECTOR_BYTES};
@@ -158,7 +158,7 @@ pub(crate) fn open(
 
 fn crypt_table(device: &Path, secret: &Secret) -> String {
     // XTS takes two keys.
-    let key = os_image::hex(&[secret.derive("data"), secret.derive("tweak")].concat());
+    let key = hex::encode([secret.derive("data"), secret.derive("tweak")].concat());
     format!("aes-xts-plain64 {key} 0 {} {OFFSET_SECTORS} 1 sector_size:4096", device.display())
 }
 

@@ -6,7 +6,6 @@
 
 use std::fmt;
 
-use podium_init::os_image::hex;
 use podium_init::slots::SectorSize;
 
 /// The conventional number of partition entries.

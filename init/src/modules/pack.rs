@@ -43,7 +43,7 @@ impl Entry {
     fn read(&self, pack: &File) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; self.length];
         pack.read_exact_at(&mut bytes, self.offset)?;
-        let digest = podium_init::os_image::hex(&Sha256::digest(&bytes));
+        let digest = hex::encode(Sha256::digest(&bytes));
         if digest != self.sha256 {
             return Err(io::Error::other(format!(
                 "{ON_STATE} differs from the image; a reboot restores it"

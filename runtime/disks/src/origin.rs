@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 
 use podium_init::device_mapper::{ORIGIN, SNAPSHOT, Target, list_devices};
 use podium_init::ext4::BLOCK_BYTES;
-use podium_init::os_image::hex;
 use sha2::{Digest as _, Sha256};
 
 use crate::disk::{Purpose, VolumeFile, create_directory};
@@ -87,7 +86,7 @@ impl Disks {
         let Some(load_modules) = self.copy_on_write else { return Ok(None) };
         load_modules().map_err(failed("load the kernel modules for", Path::new(name)))?;
         let pin = self.runtime_file(name, "attached");
-        let id = hex(&Sha256::digest(pin.as_os_str().as_encoded_bytes())[..16]);
+        let id = hex::encode(&Sha256::digest(pin.as_os_str().as_encoded_bytes())[..16]);
         let device = MappedDevice(format!("{ORIGIN}{id}"));
         Ok(Some(Origin { device, snapshot_prefix: format!("{SNAPSHOT}{id}-"), pin }))
     }

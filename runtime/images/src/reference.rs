@@ -93,14 +93,7 @@ impl Digest {
     /// Creates a digest from the raw bytes of a SHA-256 hash.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
-        use fmt::Write as _;
-        let mut text = String::with_capacity(71);
-        text.push_str("sha256:");
-        for byte in bytes {
-            // Writing to a String cannot fail.
-            let _ = write!(text, "{byte:02x}");
-        }
-        Self(text)
+        Self(["sha256:", &hex::encode(bytes)].concat())
     }
 
     /// The digest of `content`.

@@ -50,7 +50,7 @@ pub(super) fn hashed(name: &str, content: &[u8]) -> String {
 }
 
 pub(super) fn hash(content: &[u8]) -> String {
-    Sha256::digest(content).iter().take(5).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(content)[..5])
 }
 
 fn slug(name: &str) -> String {

@@ -39,7 +39,7 @@ impl Rootfs {
 
     fn cached(archive: &[u8], cache: &Path) -> anyhow::Result<Self> {
         let digest = ring::digest::digest(&ring::digest::SHA256, archive);
-        let name: String = digest.as_ref()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+        let name = hex::encode(&digest.as_ref()[..16]);
         let path = cache.join(name);
         fs::create_dir_all(cache)?;
         let exclusive = File::open(cache)?;

@@ -3,7 +3,6 @@
 //! Each image has one layer and is written as an OCI layout (image-spec 1.1, image-layout.md) for pushing.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -413,10 +412,5 @@ fn append(archive: &mut tar::Builder<Vec<u8>>, path: &str, node: &Node) -> anyho
 }
 
 pub(super) fn sha256_hex(bytes: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    digest.as_ref().iter().fold(String::with_capacity(64), |mut text, byte| {
-        // Writing to a String does not fail.
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }

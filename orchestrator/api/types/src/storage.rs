@@ -9,8 +9,6 @@
 //!
 //! Binding and attachment are in `podium_controllers::volumes::storage`. See also `docs/storage/volumes.md`.
 
-use std::fmt::Write as _;
-
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
@@ -153,10 +151,7 @@ pub fn unique_name(volume: &Value) -> Option<String> {
 #[must_use]
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     let digest = Sha256::digest(format!("{handle}{driver}{node}"));
-    digest.iter().fold("csi-".to_owned(), |mut name, byte| {
-        let _ = write!(name, "{byte:02x}");
-        name
-    })
+    format!("csi-{}", hex::encode(digest))
 }
 
 /// Whether a driver's volumes must be attached before use. True unless its CSIDriver disables it.

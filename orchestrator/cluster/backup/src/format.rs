@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::BackupError;
-use crate::key::{hex, parse_hex};
+use crate::key::parse_hex;
 
 /// The size of a volume chunk in the loose layout, and of the parts in which machines send volumes.
 pub const CHUNK_BYTES: usize = 1 << 20;
@@ -37,7 +37,7 @@ pub struct ContentId(pub(crate) [u8; 32]);
 
 impl ContentId {
     pub(crate) fn name(&self) -> String {
-        format!("{CHUNKS}{}", hex(&self.0))
+        format!("{CHUNKS}{}", hex::encode(self.0))
     }
 
     /// Parses the ID from an object name. Returns `None` for an unrelated object under the chunk prefix.

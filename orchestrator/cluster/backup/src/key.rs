@@ -56,7 +56,7 @@ impl Key {
     /// Returns a non-secret identifier of the key.
     #[must_use]
     pub fn fingerprint(&self) -> String {
-        hex(&self.derive("fingerprint", &[])[..8])
+        hex::encode(&self.derive("fingerprint", &[])[..8])
     }
 
     /// Returns the access token for downloading the backup copy that a worker holds. The token cannot decrypt anything.
@@ -155,13 +155,6 @@ pub(crate) fn parse_hex<const BYTES: usize>(digits: &str) -> Option<[u8; BYTES]>
         *byte = u8::from_str_radix(&digits[2 * index..][..2], 16).ok()?;
     }
     Some(bytes)
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }
 
 #[cfg(test)]

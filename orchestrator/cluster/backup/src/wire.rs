@@ -10,7 +10,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::format::Records;
-use crate::key::hex;
 
 /// Prefix of the backup API paths, which are for administrators.
 pub const PATH: &str = "/podium/v1/backup/";
@@ -64,7 +63,7 @@ impl Digest {
     /// Returns the digest in hex, for use as a file name.
     #[must_use]
     pub fn name(&self) -> String {
-        hex(&self.0)
+        hex::encode(self.0)
     }
 }
 

@@ -104,7 +104,7 @@ pub async fn ask<A: DeserializeOwned>(
 #[must_use]
 pub fn shown(key: Fingerprint) -> String {
     let pairs = key.0.chunks(2).take(SHOWN_BYTES / 2);
-    let groups = pairs.map(|pair| pair.iter().map(|byte| format!("{byte:02x}")).collect());
+    let groups = pairs.map(hex::encode);
     groups.collect::<Vec<String>>().join("-")
 }
 

@@ -46,7 +46,7 @@ impl Instance {
             return format!("{}.{attempt}", self.container);
         }
         let digest = Sha256::digest(self.container.as_bytes());
-        let hash: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+        let hash = hex::encode(&digest[..4]);
         let head: String = self.container.chars().take(LONGEST_NAME_IN_ID - 9).collect();
         format!("{head}-{hash}.{attempt}")
     }

@@ -68,10 +68,10 @@ impl Format {
     pub fn postcard<T: Serialize + DeserializeOwned>(mut self, part: &'static str) -> Self {
         let (shape, values) = trace::trace::<T>(part, false);
         self.current.shape.extend(shape);
-        let samples = values.iter().map(|it| hex(&postcard::to_stdvec(it).expect(part)));
+        let samples = values.iter().map(|it| hex::encode(postcard::to_stdvec(it).expect(part)));
         let round_trip: RoundTrip = |sample| {
             let value: T = postcard::from_bytes(&unhex(sample).ok_or("not hexadecimal")?)?;
-            Ok(hex(&postcard::to_stdvec(&value)?))
+            Ok(hex::encode(postcard::to_stdvec(&value)?))
         };
         self.add(part, Part::Postcard(round_trip), samples.collect())
     }
@@ -97,7 +97,7 @@ impl Format {
 
     /// Adds a constant, or the output of a hand-written encoder for a fixed input.
     pub fn bytes(self, part: &'static str, bytes: impl AsRef<[u8]>) -> Self {
-        let sample = hex(bytes.as_ref());
+        let sample = hex::encode(bytes.as_ref());
         self.add(part, Part::Bytes(sample.clone()), vec![sample])
     }
 
@@ -251,10 +251,6 @@ fn part_of(path: &str) -> &str {
 
 fn json_round_trip<T: Serialize + DeserializeOwned>(text: &str) -> Result<String, Box<dyn Error>> {
     Ok(serde_json::to_string(&serde_json::from_str::<T>(text)?)?)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
 fn unhex(text: &str) -> Option<Vec<u8>> {

@@ -7,7 +7,6 @@
 use std::path::{Path, PathBuf};
 
 use podium_init::device_mapper::{Status, Target};
-use podium_init::os_image::hex;
 use podium_init::replicated_volumes::GATE;
 use rustix::fs::minor;
 
@@ -73,7 +72,7 @@ impl HoldStatus {
 
 impl IoHold {
     pub(super) fn new(id: [u8; 16], member_id: u32) -> Self {
-        Self(MappedDevice(format!("{GATE}{}-{member_id}", hex(&id))))
+        Self(MappedDevice(format!("{GATE}{}-{member_id}", hex::encode(id))))
     }
 
     pub(super) fn name(&self) -> &str {

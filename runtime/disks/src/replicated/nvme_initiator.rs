@@ -8,7 +8,6 @@ use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use podium_init::os_image::hex;
 use podium_init::replicated_volumes::{EXPORT_PREFIX, named};
 use rustix::io::Errno;
 
@@ -63,7 +62,7 @@ impl Connection {
     pub(super) fn make(&self, address: Ipv4Addr, patience: Duration) -> Result<PathBuf, DiskError> {
         let Nqns { subsystem, host } = &self.0;
         let seconds = patience.as_secs().max(1);
-        let digits = hex(&digest(host));
+        let digits = hex::encode(digest(host));
         let id = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]]
             .join("-");
         let options = format!(

@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use podium_init::os_image::hex;
 use podium_init::replicated_volumes::{ARRAY, named};
 
 use super::io_hold::HoldStatus;
@@ -41,7 +40,7 @@ pub(super) enum MemberState {
 
 impl RaidArray {
     pub(super) fn new(id: [u8; 16]) -> Self {
-        Self(format!("{ARRAY}{}", hex(&id[..10])))
+        Self(format!("{ARRAY}{}", hex::encode(&id[..10])))
     }
 
     pub(super) fn device(&self) -> PathBuf {

@@ -51,7 +51,7 @@ pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::R
     for volume in volumes.filter(|volume| !arguments.without_volumes.contains(&volume.handle)) {
         handles.insert(
             volume.handle.clone(),
-            format!("pvc-{}", podium_init::os_image::hex(&secret::random()?[..16])),
+            format!("pvc-{}", hex::encode(&secret::random()?[..16])),
         );
     }
     options.source = Source::Backup { name: backup.root.name(), handles };

@@ -44,7 +44,7 @@ pub(crate) struct Client<'a> {
 
 impl<'a> Client<'a> {
     pub(crate) fn new(api: &'a Api, data: &'a dyn DataSource) -> anyhow::Result<Self> {
-        let id = podium_init::os_image::hex(&secret::random()?[..16]);
+        let id = hex::encode(&secret::random()?[..16]);
         Ok(Self { sender: Sender::new(api)?, data, id, shows_plan: Cell::new(false) })
     }
 

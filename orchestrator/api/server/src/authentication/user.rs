@@ -1,7 +1,6 @@
 //! The authenticated user (Kubernetes' `UserInfo`), and well-known user and group names.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use serde_json::{Value, json};
@@ -118,12 +117,7 @@ impl User {
 /// (SubjectPublicKeyInfo, DER).
 #[must_use]
 pub fn identity(public_key: &[u8]) -> String {
-    let mut text = String::new();
-    for byte in Sha256::digest(public_key) {
-        // Writing to a string does not fail.
-        let _ = write!(text, "{byte:02x}");
-    }
-    text
+    hex::encode(Sha256::digest(public_key))
 }
 
 /// Converts a user to the `UserInfo` used in reviews and CertificateSigningRequests.

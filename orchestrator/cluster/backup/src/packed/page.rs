@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::{CHUNK_BYTES, ChunkId, PackId};
 use crate::Key;
 use crate::format::{ContentId, encode};
-use crate::key::{hex, parse_hex};
+use crate::key::parse_hex;
 
 /// The range of offsets that one page covers.
 pub(crate) const PAGE_SPAN: u64 = 1 << 30;
@@ -142,7 +142,7 @@ impl ContentId {
     }
 
     pub(crate) fn name_under(&self, prefix: &str) -> String {
-        format!("{prefix}{}", hex(&self.0))
+        format!("{prefix}{}", hex::encode(self.0))
     }
 
     pub(crate) fn parse(prefix: &str, name: &str) -> Option<Self> {

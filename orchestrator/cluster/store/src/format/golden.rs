@@ -16,9 +16,7 @@ fn path(name: &str) -> PathBuf {
 }
 
 fn to_hex(bytes: &[u8]) -> String {
-    let lines = bytes
-        .chunks(32)
-        .map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+    let lines = bytes.chunks(32).map(hex::encode);
     lines.collect::<Vec<_>>().join("\n") + "\n"
 }
 

@@ -6,7 +6,6 @@
 //! The encoding is not self-describing. Never change a released variant of [`VersionedRecord`]; add a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -77,11 +76,7 @@ impl Record {
 
 /// Returns the SHA-256 of the text in hex, which is a safe file name for any text.
 pub(super) fn digest(text: &str) -> String {
-    Sha256::digest(text).iter().fold(String::new(), |mut digits, byte| {
-        // Writing to a string does not fail.
-        let _ = write!(digits, "{byte:02x}");
-        digits
-    })
+    hex::encode(Sha256::digest(text))
 }
 
 /// Storage for volume records. All methods block.

@@ -1,6 +1,5 @@
 //! The container image `tiny:1`: two layers with a whiteout, an opaque directory and unlisted parent directories.
 
-use podium_init::os_image::hex;
 use podium_init::sealing::sha256;
 use serde_json::json;
 
@@ -14,7 +13,8 @@ pub(super) fn archive() -> anyhow::Result<Vec<u8>> {
     ])?;
     let upper =
         pack(&[("etc/.wh.removed", b""), ("opt/.wh..wh..opq", b""), ("opt/added", b"upper")])?;
-    let diff_ids = [&lower, &upper].map(|layer| format!("sha256:{}", hex(&sha256(&[layer]))));
+    let diff_ids =
+        [&lower, &upper].map(|layer| format!("sha256:{}", hex::encode(sha256(&[layer]))));
     let config = json!({
         "architecture": "amd64", "os": "linux",
         "config": {"Cmd": ["/missing"], "Env": ["COLOR=blue"], "User": "1000"},

@@ -6,7 +6,6 @@ use crate::cluster::objects::MACHINES;
 use crate::secret;
 use anyhow::Context as _;
 use podium_init::config::patch::{self, Patch};
-use podium_init::os_image::hex;
 use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::kinds::podium::machine_config_patch::{
     FORCE, PatchProgress, REVERT_SECONDS, selects,
@@ -40,7 +39,7 @@ pub(super) fn store(
         return create(api, record, has_changes);
     }
     // The comment keeps the digest from revealing a weak password.
-    let salted = format!("# {}\n{text}", hex(&secret::random()?));
+    let salted = format!("# {}\n{text}", hex::encode(secret::random()?));
     let request = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"generateName": "config-patch-"}, "immutable": true, "stringData": {"patch": salted}});
     let secret = api.send("POST", SECRETS, &request)?;
     let path = format!("{SECRETS}/{}", object::name(&secret));
