@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use podium_init::protocol::{PhaseOutcome, PhaseReport};
+use podium_std_ext::format_chain;
 
-use crate::console::{chain, info, uptime};
+use crate::console::{info, uptime};
 use crate::init::Init;
 
 mod phases;
@@ -153,7 +154,7 @@ impl Boot {
 fn run(phase: &Phase, began: Duration, init: &mut Init) {
     let (outcome, detail) = match (phase.run)(init) {
         Ok(detail) => (PhaseOutcome::Done, detail),
-        Err(error) => (PhaseOutcome::Failed, chain(&error)),
+        Err(error) => (PhaseOutcome::Failed, format_chain(&error)),
     };
     let took = uptime().saturating_sub(began);
     let mark = if outcome == PhaseOutcome::Failed { "!! " } else { "" };

@@ -8,9 +8,9 @@ use podium_init::flight_recorder::{self, FOLDER};
 use podium_init::os_image::{OsImageId, OsVersion};
 use podium_init::protocol::{OtherSlot, SlotsStatus, StateStatus};
 use podium_init::slots::{self, BootCounter, NoSlot, Partition, Slot, SlotsError};
+use podium_std_ext::format_chain;
 
 use crate::boot_assessment::{BootAssessment, Event, Verdict};
-use crate::console::chain;
 use crate::devices::firmware;
 use crate::disk::scan::{self, UnreadableDrive};
 use crate::hardware_wait;
@@ -95,9 +95,9 @@ impl BootSlots {
         };
         if matches!(error, BootSlotsError::EntryLost(_)) {
             self.status.blessed = false;
-            self.fatal_reason = Some(chain(&error));
+            self.fatal_reason = Some(format_chain(&error));
         } else {
-            self.status.trouble = Some(chain(&error));
+            self.status.trouble = Some(format_chain(&error));
         }
         Err(error)
     }
@@ -203,7 +203,7 @@ impl BootSlots {
             Ok(partition.rename(&renames)?)
         });
         self.status.blessed = result.is_ok();
-        self.status.trouble = result.as_ref().err().map(|error| chain(error));
+        self.status.trouble = result.as_ref().err().map(|error| format_chain(error));
         result
     }
 

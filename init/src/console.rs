@@ -42,15 +42,3 @@ pub(crate) fn warn(text: &str) {
 pub(crate) fn last_warning() -> Option<String> {
     LAST_WARNING.lock_unpoisoned().clone()
 }
-
-/// Formats an error and its causes on one line.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
-}

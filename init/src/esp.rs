@@ -6,9 +6,10 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use podium_std_ext::format_chain;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use crate::console::{chain, warn};
+use crate::console::warn;
 use crate::disk::scan;
 use crate::modules::{ModuleList, ModuleLoader};
 
@@ -19,7 +20,7 @@ pub(crate) fn partitions(modules: &mut ModuleLoader) -> Vec<PathBuf> {
     let partitions = scan::efi_partitions(&scan::disks());
     if !partitions.is_empty() {
         for failed in modules.load_list(ModuleList::Esp) {
-            warn(&chain(&failed));
+            warn(&format_chain(&failed));
         }
     }
     partitions

@@ -5,11 +5,12 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use podium_init::os_image::OsVersion;
 use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status, WipeScope};
+use podium_std_ext::format_chain;
 
 use crate::active_config::ActiveConfig;
 use crate::boot_assessment::{self, Verdict};
 use crate::boot_slots::{BootSlots, BootSlotsError};
-use crate::console::{chain, info, uptime, warn};
+use crate::console::{info, uptime, warn};
 use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
 use crate::devices::Devices;
@@ -122,11 +123,11 @@ impl Init {
         };
         let modules =
             machine.modules.iter().filter_map(|name| self.modules.loader.load(name).err());
-        let mut failed: Vec<String> = modules.map(|error| chain(&error)).collect();
+        let mut failed: Vec<String> = modules.map(|error| format_chain(&error)).collect();
         failed.extend(self.settings.tuning.set(&machine.sysctls));
         for disk in &machine.disks {
             if let Err(error) = storage::mount(disk) {
-                failed.push(format!("machine.disks: {}: {}", disk.name, chain(&error)));
+                failed.push(format!("machine.disks: {}: {}", disk.name, format_chain(&error)));
             }
         }
         failed
@@ -208,7 +209,7 @@ impl Init {
                     Err(error) => {
                         warn(&format!(
                             "cannot mark the running version as good: {}",
-                            chain(&error)
+                            format_chain(&error)
                         ));
                     }
                 }

@@ -14,8 +14,9 @@ use std::time::Duration;
 use podium_init::config::{Install, Machine};
 use podium_init::hardware::Drive;
 use podium_init::maintenance;
+use podium_std_ext::format_chain;
 
-use crate::console::{chain, info, warn};
+use crate::console::{info, warn};
 use crate::devices::firmware;
 use crate::disk::encryption::{EncryptionHeader, VaultError};
 use crate::disk::selection::{Contents, Disk};
@@ -105,7 +106,8 @@ impl Installer {
 
     /// Starts the installer process, or logs why it cannot.
     pub(crate) fn begin(&mut self, machine: &Machine, modules: &mut ModuleLoader) {
-        *self = Self::spawn(machine, modules).unwrap_or_else(|error| Self::refuse(&chain(&error)));
+        *self = Self::spawn(machine, modules)
+            .unwrap_or_else(|error| Self::refuse(&format_chain(&error)));
     }
 
     fn spawn(machine: &Machine, modules: &mut ModuleLoader) -> Result<Self, InstallError> {

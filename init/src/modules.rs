@@ -4,7 +4,9 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::path::Path;
 
-use crate::console::{chain, warn};
+use podium_std_ext::format_chain;
+
+use crate::console::warn;
 use crate::hardware_wait;
 
 pub(crate) mod child;
@@ -92,7 +94,7 @@ impl Modules {
     pub(crate) fn finish(&mut self, list: ModuleList) -> Vec<String> {
         while self.failed.is_none() && !self.receive() {}
         self.failed.take().unwrap_or_else(|| {
-            self.loader.load_list(list).iter().map(|error| chain(error)).collect()
+            self.loader.load_list(list).iter().map(|error| format_chain(error)).collect()
         })
     }
 

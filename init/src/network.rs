@@ -15,9 +15,10 @@ use std::time::Duration;
 use podium_init::config::{Cidr, LinkKind, MachineConfig, Network};
 use podium_init::protocol::NetworkStatus;
 use podium_init::protocol::frame::{self, FrameBuffer};
+use podium_std_ext::format_chain;
 use serde::{Deserialize, Serialize};
 
-use crate::console::{chain, warn};
+use crate::console::warn;
 use crate::modules::ModuleLoader;
 use crate::supervisor::{Event, Supervisor};
 
@@ -142,7 +143,7 @@ impl NetworkSupervisor {
     ) {
         let desired = NetworkConfig::from_machine_config(config);
         for failed in modules_for(&desired.network).filter_map(|name| modules.load(name).err()) {
-            warn(&chain(&failed));
+            warn(&format_chain(&failed));
         }
         match self.desired.replace(desired.clone()) {
             None => {

@@ -1,5 +1,7 @@
 //! Small additions to the standard library that every layer uses.
 
+mod errors;
 mod locks;
 
+pub use errors::format_chain;
 pub use locks::{MutexExt, RwLockExt};

@@ -5,10 +5,11 @@ use std::path::Path;
 
 use podium_init::protocol::{self, ClockSource, StateStatus};
 use podium_init::uevent::Uevents;
+use podium_std_ext::format_chain;
 
 use crate::boot_slots::BootSlotsError;
 use crate::boot_timeout;
-use crate::console::{chain, info, uptime, warn};
+use crate::console::{info, uptime, warn};
 use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
 use crate::devices::power::PowerButton;
@@ -110,7 +111,7 @@ pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
         Some(_) => "armed: the kernel's, the machine has none",
         None => "no watchdog found: the machine will not be reset if it hangs",
     };
-    let failed: Vec<String> = failed.iter().map(|error| chain(error)).collect();
+    let failed: Vec<String> = failed.iter().map(|error| format_chain(error)).collect();
     if failed.is_empty() && init.devices.watchdog.is_some() {
         return Ok(armed.to_owned());
     }
@@ -143,7 +144,7 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
         scan::disks().len(),
         init.devices.power_buttons.len()
     );
-    let failed: Vec<String> = failed.iter().map(|error| chain(error)).collect();
+    let failed: Vec<String> = failed.iter().map(|error| format_chain(error)).collect();
     if failed.is_empty() {
         Ok(summary)
     } else {
@@ -212,7 +213,7 @@ fn close_tpm() {
         Ok(()) | Err(TpmError::Absent) => {}
         Err(error) => warn(&format!(
             "cannot lock the TPM, so privileged pods may be able to unseal keys: {}",
-            chain(&error)
+            format_chain(&error)
         )),
     }
 }

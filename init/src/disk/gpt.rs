@@ -48,7 +48,7 @@ impl fmt::Display for Guid {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [a0, a1, a2, a3, b0, b1, c0, c1, d0, d1, node @ ..] = self.0;
         let groups = [&[a3, a2, a1, a0][..], &[b1, b0], &[c1, c0], &[d0, d1], &node];
-        formatter.write_str(&groups.map(hex).join("-"))
+        formatter.write_str(&groups.map(hex::encode).join("-"))
     }
 }
 

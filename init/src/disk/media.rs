@@ -6,8 +6,9 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
 use podium_init::hardware;
+use podium_std_ext::format_chain;
 
-use crate::console::{chain, warn};
+use crate::console::warn;
 use crate::hardware_wait;
 use crate::modules::{ModuleList, ModuleLoader};
 
@@ -46,7 +47,7 @@ pub(crate) fn find(label: &str, modules: &mut ModuleLoader) -> Option<Medium> {
         Some(Medium { device: drive.path.into(), file_system })
     })?;
     for list in [ModuleList::Esp, ModuleList::Medium] {
-        modules.load_list(list).iter().for_each(|failed| warn(&chain(failed)));
+        modules.load_list(list).iter().for_each(|failed| warn(&format_chain(failed)));
     }
     Some(medium)
 }

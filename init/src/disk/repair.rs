@@ -9,8 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use podium_init::ext4::{self, CheckError, REPAIR_LOG, Repair};
+use podium_std_ext::format_chain;
 
-use crate::console::{chain, warn};
+use crate::console::warn;
 use crate::hardware_wait;
 
 /// Undo files are in memory until their file system is mounted.
@@ -82,7 +83,9 @@ impl Attempt {
         let subject = mount_point.display();
         let mut message = match &self.result {
             Ok(()) => format!("e2fsck repaired the file system of {subject}"),
-            Err(error) => format!("cannot repair the file system of {subject}: {}", chain(error)),
+            Err(error) => {
+                format!("cannot repair the file system of {subject}: {}", format_chain(error))
+            }
         };
         if self.undo.exists() {
             message = format!("{message}; the undo file is {}", self.undo.display());

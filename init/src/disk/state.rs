@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use podium_init::config::Machine;
 use podium_init::protocol::{StateStatus, WipeScope};
 use podium_init::{hardware, native};
+use podium_std_ext::format_chain;
 
 use super::encryption::{self, EncryptionHeader, Secret, VaultError};
 use super::ext4::{self, PartitionContents, TemplateError};
 use super::gpt::{STATE_NAME, STATE_TYPE};
 use super::selection::{Contents, Decision, Disk, DiskPreference, decide, has_state};
 use super::{partition_table, scan};
-use crate::console::{chain, warn};
+use crate::console::warn;
 use crate::modules::ModuleLoader;
 
 pub(crate) const MOUNT_POINT: &str = "/var";
@@ -150,7 +151,7 @@ impl StatePartition {
                 table.and_then(|()| self.open(disk, partition, machine, modules))
             }
         };
-        self.status = mounted.unwrap_or_else(|error| refused(&chain(&error)));
+        self.status = mounted.unwrap_or_else(|error| refused(&format_chain(&error)));
     }
 
     pub(crate) fn status(&self) -> &StateStatus {
@@ -245,7 +246,7 @@ impl StatePartition {
                 if let Err(error) = header.reseal(&secret) {
                     warn(&format!(
                         "cannot reseal the STATE key, so the next boot will also need the recovery key: {}",
-                        chain(&error)
+                        format_chain(&error)
                     ));
                 }
                 secret
@@ -254,7 +255,7 @@ impl StatePartition {
                 Ok(secret) => secret,
                 Err(error) => {
                     return Ok(StateStatus::Locked {
-                        reason: chain(&error),
+                        reason: format_chain(&error),
                         challenge: header.challenge,
                     });
                 }
@@ -262,7 +263,7 @@ impl StatePartition {
         };
         // The secret has verified this header, so it may replace a copy that is damaged, old or missing.
         if let Err(error) = header.write(device) {
-            warn(&chain(&error));
+            warn(&format_chain(&error));
         }
         mount(device, &encryption::open(device, &secret, modules)?, false)
     }

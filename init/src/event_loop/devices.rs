@@ -2,10 +2,11 @@
 
 use podium_init::protocol::ShutdownKind;
 use podium_init::uevent::Uevents;
+use podium_std_ext::format_chain;
 
 use super::GRACE;
 use crate::boot::{Boot, LATE_PHASES};
-use crate::console::{chain, warn};
+use crate::console::warn;
 use crate::devices::power::PowerButton;
 use crate::disk::storage;
 use crate::guest_agent;
@@ -29,7 +30,7 @@ pub(super) fn handle_uevents(init: &mut Init) {
         let modules = &mut init.modules.loader;
         for failed in event.modalias.iter().flat_map(|modalias| modules.load_for_modalias(modalias))
         {
-            warn(&chain(&failed));
+            warn(&format_chain(&failed));
         }
     }
     if has_block_events {

@@ -1,9 +1,9 @@
 //! Request handlers for PID 1's control socket.
 
 use podium_init::protocol::{Event, Reply, Request};
+use podium_std_ext::format_chain;
 
 use crate::configure;
-use crate::console::chain;
 use crate::init::Init;
 
 pub(super) fn serve(init: &mut Init, token: u64) {
@@ -53,5 +53,5 @@ fn acknowledge(result: Result<(), impl std::error::Error>) -> Reply {
 }
 
 fn refuse(error: &dyn std::error::Error) -> Reply {
-    Reply::Refused { reason: chain(error) }
+    Reply::Refused { reason: format_chain(error) }
 }

@@ -13,8 +13,8 @@ use std::process::ExitCode;
 use podium_init::hardware::Drive;
 use podium_init::os_image::{HEAD_BYTES, Manifest, OsVersion};
 use podium_init::slots::{BootCounter, Partition, Rename};
+use podium_std_ext::format_chain;
 
-use crate::console::chain;
 use crate::disk::ext4::{self, BLOCK_BYTES};
 use crate::disk::gpt::{ESP_TYPE, STATE_NAME, STATE_TYPE};
 use crate::disk::{partition_table, scan};
@@ -39,7 +39,7 @@ pub(crate) fn run() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            podium_init::stderr::write_last_line(&chain(&error));
+            podium_init::stderr::write_last_line(&format_chain(&error));
             ExitCode::FAILURE
         }
     }
@@ -75,7 +75,7 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
         // Add a boot counter, so that the first boot reveals whether boot counting works.
         slots.rename(&[Rename { image, tries: Some(BootCounter::NEW) }])
     });
-    staged.map_err(|error| io::Error::other(chain(&error)))?;
+    staged.map_err(|error| io::Error::other(format_chain(&error)))?;
     // PID 1 fills this partition when it finds STATE. Until the table is written, the first MiB must stay blank.
     partition_table::add_bios_partition(&mut table);
     partition_table::write(path, &table, drive.bytes)

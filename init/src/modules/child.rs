@@ -14,11 +14,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::process::{Command, ExitCode, Stdio};
 
 use podium_init::protocol::frame::{self, FrameBuffer};
+use podium_std_ext::format_chain;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 
 use super::{ModuleList, ModuleLoader};
-use crate::console::chain;
 
 /// A message from the helper to PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +108,7 @@ fn serve(
         while let Some(list) = inbox.next::<ModuleList>().map_err(io::Error::other)? {
             let before = loader.loaded.clone();
             let failed = loader.load_list(list);
-            let failed = failed.iter().map(|error| Report::Failed(chain(error)));
+            let failed = failed.iter().map(|error| Report::Failed(format_chain(error)));
             let loaded = loader.loaded.difference(&before).cloned().map(Report::Loaded);
             for report in loaded.chain(failed).chain([Report::Done]) {
                 reports.write_all(&frame::encode(&report).map_err(io::Error::other)?)?;

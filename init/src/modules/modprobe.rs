@@ -8,11 +8,11 @@ use std::process::ExitCode;
 use std::{fs, io};
 
 use podium_init::hardware::matches;
+use podium_std_ext::format_chain;
 use rustix::fs::{CWD, FileType, Mode, chmod, makedev, mknodat};
 use rustix::thread::CapabilitySet;
 
 use super::{LoadError, ModuleLoader};
-use crate::console::chain;
 
 /// This is not the kernel's default path, so that the requests of early boot fail without starting a process.
 const PROGRAM: &str = "/usr/sbin/modprobe";
@@ -38,7 +38,7 @@ enum ModprobeError {
     #[error("the image has no module {0:?}")]
     NotInImage(String),
     /// The errors of all modules that provide an alias.
-    #[error("{}", .0.iter().map(|error| chain(error)).collect::<Vec<_>>().join("; "))]
+    #[error("{}", .0.iter().map(|error| format_chain(error)).collect::<Vec<_>>().join("; "))]
     Load(Vec<LoadError>),
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn run() -> ExitCode {
     match load_arguments() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            podium_init::stderr::write_last_line(&format!("modprobe: {}", chain(&error)));
+            podium_init::stderr::write_last_line(&format!("modprobe: {}", format_chain(&error)));
             ExitCode::FAILURE
         }
     }

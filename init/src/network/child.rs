@@ -9,12 +9,13 @@ use std::time::Duration;
 use podium_init::native::is_native;
 use podium_init::protocol::NetworkStatus;
 use podium_init::protocol::frame::{self, FrameBuffer};
+use podium_std_ext::format_chain;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::thread::CapabilitySet;
 
 use super::links::Links;
 use super::{NetworkConfig, Report, time};
-use crate::console::{chain, uptime};
+use crate::console::uptime;
 
 /// Only the capabilities needed to configure links, send raw DHCP frames and bind the DHCP port for renewals.
 const CAPABILITIES: CapabilitySet =
@@ -25,7 +26,10 @@ pub(crate) fn run() -> ExitCode {
     match configure() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            report(&Report::Warning(format!("the network process failed: {}", chain(&error))));
+            report(&Report::Warning(format!(
+                "the network process failed: {}",
+                format_chain(&error)
+            )));
             ExitCode::FAILURE
         }
     }

@@ -17,11 +17,11 @@ use podium_link::dhcp::{Action, Client, Event, Lease};
 use podium_link::netlink::{Link, LinkWatch, Netlink, NetlinkError, Route};
 use podium_link::packet::PacketSocket;
 use podium_link::routes::{StaticRoute, kernel_routes};
+use podium_std_ext::format_chain;
 
 use super::child::report;
 use super::link_order::{self, Candidate, Scope};
 use super::{NetworkConfig, Report, bonds_vlans};
-use crate::console::chain;
 
 /// Route metric of the first link. Earlier links take priority.
 const FIRST_METRIC: u32 = 100;
@@ -487,7 +487,7 @@ fn set_sysctl(family: &str, link: &str, name: &str, value: &str) {
 }
 
 pub(super) fn report_error(error: &dyn std::error::Error) {
-    report(&Report::Warning(chain(error)));
+    report(&Report::Warning(format_chain(error)));
 }
 
 #[cfg(test)]

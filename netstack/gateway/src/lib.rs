@@ -41,6 +41,4 @@ pub mod template;
 mod tls;
 mod udp;
 
-use std::sync::Mutex;
-
 pub use proxy::{Options, Proxy};

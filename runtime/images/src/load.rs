@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
+use podium_std_ext::format_chain;
 use sha2::{Digest as _, Sha256};
 use thiserror::Error;
 use tokio::io::{AsyncWriteExt as _, BufWriter};
@@ -22,7 +23,7 @@ use crate::Inner;
 use crate::config::{Limits, Platform};
 use crate::gc_policy::DiskSpace;
 use crate::layer_stack::{LayerRejection, LayerStack};
-use crate::pull::{blocking, chain};
+use crate::pull::blocking;
 use crate::reference::{Digest, Reference};
 use crate::signature::rule_for;
 use crate::store::archives::{LoadedArchive, Upload};
@@ -227,7 +228,7 @@ fn unpack_layer(
             layer.path
         ))),
         Err(LayerRejection::Layer(source)) => {
-            Err(invalid(format!("{}: {}", layer.path, chain(&source))))
+            Err(invalid(format!("{}: {}", layer.path, format_chain(&source))))
         }
     }
 }

@@ -8,6 +8,7 @@ mod resolve;
 mod save;
 mod signatures;
 
+use podium_std_ext::format_chain;
 use thiserror::Error;
 
 use crate::config::{Config, Credential, Platform};
@@ -71,27 +72,15 @@ pub enum PullError {
     #[error("failed to pull image {reference:?}: no match for platform {platform} in manifest: it has {}", available.join(", "))]
     Platform { reference: String, platform: Platform, available: Vec<String> },
     /// A layer cannot be unpacked.
-    #[error("failed to pull image {reference:?}: layer {layer}: {}", chain(source))]
+    #[error("failed to pull image {reference:?}: layer {layer}: {}", format_chain(source))]
     Unpack { reference: String, layer: Digest, source: UnpackError },
     /// The image store failed.
-    #[error("failed to pull image {reference:?}: {}", chain(source))]
+    #[error("failed to pull image {reference:?}: {}", format_chain(source))]
     Disk { reference: String, source: StoreError },
 }
 
 fn join(places: &[RegistryError]) -> String {
     places.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
-}
-
-/// Formats an error with its causes, because pull errors are displayed without their sources.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
 }
 
 /// The state of one image pull.

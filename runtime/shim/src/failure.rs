@@ -9,18 +9,7 @@ const DELIMITER: char = '\u{1}';
 
 /// Formats an error and its causes as one line.
 pub(crate) fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let cause_text = cause.to_string();
-        // Some errors print their cause themselves.
-        if !text.contains(&cause_text) {
-            text.push_str(": ");
-            text.push_str(&cause_text);
-        }
-        source = cause.source();
-    }
-    text.replace('\n', " ")
+    podium_std_ext::format_chain(error).replace('\n', " ")
 }
 
 pub(crate) fn of(kind: FailureKind, error: &dyn Error) -> Failure {

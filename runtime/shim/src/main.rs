@@ -2,7 +2,6 @@
 //! `--pause` and `--monitor` are the helper processes of pods with an external runtime.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
-use std::error::Error as _;
 use std::io::{Write as _, stderr};
 use std::path::Path;
 use std::process::ExitCode;
@@ -20,12 +19,6 @@ fn main() -> ExitCode {
         }
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
-    let _ = write!(stderr(), "podium-shim: {error}");
-    let mut source = error.source();
-    while let Some(cause) = source {
-        let _ = write!(stderr(), ": {cause}");
-        source = cause.source();
-    }
-    let _ = writeln!(stderr());
+    let _ = writeln!(stderr(), "podium-shim: {}", podium_std_ext::format_chain(&error));
     ExitCode::FAILURE
 }

@@ -103,9 +103,7 @@ impl BackupError {
     /// Formats the error with its causes.
     #[must_use]
     pub fn describe(&self) -> String {
-        let causes =
-            std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source());
-        causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+        podium_std_ext::format_chain(self)
     }
 }
 

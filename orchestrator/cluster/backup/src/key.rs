@@ -10,7 +10,7 @@
 //! lets a worker recognize the entries it already has. The name is authenticated too, so objects cannot be swapped.
 //! Each purpose has its own derived key.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::io::{Read as _, Write as _};
 
 use base64::Engine as _;

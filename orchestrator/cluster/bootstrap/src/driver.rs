@@ -9,6 +9,7 @@ use futures::future::{BoxFuture, Either, FutureExt as _, select};
 use futures::lock::Mutex;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use futures::{pin_mut, select_biased};
+use podium_std_ext::format_chain;
 use podium_store::{Member, MemberId};
 
 use crate::decision::{
@@ -360,15 +361,4 @@ async fn initialise(
     files.join(set.cluster).await?;
     tracing::info!(cluster = %set.cluster, members = set.machines.len(), "a cluster is formed");
     Ok(set.cluster)
-}
-
-/// Formats an error and its causes as one line.
-fn format_chain(error: &dyn std::error::Error) -> String {
-    let mut line = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        line = format!("{line}: {error}");
-        cause = error.source();
-    }
-    line
 }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use podium_pod_lifecycle::{Instance, NodePods, Rejection};
 use podium_std_ext::MutexExt as _;
+use podium_std_ext::format_chain;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Pod;
 use podium_types::kind::resources;
@@ -34,7 +35,6 @@ use crate::pod::spec;
 use crate::pods::Pods;
 use crate::pods::adopt::{self, RecoveredPod};
 use crate::probes::dial::DialError;
-use crate::sandbox::describe;
 use crate::stats::StatsCollector;
 use crate::stats::inventory::PodInventory;
 use crate::streams::port_forward;
@@ -83,7 +83,7 @@ impl Agent {
         let mut capacity = Capacity::observe(&config.state_dir);
         capacity
             .limit_pods(&config)
-            .map_err(|error| AgentError::ControlGroups(describe(&error)))?;
+            .map_err(|error| AgentError::ControlGroups(format_chain(&error)))?;
         let recovered = adopt::scan(&config).await.map_err(|source| AgentError::Folder {
             action: "scan",
             path: config.state_dir.clone(),
@@ -196,7 +196,7 @@ impl Agent {
             let message = format!("The pod was killed to fence its volume {handle}: {why}.");
             self.pods.evict(uid, Rejection { reason: "VolumeFenced".to_owned(), message });
             let killed = cgroup::kill(&self.host.config.pod_cgroup_path(uid));
-            killed.map_err(|error| DriverError::new(describe(&error)))
+            killed.map_err(|error| DriverError::new(format_chain(&error)))
         })
     }
 

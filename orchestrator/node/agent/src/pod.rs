@@ -14,13 +14,13 @@ use std::time::Duration;
 use podium_pod_lifecycle::{CommandResult, PodCommand, PodEvent, PodRecord};
 use podium_shim_protocol as protocol;
 use podium_std_ext::MutexExt as _;
+use podium_std_ext::format_chain;
 use podium_types::panic_containment::{contain, contain_future};
 use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 
 use crate::interface::PodRef;
 use crate::pods::records;
-use crate::sandbox::describe;
 use crate::shim::Subscription;
 use crate::stats::inventory::PendingSince;
 use runtime::PodRuntime;
@@ -118,7 +118,7 @@ impl PodEffects {
         let written = run_blocking(move || records::write(&dir, &record)).await;
         let error = match written {
             Ok(Ok(())) => return None,
-            Ok(Err(error)) => describe(&error),
+            Ok(Err(error)) => format_chain(&error),
             Err(error) => error.to_string(),
         };
         tracing::error!(pod = %self.runtime.name, error, "cannot write the pod record; will retry");
@@ -167,7 +167,7 @@ impl PodEffects {
                     }
                     Ok(protocol::Event::Removed { .. }) => {}
                     Err(error) => {
-                        tracing::info!(pod = %runtime.name, error = describe(&error), "the pod's shim exited");
+                        tracing::info!(pod = %runtime.name, error = format_chain(&error), "the pod's shim exited");
                         results.event(PodEvent::SandboxLost);
                         return;
                     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use podium_pod_lifecycle::Exit;
 use podium_shim_protocol::{ExitRecord, PodConfig, WallTime, paths, record};
+use podium_std_ext::format_chain;
 use tokio::task::JoinError;
 
 use crate::filesystem::mounts::{self, Mount};
@@ -33,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A failure to tear down a sandbox.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SandboxError {
-    #[error("{}", describe(.0))]
+    #[error("{}", format_chain(.0))]
     Cgroup(#[from] CgroupError),
     #[error("timed out waiting for the pod's processes to exit after SIGKILL")]
     KillTimeout,
@@ -155,21 +156,6 @@ pub(crate) fn to_exit(record: &ExitRecord, message: Option<String>) -> Exit {
 pub(crate) fn timestamp(time: WallTime) -> Timestamp {
     let nanoseconds = i32::try_from(time.nanoseconds).unwrap_or(0);
     Timestamp::new(time.seconds, nanoseconds).unwrap_or(Timestamp::UNIX_EPOCH)
-}
-
-/// Formats an error and its causes as one line.
-pub(crate) fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let message = inner.to_string();
-        if !text.ends_with(&message) {
-            text.push_str(": ");
-            text.push_str(&message);
-        }
-        cause = inner.source();
-    }
-    text
 }
 
 fn has_exited(container: &podium_shim_protocol::ContainerStatus) -> bool {

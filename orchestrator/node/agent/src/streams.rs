@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use podium_shim_protocol as protocol;
+use podium_std_ext::format_chain;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use thiserror::Error;
 use tokio::io::unix::AsyncFd;
@@ -98,7 +99,7 @@ impl From<ShimError> for StreamError {
             Some(protocol::FailureKind::CannotExecute) => {
                 Self::CannotExecute { code: 127, message: error.to_string() }
             }
-            _ => Self::Shim(crate::sandbox::describe(&error)),
+            _ => Self::Shim(format_chain(&error)),
         }
     }
 }

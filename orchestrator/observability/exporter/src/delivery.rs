@@ -1,12 +1,12 @@
 //! Telemetry delivery: sends one batch at a time, and retries with exponential backoff until the receiver accepts or
 //! permanently rejects it.
 
-use std::error::Error;
 use std::future::pending;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use podium_std_ext::format_chain;
 use podium_telemetry::{Exposition, Series};
 use reqwest::{StatusCode, Url};
 use tokio::task::{JoinError, spawn_blocking};
@@ -37,7 +37,7 @@ pub(crate) enum DeliveryError {
     CaEncoding(#[from] base64::DecodeError),
     #[error(transparent)]
     CaBundle(#[from] podium_tls::NoCertificate),
-    #[error("{}", format_causes(.0))]
+    #[error("{}", format_chain(.0))]
     Http(#[from] reqwest::Error),
     #[error("receiver returned HTTP {0}")]
     Status(StatusCode),
@@ -53,12 +53,6 @@ impl DeliveryError {
     fn is_permanent(&self) -> bool {
         matches!(self, Self::Status(status) if matches!(status.as_u16(), 400 | 413 | 422))
     }
-}
-
-/// Formats an error with all its causes.
-fn format_causes(error: &(dyn Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |error| (*error).source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 /// A batch of log lines, encoded for its receiver.

@@ -7,6 +7,8 @@ use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 
 use crate::{files, project};
 
+/// The line that marks a documentation page as a guide.
+const GUIDE_MARKER: &str = "<!-- guide: a test runs the commands of this page -->";
 /// The guide that needs a host of its own, which `make suite ONLY=libvirt` provides.
 pub const LIBVIRT_GUIDE: &str = "docs/install/libvirt.md";
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, PermissionsExt as _}
 use std::path::{Path, PathBuf};
 
 use ::tar::{Builder, EntryType, Header};
+use podium_std_ext::format_chain;
 use proptest::prelude::*;
 
 use super::*;
@@ -235,12 +236,12 @@ fn symlinks_resolve_inside_the_layer() {
         assert!(inside.join("x").is_file() && inside.join("inner").is_dir());
         let error = sandbox.unpack(&linked().link(EntryType::Link, "x", "l/secret").bytes());
         assert_eq!(
-            crate::pull::chain(&error.unwrap_err()),
+            format_chain(&error.unwrap_err()),
             r#"cannot unpack "x": hard link target "l/secret" is in neither this layer nor a lower one"#
         );
     }
     let error = Sandbox::new().unpack(&Layer::new().symlink("a", "a").file("a/x", "").bytes());
-    assert!(crate::pull::chain(&error.unwrap_err()).contains("Too many levels of symbolic links"));
+    assert!(format_chain(&error.unwrap_err()).contains("Too many levels of symbolic links"));
 }
 
 #[test]

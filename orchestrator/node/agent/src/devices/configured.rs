@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use podium_plugin_api::device_plugin as api;
 use podium_shim_protocol::{CharDevice, ContainerState, FailureKind};
+use podium_std_ext::format_chain;
 use tokio::time::Instant;
 
 use super::plugins::Resource;
 use super::{DeviceManager, State};
-use crate::sandbox::describe;
 use crate::shim::{Shim, ShimError};
 
 /// The ID of a share is `PREFIX`, its number with three digits, `:` and the device's key. In their order, IDs alternate between devices.
@@ -91,7 +91,7 @@ impl DeviceManager {
             if let (Err(error), false) = (&result, has_failed) {
                 tracing::warn!(
                     pod = uid,
-                    error = describe(error),
+                    error = format_chain(error),
                     "cannot update the pod's devices; will retry"
                 );
             }

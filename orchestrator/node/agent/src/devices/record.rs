@@ -12,6 +12,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use podium_shim_protocol::record;
+use podium_std_ext::format_chain;
 use podium_types::k8s::api::core::v1::Container;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinError;
@@ -19,7 +20,6 @@ use tokio::task::JoinError;
 use super::cdi::ContainerEdits;
 use crate::config::AgentConfig;
 use crate::filesystem::disk_usage;
-use crate::sandbox::describe;
 
 const FILE: &str = "devices";
 
@@ -28,7 +28,7 @@ const FILE: &str = "devices";
 pub(crate) enum DeviceRecordError {
     #[error("cannot create {}: {source}", path.display())]
     Create { path: PathBuf, source: io::Error },
-    #[error("{}", describe(.0))]
+    #[error("{}", format_chain(.0))]
     Write(#[from] record::RecordError),
     #[error("cannot remove {}: {source}", path.display())]
     Remove { path: PathBuf, source: io::Error },

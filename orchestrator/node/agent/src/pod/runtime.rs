@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex};
 use podium_pod_lifecycle::{Instance, PodCommand, PodEvent};
 use podium_shim_protocol::{self as protocol, paths};
 use podium_std_ext::MutexExt as _;
+use podium_std_ext::format_chain;
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::{AcquireError, Notify};
 use tokio::task::JoinError;
@@ -29,7 +30,7 @@ use crate::interface::{LaunchError, NetworkError, PodRef, PulledImage};
 use crate::pod::cleanup::{self, CleanupError};
 use crate::sandbox::runtime_class::{self, RuntimeClassError};
 use crate::sandbox::user_namespaces::{self, IdRangeError};
-use crate::sandbox::{self, SandboxError, describe};
+use crate::sandbox::{self, SandboxError};
 use crate::shim::{Shim, ShimError, Subscription};
 use crate::streams::StreamError;
 use crate::volume_manager::BlockReason;
@@ -58,11 +59,11 @@ pub(crate) enum CommandError {
     EtcFile(#[from] EtcFileError),
     #[error(transparent)]
     IdRange(#[from] IdRangeError),
-    #[error("{}", describe(.0))]
+    #[error("{}", format_chain(.0))]
     WriteShimConfig(#[from] protocol::record::RecordError),
     #[error(transparent)]
     Launch(#[from] LaunchError),
-    #[error("{}", describe(.0))]
+    #[error("{}", format_chain(.0))]
     Shim(#[from] ShimError),
     #[error("the pod has no sandbox")]
     NoSandbox,

@@ -13,6 +13,7 @@ use podium_pod_lifecycle::{
     ContainerRecord, Instance, InstanceState, PodRecord, PodRecordV1, RecoveredState, Sandbox,
 };
 use podium_shim_protocol::{self as protocol};
+use podium_std_ext::format_chain;
 use podium_types::k8s::api::core::v1::Pod;
 
 use crate::config::AgentConfig;
@@ -21,7 +22,7 @@ use crate::interface::PodRef;
 use crate::node::cgroup;
 use crate::pod::runtime::{PodRuntime, RunningSandbox};
 use crate::pods::records;
-use crate::sandbox::{self, describe};
+use crate::sandbox::{self};
 use crate::shim::{Shim, Subscription};
 
 /// A pod from an earlier agent process or boot, found on disk at startup.
@@ -59,7 +60,7 @@ fn kill_leftover_processes(config: &AgentConfig, uid: &str) {
     if let Err(error) = cgroup::kill(&config.pod_cgroup_path(uid)) {
         tracing::warn!(
             pod = uid,
-            error = describe(&error),
+            error = format_chain(&error),
             "cannot kill the processes left by a dead shim"
         );
     }

@@ -12,9 +12,8 @@ use std::sync::Mutex;
 
 use podium_shim_protocol::{POD_IDS, PodConfig, paths, record};
 use podium_std_ext::MutexExt as _;
+use podium_std_ext::format_chain;
 use rustix::rand::{GetRandomFlags, getrandom};
-
-use crate::sandbox::describe;
 
 /// The host UIDs and GIDs for user namespaces, enough for 4,096 pods. The range is above the IDs that manifests use without user namespaces
 /// (up to just over one billion), and below those that programs read as negative.
@@ -26,7 +25,7 @@ pub(crate) enum IdRangeError {
     #[error(transparent)]
     ListPods(io::Error),
     /// A shim configuration cannot be read or written.
-    #[error("{}", describe(.0))]
+    #[error("{}", format_chain(.0))]
     Record(#[from] record::RecordError),
     #[error("cannot read random bytes: {0}")]
     Random(#[source] rustix::io::Errno),

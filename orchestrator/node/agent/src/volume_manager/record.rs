@@ -11,13 +11,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use podium_shim_protocol::record;
+use podium_std_ext::format_chain;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::driver::{DriverError, VolumeLocation};
 use crate::config::AgentConfig;
 use crate::filesystem::disk_usage;
-use crate::sandbox::describe;
 
 /// The identity of a volume. Several PersistentVolumes may refer to the same volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -138,7 +138,7 @@ fn file_name(id: &VolumeId) -> String {
 
 fn write(folder: &Path, name: &str, value: &impl Serialize) -> Result<(), DriverError> {
     fs::create_dir_all(folder).map_err(DriverError::of("create", folder))?;
-    record::write(&folder.join(name), value).map_err(|error| DriverError::new(describe(&error)))
+    record::write(&folder.join(name), value).map_err(|error| DriverError::new(format_chain(&error)))
 }
 
 #[cfg(test)]

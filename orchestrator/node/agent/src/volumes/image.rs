@@ -6,19 +6,19 @@
 use std::{fs, io};
 
 use podium_shim_protocol::record::{self, RecordError};
+use podium_std_ext::format_chain;
 use podium_types::k8s::api::core::v1::{ImageVolumeSource, Pod, Volume};
 use serde::{Deserialize, Serialize};
 
 use super::driver::Driver;
 use super::{LocalVolume, PublishedVolume, Request, VolumeDirs, VolumeError, volumes_of};
-use crate::sandbox::describe;
 
 /// A failure to record a volume's image.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PinError {
     #[error(transparent)]
     CreateDir(io::Error),
-    #[error("{}", describe(.0))]
+    #[error("{}", format_chain(.0))]
     Write(#[from] RecordError),
 }
 

@@ -38,7 +38,7 @@ fn source_files_have_headers_and_bounded_length() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Checks that the tests cited in `docs/security/model.md` exist.
+/// Checks that the tests cited in `docs/internals/security-tests.md` exist.
 #[test]
 fn security_page_cites_existing_tests() {
     let page =

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use podium_pod_lifecycle::{Hook, Instance, PodEvent, ProbeKind, ProbeOutcome, StartStage};
 use podium_shim_protocol::{self as protocol, FailureKind};
+use podium_std_ext::format_chain;
 use podium_types::k8s::api::core::v1::{Container, ContainerUser, LinuxContainerUser, PodStatus};
 use tokio::task::JoinError;
 
@@ -19,7 +20,7 @@ use crate::filesystem::remove_dir::{self, RemovalError};
 use crate::logs::{attempts, symlinks};
 use crate::pod::{run_blocking, spec};
 use crate::probes::{self, Target};
-use crate::sandbox::{self, describe};
+use crate::sandbox::{self};
 use crate::shim::{Shim, ShimError};
 use crate::{hooks, termination_message};
 
@@ -63,7 +64,7 @@ impl PodRuntime {
         };
         let status = match shim.status().await {
             Ok(status) => status,
-            Err(error) => return failed(StartStage::Create, describe(&error)),
+            Err(error) => return failed(StartStage::Create, format_chain(&error)),
         };
         let id = instance.id();
         match status.containers.iter().find(|container| container.id == id) {
@@ -85,7 +86,10 @@ impl PodRuntime {
                     Err(error) => return failed(StartStage::Config, error.to_string()),
                 };
                 if let Err(error) = shim.create(config).await {
-                    return failed(to_start_stage(&error, StartStage::Create), describe(&error));
+                    return failed(
+                        to_start_stage(&error, StartStage::Create),
+                        format_chain(&error),
+                    );
                 }
             }
         }
@@ -102,11 +106,11 @@ impl PodRuntime {
         }
         if let Err(error) = self.host.devices.attach(&self.name.uid, &instance.container, &id).await
         {
-            return failed(StartStage::Start, describe(&error));
+            return failed(StartStage::Start, format_chain(&error));
         }
         match shim.start(&id).await {
             Ok(()) => None,
-            Err(error) => failed(StartStage::Start, describe(&error)),
+            Err(error) => failed(StartStage::Start, format_chain(&error)),
         }
     }
 
@@ -239,7 +243,7 @@ impl PodRuntime {
         let id = instance.id();
         let sent = tokio::time::timeout(SIGNAL_TIMEOUT, shim.signal(&id, signal, force)).await;
         if let Ok(Err(error)) = sent {
-            tracing::warn!(pod = %self.name, %instance, signal, error = describe(&error), "cannot signal the container");
+            tracing::warn!(pod = %self.name, %instance, signal, error = format_chain(&error), "cannot signal the container");
         }
     }
 
