@@ -1,5 +1,6 @@
 //! Small additions to the standard library that every layer uses.
 
+pub mod cidr;
 mod errors;
 mod locks;
 

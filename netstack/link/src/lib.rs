@@ -12,7 +12,6 @@
 
 #[cfg(target_os = "linux")]
 pub mod capture;
-mod cidr;
 pub mod dhcp;
 #[cfg_attr(not(target_os = "linux"), path = "netlink/types.rs")]
 pub mod netlink;
@@ -23,4 +22,4 @@ pub mod routes;
 pub mod sntp;
 pub mod tftp;
 
-pub use cidr::{Cidr, CidrError};
+pub use podium_std_ext::cidr::{Cidr, CidrError};

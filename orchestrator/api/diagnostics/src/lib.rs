@@ -62,7 +62,7 @@ mod workload;
 
 use jiff::Timestamp;
 use podium_types::GroupResource;
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::namespace::SYSTEM;
 use podium_types::problem::{IngressProblem, PeerConflict};
@@ -115,7 +115,7 @@ pub struct DiagnosisContext<'a> {
     /// The names of the voters in Raft's membership. A store without Raft has none.
     pub voters: Option<&'a [String]>,
     /// The cluster CIDR from which nodes are allocated pod CIDRs, if allocation is enabled.
-    pub pod_network: Option<Cidr>,
+    pub pod_network: Option<AllocatableCidr>,
 }
 
 /// The list of current problems.

@@ -203,7 +203,7 @@ pub(crate) fn check_gateway(
     let service_port = service.find_port(&PortRef::Number(port))?;
     let (protocol, target) = resolve_target(service_port, &Identity::of(&pod.json))?;
     let node = view.node(&pod.spec.node_name)?;
-    let pod_range: podium_types::cidr::Cidr = node.spec.pod_cidr.parse().ok()?;
+    let pod_range: podium_types::cidr::AllocatableCidr = node.spec.pod_cidr.parse().ok()?;
     let gateway = ConnectionEnd::part_of_node(
         Identity::gateway(),
         &read_namespace(view, SYSTEM),

@@ -16,7 +16,7 @@ mod start;
 use std::net::IpAddr;
 
 use podium_network_policy::Policy;
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::object;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -166,8 +166,9 @@ impl<'a> PathTrace<'a> {
     /// The address that the client's node has in its own pod CIDR.
     fn client_node_address(&self, ipv6: bool) -> Option<IpAddr> {
         let node = self.node(self.client_node())?;
-        let mut ranges = node.spec.pod_cidrs.iter().filter_map(|range| range.parse::<Cidr>().ok());
-        ranges.find(|range| range.is_ipv6() == ipv6).map(Cidr::first)
+        let mut ranges =
+            node.spec.pod_cidrs.iter().filter_map(|range| range.parse::<AllocatableCidr>().ok());
+        ranges.find(|range| range.is_ipv6() == ipv6).map(AllocatableCidr::first)
     }
 
     /// Returns a Namespace. If it is not readable, returns a stub with only the name label, which every namespace has.

@@ -89,7 +89,7 @@ pub use options::{
     WriteOptions,
 };
 pub use pod_cidrs::PodRange;
-pub use podium_types::cidr::{Cidr, CidrError};
+pub use podium_types::cidr::{AllocatableCidr, CidrError};
 pub use read::Listing;
 pub use served_object::ServedObject;
 pub use trash::TrashTimers;
@@ -102,7 +102,7 @@ const ATTEMPTS_MAX: usize = 64;
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The primary Service CIDR. ServiceCIDR objects add more.
-    pub service_cidr: Cidr,
+    pub service_cidr: AllocatableCidr,
     /// Addresses never allocated to a Service, such as the cluster DNS address.
     pub reserved: Vec<Ipv4Addr>,
     /// The range for node pod CIDRs. If `None`, nodes specify their own.
@@ -119,7 +119,7 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
-            service_cidr: Cidr::new(Ipv4Addr::new(10, 96, 0, 0), 16),
+            service_cidr: AllocatableCidr::new(Ipv4Addr::new(10, 96, 0, 0), 16),
             reserved: vec![Ipv4Addr::new(10, 96, 0, 10)],
             pods: None,
             store_bytes: None,

@@ -79,7 +79,7 @@ pub fn follow(store: Arc<dyn StoreHandle>, ipv4: FamilyConfig) -> watch::Receive
 pub(crate) fn network(view: &View, configured: Cidr) -> Cidr {
     let stored = view.get(&pod_network::key().storage_key()).map(|record| &record.value[..]);
     as_link(pod_network::effective(
-        cidr::Cidr::new(configured.address, configured.prefix_length),
+        cidr::AllocatableCidr::new(configured.address, configured.prefix_length),
         stored,
     ))
 }
@@ -109,7 +109,7 @@ fn objects(view: &View) -> Vec<Value> {
         .collect()
 }
 
-fn as_link(range: cidr::Cidr) -> Cidr {
+fn as_link(range: cidr::AllocatableCidr) -> Cidr {
     Cidr::new(range.base(), range.prefix())
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use podium_api::client::{JoinRequest, LocalClient, SharedClient};
 use podium_api::host_traits::{SystemClock, SystemIds};
 use podium_api::pipeline::WriteOptions;
-use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange, ReadOptions};
+use podium_api::pipeline::{AllocatableCidr, Config as PipelineConfig, PodRange, ReadOptions};
 use podium_api::streams::{LogOptions, NoPodStreams};
 use podium_api::{Pipeline, User, bootstrap};
 use podium_bootstrap::JoinResponse;
@@ -287,7 +287,7 @@ async fn start(
     let store: Arc<dyn StoreHandle> = cluster.store.clone();
     let config = PipelineConfig {
         pods: Some(PodRange {
-            cidr: ApiCidr::new(Ipv4Addr::new(10, 244, 0, 0), 16),
+            cidr: AllocatableCidr::new(Ipv4Addr::new(10, 244, 0, 0), 16),
             node_prefix: 24,
         }),
         ..PipelineConfig::default()

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use podium_api::Pipeline;
 use podium_api::host_traits::SystemClock;
-use podium_api::pipeline::{Cidr, Config, PodRange};
+use podium_api::pipeline::{AllocatableCidr, Config, PodRange};
 use podium_control_plane::{
     API_PORT, RaftStore, StoreOptions, open_store, pipeline, run_controllers,
 };
@@ -66,8 +66,11 @@ impl ControlPlane {
 /// The node's API config, with address ranges for 32,768 nodes and a million Services.
 fn config() -> Config {
     Config {
-        pods: Some(PodRange { cidr: Cidr::new(Ipv4Addr::new(10, 128, 0, 0), 9), node_prefix: 24 }),
-        service_cidr: Cidr::new(Ipv4Addr::new(10, 96, 0, 0), 12),
+        pods: Some(PodRange {
+            cidr: AllocatableCidr::new(Ipv4Addr::new(10, 128, 0, 0), 9),
+            node_prefix: 24,
+        }),
+        service_cidr: AllocatableCidr::new(Ipv4Addr::new(10, 96, 0, 0), 12),
         // Disable the storage quota, to measure capacity.
         store_bytes: Some(u64::MAX),
         ..Config::default()

@@ -9,7 +9,9 @@ use std::time::Duration;
 use openraft::rt::AsyncRuntime;
 use podium_api::host_traits::{Clock, IdSource};
 use podium_api::patch::Patch;
-use podium_api::pipeline::{Cidr, Config, DeleteOptions, PodRange, ReadOptions, WriteOptions};
+use podium_api::pipeline::{
+    AllocatableCidr, Config, DeleteOptions, PodRange, ReadOptions, WriteOptions,
+};
 use podium_api::status::Status;
 use podium_api::{Pipeline, Target, User};
 use podium_store::StoreHandle;
@@ -57,7 +59,7 @@ pub(crate) fn pipeline(cluster: &Cluster, node: u16, store: Arc<dyn StoreHandle>
     let mut config = Config::default();
     // Fully simulated nodes report their own addresses.
     if cluster.load() == WorkloadKind::Forming {
-        let cidr = Cidr::new(Ipv4Addr::new(10, 244, 0, 0), 16);
+        let cidr = AllocatableCidr::new(Ipv4Addr::new(10, 244, 0, 0), 16);
         config.pods = Some(PodRange { cidr, node_prefix: 24 });
     }
     Pipeline::new(store, Arc::new(NodeTime(node)), Arc::new(SeededIds), config)

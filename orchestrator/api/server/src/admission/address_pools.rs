@@ -5,7 +5,7 @@
 //! because each allocated address is recorded in an Announcement object that is named after the address.
 
 use futures::future::BoxFuture;
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr;
 use podium_types::kinds::podium::address_pool::{AddressPool, AddressRange};
@@ -128,7 +128,7 @@ fn list_service_cidr_ranges(object: &Value) -> Vec<OwnedRange> {
         .collect()
 }
 
-pub(super) fn owned_range(range: Cidr, owner: &str) -> Option<OwnedRange> {
+pub(super) fn owned_range(range: AllocatableCidr, owner: &str) -> Option<OwnedRange> {
     Some(OwnedRange { range: AddressRange::network(&range.to_string())?, owner: owner.to_owned() })
 }
 

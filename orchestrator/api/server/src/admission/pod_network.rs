@@ -7,7 +7,7 @@
 use std::net::Ipv4Addr;
 
 use futures::future::BoxFuture;
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr;
 use podium_types::kinds::podium::pod_network;
@@ -53,7 +53,7 @@ impl ValidatingPlugin for PodNetworkAdmission {
 
 /// Validates a new pod network. One that shrinks must keep every node's pod CIDR, and one that grows must not overlap
 /// other addresses.
-fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
+fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: AllocatableCidr) -> Option<Cause> {
     let refuse = |detail: String| invalid(FIELD, &format!("\"{cidr}\": {detail}"));
     if !cidr.contains(pods.cidr) {
         return Some(refuse(format!("must contain {}, the config's cluster.podCIDR", pods.cidr)));
@@ -71,13 +71,16 @@ fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cau
 }
 
 /// Returns an error message if a node's pod CIDR is outside `network`.
-fn find_excluded_pod_cidr(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
+fn find_excluded_pod_cidr(
+    review: AdmissionRequest<'_>,
+    network: AllocatableCidr,
+) -> Option<String> {
     let subnet = allocated(review.state).find(|subnet| !network.contains(*subnet))?;
     Some(format!("a node has {subnet} for its pods, which is not in {network}"))
 }
 
 /// Returns an error message if a node's own address is inside `network`.
-fn find_node_inside(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
+fn find_node_inside(review: AdmissionRequest<'_>, network: AllocatableCidr) -> Option<String> {
     let prefix = podium_types::ObjectKey::prefix(&resources::NODES, None);
     let mut nodes = review.state.range(&prefix);
     nodes.find_map(|record| {

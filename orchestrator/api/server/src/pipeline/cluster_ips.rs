@@ -18,7 +18,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use podium_store::{Guard, Record, View};
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::{ip_address, service_cidr};
 use podium_types::validation::Cause;
@@ -59,20 +59,20 @@ pub(super) fn record_key(address: &str) -> Arc<str> {
 }
 
 /// Returns the size of a range's static band: its first addresses, which are preferred for explicit requests.
-fn static_band_size(range: Cidr) -> u32 {
+fn static_band_size(range: AllocatableCidr) -> u32 {
     let size = range.last_offset();
     (size / 16).clamp(STATIC_BAND_MIN, STATIC_BAND_MAX).min(size / 2)
 }
 
 /// Returns the number of addresses that follow a range's static band.
 #[allow(clippy::arithmetic_side_effects, reason = "the static band is at most half of the range")]
-fn dynamic_band_size(range: Cidr) -> u128 {
+fn dynamic_band_size(range: AllocatableCidr) -> u128 {
     u128::from(range.last_offset() - static_band_size(range))
 }
 
 /// Returns the address at `index` in the concatenated dynamic bands of these ranges.
 #[allow(clippy::arithmetic_side_effects, reason = "the offset is within the range")]
-fn find_dynamic_address(ranges: &[Cidr], mut index: u128) -> Option<IpAddr> {
+fn find_dynamic_address(ranges: &[AllocatableCidr], mut index: u128) -> Option<IpAddr> {
     for range in ranges {
         match index.checked_sub(dynamic_band_size(*range)) {
             Some(remainder) => index = remainder,
@@ -84,7 +84,7 @@ fn find_dynamic_address(ranges: &[Cidr], mut index: u128) -> Option<IpAddr> {
 
 /// A range from which cluster IPs may be allocated.
 struct ActiveRange {
-    cidr: Cidr,
+    cidr: AllocatableCidr,
     /// The ServiceCIDR. `None` for the configured range while it has no object.
     record: Option<Arc<Record>>,
 }
@@ -115,7 +115,7 @@ pub(super) struct Allocator<'a> {
     random: u128,
     /// The store keys of the reservations that the Service already holds.
     owned: &'a BTreeSet<String>,
-    ranges: Vec<Cidr>,
+    ranges: Vec<AllocatableCidr>,
 }
 
 impl<'a> Allocator<'a> {
@@ -165,7 +165,7 @@ impl<'a> Allocator<'a> {
         causes
     }
 
-    fn ranges_of(&self, ipv6: bool) -> Vec<Cidr> {
+    fn ranges_of(&self, ipv6: bool) -> Vec<AllocatableCidr> {
         self.ranges.iter().copied().filter(|range| range.is_ipv6() == ipv6).collect()
     }
 
@@ -213,7 +213,7 @@ impl<'a> Allocator<'a> {
         }
         let detail = if !self.ranges.iter().any(|range| range.is_allocatable(address)) {
             let ranges: Vec<String> =
-                self.ranges_of(address.is_ipv6()).iter().map(Cidr::to_string).collect();
+                self.ranges_of(address.is_ipv6()).iter().map(AllocatableCidr::to_string).collect();
             format!(
                 "failed to allocate IP {requested}: the provided IP ({requested}) is not in the valid range. The range of valid IPs is {}",
                 ranges.join(", ")

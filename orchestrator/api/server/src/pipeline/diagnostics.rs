@@ -20,7 +20,7 @@ use podium_diagnostics::{
 use podium_gateway_routes::CertificateCache;
 use podium_std_ext::MutexExt as _;
 use podium_store::View;
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::problem::{IngressProblem, PeerConflict};
 use podium_types::selector::{FieldSelector, LabelSelector};
@@ -50,7 +50,7 @@ struct DiagnosisInputs {
     voters: Option<Vec<String>>,
     certificates: Arc<Mutex<CertificateCache>>,
     ingress_problems: OnceLock<BTreeMap<ObjectKey, (IngressProblem, String)>>,
-    pod_network: Option<Cidr>,
+    pod_network: Option<AllocatableCidr>,
     resources: Arc<Resources>,
     rehearsal: PodRehearsal,
     /// Whether the user may read the pod specs that a diagnosis can quote.

@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use podium_store::View;
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::service_cidr::{self, POD_CIDR};
 use podium_types::validation::{Cause, CauseReason};
@@ -29,7 +29,7 @@ const LISTS: [(&str, &str, &str); 2] =
     [("clusterIPs", "cluster IP", "cluster IPs"), ("ipFamilies", "IP family", "IP families")];
 
 /// Returns the IPv6 pod CIDR, or `None` in an IPv4-only cluster.
-pub(super) fn ipv6_pods(view: &View) -> Option<Cidr> {
+pub(super) fn ipv6_pods(view: &View) -> Option<AllocatableCidr> {
     list_service_cidrs(view).iter().find_map(service_cidr::pod_range)
 }
 

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use podium_store::{Guard, View};
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::pod_network;
 use podium_types::validation::Cause;
@@ -32,14 +32,14 @@ const FEW: usize = 256;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PodRange {
     /// The cluster CIDR, unless a PodNetwork extends it.
-    pub cidr: Cidr,
+    pub cidr: AllocatableCidr,
     /// The prefix length of a node's subnet; not shorter than that of `cidr`.
     pub node_prefix: u8,
 }
 
 impl PodRange {
     /// Returns the effective pod network.
-    pub(crate) fn network(self, view: &View) -> Cidr {
+    pub(crate) fn network(self, view: &View) -> AllocatableCidr {
         let record = view.get(&pod_network::key().storage_key());
         pod_network::effective(self.cidr, record.map(|record| &record.value[..]))
     }
@@ -49,25 +49,36 @@ impl PodRange {
         clippy::arithmetic_side_effects,
         reason = "the node prefix is validated, and `count` is not 0"
     )]
-    fn subnets(self, network: Cidr, from: u128) -> impl Iterator<Item = Cidr> {
+    fn subnets(
+        self,
+        network: AllocatableCidr,
+        from: u128,
+    ) -> impl Iterator<Item = AllocatableCidr> {
         let count = 1u64 << self.node_prefix.saturating_sub(network.prefix()).min(31);
         let size = 1u32.checked_shl(32 - u32::from(self.node_prefix)).unwrap_or_default();
         let from = (from % u128::from(count)) as u64;
         let indexes = (from..count).chain(0..from);
-        indexes.map(move |index| Cidr::new(network.at(index as u32 * size), self.node_prefix))
+        indexes.map(move |index| {
+            AllocatableCidr::new(network.at(index as u32 * size), self.node_prefix)
+        })
     }
 
     /// Returns node subnets in the order in which allocation tries them. `taken` is the number already allocated,
     /// capped at [`FEW`].
-    fn candidates(self, network: Cidr, taken: usize, random: u128) -> impl Iterator<Item = Cidr> {
+    fn candidates(
+        self,
+        network: AllocatableCidr,
+        taken: usize,
+        random: u128,
+    ) -> impl Iterator<Item = AllocatableCidr> {
         let (configured_count, start) = if taken < FEW { (usize::MAX, 0) } else { (0, random) };
         self.subnets(self.cidr, 0).take(configured_count).chain(self.subnets(network, start))
     }
 
-    fn find_free_subnet(self, view: &View, random: u128) -> Result<Cidr, Cause> {
+    fn find_free_subnet(self, view: &View, random: u128) -> Result<AllocatableCidr, Cause> {
         let network = self.network(view);
         let taken = allocated(view).take(FEW).count();
-        let is_free = |subnet: &Cidr| view.get(&claim(&subnet.to_string())).is_none();
+        let is_free = |subnet: &AllocatableCidr| view.get(&claim(&subnet.to_string())).is_none();
         self.candidates(network, taken, random).find(is_free).ok_or_else(|| {
             let detail = format!(
                 "cannot allocate a pod CIDR: {network} is full; a PodNetwork makes it larger, see `podium why pod-network`"
@@ -83,12 +94,12 @@ pub(super) fn claim(subnet: &str) -> String {
 }
 
 /// Returns the allocated IPv4 subnets.
-pub(crate) fn allocated(view: &View) -> impl Iterator<Item = Cidr> {
+pub(crate) fn allocated(view: &View) -> impl Iterator<Item = AllocatableCidr> {
     view.range(CLAIMS).filter_map(|record| parse_claim(&record.key))
 }
 
-fn parse_claim(claim: &str) -> Option<Cidr> {
-    claim.strip_prefix(CLAIMS)?.parse().ok().filter(|subnet: &Cidr| !subnet.is_ipv6())
+fn parse_claim(claim: &str) -> Option<AllocatableCidr> {
+    claim.strip_prefix(CLAIMS)?.parse().ok().filter(|subnet: &AllocatableCidr| !subnet.is_ipv6())
 }
 
 /// Allocates a Node's pod CIDR, or checks that no other Node has the specified one. The IPv6 CIDR is derived from the
@@ -121,7 +132,8 @@ pub(super) fn assign(
             continue;
         }
         let network = pods.network(view);
-        let subnet = text.parse::<Cidr>().ok().filter(|subnet| network.contains(*subnet));
+        let subnet =
+            text.parse::<AllocatableCidr>().ok().filter(|subnet| network.contains(*subnet));
         if subnet
             .is_none_or(|subnet| subnet.prefix() != pods.node_prefix || subnet.to_string() != text)
         {
@@ -166,9 +178,9 @@ pub(super) fn guard_pod_network<'a>(
 mod tests {
     use std::collections::BTreeSet;
 
-    use super::{Cidr, FEW, PodRange};
+    use super::{AllocatableCidr, FEW, PodRange};
 
-    fn cidr(text: &str) -> Cidr {
+    fn cidr(text: &str) -> AllocatableCidr {
         text.parse().expect("a range")
     }
 

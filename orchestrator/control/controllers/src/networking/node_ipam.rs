@@ -3,7 +3,7 @@
 //! The IPv6 CIDR is derived from the IPv4 CIDR, so nothing is allocated and no node waits for it. It is written to
 //! `spec.podCIDRs` only for clients that read it there.
 
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::api::networking::v1::ServiceCIDR;
 use podium_types::kinds::networking::service_cidr::{POD_CIDR, pod_range_of};
@@ -35,7 +35,7 @@ impl Controller for NodeIpam {
         let (Some(object), Some(node)) = (cache.object(key), cache.get::<Node>(key)) else {
             return Plan::nothing();
         };
-        let step = |parts: [Cidr; 2]| Step::Patch {
+        let step = |parts: [AllocatableCidr; 2]| Step::Patch {
             key: key.clone(),
             subresource: None,
             patch: json!({
@@ -47,12 +47,12 @@ impl Controller for NodeIpam {
     }
 }
 
-fn pods_of(range: &ServiceCIDR) -> Option<Cidr> {
+fn pods_of(range: &ServiceCIDR) -> Option<AllocatableCidr> {
     pod_range_of(range.metadata.annotations.as_ref()?.get(POD_CIDR)?)
 }
 
 /// Returns the IPv4 and IPv6 pod CIDRs for a node whose spec lists only one of them.
-fn dual_stack_cidrs(cache: &Cache, node: &Node) -> Option<[Cidr; 2]> {
+fn dual_stack_cidrs(cache: &Cache, node: &Node) -> Option<[AllocatableCidr; 2]> {
     let [first] = node.spec.as_ref()?.pod_cidrs.as_deref()? else { return None };
     let pods = cache.all::<ServiceCIDR>().find_map(|(_, range)| pods_of(range))?;
     let first = first.parse().ok()?;

@@ -9,7 +9,7 @@
 
 use std::net::IpAddr;
 
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::k8s::api::core::v1::Service;
 use podium_types::k8s::api::networking::v1::ServiceCIDR;
 use podium_types::kinds::networking::service_cidr::FINALIZER;
@@ -81,7 +81,7 @@ fn list_ranges(cache: &Cache) -> impl Iterator<Item = (&Object, &ServiceCIDR)> {
     ranges.filter_map(|object| Some((object, &**ServiceCIDR::of(&object.view)?)))
 }
 
-fn cidrs(range: &ServiceCIDR) -> impl Iterator<Item = Cidr> {
+fn cidrs(range: &ServiceCIDR) -> impl Iterator<Item = AllocatableCidr> {
     let texts = range.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
     texts.filter_map(|text| text.parse().ok())
 }
@@ -92,12 +92,13 @@ fn find_dependent_service<'a>(
     object: &Object,
     range: &ServiceCIDR,
 ) -> Option<&'a ObjectKey> {
-    let this_range: Vec<Cidr> = cidrs(range).collect();
+    let this_range: Vec<AllocatableCidr> = cidrs(range).collect();
     let others =
         list_ranges(cache).filter(|(other, _)| other.key != object.key && !other.terminating());
-    let others: Vec<Cidr> = others.flat_map(|(_, other)| cidrs(other)).collect();
-    let covers =
-        |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.is_allocatable(address));
+    let others: Vec<AllocatableCidr> = others.flat_map(|(_, other)| cidrs(other)).collect();
+    let covers = |ranges: &[AllocatableCidr], address: IpAddr| {
+        ranges.iter().any(|range| range.is_allocatable(address))
+    };
     let depends_on_range = |service: &Service| {
         addresses(service)
             .into_iter()

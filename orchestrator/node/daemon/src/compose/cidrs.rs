@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use anyhow::bail;
 use podium_api::admission::pod_security::Level;
 use podium_api::authentication::tokens::ISSUER;
-use podium_api::pipeline::{Cidr as ApiCidr, Config as PipelineConfig, PodRange};
+use podium_api::pipeline::{AllocatableCidr, Config as PipelineConfig, PodRange};
 use podium_dataplane::FamilyConfig;
 use podium_init::config::{MachineConfig, PodSecurity};
 use podium_link::Cidr;
@@ -71,10 +71,10 @@ pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<Pipeline
     let services_first = to_ipv4_number(services, "cluster.serviceCIDR")?;
     let pods_first = to_ipv4_number(pods, "cluster.podCIDR")?;
     Ok(PipelineConfig {
-        service_cidr: ApiCidr::new(Ipv4Addr::from(services_first), services.prefix_length),
+        service_cidr: AllocatableCidr::new(Ipv4Addr::from(services_first), services.prefix_length),
         reserved: vec![Ipv4Addr::from(services_first.saturating_add(DNS_OFFSET))],
         pods: Some(PodRange {
-            cidr: ApiCidr::new(Ipv4Addr::from(pods_first), pods.prefix_length),
+            cidr: AllocatableCidr::new(Ipv4Addr::from(pods_first), pods.prefix_length),
             node_prefix: NODE_PREFIX.max(pods.prefix_length),
         }),
         store_bytes: config.cluster.store_mib.map(|mib| u64::from(mib) << 20),

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::cidr::{Cidr, LONGEST_EMBEDDING_PREFIX};
+use crate::cidr::{AllocatableCidr, LONGEST_EMBEDDING_PREFIX};
 use crate::object::{self, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
@@ -24,7 +24,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "ser
 pub const DEFAULT: &str = "kubernetes";
 /// The finalizer that is removed once no address in the range is in use.
 pub const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
-/// The annotation with the pods' IPv6 range, in which each pod's address is the [`Cidr::embed_ipv4`] of its IPv4
+/// The annotation with the pods' IPv6 range, in which each pod's address is the [`AllocatableCidr::embed_ipv4`] of its IPv4
 /// address. Only one ServiceCIDR has this annotation, and keeps it permanently.
 pub const POD_CIDR: &str = "podium.dev/pod-cidr";
 
@@ -40,21 +40,21 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 }
 
 /// The ranges of a ServiceCIDR.
-pub fn ranges(object: &Value) -> impl Iterator<Item = Cidr> {
+pub fn ranges(object: &Value) -> impl Iterator<Item = AllocatableCidr> {
     let texts = list_at(object, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
     texts.filter_map(|text| text.parse().ok())
 }
 
 /// The pods' IPv6 range, if this object sets it.
 #[must_use]
-pub fn pod_range(object: &Value) -> Option<Cidr> {
+pub fn pod_range(object: &Value) -> Option<AllocatableCidr> {
     pod_range_of(object::annotation(object, POD_CIDR)?)
 }
 
 /// Parses a value of [`POD_CIDR`].
 #[must_use]
-pub fn pod_range_of(text: &str) -> Option<Cidr> {
-    let range = text.parse::<Cidr>().ok()?;
+pub fn pod_range_of(text: &str) -> Option<AllocatableCidr> {
+    let range = text.parse::<AllocatableCidr>().ok()?;
     (range.is_ipv6() && range.prefix() <= LONGEST_EMBEDDING_PREFIX).then_some(range)
 }
 
@@ -127,7 +127,7 @@ fn validate_pod_range(report: &mut Report, object: &Value, old: Option<&Value>) 
         let detail =
             "must be an IPv6 CIDR with a prefix of at most 96 bits, (e.g. fd00:10:244::/64)";
         report.invalid(&path, text, detail);
-    } else if !ranges(object).any(Cidr::is_ipv6) {
+    } else if !ranges(object).any(AllocatableCidr::is_ipv6) {
         report.forbidden(&path, "requires an IPv6 CIDR in spec.cidrs");
     } else {
         validate_range(report, &path, text);
@@ -135,7 +135,7 @@ fn validate_pod_range(report: &mut Report, object: &Value, old: Option<&Value>) 
 }
 
 fn validate_range(report: &mut Report, path: &Path<'_>, text: &str) {
-    match text.parse::<Cidr>() {
+    match text.parse::<AllocatableCidr>() {
         Ok(cidr) if is_special(cidr) => {
             report.invalid(path, text, "must contain only global or unique local addresses");
         }
@@ -152,7 +152,9 @@ fn validate_range(report: &mut Report, path: &Path<'_>, text: &str) {
 
 /// Whether an IPv6 range extends beyond 2000::/3 and fc00::/7, into space such as loopback, link-local and multicast
 /// (RFC 4291).
-fn is_special(range: Cidr) -> bool {
-    let block = |first: u16, prefix| Cidr::new(IpAddr::from([first, 0, 0, 0, 0, 0, 0, 0]), prefix);
+fn is_special(range: AllocatableCidr) -> bool {
+    let block = |first: u16, prefix| {
+        AllocatableCidr::new(IpAddr::from([first, 0, 0, 0, 0, 0, 0, 0]), prefix)
+    };
     range.is_ipv6() && !block(0x2000, 3).contains(range) && !block(0xfc00, 7).contains(range)
 }

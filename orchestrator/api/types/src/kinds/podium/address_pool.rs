@@ -281,7 +281,10 @@ mod tests {
             assert_eq!(refused(place, value), [format!("spec.{field}")]);
         }
         let nodes = json!({"nodeAddresses": true});
-        assert_eq!(invalid_fields("AddressPool", nodes, "ports", json!([80, 0])), ["spec.ports[1]"]);
+        assert_eq!(
+            invalid_fields("AddressPool", nodes, "ports", json!([80, 0])),
+            ["spec.ports[1]"]
+        );
     }
 
     #[test]

@@ -9,7 +9,7 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::cidr::Cidr;
+use crate::cidr::AllocatableCidr;
 use crate::object::str_at;
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
@@ -36,20 +36,20 @@ pub fn key() -> ObjectKey {
 
 /// The CIDR in a PodNetwork's spec.
 #[must_use]
-pub fn cidr(object: &Value) -> Option<Cidr> {
+pub fn cidr(object: &Value) -> Option<AllocatableCidr> {
     str_at(object, &["spec", "cidr"])?.parse().ok()
 }
 
 /// The effective cluster CIDR, given the machine config's CIDR (`first`) and the stored PodNetwork.
 #[must_use]
-pub fn effective(first: Cidr, stored: Option<&[u8]>) -> Cidr {
+pub fn effective(first: AllocatableCidr, stored: Option<&[u8]>) -> AllocatableCidr {
     let object = stored.and_then(|stored| serde_json::from_slice(stored).ok());
     object.as_ref().and_then(cidr).filter(|grown| grown.contains(first)).unwrap_or(first)
 }
 
 /// The number of node pod CIDRs that fit in `network`.
 #[must_use]
-pub fn node_capacity(network: Cidr) -> usize {
+pub fn node_capacity(network: AllocatableCidr) -> usize {
     1 << NODE_PREFIX.saturating_sub(network.prefix())
 }
 
@@ -74,7 +74,8 @@ impl Rules for PodNetwork {
         let spec = Path::Root.child("spec");
         let path = spec.child("cidr");
         let text = str_at(object, &["spec", "cidr"]).unwrap_or_default();
-        let is_allowed = |network: &Cidr| !network.is_ipv6() && network.prefix() >= SHORTEST_PREFIX;
+        let is_allowed =
+            |network: &AllocatableCidr| !network.is_ipv6() && network.prefix() >= SHORTEST_PREFIX;
         match cidr(object).filter(is_allowed) {
             None if text.is_empty() => {
                 report.required(&path, "must specify the pod network (e.g. 10.192.0.0/10)");

@@ -11,7 +11,7 @@ use futures::stream::{self, StreamExt as _};
 use ipnet::IpNet;
 use jiff::Timestamp;
 use podium_store::View;
-use podium_types::cidr::Cidr;
+use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::object::{self, list_at, str_at};
 use podium_types::time::parse_time;
@@ -71,7 +71,7 @@ struct VisibleFlow<'a> {
 
 impl Scope {
     /// Collects the addresses of the namespace's pods, and the cluster's address ranges.
-    pub(super) fn read(state: &View, namespace: &str, pod_range: Option<Cidr>) -> Self {
+    pub(super) fn read(state: &View, namespace: &str, pod_range: Option<AllocatableCidr>) -> Self {
         let pods = super::list(state, &resources::PODS, namespace);
         let mut cluster_ranges: Vec<IpNet> =
             pod_range.and_then(|range| range.to_string().parse().ok()).into_iter().collect();
