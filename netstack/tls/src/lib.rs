@@ -5,6 +5,7 @@
 
 mod algorithms;
 mod proxy;
+mod signatures;
 mod trust;
 
 pub use algorithms::build_provider;

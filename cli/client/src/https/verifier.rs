@@ -7,18 +7,22 @@
 use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, Error, RootCertStore};
 
 #[derive(Debug)]
-struct AnyTimeVerifier(Arc<WebPkiServerVerifier>);
+struct AnyTimeVerifier {
+    verifier: Arc<WebPkiServerVerifier>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
 
 pub(super) fn trust(roots: RootCertStore) -> anyhow::Result<Arc<dyn ServerCertVerifier>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    Ok(Arc::new(AnyTimeVerifier(
-        WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build()?,
-    )))
+    let algorithms = provider.signature_verification_algorithms;
+    let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider).build()?;
+    Ok(Arc::new(AnyTimeVerifier { verifier, algorithms }))
 }
 
 impl ServerCertVerifier for AnyTimeVerifier {
@@ -30,7 +34,8 @@ impl ServerCertVerifier for AnyTimeVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verify_at = |time| self.0.verify_server_cert(leaf, intermediates, name, ocsp, time);
+        let verify_at =
+            |time| self.verifier.verify_server_cert(leaf, intermediates, name, ocsp, time);
         match verify_at(now) {
             Err(Error::InvalidCertificate(
                 CertificateError::ExpiredContext { not_after: time, .. }
@@ -40,27 +45,7 @@ impl ServerCertVerifier for AnyTimeVerifier {
         }
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.0.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
-    }
+    podium_tls::verify_signatures_with!(algorithms);
 }
 
 #[cfg(test)]
