@@ -5,7 +5,7 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use clap::Args;
 use podium_compose::{
     Error, FileInfo, FileKind, Files, LoadOptions, Project, Settings, Stack, Warning,
@@ -88,9 +88,11 @@ pub(super) fn warn(message: &str) {
     progress::note(format!("podium: warning: {}", output::sanitize(message)));
 }
 
-fn parse_size(text: &str) -> Result<u64, &'static str> {
+fn parse_size(text: &str) -> anyhow::Result<u64> {
     let bytes = Quantity::parse(text).ok().and_then(|size| u64::try_from(size.value()).ok());
-    bytes.filter(|bytes| *bytes >= 16 << 20).ok_or("expected a size of at least 16Mi, such as 10Gi")
+    bytes
+        .filter(|bytes| *bytes >= 16 << 20)
+        .context("expected a size of at least 16Mi, such as 10Gi")
 }
 
 impl Files for HostFiles {

@@ -60,31 +60,31 @@ pub fn to_value<T: Serialize>(view: &T) -> Result<Value, ViewError> {
 /// `metadata.name`; empty when absent.
 #[must_use]
 pub fn name(object: &Value) -> &str {
-    text(object, "name").unwrap_or_default()
+    metadata_text(object, "name").unwrap_or_default()
 }
 
 /// `metadata.namespace`; empty when absent (cluster scope).
 #[must_use]
 pub fn namespace(object: &Value) -> &str {
-    text(object, "namespace").unwrap_or_default()
+    metadata_text(object, "namespace").unwrap_or_default()
 }
 
 /// `metadata.uid`; empty when absent.
 #[must_use]
 pub fn uid(object: &Value) -> &str {
-    text(object, "uid").unwrap_or_default()
+    metadata_text(object, "uid").unwrap_or_default()
 }
 
 /// `metadata.generateName`.
 #[must_use]
 pub fn generate_name(object: &Value) -> Option<&str> {
-    text(object, "generateName")
+    metadata_text(object, "generateName")
 }
 
 /// `metadata.resourceVersion`; `None` when absent or empty.
 #[must_use]
 pub fn resource_version(object: &Value) -> Option<&str> {
-    text(object, "resourceVersion")
+    metadata_text(object, "resourceVersion")
 }
 
 /// `metadata.generation`; 0 when absent.
@@ -96,13 +96,13 @@ pub fn generation(object: &Value) -> i64 {
 /// `metadata.creationTimestamp`.
 #[must_use]
 pub fn creation_timestamp(object: &Value) -> Option<Timestamp> {
-    text(object, "creationTimestamp").and_then(time::parse_time)
+    metadata_text(object, "creationTimestamp").and_then(time::parse_time)
 }
 
 /// `metadata.deletionTimestamp`, which is set while the object is terminating.
 #[must_use]
 pub fn deletion_timestamp(object: &Value) -> Option<Timestamp> {
-    text(object, "deletionTimestamp").and_then(time::parse_time)
+    metadata_text(object, "deletionTimestamp").and_then(time::parse_time)
 }
 
 /// `metadata.deletionGracePeriodSeconds`.
@@ -135,7 +135,7 @@ pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
 
 /// `metadata.finalizers`, in order.
 pub fn finalizers(object: &Value) -> impl Iterator<Item = &str> {
-    list(object, "finalizers").iter().filter_map(Value::as_str)
+    metadata_list(object, "finalizers").iter().filter_map(Value::as_str)
 }
 
 /// One entry of `metadata.ownerReferences`.
@@ -157,7 +157,7 @@ pub struct OwnerReference<'a> {
 
 /// `metadata.ownerReferences`, in order.
 pub fn owner_references(object: &Value) -> impl Iterator<Item = OwnerReference<'_>> {
-    list(object, "ownerReferences").iter().map(|reference| {
+    metadata_list(object, "ownerReferences").iter().map(|reference| {
         let text = |field: &str| reference.get(field).and_then(Value::as_str).unwrap_or_default();
         let flag = |field: &str| reference.get(field).and_then(Value::as_bool).unwrap_or_default();
         OwnerReference {
@@ -295,15 +295,37 @@ pub fn list_at<'a>(value: &'a Value, path: &[&str]) -> &'a [Value] {
     at(value, path).as_array().map_or(&[], Vec::as_slice)
 }
 
+/// The string in a field; empty when absent.
+#[must_use]
+pub fn text<'a>(value: &'a Value, field: &str) -> &'a str {
+    value.get(field).and_then(Value::as_str).unwrap_or_default()
+}
+
+/// The items of the list in a field.
+#[must_use]
+pub fn items<'a>(value: &'a Value, field: &str) -> &'a [Value] {
+    value.get(field).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+}
+
+/// The entries of the map in a field.
+pub fn entries<'a>(value: &'a Value, field: &str) -> impl Iterator<Item = (&'a str, &'a Value)> {
+    value
+        .get(field)
+        .and_then(Value::as_object)
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| (key.as_str(), value))
+}
+
 fn metadata(object: &Value) -> Option<&Map<String, Value>> {
     object.get("metadata")?.as_object()
 }
 
-fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
+fn metadata_text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
     metadata(object)?.get(field)?.as_str().filter(|text| !text.is_empty())
 }
 
-fn list<'a>(object: &'a Value, field: &str) -> &'a [Value] {
+fn metadata_list<'a>(object: &'a Value, field: &str) -> &'a [Value] {
     metadata(object).and_then(|metadata| metadata.get(field)?.as_array()).map_or(&[], Vec::as_slice)
 }
 

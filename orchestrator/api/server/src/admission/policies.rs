@@ -19,6 +19,7 @@ use futures::future::BoxFuture;
 use podium_cel::expressions::Evaluation;
 use podium_store::{Record, View};
 use podium_types::kind::resources;
+use podium_types::object::text;
 use podium_types::problem::WriteRejection;
 use podium_types::{GroupResource, ObjectKey, Resource, object};
 use serde_json::Value;
@@ -267,8 +268,4 @@ impl<'a> PolicyEvaluation<'a> {
         let runner = &self.review.pipeline.outside().expressions;
         Ok(runner.evaluate_with(&self.evaluation, &self.review).await?)
     }
-}
-
-fn text<'a>(owner: &'a Value, field: &str) -> &'a str {
-    owner[field].as_str().unwrap_or_default()
 }

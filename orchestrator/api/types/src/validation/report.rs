@@ -5,6 +5,7 @@ use std::fmt;
 use serde_json::Value;
 
 use super::{Cause, CauseReason};
+pub(crate) use crate::object::{entries, items, text};
 
 /// Maximum number of warnings. Each is a response header, and clients limit the total size of headers.
 const WARNINGS_MAX: usize = 64;
@@ -299,27 +300,4 @@ impl Report {
 
 fn with_detail(message: &str, detail: &str) -> String {
     if detail.is_empty() { message.to_owned() } else { format!("{message}: {detail}") }
-}
-
-/// The string in a field; empty when absent.
-pub(crate) fn text<'a>(value: &'a Value, field: &str) -> &'a str {
-    value.get(field).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// The items of the list in a field.
-pub(crate) fn items<'a>(value: &'a Value, field: &str) -> &'a [Value] {
-    value.get(field).and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
-
-/// The entries of the map in a field.
-pub(crate) fn entries<'a>(
-    value: &'a Value,
-    field: &str,
-) -> impl Iterator<Item = (&'a str, &'a Value)> {
-    value
-        .get(field)
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten()
-        .map(|(key, value)| (key.as_str(), value))
 }
