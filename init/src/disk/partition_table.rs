@@ -18,39 +18,40 @@ pub(crate) fn new(
     sector_size: SectorSize,
     disk_bytes: u64,
     partitions: &[PartitionSpec<'_>],
-) -> Table {
-    let mut table = Table { sector_size, disk: random_guid(), partitions: Vec::new() };
+) -> io::Result<Table> {
+    let mut table = Table { sector_size, disk: generate_guid()?, partitions: Vec::new() };
     for (number, (kind, name, bytes)) in (1..).zip(partitions) {
         let sectors = bytes.map(|bytes| sector_size.sectors(bytes));
         let (first, end) = table.free_end(disk_bytes);
         table.partitions.push(Partition {
             number,
             kind: *kind,
-            id: random_guid(),
+            id: generate_guid()?,
             first,
             last: sectors.map_or(end, |sectors| first.saturating_add(sectors).saturating_sub(1)),
             attributes: 0,
             name: name.encode_utf16().collect(),
         });
     }
-    table
+    Ok(table)
 }
 
 /// Adds the BIOS boot partition, if this image has a loader for it. BIOS boots only from disks with 512-byte sectors.
-pub(crate) fn add_bios_partition(table: &mut Table) {
+pub(crate) fn add_bios_partition(table: &mut Table) -> io::Result<()> {
     if table.sector_size != SectorSize::Bytes512 || !Path::new(grub::DISK_LOADER).exists() {
-        return;
+        return Ok(());
     }
     let last_number = table.partitions.last().map_or(0, |partition| partition.number);
     table.partitions.push(Partition {
         number: last_number.saturating_add(1),
         kind: BIOS_BOOT_TYPE,
-        id: random_guid(),
+        id: generate_guid()?,
         first: grub::CORE_FIRST_SECTOR,
         last: grub::CORE_LAST_SECTOR,
         attributes: 0,
         name: grub::CORE_PARTITION_NAME.encode_utf16().collect(),
     });
+    Ok(())
 }
 
 /// Writes GRUB to a disk that has its partition but no boot code: after an installation, or after release 0.3.0 has
@@ -118,12 +119,12 @@ pub(crate) fn zero(device: &Path, at: u64, bytes: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// A version-4 GUID.
-fn random_guid() -> Guid {
+/// Generates a version-4 GUID.
+fn generate_guid() -> io::Result<Guid> {
     let mut bytes = [0u8; 16];
-    let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+    rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())?;
     let [_, _, _, _, _, _, _, version, variant, ..] = &mut bytes;
     *version = *version & 0x0f | 0x40;
     *variant = *variant & 0x3f | 0x80;
-    Guid(bytes)
+    Ok(Guid(bytes))
 }

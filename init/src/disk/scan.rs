@@ -235,7 +235,7 @@ mod tests {
     fn partition_table_for_another_sector_size_is_reported() {
         use crate::disk::gpt::Region;
         let mut disk = vec![0u8; 1 << 20];
-        let table = crate::disk::partition_table::new(SectorSize::Bytes512, 1 << 20, &[]);
+        let table = crate::disk::partition_table::new(SectorSize::Bytes512, 1 << 20, &[]).unwrap();
         for region in table.regions(1 << 20) {
             if let Region::Write { sector, bytes } = region {
                 disk[sector as usize * 512..][..bytes.len()].copy_from_slice(&bytes);

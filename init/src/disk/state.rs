@@ -316,11 +316,13 @@ fn create_directories() {
 
 fn make_table(disks: &[Disk], path: &str) -> Result<(), StateError> {
     let Some(disk) = disks.iter().find(|disk| disk.path == path) else { return Ok(()) };
-    let new = partition_table::new(disk.sector_size, disk.bytes, &[(STATE_TYPE, STATE_NAME, None)]);
+    let to_error = |source| StateError::Table { disk: path.to_owned(), source };
+    let new = partition_table::new(disk.sector_size, disk.bytes, &[(STATE_TYPE, STATE_NAME, None)])
+        .map_err(to_error)?;
     let start = new.offsets().next().unwrap_or_default();
     partition_table::mark_unformatted(Path::new(path), start)
         .and_then(|()| partition_table::write(path, &new, disk.bytes))
-        .map_err(|source| StateError::Table { disk: path.to_owned(), source })
+        .map_err(to_error)
 }
 
 /// A failure affects only later boots by BIOS, so it does not stop this one.

@@ -137,7 +137,7 @@ fn make_partition(disk: &Disk, name: &str) -> io::Result<()> {
     // device mapper.
     let exclusive = rustix::fs::OFlags::EXCL.bits().cast_signed();
     drop(fs::File::options().read(true).custom_flags(exclusive).open(path)?);
-    let new = partition_table::new(disk.sector_size, disk.bytes, &[(STORAGE_TYPE, name, None)]);
+    let new = partition_table::new(disk.sector_size, disk.bytes, &[(STORAGE_TYPE, name, None)])?;
     partition_table::blank(path)?;
     for start in new.offsets() {
         partition_table::zero(path, start, scan::END_BYTES)?;
@@ -168,7 +168,7 @@ mod tests {
     fn data_disk_is_overwritten_only_with_wipe_and_unique_match() {
         let (bytes, sector_size) = (8 << 30, SectorSize::Bytes512);
         let table = |kind| {
-            let table = partition_table::new(sector_size, bytes, &[(kind, "other", None)]);
+            let table = partition_table::new(sector_size, bytes, &[(kind, "other", None)]).unwrap();
             Contents::Partitioned(table, TableCopy::Primary)
         };
         let drives = [

@@ -55,7 +55,7 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     let (size, blocks) = ext4::unpack(&template).ok_or(io::ErrorKind::InvalidData)?;
     let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES));
     let mut table =
-        partition_table::new(sector_size, drive.bytes, &[esp, (STATE_TYPE, STATE_NAME, None)]);
+        partition_table::new(sector_size, drive.bytes, &[esp, (STATE_TYPE, STATE_NAME, None)])?;
     let start = table.offsets().next().unwrap_or_default();
 
     partition_table::blank(disk)?;
@@ -77,7 +77,7 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     });
     staged.map_err(|error| io::Error::other(format_chain(&error)))?;
     // PID 1 fills this partition when it finds STATE. Until the table is written, the first MiB must stay blank.
-    partition_table::add_bios_partition(&mut table);
+    partition_table::add_bios_partition(&mut table)?;
     partition_table::write(path, &table, drive.bytes)
 }
 
