@@ -13,6 +13,8 @@ use crate::trouble::{Finding, Severity, quote, shell_safe};
 
 /// The least time after a container's start during which probe failures are expected.
 const WARMS_UP_SECONDS: i64 = 30;
+/// Probes that allow this long for the start are meant to set no limit.
+const UNLIMITED_SECONDS: i64 = 86_400;
 
 /// The time that a container's probes give it to start. The others begin when the startup probe has passed.
 pub(super) fn allowed_start_seconds(container: &Container) -> i64 {
@@ -81,8 +83,11 @@ pub(super) fn examine_unready(
     if was_ready_in_this_run || !pod.view.cache.is_within(allowed_seconds, counted_from) {
         return Some((UNREADY, finding));
     }
-    let next =
-        format!("Wait; its probes allow {allowed_seconds} s for the start. {}", finding.next);
+    let next = if allowed_seconds < UNLIMITED_SECONDS {
+        format!("Wait; its probes allow {allowed_seconds} s for the start. {}", finding.next)
+    } else {
+        format!("Wait, if it is slow to start. {}", finding.next)
+    };
     Some((STARTING, Finding { next, severity: Severity::Waiting, ..finding }))
 }
 
@@ -123,7 +128,9 @@ fn describe(
     let kind = kind.as_str();
     let container = &status.name;
     let mut because = format!("the {kind} probe of container {container} fails");
-    if let Some(output) = ProbeReport::parse(message).and_then(|report| report.output) {
+    if let Some(output) = ProbeReport::parse(message).and_then(|report| report.output)
+        && !output.trim().is_empty()
+    {
         because = format!("{because} ({})", quote(output));
     }
     let ports = &pod.object.status.conditions.get(LISTENING).message;
