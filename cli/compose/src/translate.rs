@@ -112,6 +112,8 @@ pub struct Workload {
     pub must_complete: bool,
     /// How long changed pods must run before the deployment counts as a success.
     pub monitor: Duration,
+    /// How long a container may run without passing its health check. `None` if the file has no check of its own.
+    pub unhealthy_after: Option<Duration>,
 }
 
 /// What all parts of the translation share.

@@ -40,8 +40,39 @@ fn service_without_ports_resolves_by_all_its_names() {
     assert_eq!(service["spec"]["clusterIP"], "None");
     assert_eq!(
         service["metadata"]["annotations"]["podium.dev/dns-aliases"],
-        "db.local,main,my_db,sql"
+        "db.local,main,my_db,my_db.shop_default,shop_my_db,sql,tasks.my_db"
     );
+}
+
+#[test]
+fn generated_names_give_way_to_those_of_the_file() {
+    let compose = "services:\n  web: {image: a}\n  old: {image: a, hostname: shop_web, scale: 2}";
+    let stack = Fixture::new(compose).translate().unwrap();
+    let aliases = |name| {
+        stack.find("Service", name)["metadata"]["annotations"]["podium.dev/dns-aliases"].clone()
+    };
+    assert_eq!(aliases("web"), "shop-web-1,tasks.web,web.shop_default");
+    assert_eq!(aliases("old"), "old.shop_default,shop_old,shop_web,tasks.old");
+}
+
+#[test]
+fn explicit_group_replaces_the_groups_of_the_image() {
+    for (user, policy) in
+        [("app:other", json!("Strict")), ("'1:2'", json!("Strict")), ("app", json!(null))]
+    {
+        let pod = Fixture::service(&format!("user: {user}")).translate().unwrap().pod("web");
+        assert_eq!(pod["spec"]["securityContext"]["supplementalGroupsPolicy"], policy, "{user}");
+    }
+}
+
+#[test]
+fn service_is_unhealthy_after_its_start_period_and_retries() {
+    let limit = |keys| Fixture::service(keys).translate().unwrap().workloads[0].unhealthy_after;
+    let check =
+        "healthcheck: {test: 'true', start_period: 1m, interval: 5s, timeout: 2s, retries: 4}";
+    assert_eq!(limit(check), Some(std::time::Duration::from_secs(88)));
+    // The image may have a start period of its own.
+    assert_eq!(limit("healthcheck: {retries: 1}"), None);
 }
 
 #[test]

@@ -148,7 +148,11 @@ fn set_user(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
                 pod.security().run_as_user = Some(uid);
                 pod.security().run_as_group = gid.ok();
             }
-            _ => pod.annotate(USER, text),
+            _ => pod.annotate(USER, &text),
+        }
+        if !group.is_empty() {
+            // With an explicit group, Docker ignores the user's memberships in the image's /etc/group.
+            pod.pod_security().supplemental_groups_policy = Some("Strict".to_owned());
         }
     }
     for (group, location) in service.located_texts("group_add") {

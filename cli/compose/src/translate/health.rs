@@ -1,5 +1,7 @@
 //! Health checks, as a startup and a readiness probe. Neither ever restarts the container.
 
+use std::time::Duration;
+
 use podium_types::k8s::api::core::v1::{ExecAction, Probe};
 use serde_json::{Map, Value};
 
@@ -35,23 +37,33 @@ pub(super) fn configure(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
         retries: positive(check.count("retries")),
         start_interval: positive(check.seconds("start_interval")),
     };
-    // Failures before the first success never count, however long that takes.
-    check.duration("start_period");
+    let start_period = check.duration("start_period").unwrap_or_default();
     let test = check.texts("test");
     if check.is_true("disable") {
         return;
     }
-    match test.split_first().map(|(kind, rest)| (kind.as_str(), rest)) {
-        None => use_image_check(&timing, pod),
-        Some(("NONE", _)) => {}
-        Some(("CMD", command @ [_, ..])) => set_probes(command.to_vec(), &timing, pod),
+    let command = match test.split_first().map(|(kind, rest)| (kind.as_str(), rest)) {
+        None => return use_image_check(&timing, pod),
+        Some(("NONE", _)) => return,
+        Some(("CMD", command @ [_, ..])) => command.to_vec(),
         Some(("CMD-SHELL", script @ [_, ..])) => {
-            set_probes([&["/bin/sh".to_owned(), "-c".to_owned()], script].concat(), &timing, pod);
+            [&["/bin/sh".to_owned(), "-c".to_owned()], script].concat()
         }
         Some(_) => {
-            check.refuse("test", "the list must be NONE, or CMD or CMD-SHELL with a command");
+            return check
+                .refuse("test", "the list must be NONE, or CMD or CMD-SHELL with a command");
         }
-    }
+    };
+    set_probes(command, &timing, pod);
+    pod.unhealthy_after = Some(start_period.saturating_add(compute_retry_time(&timing)));
+}
+
+/// The longest time in which Docker runs all retries of a check.
+fn compute_retry_time(timing: &Timing) -> Duration {
+    let interval = timing.interval.unwrap_or(DEFAULT_SECONDS).unsigned_abs();
+    let timeout = timing.timeout.unwrap_or(DEFAULT_SECONDS).unsigned_abs();
+    let retries = timing.retries.unwrap_or(DEFAULT_RETRIES).unsigned_abs();
+    Duration::from_secs(u64::from(interval) + u64::from(timeout)).saturating_mul(retries)
 }
 
 fn use_image_check(timing: &Timing, pod: &mut PodBuilder<'_>) {

@@ -28,6 +28,7 @@ const ALIASES_MAX: usize = 64;
 
 #[derive(Clone)]
 struct Network {
+    name: String,
     label: String,
     /// Pods of other namespaces can join.
     is_external: bool,
@@ -125,11 +126,7 @@ impl<'a> Networks<'a> {
     /// A name resolves alike in the whole stack, so it must not mean different services on different networks.
     fn check_aliases(&self, context: &Context<'_>) {
         for alias in &self.aliases {
-            if !alias
-                .name
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-            {
+            if !is_host_name(&alias.name) {
                 context.report.fail(alias.location.invalid(&alias.name, "a host name"));
             }
             let mut rivals = self.aliases.iter().filter(|other| other.service != alias.service);
@@ -199,6 +196,21 @@ impl<'a> Networks<'a> {
         pod.objects.push(self.build_headless_service(context, service, pod).into());
     }
 
+    /// Returns the further names that Compose or Swarm give a service, except those that the file uses itself.
+    fn generate_names(&self, stack: &str, name: &str, service: &Section<'_>) -> Vec<String> {
+        let Mode::Attached(networks) = &self.modes[name] else { return Vec::new() };
+        let mut generated = vec![format!("tasks.{name}"), format!("{stack}_{name}")];
+        if has_one_numbered_container(service) {
+            generated.push(format!("{stack}-{name}-1"));
+        }
+        generated.extend(networks.iter().map(|network| format!("{name}.{}", network.name)));
+        generated.retain(|name| {
+            is_host_name(name)
+                && !self.aliases.iter().any(|alias| alias.name.eq_ignore_ascii_case(name))
+        });
+        generated.iter().map(|name| name.to_ascii_lowercase()).collect()
+    }
+
     fn build_headless_service(
         &self,
         context: &Context<'_>,
@@ -212,6 +224,8 @@ impl<'a> Networks<'a> {
         if aliases.len() > ALIASES_MAX {
             service.refuse("networks", "a service can have 64 aliases; remove some");
         }
+        let generated = self.generate_names(&context.project.name, pod.service, service);
+        aliases.extend(generated.into_iter().take(ALIASES_MAX.saturating_sub(aliases.len())));
         let mut metadata = context.service_metadata(&pod.name(), pod.service);
         metadata.annotations = non_empty(aliases.into_iter().collect())
             .map(|aliases| [(names::DNS_ALIASES.to_owned(), aliases.join(","))].into());
@@ -224,6 +238,19 @@ impl<'a> Networks<'a> {
         };
         Service { metadata, spec: Some(spec), status: None }
     }
+}
+
+fn is_host_name(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+/// Whether Compose would create exactly the container `PROJECT-SERVICE-1`.
+fn has_one_numbered_container(service: &Section<'_>) -> bool {
+    let deploy = service.node.get("deploy");
+    let is_scaled = ["replicas", "mode"]
+        .iter()
+        .any(|key| deploy.is_some_and(|deploy| deploy.get(key).is_some()));
+    !is_scaled && ["scale", "container_name"].iter().all(|key| service.node.get(key).is_none())
 }
 
 fn label(network: &str) -> String {
@@ -253,13 +280,17 @@ fn read_network(network: &Section<'_>) -> Network {
         let message = "pods of any namespace can join this network; every stack on it must declare it as external, and its services have the name SERVICE.STACK";
         network.warn("external", message);
     }
-    Network { label: label(&name), is_external, is_internal: network.is_true("internal") }
+    Network { label: label(&name), name, is_external, is_internal: network.is_true("internal") }
 }
 
 fn read_mode(service: &Section<'_>, attached: Vec<Network>) -> Mode {
     match service.text("network_mode").as_deref() {
         Some("host") => return Mode::Host,
-        Some("bridge" | "default") => return Mode::Attached(vec![Network { label: label("bridge"), is_external: false, is_internal: false }]),
+        Some("bridge" | "default") => {
+            let name = "bridge".to_owned();
+            let bridge = Network { label: label(&name), name, is_external: false, is_internal: false };
+            return Mode::Attached(vec![bridge]);
+        }
         Some("none") | None => {}
         Some(_) => service.refuse(
             "network_mode",
@@ -304,7 +335,7 @@ fn select(key: &str, value: &str) -> LabelSelector {
 fn name_policy(workload: &str, networks: &[Network], ports: &[PublishedPort]) -> String {
     let mut identity = vec![workload.to_owned()];
     identity.extend(ports.iter().map(|port| format!("{}/{}", port.target, port.protocol)));
-    for Network { label, is_external, is_internal } in networks {
+    for Network { label, is_external, is_internal, .. } in networks {
         identity.push(format!("{label} {is_external} {is_internal}"));
     }
     names::hashed(workload, identity.join("\n").as_bytes())

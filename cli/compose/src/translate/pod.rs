@@ -1,6 +1,7 @@
 //! The pod template of one service, while the parts of the translation fill it in.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::{
     Container, PodSecurityContext, PodSpec, PodTemplateSpec, SecurityContext, Sysctl,
@@ -19,6 +20,8 @@ pub(super) struct PodBuilder<'a> {
     pub(super) container: Container,
     /// The pod can write to a claim.
     pub(super) writes_claim: bool,
+    /// See [`super::Workload::unhealthy_after`].
+    pub(super) unhealthy_after: Option<Duration>,
     /// The other objects that the service needs.
     pub(super) objects: Vec<Object>,
 }
@@ -38,6 +41,7 @@ impl<'a> PodBuilder<'a> {
             },
             container: Container { name: names::service(name), ..Container::default() },
             writes_claim: false,
+            unhealthy_after: None,
             objects: Vec::new(),
         }
     }

@@ -135,6 +135,7 @@ pub(super) fn build(
         revision,
         dependencies: graph.dependencies(pod.service),
         must_complete,
+        unhealthy_after: pod.unhealthy_after,
         monitor: Duration::from_secs(update.monitor_seconds.unsigned_abs().into()),
     }
 }

@@ -18,6 +18,8 @@ use crate::{output, progress};
 const RESTARTS_MAX: u64 = 4;
 /// How long a service may be blocked, as by a missing image. A registry's passing fault is retried twice in this time.
 const BLOCKED_MAX: Duration = Duration::from_secs(45);
+/// Leaves time for the node to run a health check and to report its result.
+const UNHEALTHY_AFTER_MIN: Duration = Duration::from_secs(30);
 const LOG_LINES: usize = 10;
 
 struct Service<'a> {
@@ -29,6 +31,8 @@ struct Service<'a> {
     /// The start of the time in which neither the phase nor the restart count has changed.
     steady_since: Instant,
     blocked_since: Option<Instant>,
+    /// When each run that has not passed its health check was first seen.
+    starting_since: BTreeMap<String, Instant>,
     initial_restarts: Option<u64>,
     restarts: u64,
     /// The paths at which a node needs volumes before it starts the container.
@@ -156,6 +160,7 @@ impl<'a> Service<'a> {
             phase: None,
             steady_since: Instant::now(),
             blocked_since: None,
+            starting_since: BTreeMap::new(),
             initial_restarts: None,
             restarts: 0,
             needed_volumes: None,
@@ -242,6 +247,7 @@ impl<'a> Service<'a> {
         self.restarts = state.restarts();
         self.blocked_since =
             state.is_blocked().then(|| self.blocked_since.unwrap_or_else(Instant::now));
+        self.record_starting_runs(&state);
         let new_restarts =
             self.restarts.saturating_sub(*self.initial_restarts.get_or_insert(self.restarts));
         let is_crashing = new_restarts >= RESTARTS_MAX * (state.pods.len().max(1) as u64);
@@ -255,6 +261,9 @@ impl<'a> Service<'a> {
         match phase {
             Phase::Failed => Some("has failed"),
             _ if is_crashing => Some("keeps exiting"),
+            _ if !rolls_back && self.is_unhealthy() => {
+                Some("is unhealthy; it keeps running, so deploy again if it only needs more time")
+            }
             _ if !rolls_back
                 && self.blocked_since.is_some_and(|since| since.elapsed() >= BLOCKED_MAX) =>
             {
@@ -262,6 +271,20 @@ impl<'a> Service<'a> {
             }
             _ => None,
         }
+    }
+
+    fn record_starting_runs(&mut self, state: &ServiceState<'_>) {
+        let runs = state.list_starting_runs();
+        self.starting_since.retain(|run, _| runs.contains(run));
+        for run in runs {
+            self.starting_since.entry(run).or_insert_with(Instant::now);
+        }
+    }
+
+    fn is_unhealthy(&self) -> bool {
+        let Some(limit) = self.workload.unhealthy_after else { return false };
+        let limit = limit.max(UNHEALTHY_AFTER_MIN);
+        self.starting_since.values().any(|since| since.elapsed() >= limit)
     }
 
     fn save_details(&mut self, namespace: &Namespace<'_>, pods: &[Value]) {

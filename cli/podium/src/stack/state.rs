@@ -114,6 +114,14 @@ impl<'a> ServiceState<'a> {
         self.pods.iter().filter_map(|pod| container(pod)["restartCount"].as_u64()).sum()
     }
 
+    /// Identifies the runs of the containers that have not passed their health check yet.
+    pub(super) fn list_starting_runs(&self) -> Vec<String> {
+        let starting = self.pods.iter().filter(|pod| {
+            container(pod)["state"]["running"].is_object() && container(pod)["started"] == false
+        });
+        starting.map(|pod| format!("{}/{}", name_of(pod), container(pod)["restartCount"])).collect()
+    }
+
     /// Returns the volumes that the image needs, if a node refuses to start a container without them.
     pub(super) fn find_mismatch(&self) -> Option<Mismatch> {
         self.pods
