@@ -127,14 +127,14 @@ fn decode_configuration(
         Input::Json(bytes) => serde_json::from_slice(bytes).unwrap_or_default(),
         Input::Object(object) => object.clone(),
     };
-    let Decoded { mut object, warnings } = decode::decode(kind, input, FieldValidation::Warn)?;
-    let unknown_fields: Vec<String> = warnings
-        .iter()
-        .filter_map(|warning| warning.strip_prefix("unknown field "))
-        .map(|field| format!(".{}: field not declared in schema", field.trim_matches('"')))
-        .collect();
+    let Decoded { mut object, warnings, unknown_fields } =
+        decode::decode(kind, input, FieldValidation::Warn)?;
     if !unknown_fields.is_empty() {
-        return Err(schema_violation(target, kind, &unknown_fields.join(", ")));
+        let details: Vec<String> = unknown_fields
+            .iter()
+            .map(|path| format!(".{path}: field not declared in schema"))
+            .collect();
+        return Err(schema_violation(target, kind, &details.join(", ")));
     }
     let warnings = match options.field_validation {
         FieldValidation::Strict if !warnings.is_empty() => {
@@ -158,10 +158,11 @@ fn decode_configuration(
     // Nulls claim their fields. Defaulting removes them, but only from built-in objects that a user writes.
     let is_converted =
         target.resource.conversion().is_some() || target.action() == Some(Action::Scale);
-    if !is_converted && !kind.schema.is_custom() && !user.is_cluster() {
+    let has_lost_nulls = !is_converted && !kind.schema.is_custom() && !user.is_cluster();
+    if has_lost_nulls {
         patch::restore_nulls(Cursor::root(&kind.schema), &mut object, &raw, &[]);
     }
-    Ok(Decoded { object, warnings })
+    Ok(Decoded { object, warnings, unknown_fields })
 }
 
 fn schema_violation(target: &Target<'_>, kind: &Kind, detail: &str) -> Status {

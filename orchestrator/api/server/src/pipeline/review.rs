@@ -30,7 +30,7 @@ impl Pipeline {
         input: Input,
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
-        let Decoded { mut object, mut warnings } =
+        let Decoded { mut object, mut warnings, .. } =
             decode::decode(target.kind(), input, options.field_validation)?;
         warnings.extend(super::metadata::dedupe_owners(&mut object));
         omit_empty(&target.kind().schema, &mut object, &Value::Null);

@@ -46,7 +46,7 @@ impl Pipeline {
         input: Input,
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
-        let Decoded { object: mut request, mut warnings } =
+        let Decoded { object: mut request, mut warnings, .. } =
             decode::decode(target.kind(), input, options.field_validation)?;
         let view = self.view_or_last().await?;
         let Some(account) = view.get(&target.key()).map(|record| parse(record)) else {

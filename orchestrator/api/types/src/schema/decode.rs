@@ -12,7 +12,7 @@ use super::tree::{AlternativeType, FieldType, Tree};
 use crate::kind::Kind;
 use crate::quantity::Quantity;
 use crate::time;
-use context::{Context, Step, quote};
+use context::{Context, FieldProblem, Step, quote};
 
 /// The handling of unknown and duplicate fields (a request's `fieldValidation`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -33,6 +33,8 @@ pub struct Decoded {
     pub object: Value,
     /// With [`FieldValidation::Warn`], warnings such as `unknown field "spec.foo"`, in order of appearance.
     pub warnings: Vec<String>,
+    /// The paths of the unknown fields that were dropped, such as `spec.foo`.
+    pub unknown_fields: Vec<String>,
 }
 
 /// The error for a request body that does not match its kind's schema. `Display` prints only the detail; see
@@ -195,14 +197,14 @@ impl<'t> Seed<'_, 't> {
         let mut seen: Vec<&str> = Vec::new();
         while let Some(key) = map.next_key::<String>()? {
             let Some(field) = ty.field(&key) else {
-                self.context.report_field("unknown", &key);
+                self.context.report_field(FieldProblem::Unknown, &key);
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
             let name: &'t str = &field.name;
             let shape = &field.shape;
             if seen.contains(&name) {
-                self.context.report_field("duplicate", name);
+                self.context.report_field(FieldProblem::Duplicate, name);
             }
             seen.push(name);
             self.context.path.push(Step::Field(ty.name(), name));
@@ -225,7 +227,7 @@ impl<'t> Seed<'_, 't> {
         let mut object = Map::new();
         while let Some(key) = map.next_key::<String>()? {
             if object.contains_key(&key) {
-                self.context.report_field("duplicate", &key);
+                self.context.report_field(FieldProblem::Duplicate, &key);
             }
             self.context.path.push(Step::Key(key.clone()));
             let value = map.next_value_seed(Seed { shape, context: &mut *self.context })?;

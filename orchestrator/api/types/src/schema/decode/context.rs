@@ -18,17 +18,31 @@ pub(super) enum Step<'t> {
     Index(usize),
 }
 
+/// Why a field of the input is not accepted as it is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FieldProblem {
+    Unknown,
+    Duplicate,
+}
+
 /// The decoder's current path and collected errors.
 pub(super) struct Context<'t> {
     pub(super) tree: &'t Tree,
     pub(super) path: Vec<Step<'t>>,
     field_errors: Vec<String>,
+    unknown_fields: Vec<String>,
     type_error: Option<String>,
 }
 
 impl<'t> Context<'t> {
     pub(super) fn new(tree: &'t Tree) -> Self {
-        Self { tree, path: Vec::new(), field_errors: Vec::new(), type_error: None }
+        Self {
+            tree,
+            path: Vec::new(),
+            field_errors: Vec::new(),
+            unknown_fields: Vec::new(),
+            type_error: None,
+        }
     }
 
     pub(super) fn finish(
@@ -46,7 +60,8 @@ impl<'t> Context<'t> {
             FieldValidation::Strict | FieldValidation::Ignore => Vec::new(),
             FieldValidation::Warn => self.field_errors,
         };
-        Ok(Decoded { object: object.unwrap_or_else(|| Value::Object(Map::new())), warnings })
+        let object = object.unwrap_or_else(|| Value::Object(Map::new()));
+        Ok(Decoded { object, warnings, unknown_fields: self.unknown_fields })
     }
 
     /// Formats the current field path, such as `spec.containers[0]`.
@@ -62,20 +77,28 @@ impl<'t> Context<'t> {
         text
     }
 
-    pub(super) fn report_field(&mut self, problem: &str, name: &str) {
+    pub(super) fn report_field(&mut self, problem: FieldProblem, name: &str) {
         let mut path = self.location();
         push_name(&mut path, name);
         self.report_path(problem, &path);
     }
 
     /// Records an unknown or duplicate field by its full path.
-    pub(super) fn report_path(&mut self, problem: &str, path: &dyn fmt::Display) {
+    pub(super) fn report_path(&mut self, problem: FieldProblem, path: &dyn fmt::Display) {
         if self.field_errors.len() == FIELD_ERRORS_MAX {
             return;
         }
-        let message = format!("{problem} field {}", quote(&path.to_string()));
-        if !self.field_errors.contains(&message) {
-            self.field_errors.push(message);
+        let path = path.to_string();
+        let message = match problem {
+            FieldProblem::Unknown => format!("unknown field {}", quote(&path)),
+            FieldProblem::Duplicate => format!("duplicate field {}", quote(&path)),
+        };
+        if self.field_errors.contains(&message) {
+            return;
+        }
+        self.field_errors.push(message);
+        if problem == FieldProblem::Unknown {
+            self.unknown_fields.push(path);
         }
     }
 

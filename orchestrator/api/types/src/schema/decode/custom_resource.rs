@@ -8,7 +8,7 @@ use std::fmt;
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
-use super::context::{Context, Step};
+use super::context::{Context, FieldProblem, Step};
 use super::{DecodeError, Decoded, FieldValidation, Seed};
 use crate::schema::compile::METADATA;
 use crate::schema::structural::{HEAD, Node, settle_numbers};
@@ -83,7 +83,7 @@ fn prune_at(
                     true
                 }
                 None => {
-                    context.report_path("unknown", &path.child(name));
+                    context.report_path(FieldProblem::Unknown, &path.child(name));
                     false
                 }
             });
@@ -168,7 +168,7 @@ impl<'de> Visitor<'de> for Any<'_, '_> {
         while let Some(name) = map.next_key::<String>()? {
             let path = self.path.child(&name);
             if object.contains_key(&name) {
-                self.context.report_path("duplicate", &path);
+                self.context.report_path(FieldProblem::Duplicate, &path);
             }
             let value = map.next_value_seed(Any { path: &path, context: &mut *self.context })?;
             object.insert(name, value);
