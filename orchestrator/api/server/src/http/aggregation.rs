@@ -60,8 +60,8 @@ pub trait FrontProxy: Send + Sync {
     /// Returns the cluster's client CA in PEM.
     fn clients_pem(&self) -> String;
 
-    /// Returns a currently valid certificate for [`FRONT_PROXY`], or an error message.
-    fn certificate(&self) -> Result<Arc<CertifiedKey>, String>;
+    /// Returns a currently valid certificate for [`FRONT_PROXY`].
+    fn certificate(&self) -> Result<Arc<CertifiedKey>, Box<dyn std::error::Error + Send + Sync>>;
 }
 
 pub struct Aggregator {

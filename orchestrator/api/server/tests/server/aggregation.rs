@@ -39,7 +39,7 @@ impl FrontProxy for TestFrontProxy {
         self.pems[1].clone()
     }
 
-    fn certificate(&self) -> Result<Arc<CertifiedKey>, String> {
+    fn certificate(&self) -> Result<Arc<CertifiedKey>, Box<dyn std::error::Error + Send + Sync>> {
         Ok(Arc::clone(&self.certificate))
     }
 }

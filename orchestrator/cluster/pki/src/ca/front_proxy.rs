@@ -60,7 +60,7 @@ impl FrontProxy for FrontProxyCa {
         self.clients.pem()
     }
 
-    fn certificate(&self) -> Result<Arc<CertifiedKey>, String> {
+    fn certificate(&self) -> Result<Arc<CertifiedKey>, Box<dyn std::error::Error + Send + Sync>> {
         let mut cached = self.issued.lock_unpoisoned();
         let issued = match cached.take().filter(|issued| self.authority.is_fresh(issued)) {
             Some(issued) => issued,
@@ -69,7 +69,7 @@ impl FrontProxy for FrontProxyCa {
                 parameters.distinguished_name = DistinguishedName::new();
                 parameters.distinguished_name.push(DnType::CommonName, FRONT_PROXY);
                 parameters.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-                self.authority.with_new_key(parameters).map_err(|error| format!("{error:#}"))?
+                self.authority.with_new_key(parameters)?
             }
         };
         Ok(Arc::clone(&cached.insert(issued).certified))

@@ -11,9 +11,9 @@ const MESSAGE_CHARS_MAX: usize = 300;
 pub(super) enum BackendError {
     #[error("the API server has no front-proxy client certificate yet")]
     NoCertificate,
-    /// The message of [`super::FrontProxy::certificate`].
-    #[error("{0}")]
-    Certificate(String),
+    /// The error of [`super::FrontProxy::certificate`].
+    #[error("{}", podium_std_ext::format_chain(&**.0))]
+    Certificate(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The user cannot be written into headers.
     #[error("{0}")]
     Identity(String),
