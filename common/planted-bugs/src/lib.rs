@@ -1,7 +1,8 @@
-//! Deliberate bugs that a test build can switch on, to check that the tests and the simulators detect them (mutation testing).
+//! Deliberate bugs that a test build can switch on, to check that the tests and the simulators detect them (mutation
+//! testing).
 //!
-//! One Cargo feature, this crate's `enabled`, compiles in the bugs of every crate. Without it, each check is the constant `false`. Shipped
-//! binaries assert at compile time that [`ENABLED`] is false.
+//! One Cargo feature, this crate's `enabled`, compiles in the bugs of every crate. Without it, each check is the
+//! constant `false`. Shipped binaries assert at compile time that [`ENABLED`] is false.
 
 /// Whether this build supports bug injection.
 pub const ENABLED: bool = cfg!(feature = "enabled");

@@ -1,6 +1,7 @@
 //! Locking that ignores poisoning.
 //!
-//! A panic is contained where it happens (docs/internals/panics.md). It must not make every later user of a lock panic too.
+//! A panic is contained where it happens (docs/internals/panics.md). It must not make every later user of a lock panic
+//! too.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

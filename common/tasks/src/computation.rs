@@ -1,4 +1,5 @@
-//! Long computations inside async tasks. The thread passes its other tasks to another thread first, so they do not wait.
+//! Long computations inside async tasks. The thread passes its other tasks to another thread first, so they do not
+//! wait.
 
 use std::future::poll_fn;
 use std::mem;
@@ -20,7 +21,8 @@ pub fn compute<T>(work: impl FnOnce() -> T) -> T {
     if has_workers { block_in_place(work) } else { work() }
 }
 
-/// Runs each poll of `work` with [`compute`]. Only a few polls run at a time in the process, which bounds their threads and memory.
+/// Runs each poll of `work` with [`compute`]. Only a few polls run at a time in the process, which bounds their threads
+/// and memory.
 pub async fn compute_in_turns<Work: Future>(mut work: Pin<&mut Work>) -> Work::Output {
     loop {
         let permit = PERMITS.acquire().await;

@@ -1,7 +1,8 @@
-//! Tokio's `spawn` and `spawn_blocking` with the task's type erased, and the threads that keep one kind of work from delaying another.
+//! Tokio's `spawn` and `spawn_blocking` with the task's type erased, and the threads that keep one kind of work from
+//! delaying another.
 //!
-//! Tokio compiles its task machinery again for each type of future or closure. Boxing them costs an allocation per task, and saves that
-//! compile time and code.
+//! Tokio compiles its task machinery again for each type of future or closure. Boxing them costs an allocation per
+//! task, and saves that compile time and code.
 
 mod computation;
 mod thread_pool;

@@ -1,7 +1,7 @@
 //! Separate Tokio runtimes for work that has deadlines.
 //!
-//! A socket or timer is driven by the pool that created it, and `tokio::spawn` stays in the caller's pool. Starting a component in a pool
-//! therefore keeps all of it there.
+//! A socket or timer is driven by the pool that created it, and `tokio::spawn` stays in the caller's pool. Starting a
+//! component in a pool therefore keeps all of it there.
 
 use std::future::pending;
 use std::io;
@@ -79,7 +79,8 @@ impl ThreadPool {
         self.handle().spawn(future)
     }
 
-    /// Runs `future` in this pool as a part of the calling task: dropping the result cancels it, and its panic reaches the caller.
+    /// Runs `future` in this pool as a part of the calling task: dropping the result cancels it, and its panic reaches
+    /// the caller.
     pub fn run<T: Send + 'static>(
         self,
         future: impl Future<Output = T> + Send + 'static,
