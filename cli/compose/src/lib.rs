@@ -1,8 +1,8 @@
-//! Compose files for `podium stack`: [`load`] implements the file handling of the Compose Specification, and [`translate`] turns the result
-//! into Kubernetes objects.
+//! Compose files for `podium stack`: [`load`] implements the file handling of the Compose Specification, and
+//! [`translate`] turns the result into Kubernetes objects.
 //!
-//! Both are pure: files come through [`Files`], and the environment and the cluster's state are arguments. Every value keeps its file and
-//! line. A key that the translation does not read is an error, so none is ignored by omission.
+//! Both are pure: files come through [`Files`], and the environment and the cluster's state are arguments. Every value
+//! keeps its file and line. A key that the translation does not read is an error, so none is ignored by omission.
 
 mod document;
 mod error;

@@ -1,5 +1,5 @@
-//! Loads a Compose project. Each file is parsed, interpolated and rewritten in the long syntax; then `extends` and `include` are resolved and
-//! the files are merged. The result agrees with `docker compose config`.
+//! Loads a Compose project. Each file is parsed, interpolated and rewritten in the long syntax; then `extends` and
+//! `include` are resolved and the files are merged. The result agrees with `docker compose config`.
 
 mod defaults;
 mod dotenv;
@@ -91,7 +91,9 @@ pub fn load(files: &dyn Files, options: &LoadOptions) -> Result<Project, Error> 
     let mut environment = loader.read_environment(&options.environment, &env_files, &directory)?;
     if paths.is_empty() {
         paths = loader.find_files(&environment)?;
-        if let (None, Some(parent)) = (&options.project_directory, paths[0].parent()) {
+        if options.project_directory.is_none()
+            && let Some(parent) = paths[0].parent()
+        {
             loader.directory = parent.to_owned();
         }
     }
@@ -102,7 +104,9 @@ pub fn load(files: &dyn Files, options: &LoadOptions) -> Result<Project, Error> 
     environment.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
     let mut root = loader.load_files(&paths, &loader.directory.clone(), &environment)?;
     let mut profiles = options.profiles.clone();
-    if let (true, Some(list)) = (profiles.is_empty(), environment.get("COMPOSE_PROFILES")) {
+    if profiles.is_empty()
+        && let Some(list) = environment.get("COMPOSE_PROFILES")
+    {
         profiles.extend(list.split(',').map(|profile| profile.trim().to_owned()));
     }
     let inactive_services = defaults::select_profiles(&mut root, &profiles);
@@ -281,10 +285,10 @@ impl Loader<'_> {
             None => Vec::new(),
         };
         let document = if path.is_some() { documents.first() } else { Some(document) };
-        let found =
+        let extended_service =
             document.and_then(|document| Some((document.get("services")?.get(&name)?, document)));
         let (parent, document) =
-            found.ok_or_else(|| extends.location.undefined("service", &name))?;
+            extended_service.ok_or_else(|| extends.location.undefined("service", &name))?;
         let mut extended = self
             .nest(&extends, |loader| loader.extend(parent.clone(), document, base, environment))?;
         extended.location = service.location.clone();
@@ -298,9 +302,9 @@ impl Loader<'_> {
         base: &Path,
         environment: &Environment,
     ) -> Result<Node, Error> {
-        let known = ["path", "env_file", "project_directory"];
+        let supported_keys = ["path", "env_file", "project_directory"];
         if let Some((_, unknown)) =
-            include.entries().find(|(key, _)| !known.contains(&key.as_str()))
+            include.entries().find(|(key, _)| !supported_keys.contains(&key.as_str()))
         {
             return Err(unknown.location.error(ErrorKind::UnknownKey));
         }
@@ -329,7 +333,8 @@ impl Loader<'_> {
         Ok(included)
     }
 
-    /// Gives variables without a value that of the environment, and folds `env_file` and `label_file` into their mappings.
+    /// Gives variables without a value that of the environment, and folds `env_file` and `label_file` into their
+    /// mappings.
     fn resolve_environment(
         &mut self,
         root: &mut Node,
@@ -343,10 +348,10 @@ impl Loader<'_> {
             );
             for (list_key, map_key) in [("env_file", "environment"), ("label_file", "labels")] {
                 let Some(list) = service.remove(list_key) else { continue };
-                let own = service
+                let explicit = service
                     .entries_at(map_key)
                     .filter_map(|(name, node)| Some((name.clone(), node.as_text()?)));
-                let outer: Environment = own.chain(environment.clone()).collect();
+                let outer: Environment = explicit.chain(environment.clone()).collect();
                 let mut variables = Environment::new();
                 for file in list.items() {
                     self.read_env_file(file, &outer, &mut variables)?;
@@ -390,8 +395,8 @@ fn import(document: &mut Node, included: &Node) -> Result<(), Error> {
         for (name, definition) in included.entries_at(section) {
             let target = document.ensure_map(section)?;
             let mut merged = definition.clone();
-            if let Some(own) = target.remove(name) {
-                merge::merge(&mut merged, own, &mut vec![section.to_owned(), name.clone()]);
+            if let Some(overrides) = target.remove(name) {
+                merge::merge(&mut merged, overrides, &mut vec![section.to_owned(), name.clone()]);
             }
             target.insert(name, merged);
         }

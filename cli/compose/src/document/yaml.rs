@@ -1,4 +1,5 @@
-//! Parses YAML into [`Node`]s. Aliases and merge keys are expanded, and plain scalars are typed as Go's `yaml.v3` types them.
+//! Parses YAML into [`Node`]s. Aliases and merge keys are expanded, and plain scalars are typed as Go's `yaml.v3` types
+//! them.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! Completes a merged project: profiles, implicit dependencies, the default network and resource names. Checks its references.
+//! Completes a merged project: profiles, implicit dependencies, the default network and resource names. Checks its
+//! references.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,8 +18,8 @@ pub(super) fn select_profiles(root: &mut Node, profiles: &[String]) -> BTreeSet<
     if let Some(Value::Map(services)) = root.get_mut("services").map(|services| &mut services.value)
     {
         services.retain(|name, service| {
-            let own = service.items_at("profiles");
-            let is_active = own.is_empty() || own.iter().any(is_enabled);
+            let service_profiles = service.items_at("profiles");
+            let is_active = service_profiles.is_empty() || service_profiles.iter().any(is_enabled);
             if !is_active {
                 inactive.insert(name.clone());
             }
@@ -36,7 +37,9 @@ pub(super) fn list_external_volumes(root: &Node) -> Vec<String> {
 /// Gives each variable without a value the one that it has in the environment.
 pub(super) fn inherit_variables(variables: Option<&mut Node>, environment: &Environment) {
     for (name, node) in variables.into_iter().flat_map(Node::entries_mut) {
-        if let (true, Some(value)) = (node.is_null(), environment.get(name)) {
+        if node.is_null()
+            && let Some(value) = environment.get(name)
+        {
             node.value = value.as_str().into();
         }
     }
@@ -142,8 +145,8 @@ fn complete_resources(root: &mut Node, section: &'static str, project: &str) -> 
     for (key, reference) in
         root.entries_at("services").flat_map(|(_, service)| list_references(service, section))
     {
-        let found = declared.iter().flat_map(Node::entries).find(|(name, _)| **name == key);
-        let mut resource = match found {
+        let declaration = declared.iter().flat_map(Node::entries).find(|(name, _)| **name == key);
+        let mut resource = match declaration {
             Some((_, resource)) => resource.clone(),
             None if section == "networks" && key == "default" => reference.derive(Value::Null),
             None => return Err(reference.location.undefined(section.trim_end_matches('s'), &key)),

@@ -1,4 +1,5 @@
-//! Rewrites one Compose file in the long syntax, with absolute paths, so that merging and translation handle a single form.
+//! Rewrites one Compose file in the long syntax, with absolute paths, so that merging and translation handle a single
+//! form.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -42,7 +42,9 @@ impl Packer<'_> {
         while let Some(path) = pending.pop() {
             let name = Path::new(".").join(path.strip_prefix(root).unwrap_or(&path));
             let target = self.files.read_link(&path).map_err(read_error(self.location, &path))?;
-            if let (Some(target), false) = (target, path == root) {
+            if path != root
+                && let Some(target) = target
+            {
                 let mut header = build_header(
                     EntryType::Symlink,
                     FileInfo { mode: 0o777, uid: 0, gid: 0, ..info },

@@ -75,8 +75,8 @@ impl Claims {
         for (key, node) in context.project.root.entries_at("volumes") {
             claims.add_volume(context, key, &Section::new("volume", node, &context.report));
         }
-        let all: Vec<&Mount> = mounts.values().flatten().collect();
-        for mount in &all {
+        let all_mounts: Vec<&Mount> = mounts.values().flatten().collect();
+        for mount in &all_mounts {
             if let Source::Anonymous { service, is_per_pod: false, .. } = &mount.source {
                 let source = format!("anonymous {service}:{}", mount.target);
                 claims.add(
@@ -87,19 +87,20 @@ impl Claims {
                 );
             }
         }
-        claims.keep_existing_roots(context, &all);
-        claims.add_new_roots(context, &all);
-        claims.record_targets(context, &all);
-        claims.find_project_files(context, &all);
+        claims.keep_existing_roots(context, &all_mounts);
+        claims.add_new_roots(context, &all_mounts);
+        claims.record_targets(context, &all_mounts);
+        claims.find_project_files(context, &all_mounts);
         for mounts in mounts.values() {
             claims.join_group(mounts);
         }
         claims.check_groups(context);
-        claims.check_abandoned(context, &all);
+        claims.check_abandoned(context, &all_mounts);
         claims
     }
 
-    /// Returns the claims and their seeds. A seed comes first, so that an interrupted deployment leaves no claim without it.
+    /// Returns the claims and their seeds. A seed comes first, so that an interrupted deployment leaves no claim
+    /// without it.
     pub(super) fn objects(&self) -> Vec<Object> {
         let seeds =
             self.claims.values().flat_map(|claim| claim.new_secrets.clone()).map(Object::from);
@@ -253,7 +254,8 @@ impl Claims {
         self.claims.entry(name.to_owned()).or_insert(claim)
     }
 
-    /// Keeps the claim of each path that overlaps a mount, unless all such mounts are read-only and the project has that path.
+    /// Keeps the claim of each path that overlaps a mount, unless all such mounts are read-only and the project has
+    /// that path.
     fn keep_existing_roots(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
         for existing in context.settings.existing.iter().flat_map(|existing| &existing.claims) {
             let source = read_annotation(existing, names::SOURCE).unwrap_or_default();
@@ -447,7 +449,8 @@ pub(super) fn find_content(
     (!is_empty).then_some(info)
 }
 
-/// Whether a path is a file with text, which the user maintains. An empty or binary file, such as a database, is the service's to write.
+/// Whether a path is a file with text, which the user maintains. An empty or binary file, such as a database, is the
+/// service's to write.
 fn is_configuration_file(context: &Context<'_>, path: &Path) -> bool {
     let is_small_file = |info: FileInfo| info.kind == FileKind::File && info.size_bytes <= 16 << 20;
     context.files.info(path).is_ok_and(|info| info.is_some_and(is_small_file))

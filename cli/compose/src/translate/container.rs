@@ -33,7 +33,8 @@ pub(super) fn configure(
     }
 }
 
-/// Changes the pod template if the image's name leads to another image than the service runs, and otherwise keeps the last such change.
+/// Changes the pod template if the image's name leads to another image than the service runs, and otherwise keeps the
+/// last such change.
 fn record_moved_tag(context: &Context<'_>, pod: &mut PodBuilder<'_>) {
     if let Some(change) = context.settings.moved_tags.get(&pod.name()) {
         return pod.annotate(names::IMAGE, names::hash(change.as_bytes()));
@@ -54,8 +55,9 @@ fn set_image(
     pod: &mut PodBuilder<'_>,
 ) {
     let image = service.text("image");
-    let own = builds.iter().find(|build| build.service == pod.service);
-    let build = own.or_else(|| builds.iter().find(|build| image.is_some() && build.image == image));
+    let own_build = builds.iter().find(|build| build.service == pod.service);
+    let build =
+        own_build.or_else(|| builds.iter().find(|build| image.is_some() && build.image == image));
     let policy = match service.text("pull_policy").as_deref() {
         _ if build.is_some() => "Never",
         None | Some("missing" | "if_not_present" | "build") => "IfNotPresent",

@@ -73,7 +73,8 @@ impl<'a> Graph<'a> {
         edges.map(|edge| (names::service(edge.to), edge.condition)).collect()
     }
 
-    /// Lists the services whose changes restart this one. A task that others await runs again for any dependency, such as a new database.
+    /// Lists the services whose changes restart this one. A task that others await runs again for any dependency, such
+    /// as a new database.
     pub(super) fn restart_causes(&self, service: &str) -> impl Iterator<Item = &'a str> {
         let is_task = self.is_awaited(service, Condition::Completed);
         self.edges

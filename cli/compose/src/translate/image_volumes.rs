@@ -1,4 +1,5 @@
-//! Anonymous volumes for the directories that an image declares with `VOLUME`. [`podium_types::image_volumes`] says how they are found.
+//! Anonymous volumes for the directories that an image declares with `VOLUME`. [`podium_types::image_volumes`] says how
+//! they are found.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +35,8 @@ pub(super) fn list_mounts(
     targets.into_iter().map(to_mount).collect()
 }
 
-/// Asks the node to check the mounts against the image. Printed manifests do not, because no command would act on the answer.
+/// Asks the node to check the mounts against the image. Printed manifests do not, because no command would act on the
+/// answer.
 pub(super) fn annotate(context: &Context<'_>, mounts: &[Mount], pod: &mut PodBuilder<'_>) {
     if context.settings.existing.is_some() {
         let targets: BTreeSet<&String> =
@@ -43,7 +45,8 @@ pub(super) fn annotate(context: &Context<'_>, mounts: &[Mount], pod: &mut PodBui
     }
 }
 
-/// Returns what a node has reported, or else what the service or another one with its image has now. The node corrects a wrong guess.
+/// Returns what a node has reported, or else what the service or another one with its image has now. The node corrects
+/// a wrong guess.
 fn find_declared(
     context: &Context<'_>,
     name: &str,

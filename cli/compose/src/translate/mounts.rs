@@ -92,12 +92,12 @@ pub(super) fn read_all<'a>(
     context: &Context<'_>,
     services: &BTreeMap<&'a str, Section<'_>>,
 ) -> Mounts<'a> {
-    let own: Mounts<'_> =
+    let declared: Mounts<'_> =
         services.iter().map(|(name, service)| (*name, read_volumes(name, service))).collect();
-    let mut all = Mounts::new();
+    let mut by_service = Mounts::new();
     for (name, service) in services {
-        let mut mounts = own[name].clone();
-        for inherited in list_inherited(context, service, services, &own) {
+        let mut mounts = declared[name].clone();
+        for inherited in list_inherited(context, service, services, &declared) {
             if !mounts.iter().any(|mount| mount.target == inherited.target) {
                 mounts.push(inherited);
             }
@@ -110,17 +110,17 @@ pub(super) fn read_all<'a>(
                 .filter_map(|device| read_device(service, device)),
         );
         mounts.extend(image_volumes::list_mounts(context, name, service, &mounts));
-        all.insert(name, mounts);
+        by_service.insert(name, mounts);
     }
-    all
+    by_service
 }
 
-/// Returns the mounts that a service gets through `volumes_from`. `own` has the `volumes` of each service.
+/// Returns the mounts that a service gets through `volumes_from`. `declared` has the `volumes` of each service.
 fn list_inherited(
     context: &Context<'_>,
     service: &Section<'_>,
     services: &BTreeMap<&str, Section<'_>>,
-    own: &Mounts<'_>,
+    declared: &Mounts<'_>,
 ) -> Vec<Mount> {
     let mut inherited = Vec::new();
     for (text, location) in service.located_texts("volumes_from") {
@@ -133,8 +133,8 @@ fn list_inherited(
                 .refuse(location, "name a service of this stack that has the volumes itself");
             continue;
         };
-        let for_image = image_volumes::list_mounts(context, name, provider, &own[name]);
-        for mount in own[name].iter().cloned().chain(for_image) {
+        let for_image = image_volumes::list_mounts(context, name, provider, &declared[name]);
+        for mount in declared[name].iter().cloned().chain(for_image) {
             let is_read_only = mount.is_read_only || mode == "ro";
             inherited.push(Mount { is_read_only, is_for_image: false, ..mount });
         }

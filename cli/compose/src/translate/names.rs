@@ -14,7 +14,8 @@ pub(super) const POLICY: &str = "podium.dev/stack-policy";
 pub const REVISION: &str = "podium.dev/stack-revision";
 /// The annotation of a pod that changes when its image does so under the same name.
 pub(super) const IMAGE: &str = "podium.dev/stack-image";
-/// The annotation of a claim with what it stands for: `volume NAME`, `directory PATH`, `file PATH` or `anonymous SERVICE:TARGET`.
+/// The annotation of a claim with what it stands for: `volume NAME`, `directory PATH`, `file PATH` or
+/// `anonymous SERVICE:TARGET`.
 pub const SOURCE: &str = "podium.dev/stack-source";
 /// The annotation of a claim with the paths at which its directories were last mounted, as a JSON object of lists.
 pub const TARGETS: &str = "podium.dev/stack-targets";

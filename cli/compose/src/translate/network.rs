@@ -1,7 +1,8 @@
-//! Networks and names. A network is a pod label, and each service's NetworkPolicy admits the pods that share one of its labels.
+//! Networks and names. A network is a pod label, and each service's NetworkPolicy admits the pods that share one of its
+//! labels.
 //!
-//! A policy is named after the service's networks and ports, and selects the pods by that name. Old pods therefore keep their own policy during an
-//! update, after a failed one and after a rollback.
+//! A policy is named after the service's networks and ports, and selects the pods by that name. Old pods therefore keep
+//! their own policy during an update, after a failed one and after a rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -53,7 +54,8 @@ enum Mode {
 struct Alias<'a> {
     name: String,
     service: &'a str,
-    /// The network on which several services may share it. Empty for `hostname` and `container_name`, and `None` for a link.
+    /// The network on which several services may share it. Empty for `hostname` and `container_name`, and `None` for a
+    /// link.
     network: Option<&'a str>,
     location: &'a Location,
 }
@@ -103,10 +105,10 @@ impl<'a> Networks<'a> {
         service: &Section<'a>,
         services: &BTreeMap<&'a str, Section<'a>>,
     ) {
-        let own = ["container_name", "hostname"]
+        let explicit_names = ["container_name", "hostname"]
             .into_iter()
             .filter_map(|key| Some((service.text(key)?, service.locate(key))));
-        for (alias, location) in own.chain([(name.to_owned(), &service.node.location)]) {
+        for (alias, location) in explicit_names.chain([(name.to_owned(), &service.node.location)]) {
             self.aliases.push(Alias { name: alias, service: name, network: Some(""), location });
         }
         for (link, location) in service.located_texts("links") {
@@ -217,9 +219,9 @@ impl<'a> Networks<'a> {
         service: &Section<'_>,
         pod: &PodBuilder<'_>,
     ) -> Service {
-        let own = self.aliases.iter().filter(|alias| alias.service == pod.service);
+        let own_aliases = self.aliases.iter().filter(|alias| alias.service == pod.service);
         let mut aliases: BTreeSet<String> =
-            own.map(|alias| alias.name.to_ascii_lowercase()).collect();
+            own_aliases.map(|alias| alias.name.to_ascii_lowercase()).collect();
         aliases.remove(&pod.name());
         if aliases.len() > ALIASES_MAX {
             service.refuse("networks", "a service can have 64 aliases; remove some");

@@ -78,7 +78,8 @@ impl<'a> PodBuilder<'a> {
         }
     }
 
-    /// Leaves out the claims that the pod has only for its placement. A task must not run again because another service got a volume.
+    /// Leaves out the claims that the pod has only for its placement. A task must not run again because another service
+    /// got a volume.
     pub(super) fn template_without_unmounted_volumes(&self) -> PodTemplateSpec {
         let mounts = self.container.volume_mounts.as_deref().unwrap_or_default();
         let mut template = self.template();

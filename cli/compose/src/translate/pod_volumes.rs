@@ -130,7 +130,8 @@ impl VolumeBuilder<'_, '_> {
                 self.mount(&name, target, None, *is_read_only);
             }
             (Source::Host { path, propagation }, None) => {
-                // Kubernetes' default creates nothing, so that a mistyped path is an error instead of an empty directory.
+                // Kubernetes' default creates nothing, so that a mistyped path is an error instead of an empty
+                // directory.
                 let host_path = Some(HostPathVolumeSource { path: path.clone(), type_: None });
                 self.add_volume(&name, Volume { host_path, ..Volume::default() });
                 self.mount(&name, target, None, *is_read_only).mount_propagation =
@@ -371,26 +372,27 @@ impl VolumeBuilder<'_, '_> {
         if let Some(file) = definition.text("file") {
             let path = Path::new(&file);
             let location = definition.locate("file");
-            let found = self
+            let file_info = self
                 .context
                 .files
                 .info(path)
-                .and_then(|found| found.ok_or(std::io::ErrorKind::NotFound.into()));
-            let Some(found) = report.check(found.map_err(read_error(location, path))) else {
+                .and_then(|file_info| file_info.ok_or(std::io::ErrorKind::NotFound.into()));
+            let Some(file_info) = report.check(file_info.map_err(read_error(location, path)))
+            else {
                 return;
             };
-            if found.kind == FileKind::Directory {
-                return self.add_local_path(target, path, found, &[], location);
+            if file_info.kind == FileKind::Directory {
+                return self.add_local_path(target, path, file_info, &[], location);
             }
             let packer =
                 Packer { files: self.context.files, location, hidden: &[], keeps_owners: false };
             // Docker Compose mounts the file itself, so a script stays executable.
             let mode = if info.mode == DEFAULT_MODE {
-                info.mode | (found.mode & 0o111)
+                info.mode | (file_info.mode & 0o111)
             } else {
                 info.mode
             };
-            if let Some(content) = report.check(packer.read(path, found)) {
+            if let Some(content) = report.check(packer.read(path, file_info)) {
                 self.add_file(store, target, &content, FileInfo { mode, ..info });
             }
         } else if let Some(name) = definition.text("environment") {

@@ -42,7 +42,8 @@ impl Report {
     }
 }
 
-/// A mapping. When it is dropped, each key that was not read is reported. An accessor reports an invalid value and returns `None`.
+/// A mapping. When it is dropped, each key that was not read is reported. An accessor reports an invalid value and
+/// returns `None`.
 pub(super) struct Section<'a> {
     /// The name under which [`unsupported`] lists this mapping's keys.
     kind: &'static str,

@@ -1,6 +1,7 @@
 //! The keys of the Compose Specification that Podium does not honour.
 //!
-//! A key is harmless if the application works the same without it, and neither its data nor its isolation depends on it.
+//! A key is harmless if the application works the same without it, and neither its data nor its isolation depends on
+//! it.
 
 use crate::document::{Node, Value};
 

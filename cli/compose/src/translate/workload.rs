@@ -17,7 +17,8 @@ use crate::document::{Node, Value};
 
 /// Swarm's default for `update_config.monitor`.
 const MONITOR_SECONDS: i32 = 5;
-/// How long an update may make no progress, including the image pull, before it is rolled back. The health check's `start_period` is added.
+/// How long an update may make no progress, including the image pull, before it is rolled back. The health check's
+/// `start_period` is added.
 const ROLLBACK_SECONDS: i32 = 120;
 /// Each old revision keeps its Secrets and ConfigMaps from being pruned.
 const OLD_REVISIONS: i32 = 2;
@@ -157,7 +158,7 @@ fn check_global(deploy: &Section<'_>, runs_once: bool, pod: &PodBuilder<'_>) {
 }
 
 fn read_restart(service: &Section<'_>, deploy: &Section<'_>, must_complete: bool) -> Restart {
-    let own =
+    let service_restart =
         service.parse("restart", "no, always, on-failure or unless-stopped", |text| match text {
             "no" | "false" => Some(Restart::Never),
             "always" | "unless-stopped" => Some(Restart::Always),
@@ -167,7 +168,7 @@ fn read_restart(service: &Section<'_>, deploy: &Section<'_>, must_complete: bool
             ))),
         });
     let Some(policy) = deploy.section("restart_policy") else {
-        return own.unwrap_or(Restart::Unspecified);
+        return service_restart.unwrap_or(Restart::Unspecified);
     };
     let attempts = policy.count("max_attempts");
     match policy.choice("condition", "none, on-failure or any", &["none", "on-failure", "any"]) {

@@ -1,6 +1,7 @@
 //! Decides the source of a text file that one service mounts read-only, while another writes its directory.
 //!
-//! In Docker, the reader sees the changes of both the user and the writer. Here it gets the writer's file, until the user edits the project's.
+//! In Docker, the reader sees the changes of both the user and the writer. Here it gets the writer's file, until the
+//! user edits the project's.
 
 use std::collections::BTreeMap;
 
