@@ -16,12 +16,14 @@ mod list;
 mod logs;
 mod namespace;
 mod neighbours;
+mod obsolete;
 mod plan;
 mod ports;
 mod project;
 mod registry;
 mod remove;
 mod rollout;
+mod runs;
 mod state;
 
 #[derive(Debug, Subcommand)]

@@ -106,6 +106,20 @@ fn loopback_port_is_neither_published_nor_admitted() {
 }
 
 #[test]
+fn published_port_keeps_its_target_when_another_is_added() {
+    let mut fixture = Fixture::service("ports: ['8081:80']");
+    fixture.deploy();
+    let mut fixture = fixture.with(
+        "compose.yaml",
+        "services: {web: {image: a, ports: ['8080:80', '8081:80', '8081:80/udp']}}",
+    );
+    let ports = fixture.deploy().find("Service", "web-ports")["spec"]["ports"].clone();
+    let targets: Vec<_> =
+        ports.as_array().unwrap().iter().map(|port| &port["targetPort"]).collect();
+    assert_eq!(targets, ["tcp-8081", "tcp-8081", "udp-8081"]);
+}
+
+#[test]
 fn policy_admits_only_shared_networks() {
     let compose = "services:\n  db: {image: a, networks: [back], ports: ['1:1']}\n  off: {image: a, network_mode: none}\n\
                    networks: {back: {internal: true, name: back}}";

@@ -64,12 +64,13 @@ pub(super) fn configure(
             ports.push(port);
         }
     }
-    if let (Some(reason), false) =
-        (networks.find_reason_not_to_publish(pod.service), ports.is_empty())
+    if !ports.is_empty()
+        && let Some(reason) = networks.find_reason_not_to_publish(pod.service)
     {
         service.warn("ports", format!("as in Docker, nothing is published, because {reason}"));
         return Vec::new();
     }
+    let kept = list_kept_ports(context, &pod.name(), &ports);
     let mut balanced = Vec::new();
     let mut node_ports = Vec::new();
     for port in &ports {
@@ -89,7 +90,12 @@ pub(super) fn configure(
         let number = port.published.unwrap_or(port.target);
         let name = format!("{}-{number}", port.protocol.to_ascii_lowercase());
         let service_port = ServicePort {
-            target_port: Some(IntOrString::String(name_container_port(pod, container_port, &name))),
+            target_port: Some(IntOrString::String(name_container_port(
+                pod,
+                container_port,
+                &name,
+                &kept,
+            ))),
             name: Some(name),
             port: number,
             protocol,
@@ -128,18 +134,60 @@ pub(super) fn configure(
     ports
 }
 
+/// Returns the named ports of the deployed container that are still published. They keep their names, because the
+/// Service must reach the old pods too until those are gone.
+fn list_kept_ports<'a>(
+    context: &Context<'a>,
+    workload: &str,
+    ports: &[PublishedPort],
+) -> Vec<&'a ContainerPort> {
+    let template =
+        context.settings.existing.as_ref().and_then(|existing| existing.templates.get(workload));
+    let containers = template
+        .and_then(|template| template.spec.as_ref())
+        .into_iter()
+        .flat_map(|spec| &spec.containers);
+    let is_published = |deployed: &&ContainerPort| {
+        ports.iter().any(|port| {
+            port.target == deployed.container_port
+                && deployed.protocol.as_ref() == Some(&port.protocol)
+        })
+    };
+    containers.flat_map(|container| container.ports.iter().flatten()).filter(is_published).collect()
+}
+
 /// Declares a port of the container, unless it has a name already, and returns its name.
-fn name_container_port(pod: &mut PodBuilder<'_>, port: ContainerPort, name: &str) -> String {
+fn name_container_port(
+    pod: &mut PodBuilder<'_>,
+    port: ContainerPort,
+    name: &str,
+    kept: &[&ContainerPort],
+) -> String {
     let declared = pod.container.ports.get_or_insert_default();
-    let mut same = declared.iter().filter(|other| {
-        other.container_port == port.container_port && other.protocol == port.protocol
-    });
-    if let Some(earlier_name) = same.find_map(|other| other.name.clone()) {
+    let read_name_if_same = |other: &ContainerPort| {
+        let is_same =
+            other.container_port == port.container_port && other.protocol == port.protocol;
+        if is_same { other.name.clone() } else { None }
+    };
+    if let Some(earlier_name) = declared.iter().find_map(read_name_if_same) {
         return earlier_name;
     }
-    // `80` and `80:8080` would have the same name.
-    let is_taken = declared.iter().any(|other| other.name.as_deref() == Some(name));
-    let name = if is_taken { format!("{name}-2") } else { name.to_owned() };
+    let name = kept.iter().copied().find_map(read_name_if_same).unwrap_or_else(|| {
+        // `80` and `80:8080` would have the same name.
+        let taken: BTreeSet<&String> = declared
+            .iter()
+            .chain(kept.iter().copied())
+            .filter_map(|other| other.name.as_ref())
+            .collect();
+        let mut candidate = name.to_owned();
+        for number in 2.. {
+            if !taken.contains(&candidate) {
+                break;
+            }
+            candidate = format!("{name}-{number}");
+        }
+        candidate
+    });
     declared.push(ContainerPort { name: Some(name.clone()), ..port });
     name
 }

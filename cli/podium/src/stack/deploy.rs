@@ -18,11 +18,11 @@ use super::namespace::{
     self, CLAIM, CONTENTS, KEPT_WHILE_USED, Namespace, WORKLOADS, annotation, describe,
     if_permitted, is_terminating, kind_of, label, may_create, name_of,
 };
-use super::plan::{Action, Change, Plan, Planner};
+use super::plan::{self, Action, Change, Plan, Planner};
 use super::ports::{self, Pool};
 use super::project::{self, HostFiles, ProjectArgs};
-use super::rollout::{self, Outcome};
-use super::{StackArgs, neighbours, registry, remove};
+use super::rollout::{Outcome, Rollout};
+use super::{StackArgs, neighbours, obsolete, registry, remove};
 use crate::cluster::objects::{MACHINES, text};
 use crate::{duration, output, progress};
 
@@ -112,9 +112,10 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         checked = deployment.check().context("the stack was not changed")?;
     }
     let deadline = Instant::now() + options.timeout;
-    deployment.images = images::check_all(&namespace, &checked.stack, deadline)
+    let has_new_logins = store_logins(&namespace, &checked)?;
+    deployment.images = images::check_all(&namespace, &checked.stack, &checked.plan, deadline)
         .context("the stack was not changed")?;
-    if !deployment.images.volumes.is_empty() {
+    if has_new_logins || !deployment.images.volumes.is_empty() {
         checked = deployment.check().context("the stack was not changed")?;
     }
     let changes = deployment.apply(checked, deadline)?;
@@ -164,7 +165,7 @@ impl Deployment<'_> {
             prefers_images: self.options.no_build,
             built_images: self.built_images.clone(),
             image_volumes: self.images.volumes.clone(),
-            moved_tags: self.images.moved_tags.clone(),
+            moved_tags: self.images.identify_moved_tags(),
             existing: Some(namespace::summarize(&live)?),
         };
         let mut stack = project::translate(&self.project, &self.files, &settings)?;
@@ -181,6 +182,12 @@ impl Deployment<'_> {
             dry_run_namespace: if has_namespace { name } else { "default" },
             live: &live,
             applied: &self.applied,
+            removed_services: plan::list_removed_services(
+                &live,
+                &stack,
+                name,
+                &self.project.inactive_services,
+            ),
         };
         let plan = planner.plan(&stack, secret, &self.project.inactive_services)?;
         Ok(Checked { stack, plan, has_namespace, live })
@@ -289,8 +296,13 @@ impl Deployment<'_> {
             let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace.name}});
             namespace.api.send("POST", "/api/v1/namespaces", &object)?;
         }
-        // A renamed service must release its volumes and ports before its successor starts.
-        remove::delete_in_order(namespace, &plan.obsolete, &[&WORKLOADS, &["Service"]], deadline)?;
+        let desired: Vec<&Value> = plan.objects.iter().map(|change| &change.desired).collect();
+        let (in_the_way, mut retained): (Vec<Value>, Vec<Value>) = plan
+            .obsolete
+            .iter()
+            .cloned()
+            .partition(|object| obsolete::blocks_services(object, &desired));
+        remove::delete_in_order(namespace, &in_the_way, &[&["Service"]], deadline)?;
         let services = plan.objects.iter().filter(|change| kind_of(&change.desired) == "Service");
         self.pool.grow(&services.map(|change| change.desired.clone()).collect::<Vec<_>>())?;
         for claim in &plan.released {
@@ -303,9 +315,20 @@ impl Deployment<'_> {
             change.apply(namespace)?;
             report_change(change);
         }
-        progress::during("waiting for the services", || {
-            rollout::run(namespace, &stack.workloads, plan, deadline, self.options.detach)
-        })
+        let rollout = Rollout {
+            namespace,
+            plan,
+            images: &self.images,
+            deadline,
+            is_detached: self.options.detach,
+        };
+        let outcome = progress::during("waiting for the services", || {
+            rollout.run(&stack.workloads, &mut retained)
+        })?;
+        if matches!(outcome, Outcome::Done) {
+            remove::delete_in_order(namespace, &retained, &[&WORKLOADS, &["Service"]], deadline)?;
+        }
+        Ok(outcome)
     }
 
     fn prune(
@@ -322,6 +345,23 @@ impl Deployment<'_> {
         }
         remove::prune_unused(self.namespace, &plan.obsolete, !stack.builds.is_empty(), deadline)?;
         self.pool.shrink()
+    }
+}
+
+/// Applies the Secret of `--with-registry-auth`, which the image checks need. Returns whether it has changed.
+fn store_logins(namespace: &Namespace<'_>, checked: &Checked) -> anyhow::Result<bool> {
+    let secret = checked.plan.objects.iter().find(|change| {
+        kind_of(&change.desired) == "Secret" && name_of(&change.desired) == registry::SECRET
+    });
+    match secret {
+        Some(change)
+            if checked.has_namespace
+                && matches!(change.action, Action::Create | Action::Update) =>
+        {
+            change.apply(namespace)?;
+            Ok(true)
+        }
+        _ => Ok(false),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Checks the images of a stack's running services on their nodes, before anything stops.
+//! Checks the images of a stack's services on their nodes, before anything stops.
 //!
 //! A check is a pod whose container the node pulls but never starts, because its [`IMAGE_VOLUMES`] is wrong. Its status then has the
 //! image's digest and `VOLUME`s.
@@ -13,9 +13,11 @@ use podium_types::image_volumes::{IMAGE_VOLUMES, Mismatch};
 use serde_json::{Value, json};
 
 use super::namespace::{
-    Namespace, POLL_INTERVAL, collection_path, describe, is_terminating, label, name_of,
+    Namespace, POLL_INTERVAL, WORKLOADS, collection_path, describe, kind_of, label, name_of,
 };
+use super::plan::Plan;
 use super::project::warn;
+use super::runs::{self, Run, Target};
 use super::state::{PULL_FAILURES, container};
 use crate::cluster::objects::text;
 use crate::{output, progress};
@@ -30,14 +32,14 @@ const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct ImageReports {
     pub(super) volumes: BTreeMap<String, BTreeSet<String>>,
-    /// Identifies the change of each image whose name now leads to another digest than the service runs.
-    pub(super) moved_tags: BTreeMap<String, String>,
+    /// The last run of each workload whose image name now leads to another digest.
+    outdated: BTreeMap<String, Run>,
 }
 
 struct Check<'a> {
     workload: &'a Workload,
-    /// The pod that runs the service now, or has last run it.
-    current: &'a Value,
+    /// What the result is compared with.
+    run: Option<Run>,
     pod: Value,
 }
 
@@ -55,10 +57,11 @@ enum CheckState<'a> {
     },
 }
 
-/// Fails if a node cannot get an image. A new service is not checked, because it has no pod that could stop.
+/// Fails if a node cannot get an image. A new service is checked only if it may replace one that the plan removes.
 pub(super) fn check_all(
     namespace: &Namespace<'_>,
     stack: &Stack,
+    plan: &Plan,
     deadline: Instant,
 ) -> anyhow::Result<ImageReports> {
     let pods = namespace.list_labelled(&["Pod"])?;
@@ -67,19 +70,26 @@ pub(super) fn check_all(
         .filter(|pod| label(pod, names::SERVICE).is_empty() && name_of(pod).ends_with(SUFFIX))
         .collect();
     namespace.delete(&leftovers, deadline)?;
+    let removes_workloads = plan.obsolete.iter().any(|object| WORKLOADS.contains(&kind_of(object)));
     let mut checks = Vec::new();
-    for workload in &stack.workloads {
-        let Some(current) = find_current_pod(&pods, workload.object.name()) else { continue };
-        let pod = build_pod(&workload.object.to_json(), current);
-        match namespace.api.send("POST", &collection_path("Pod", Some(namespace.name)), &pod) {
-            Ok(mut pod) => {
-                pod["kind"] = json!("Pod");
-                checks.push(Check { workload, current, pod });
+    for (workload, change) in stack.workloads.iter().zip(&plan.workloads) {
+        let mut targets =
+            change.live.as_ref().map(|live| runs::list_targets(live, &pods)).unwrap_or_default();
+        if targets.is_empty() && change.live.is_none() && removes_workloads {
+            targets.push(Target { run: None, beside: None });
+        }
+        for (index, Target { run, beside }) in targets.into_iter().enumerate() {
+            let pod = build_pod(&change.desired, index, beside);
+            match namespace.api.send("POST", &collection_path("Pod", Some(namespace.name)), &pod) {
+                Ok(mut pod) => {
+                    pod["kind"] = json!("Pod");
+                    checks.push(Check { workload, run, pod });
+                }
+                Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
+                    warn_of_skip(workload, &format!("{error:#}"));
+                }
+                Err(error) => return Err(error).with_context(|| workload.location.to_string()),
             }
-            Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
-                warn_of_skip(workload, &format!("{error:#}"));
-            }
-            Err(error) => return Err(error).with_context(|| workload.location.to_string()),
         }
     }
     let reports = progress::during("checking the images", || collect(namespace, &checks, deadline));
@@ -100,29 +110,19 @@ fn warn_of_skip(workload: &Workload, cause: &str) {
     ));
 }
 
-fn find_current_pod<'a>(pods: &'a [Value], service: &str) -> Option<&'a Value> {
-    let own =
-        pods.iter().filter(|pod| label(pod, names::SERVICE) == service && !is_terminating(pod));
-    own.filter(|pod| !text(container(pod), "/imageID").is_empty()).max_by_key(|pod| {
-        (pod["status"]["phase"] == "Running", text(pod, "/metadata/creationTimestamp"))
-    })
-}
-
-/// Returns a pod with the workload's new image and only the settings that pulls and Pod Security need.
-fn build_pod(workload: &Value, current: &Value) -> Value {
+/// Returns a pod with the workload's new image and only the settings that pulls and Pod Security need. It runs on the
+/// node of the pod `beside`, or else on any that the workload may use.
+fn build_pod(workload: &Value, index: usize, beside: Option<&Value>) -> Value {
     let spec = &workload["spec"]["template"]["spec"];
     let container = &spec["containers"][0];
-    // With this owner, the pod does not outlive the service, and stays out of the trash.
-    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": name_of(current), "uid": current["metadata"]["uid"], "controller": true});
-    json!({"apiVersion": "v1", "kind": "Pod",
+    let number = if index == 0 { String::new() } else { format!(".{index}") };
+    let mut pod = json!({"apiVersion": "v1", "kind": "Pod",
         "metadata": {
-            "name": format!("{}{SUFFIX}", name_of(workload)),
+            "name": format!("{}{number}{SUFFIX}", name_of(workload)),
             "labels": {names::STACK: label(workload, names::STACK)},
             "annotations": {IMAGE_VOLUMES: json!([UNDECLARED_PATH]).to_string()},
-            "ownerReferences": [owner],
         },
         "spec": {
-            "nodeName": current["spec"]["nodeName"],
             "restartPolicy": "Never",
             "automountServiceAccountToken": false,
             "imagePullSecrets": spec["imagePullSecrets"],
@@ -137,7 +137,17 @@ fn build_pod(workload: &Value, current: &Value) -> Value {
                 "volumeMounts": [{"name": "check", "mountPath": UNDECLARED_PATH}],
             }],
         },
-    })
+    });
+    if let Some(other) = beside {
+        pod["spec"]["nodeName"] = other["spec"]["nodeName"].clone();
+        // With this owner, the pod does not outlive the service, and stays out of the trash.
+        pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Pod", "name": name_of(other),
+            "uid": other["metadata"]["uid"], "controller": true}]);
+    } else {
+        pod["spec"]["nodeSelector"] = spec["nodeSelector"].clone();
+        pod["spec"]["affinity"] = json!({"nodeAffinity": spec["affinity"]["nodeAffinity"]});
+    }
+    pod
 }
 
 fn collect(
@@ -163,7 +173,7 @@ fn collect(
                     break warn_of_skip(check.workload, text(&pod, "/status/message"));
                 }
                 CheckState::Unreported if started.elapsed() >= FIRST_STATUS_TIMEOUT => {
-                    break warn_of_skip(check.workload, "its node does not respond");
+                    break warn_of_skip(check.workload, "no node has started the check");
                 }
                 _ if Instant::now() >= deadline => {
                     return Err(ExitReason::Late
@@ -194,14 +204,33 @@ fn read_state(pod: &Value) -> CheckState<'_> {
 
 impl ImageReports {
     fn record(&mut self, check: &Check<'_>, image_id: &str, volumes: BTreeSet<String>) {
-        const IMAGE: &str = "/spec/containers/0/image";
         let service = check.workload.object.name();
         self.volumes.insert(service.to_owned(), volumes);
-        let current_id = text(container(check.current), "/imageID");
-        if text(check.current, IMAGE) == text(&check.pod, IMAGE) && current_id != image_id {
+        if let Some(run) = &check.run
+            && run.is_outdated_by(text(&check.pod, "/spec/containers/0/image"), image_id)
+            && self.outdated.insert(service.to_owned(), run.clone()).is_none()
+        {
             progress::note(format!("the image of {service} has changed"));
-            self.moved_tags.insert(service.to_owned(), format!("{current_id} {image_id}"));
         }
+    }
+
+    /// Returns a text for each workload with a moved tag, which differs from that of any earlier move.
+    pub(super) fn identify_moved_tags(&self) -> BTreeMap<String, String> {
+        self.outdated.iter().map(|(service, run)| (service.clone(), run.uid.clone())).collect()
+    }
+
+    /// Gives the ReplicaSet that a Deployment has just left the digest that it ran. A rollback to it would otherwise get
+    /// the new image too.
+    pub(super) fn pin_previous_image(
+        &self,
+        namespace: &Namespace<'_>,
+        service: &str,
+    ) -> anyhow::Result<()> {
+        let Some(Run { replica_set: Some(name), image_id, .. }) = self.outdated.get(service) else {
+            return Ok(());
+        };
+        let template = json!({"spec": {"containers": [{"name": service, "image": image_id}]}});
+        namespace.patch("ReplicaSet", name, &json!({"spec": {"template": template}}))
     }
 }
 

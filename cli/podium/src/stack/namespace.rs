@@ -141,11 +141,20 @@ impl Namespace<'_> {
 
     /// Removes an object from the stack, and leaves it in the namespace.
     pub(super) fn release(&self, object: &Value) -> anyhow::Result<()> {
-        let patch = json!({"metadata": {"labels": {names::STACK: null}}}).to_string();
-        let path = self.path(kind_of(object), name_of(object));
-        let response =
-            self.api.request("PATCH", &path, "application/merge-patch+json", patch.as_bytes())?;
-        api::text(&response).with_context(|| format!("cannot update {}", describe(object)))?;
+        let patch = json!({"metadata": {"labels": {names::STACK: null}}});
+        self.patch(kind_of(object), name_of(object), &patch)
+    }
+
+    /// Applies a strategic merge patch.
+    pub(super) fn patch(&self, kind: &str, name: &str, patch: &Value) -> anyhow::Result<()> {
+        let response = self.api.request(
+            "PATCH",
+            &self.path(kind, name),
+            "application/strategic-merge-patch+json",
+            patch.to_string().as_bytes(),
+        )?;
+        api::text(&response)
+            .with_context(|| format!("cannot update {}/{name}", kind.to_ascii_lowercase()))?;
         Ok(())
     }
 

@@ -8,13 +8,15 @@ use serde_json::{Value, json};
 
 use super::namespace::{
     CLAIM, CONTENTS, Namespace, WORKLOADS, annotation, belongs_to, collection_path, describe,
-    is_terminating, kind_of, label, name_of,
+    if_permitted, is_terminating, kind_of, label, name_of,
 };
+use super::obsolete::holds_node_port;
 use super::state::has_condition;
 use crate::cluster::objects::{list, text};
 use crate::connect::api;
 
 const JSON: &str = "application/json";
+const STORAGE_CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
 const DRY_RUN: &str = "?dryRun=All";
 /// `kubectl rollout restart` sets it. Removing it would restart the pods once more.
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
@@ -55,6 +57,8 @@ pub(super) struct Planner<'a> {
     pub(super) live: &'a [Value],
     /// The workloads that this deployment has applied already. One that has exited since then does not run again.
     pub(super) applied: &'a BTreeSet<String>,
+    /// The result of [`list_removed_services`].
+    pub(super) removed_services: Vec<Value>,
 }
 
 impl Planner<'_> {
@@ -71,6 +75,7 @@ impl Planner<'_> {
         let objects = objects
             .map(|object| self.plan_change(object, false))
             .collect::<anyhow::Result<Vec<_>>>()?;
+        let recreates_claim = self.warn_of_lost_claims(&objects);
         let mut workloads = Vec::new();
         for workload in &stack.workloads {
             let is_autoscaled = autoscalers.iter().any(|autoscaler| {
@@ -80,7 +85,8 @@ impl Planner<'_> {
                 .plan_change(workload.object.to_json(), is_autoscaled)
                 .with_context(|| workload.location.to_string())?;
             let is_applied = self.applied.contains(workload.object.name());
-            if must_restart(change.live.as_ref(), workload.must_complete) && !is_applied {
+            let stays_complete = workload.must_complete && !recreates_claim;
+            if must_restart(change.live.as_ref(), stays_complete) && !is_applied {
                 change.action = Action::Replace;
             }
             self.check_pod(&change).with_context(|| workload.location.to_string())?;
@@ -91,6 +97,47 @@ impl Planner<'_> {
         let obsolete = find_obsolete(self.live, &desired, self.namespace.name, inactive);
         let released = find_released(self.live, &stack.external_claims, self.namespace.name);
         Ok(Plan { objects, workloads, obsolete, released })
+    }
+
+    /// Returns whether a claim that a workload mounts has been deleted, and is created again. The tasks that prepared it
+    /// must then run again.
+    fn warn_of_lost_claims(&self, changes: &[Change]) -> bool {
+        let mounted = list_mounted_claims(self.live.iter());
+        let created = changes
+            .iter()
+            .filter(|change| change.action == Action::Create)
+            .map(|change| &change.desired);
+        let lost: Vec<&str> = created
+            .filter(|object| kind_of(object) == CLAIM)
+            .map(name_of)
+            .filter(|name| mounted.contains(name))
+            .collect();
+        if !lost.is_empty() {
+            super::project::warn(&format!(
+                "the volume {} was deleted, and starts anew; `podium trash list` shows whether its data is still there",
+                lost.join(", ")
+            ));
+        }
+        !lost.is_empty()
+    }
+
+    /// A claim of an unknown class would never be bound, and its service would stop for it.
+    fn check_storage_class(&self, claim: &Value) -> anyhow::Result<()> {
+        let class = text(claim, "/spec/storageClassName");
+        if class.is_empty() {
+            return Ok(());
+        }
+        let Some(classes) = if_permitted(self.namespace.api.items(STORAGE_CLASSES))? else {
+            return Ok(());
+        };
+        let names: Vec<&str> = classes.iter().map(name_of).collect();
+        ensure!(
+            names.contains(&class),
+            "{}: storage_class {class:?} does not exist; there are {}",
+            describe(claim),
+            names.join(", ")
+        );
+        Ok(())
     }
 
     fn plan_change(&self, desired: Value, is_autoscaled: bool) -> anyhow::Result<Change> {
@@ -114,6 +161,7 @@ impl Planner<'_> {
             };
         }
         if matches!(change.action, Action::Create | Action::Replace) {
+            self.check_storage_class(&change.desired)?;
             self.try_create(&change.desired)
                 .with_context(|| format!("the cluster rejects {name}"))?;
         }
@@ -123,6 +171,14 @@ impl Planner<'_> {
     fn try_create(&self, object: &Value) -> anyhow::Result<()> {
         let mut object = object.clone();
         object["metadata"]["namespace"] = json!(self.dry_run_namespace);
+        // The Service of a renamed service is deleted before its node ports are taken.
+        for port in
+            object.pointer_mut("/spec/ports").and_then(Value::as_array_mut).into_iter().flatten()
+        {
+            if self.removed_services.iter().any(|service| holds_node_port(service, port)) {
+                port["nodePort"] = Value::Null;
+            }
+        }
         let path =
             format!("{}{DRY_RUN}", collection_path(kind_of(&object), Some(self.dry_run_namespace)));
         let response =
@@ -168,6 +224,7 @@ impl Plan {
         let updates = self.objects.iter().filter(|change| change.action == Action::Update);
         let updated =
             updates.filter_map(|change| change.live.as_ref()).map(|live| (live, Action::Update));
+        // The obsolete Services of a service that stays are deleted before its update.
         let deleted = self.obsolete.iter().map(|live| (live, Action::Create));
         for (earlier, action) in updated.chain(deleted) {
             if kind_of(earlier) != "Service" || label(earlier, names::SERVICE) != service {
@@ -291,7 +348,9 @@ fn differs(before: &Value, after: &Value) -> bool {
         .any(|field| before.pointer(field) != after.pointer(field))
 }
 
-fn list_mounted_claims<'a>(workloads: impl Iterator<Item = &'a Value>) -> BTreeSet<&'a str> {
+pub(super) fn list_mounted_claims<'a>(
+    workloads: impl Iterator<Item = &'a Value>,
+) -> BTreeSet<&'a str> {
     let volumes = workloads.flat_map(|object| list(object, "/spec/template/spec/volumes"));
     volumes.map(|volume| text(volume, "/persistentVolumeClaim/claimName")).collect()
 }
@@ -301,6 +360,24 @@ fn find_released(live: &[Value], external: &BTreeSet<String>, stack: &str) -> Ve
     let own_claims =
         live.iter().filter(|object| kind_of(object) == CLAIM && belongs_to(object, stack));
     own_claims.filter(|claim| external.contains(name_of(claim))).cloned().collect()
+}
+
+/// Returns the stack's Services that the translation no longer has.
+pub(super) fn list_removed_services(
+    live: &[Value],
+    stack: &Stack,
+    name: &str,
+    inactive: &BTreeSet<String>,
+) -> Vec<Value> {
+    let desired: Vec<Value> = stack
+        .objects
+        .iter()
+        .filter(|object| object.kind() == "Service")
+        .map(podium_compose::Object::to_json)
+        .collect();
+    let mut removed = find_obsolete(live, &Vec::from_iter(&desired), name, inactive);
+    removed.retain(|object| kind_of(object) == "Service");
+    removed
 }
 
 fn find_obsolete(

@@ -5,11 +5,15 @@ use std::time::{Duration, Instant};
 
 use podium_client::exit::ExitReason;
 use podium_compose::{Workload, names};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::namespace::{Namespace, POLL_INTERVAL, WORKLOADS, annotation, kind_of, name_of};
+use super::images::ImageReports;
+use super::namespace::{
+    Namespace, POLL_INTERVAL, WORKLOADS, annotation, belongs_to, kind_of, name_of,
+};
 use super::plan::{Action, Change, Plan};
 use super::state::{Phase, ServiceState, container};
+use super::{obsolete, remove, runs};
 use crate::cluster::objects::text;
 use crate::connect::api;
 use crate::{output, progress};
@@ -20,6 +24,8 @@ const RESTARTS_MAX: u64 = 4;
 const BLOCKED_MAX: Duration = Duration::from_secs(45);
 /// Leaves time for the node to run a health check and to report its result.
 const UNHEALTHY_AFTER_MIN: Duration = Duration::from_secs(30);
+/// How long a pod may be unschedulable before the obsolete services are removed to make room.
+const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(20);
 const LOG_LINES: usize = 10;
 
 struct Service<'a> {
@@ -31,6 +37,7 @@ struct Service<'a> {
     /// The start of the time in which neither the phase nor the restart count has changed.
     steady_since: Instant,
     blocked_since: Option<Instant>,
+    unschedulable_since: Option<Instant>,
     /// When each run that has not passed its health check was first seen.
     starting_since: BTreeMap<String, Instant>,
     initial_restarts: Option<u64>,
@@ -54,73 +61,140 @@ pub(super) enum Outcome {
     },
 }
 
-/// With `is_detached`, returns as soon as every service has started a container.
-pub(super) fn run(
-    namespace: &Namespace<'_>,
-    workloads: &[Workload],
-    plan: &Plan,
-    deadline: Instant,
-    is_detached: bool,
-) -> anyhow::Result<Outcome> {
-    let mut services: Vec<Service<'_>> = workloads
-        .iter()
-        .zip(&plan.workloads)
-        .map(|(workload, change)| Service::new(workload, change))
-        .collect();
-    loop {
-        for index in 0..services.len() {
-            if !services[index].is_applied && find_unmet_dependency(&services, index).is_none() {
-                services[index].apply(namespace, deadline)?;
-            }
-        }
-        let (objects, pods) = match observe(namespace) {
-            Ok(observed) => observed,
-            // The rollout goes on while the cluster elects a leader.
-            Err(error)
-                if Instant::now() < deadline
-                    && matches!(
-                        ExitReason::of(&error),
-                        ExitReason::Unreachable | ExitReason::Trouble
-                    ) =>
-            {
-                std::thread::sleep(POLL_INTERVAL);
-                continue;
-            }
-            Err(error) => return Err(error),
-        };
-        for index in 0..services.len() {
-            if let Some(failure) = services[index].update(namespace, &objects, &pods) {
-                if services[index].is_rolled_back {
-                    plan.restore_services(namespace, services[index].name())?;
+pub(super) struct Rollout<'a> {
+    pub(super) namespace: &'a Namespace<'a>,
+    pub(super) plan: &'a Plan,
+    pub(super) images: &'a ImageReports,
+    pub(super) deadline: Instant,
+    /// The rollout is done as soon as every service has started a container.
+    pub(super) is_detached: bool,
+}
+
+impl Rollout<'_> {
+    /// `retained` has the obsolete objects that still exist. A workload among them is deleted once it is in the way.
+    pub(super) fn run(
+        &self,
+        workloads: &[Workload],
+        retained: &mut Vec<Value>,
+    ) -> anyhow::Result<Outcome> {
+        let Self { namespace, plan, deadline, is_detached, .. } = *self;
+        let mut services: Vec<Service<'_>> = workloads
+            .iter()
+            .zip(&plan.workloads)
+            .map(|(workload, change)| Service::new(workload, change))
+            .collect();
+        loop {
+            for index in 0..services.len() {
+                if !services[index].is_applied && find_unmet_dependency(&services, index).is_none()
+                {
+                    self.apply(&mut services[index], retained)?;
                 }
-                return Err(ExitReason::Trouble.because(explain(
+            }
+            if services.iter().any(Service::lacks_room) {
+                self.delete_workloads(retained, |_| true)?;
+            }
+            let (objects, pods) = match observe(namespace) {
+                Ok(observed) => observed,
+                // The rollout goes on while the cluster elects a leader.
+                Err(error)
+                    if Instant::now() < deadline
+                        && matches!(
+                            ExitReason::of(&error),
+                            ExitReason::Unreachable | ExitReason::Trouble
+                        ) =>
+                {
+                    std::thread::sleep(POLL_INTERVAL);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            for index in 0..services.len() {
+                if let Some(failure) = services[index].update(namespace, &objects, &pods) {
+                    if services[index].is_rolled_back {
+                        plan.restore_services(namespace, services[index].name())?;
+                    }
+                    return Err(ExitReason::Trouble.because(explain(
+                        namespace,
+                        &services,
+                        &services[index],
+                        failure,
+                        &pods,
+                    )));
+                }
+            }
+            record_job_images(namespace, &objects, &pods)?;
+            if let Some(outcome) = collect_needed_volumes(&services) {
+                return Ok(outcome);
+            }
+            let is_awaited = |service: &&Service<'_>| {
+                if is_detached { !service.has_started() } else { !service.is_done() }
+            };
+            let Some(slow) = services.iter().find(is_awaited) else { return Ok(Outcome::Done) };
+            if Instant::now() >= deadline {
+                return Err(ExitReason::Late.because(explain(
                     namespace,
                     &services,
-                    &services[index],
-                    failure,
+                    slow,
+                    "is not ready in time",
                     &pods,
                 )));
             }
+            progress::set_detail("stack", slow.name());
+            std::thread::sleep(POLL_INTERVAL);
         }
-        if let Some(outcome) = collect_needed_volumes(&services) {
-            return Ok(outcome);
-        }
-        let is_awaited = |service: &&Service<'_>| {
-            if is_detached { !service.has_started() } else { !service.is_done() }
-        };
-        let Some(slow) = services.iter().find(is_awaited) else { return Ok(Outcome::Done) };
-        if Instant::now() >= deadline {
-            return Err(ExitReason::Late.because(explain(
-                namespace,
-                &services,
-                slow,
-                "is not ready in time",
-                &pods,
-            )));
-        }
-        progress::set_detail("stack", slow.name());
-        std::thread::sleep(POLL_INTERVAL);
     }
+
+    fn apply(&self, service: &mut Service<'_>, retained: &mut Vec<Value>) -> anyhow::Result<()> {
+        let change = service.change;
+        if change.action != Action::Keep {
+            self.delete_workloads(retained, |workload| {
+                obsolete::blocks_workload(workload, &change.desired, service.workload.must_complete)
+            })?;
+        }
+        if change.action == Action::Replace {
+            self.namespace.delete(&Vec::from_iter(&change.live), self.deadline)?;
+        }
+        change.apply(self.namespace)?;
+        if change.action == Action::Update {
+            self.images.pin_previous_image(self.namespace, service.name())?;
+        }
+        super::deploy::report_change(change);
+        service.is_applied = true;
+        Ok(())
+    }
+
+    fn delete_workloads(
+        &self,
+        retained: &mut Vec<Value>,
+        is_chosen: impl Fn(&Value) -> bool,
+    ) -> anyhow::Result<()> {
+        let chosen: Vec<Value> = retained
+            .extract_if(.., |object| WORKLOADS.contains(&kind_of(object)) && is_chosen(object))
+            .collect();
+        remove::delete_in_order(self.namespace, &chosen, &[&WORKLOADS], self.deadline)
+    }
+}
+
+/// Annotates each Job with the image that its pod has got, so that a moved tag is noticed after the pod is gone.
+fn record_job_images(
+    namespace: &Namespace<'_>,
+    workloads: &[Value],
+    pods: &[Value],
+) -> anyhow::Result<()> {
+    for job in workloads
+        .iter()
+        .filter(|workload| kind_of(workload) == "Job" && belongs_to(workload, namespace.name))
+    {
+        let job_pods = ServiceState::new(job, pods).pods;
+        let image_id = job_pods.into_iter().map(runs::read_image_id).find(|id| !id.is_empty());
+        if let Some(image_id) = image_id
+            && annotation(job, runs::IMAGE_ID).is_empty()
+        {
+            let patch = json!({"metadata": {"annotations": {runs::IMAGE_ID: image_id}}});
+            namespace.patch("Job", name_of(job), &patch)?;
+        }
+    }
+    Ok(())
 }
 
 fn collect_needed_volumes(services: &[Service<'_>]) -> Option<Outcome> {
@@ -160,6 +234,7 @@ impl<'a> Service<'a> {
             phase: None,
             steady_since: Instant::now(),
             blocked_since: None,
+            unschedulable_since: None,
             starting_since: BTreeMap::new(),
             initial_restarts: None,
             restarts: 0,
@@ -174,14 +249,9 @@ impl<'a> Service<'a> {
         self.workload.object.name()
     }
 
-    fn apply(&mut self, namespace: &Namespace<'_>, deadline: Instant) -> anyhow::Result<()> {
-        if self.change.action == Action::Replace {
-            namespace.delete(&Vec::from_iter(&self.change.live), deadline)?;
-        }
-        self.change.apply(namespace)?;
-        super::deploy::report_change(self.change);
-        self.is_applied = true;
-        Ok(())
+    /// Whether the scheduler finds no node for a pod, which the removal of other services may change.
+    fn lacks_room(&self) -> bool {
+        self.unschedulable_since.is_some_and(|since| since.elapsed() >= UNSCHEDULABLE_MAX)
     }
 
     fn has_started(&self) -> bool {
@@ -247,6 +317,8 @@ impl<'a> Service<'a> {
         self.restarts = state.restarts();
         self.blocked_since =
             state.is_blocked().then(|| self.blocked_since.unwrap_or_else(Instant::now));
+        self.unschedulable_since =
+            state.is_unschedulable().then(|| self.unschedulable_since.unwrap_or_else(Instant::now));
         self.record_starting_runs(&state);
         let new_restarts =
             self.restarts.saturating_sub(*self.initial_restarts.get_or_insert(self.restarts));

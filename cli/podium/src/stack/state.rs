@@ -129,6 +129,11 @@ impl<'a> ServiceState<'a> {
             .find_map(|pod| Mismatch::parse(text(container(pod), "/state/waiting/message")))
     }
 
+    pub(super) fn is_unschedulable(&self) -> bool {
+        let mut conditions = self.pods.iter().flat_map(|pod| list(pod, "/status/conditions"));
+        conditions.any(|condition| condition["reason"] == "Unschedulable")
+    }
+
     /// Whether the service makes no progress by itself.
     pub(super) fn is_blocked(&self) -> bool {
         let has_no_machine = kind_of(self.workload) == "DaemonSet"

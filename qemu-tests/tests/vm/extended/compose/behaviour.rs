@@ -22,7 +22,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ("team member deploys", team_member_deploys),
     ("team member takes no further port", team_member_takes_no_further_port),
     ("image's VOLUME keeps its data", images_volume_keeps_its_data),
-    ("moved tag is deployed once", moved_tag_is_deployed_once),
+    ("moved tag reaches every pod and rolls back", moved_tag_reaches_every_pod_and_rolls_back),
+    (
+        "renamed service serves until its successor runs",
+        renamed_service_serves_until_its_successor_runs,
+    ),
 ];
 
 fn names_resolve_and_networks_isolate(rig: &mut Rig) -> anyhow::Result<()> {
@@ -228,30 +232,88 @@ volumes: {log: }";
     project.kubectl(rig, "delete pvc log").map(drop)
 }
 
-fn moved_tag_is_deployed_once(rig: &mut Rig) -> anyhow::Result<()> {
-    const IMAGE: &str = "localhost/shop:latest";
-    let compose = format!("services: {{app: {{image: {IMAGE}, init: true}}}}");
+const MOVING_IMAGE: &str = "localhost/shop:latest";
+
+/// Builds the project's context with this version, and loads it as [`MOVING_IMAGE`].
+fn move_tag(rig: &mut Rig, project: &Project, version: &str) -> anyhow::Result<()> {
+    project.write("app/srv/version", version)?;
+    let archive = project.path(&format!("{version}.tar")).display().to_string();
+    let mut buildah = Command::new("buildah");
+    buildah.args(["build", "--tag", &format!("oci-archive:{archive}")]).arg(project.path("app"));
+    buildah.env("CONTAINERS_STORAGE_CONF", project.path("storage.conf"));
+    debian::run(buildah)?;
+    rig.podium(&["image", "load", &archive, "--as", MOVING_IMAGE]).map(drop)
+}
+
+fn moved_tag_reaches_every_pod_and_rolls_back(rig: &mut Rig) -> anyhow::Result<()> {
+    let compose = format!(
+        "
+services:
+  migrate: {{image: {MOVING_IMAGE}, command: [sh, -c, 'cat /srv/version >/data/schema'], volumes: ['data:/data']}}
+  app:
+    image: {MOVING_IMAGE}
+    init: true
+    command: [sh, -c, 'grep -v broken /srv/version && sleep 3600']
+    volumes: ['data:/data:ro']
+    depends_on: {{migrate: {{condition: service_completed_successfully}}}}
+    deploy: {{replicas: 2, update_config: {{failure_action: rollback}}}}
+volumes: {{data: }}"
+    );
     let project = Project::new(rig, "moved")?;
     write_context(rig, &project)?;
-    for version in ["1", "2"] {
-        project.write("app/srv/version", version)?;
-        let archive = project.path(&format!("{version}.tar")).display().to_string();
-        let mut buildah = Command::new("buildah");
-        buildah
-            .args(["build", "--tag", &format!("oci-archive:{archive}")])
-            .arg(project.path("app"));
-        buildah.env("CONTAINERS_STORAGE_CONF", project.path("storage.conf"));
-        debian::run(buildah)?;
-        rig.podium(&["image", "load", &archive, "--as", IMAGE])?;
-        project.deploy(&compose)?;
-        project.expect(rig, "app", "cat /srv/version", version)?;
-        ensure!(
-            !project.deploy(&compose)?.contains("updated"),
-            "an unchanged image restarts the service"
-        );
+    move_tag(rig, &project, "1")?;
+    project.deploy(&compose)?;
+    move_tag(rig, &project, "2")?;
+    // As after a drain, the migration's pod is gone and one replica has the new image.
+    project.kubectl(rig, "delete pods -l podium.dev/stack-service=migrate")?;
+    let replica = project.kubectl(rig, "get pods -o jsonpath={.items[0].metadata.name}")?;
+    project.kubectl(rig, &format!("delete pod {replica}"))?;
+    project.kubectl(rig, "rollout status deployment/app")?;
+    expect_text(&project.deploy(&compose)?, "the image of app has changed")?;
+    project.expect(rig, "app", "cat /srv/version /data/schema", "22")?;
+    ensure!(
+        !project.deploy(&compose)?.contains("updated"),
+        "an unchanged image restarts the service"
+    );
+    move_tag(rig, &project, "broken")?;
+    // The second attempt starts from the digest that the rollback has pinned.
+    for _ in 0..2 {
+        refused(project.deploy(&compose), "service app failed, and was rolled back")?;
+        project.kubectl(rig, "rollout status deployment/app")?;
+        project.expect(rig, "app", "cat /srv/version", "2")?;
     }
-    project.run("rm", &[])?;
-    rig.podium(&["image", "unload", IMAGE]).map(drop)
+    project.run("rm", &["--volumes", "--yes"])?;
+    rig.podium(&["image", "unload", MOVING_IMAGE]).map(drop)
+}
+
+fn renamed_service_serves_until_its_successor_runs(rig: &mut Rig) -> anyhow::Result<()> {
+    let compose = "services:\n  old: {<<: *idle, command: httpd -f -p 81 -h /etc, ports: ['8086:81', '30086:81']}";
+    let project = Project::new(rig, "renamed")?;
+    project.deploy(compose)?;
+    let address = rig.forward_port(1, 8086)?;
+    let expect_server = |rig: &mut Rig, name: &str| {
+        rig.until(name, |_| Ok(http_get(address, "/hostname")?.contains(name).then_some(())))
+    };
+    let renamed = compose.replace("old:", "new:");
+    let without_image =
+        renamed.replace("ports:", "image: localhost/missing, pull_policy: never, ports:");
+    refused(project.deploy(&without_image), "the stack was not changed")?;
+    let after_task = renamed.replace(
+        "ports:",
+        "depends_on: {task: {condition: service_completed_successfully}}, ports:",
+    );
+    refused(
+        project.deploy(&format!("{after_task}\n  task: {{<<: *idle, command: 'false'}}")),
+        "service task",
+    )?;
+    expect_server(rig, "old-")?;
+    project.deploy(&renamed)?;
+    expect_server(rig, "new-")?;
+    ensure!(
+        project.kubectl(rig, "get deployments -o name")?.trim() == "deployment.apps/new",
+        "the old service stays"
+    );
+    project.run("rm", &[]).map(drop)
 }
 
 fn deploy_places_limits_and_rolls_back(rig: &mut Rig) -> anyhow::Result<()> {
