@@ -148,39 +148,43 @@ impl ActiveConfig {
         self.active.is_none() && self.status.problems.is_empty()
     }
 
-    /// Called once STATE is mounted. Either persists the external config or replaces it with the stored one. `member`
-    /// is the machine's name, once it is in a cluster.
-    pub(crate) fn reconcile_with_stored(&mut self, encrypted: bool, member: Option<&str>) {
+    /// Chooses between the external config and the one on STATE, once STATE is mounted. The external config is saved if
+    /// none is stored, or if it has changed and may replace the stored one. Otherwise the stored config becomes active.
+    /// `member_name` is the machine's name, once it is in a cluster.
+    pub(crate) fn reconcile_with_stored(&mut self, encrypted: bool, member_name: Option<&str>) {
         use ConfigSource::{Esp, FwCfg, NoCloud};
         let mut may_replace =
             !encrypted && matches!(self.status.source, Some(FwCfg | Esp | NoCloud));
         let stored = self.stored.config();
         let rejected = self.rejected.take();
-        let was_accepted_earlier = rejected
-            .is_some_and(|rejected| stored.is_some() && self.stored.was_offered(&rejected.text));
+        let was_accepted_earlier = rejected.is_some_and(|rejected| {
+            stored.is_some() && self.stored.is_last_external(&rejected.text)
+        });
         if was_accepted_earlier {
             self.status.problems.clear();
         }
-        if let (Some(offered), Some(stored), Some(name)) = (&self.active, &stored, member)
+        // A cluster member rejects a new external config that changes an immutable field.
+        if let (Some(external), Some(stored), Some(name)) = (&self.active, &stored, member_name)
             && may_replace
-            && !self.stored.was_offered(&offered.text)
+            && !self.stored.is_last_external(&external.text)
             && let Ok((old, _)) = config::decode_stored(stored)
-            && let Err(problems) = config::diff::check_boot_config(&old, &offered.config, name)
+            && let Err(problems) = config::diff::check_boot_config(&old, &external.config, name)
         {
             self.status.problems = problems;
             may_replace = false;
         }
-        if let Some(offered) = &self.active
-            && (stored.is_none() || (may_replace && !self.stored.was_offered(&offered.text)))
+        if let Some(external) = &self.active
+            && (stored.is_none() || (may_replace && !self.stored.is_last_external(&external.text)))
         {
-            if let Err(error) = self.stored.save_external(&offered.text) {
+            if let Err(error) = self.stored.save_external(&external.text) {
                 warn(&format!("cannot save the machine config on STATE: {error}"));
             }
         } else if let Some(stored) = stored.filter(|stored| self.text() != Some(stored)) {
             self.restore(stored, may_replace);
         }
-        if let Some(digest) =
-            self.stored.take_attempt().filter(|digest| *digest != self.status.digest)
+        // A config that was in try mode during the previous boot was never confirmed.
+        if let Some(digest) = self.stored.take_attempt()
+            && digest != self.status.digest
         {
             self.record_rollback(&digest, "the machine has rebooted before it was confirmed");
         }

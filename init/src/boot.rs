@@ -125,7 +125,8 @@ impl Boot {
         Self { phases, delegated_at: None }
     }
 
-    /// Runs phases in order until one is delegated. Call again when the delegated work has finished.
+    /// Runs boot phases in order until one delegates its work to a child process. Call again when that work has
+    /// finished, to complete the phase and continue.
     pub(crate) fn advance(&mut self, init: &mut Init) {
         while let Some((phase, rest)) = self.phases.split_first() {
             let began = match self.delegated_at.take() {

@@ -20,7 +20,7 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// Health report timeout. The node reports every ten seconds and is considered hung after three missed reports.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-const ENDED: &str = "the node has ended";
+const NODE_EXITED_REASON: &str = "the node has ended";
 
 /// Input to the boot assessment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +67,7 @@ pub(crate) struct BootAssessment {
     leaderless: bool,
     /// Time of the last step, and the part of [`LIMIT`] used by then.
     last_step: Duration,
-    spent: Duration,
+    time_counted: Duration,
     last_report: Duration,
 }
 
@@ -81,15 +81,17 @@ impl BootAssessment {
             serving_since: Duration::ZERO,
             leaderless: false,
             last_step: Duration::ZERO,
-            spent: Duration::ZERO,
+            time_counted: Duration::ZERO,
             last_report: Duration::ZERO,
         }
     }
 
-    /// Handles one event. `now` is the uptime.
+    /// Handles one event, and returns a verdict once the node has been healthy long enough or has used up its time.
+    /// Time without a cluster leader does not count against the limit. `now` is the uptime.
     pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Verdict> {
         if !self.leaderless {
-            self.spent = self.spent.saturating_add(now.saturating_sub(self.last_step));
+            self.time_counted =
+                self.time_counted.saturating_add(now.saturating_sub(self.last_step));
         }
         self.last_step = now;
         match event {
@@ -97,9 +99,9 @@ impl BootAssessment {
                 self.last_report = now;
                 self.record_health(now, health);
             }
-            Event::NodeExited => self.mark_unhealthy(ENDED),
+            Event::NodeExited => self.mark_unhealthy(NODE_EXITED_REASON),
             // The node's exit is a more useful reason than the missed reports that follow it.
-            Event::Tick if self.unhealthy_reason.as_deref() == Some(ENDED) => {}
+            Event::Tick if self.unhealthy_reason.as_deref() == Some(NODE_EXITED_REASON) => {}
             Event::Tick if now >= self.report_deadline() => {
                 self.mark_unhealthy("the node is silent");
             }
@@ -107,7 +109,7 @@ impl BootAssessment {
         }
         match &self.unhealthy_reason {
             None if now >= self.serving_since.saturating_add(STEADY) => Some(Verdict::Bless),
-            Some(why) if self.has_fallback && self.spent >= self.limit() => {
+            Some(why) if self.has_fallback && self.time_counted >= self.limit() => {
                 Some(Verdict::GiveUp { why: why.clone() })
             }
             None | Some(_) => None,
@@ -139,7 +141,7 @@ impl BootAssessment {
         let bless_at = is_serving.then_some(self.serving_since.saturating_add(STEADY));
         let is_limit_running = self.has_fallback && !is_serving && !self.leaderless;
         let give_up_at = is_limit_running
-            .then(|| self.last_step.saturating_add(self.limit().saturating_sub(self.spent)));
+            .then(|| self.last_step.saturating_add(self.limit().saturating_sub(self.time_counted)));
         let silent_at = Some(self.report_deadline()).filter(|deadline| *deadline > self.last_step);
         [bless_at, give_up_at, silent_at].into_iter().flatten().min()
     }

@@ -102,19 +102,19 @@ impl BootSlots {
         Err(error)
     }
 
-    /// Updates the boot counters and starts the assessment. A failed write is returned only after the status is
-    /// complete.
+    /// Updates the boot counters, starts the boot assessment, and returns a summary. A failed write is returned only
+    /// after the status is complete. `timeout_factor` is the multiplier for slow machines.
     fn settle_partition(
         &mut self,
         slot: RunningSlot,
-        factor: u32,
+        timeout_factor: u32,
     ) -> Result<String, BootSlotsError> {
         let RunningSlot { device, mut partition, image } = slot;
         self.running = image;
         // Also with UEFI: the disk may have been moved since GRUB tried an image.
-        let counted = partition.count_grub_attempts();
+        let count_result = partition.count_grub_attempts();
         let plan = slots::plan_post_boot(partition.slots(), self.running);
-        let renamed = partition.rename(&plan.renames);
+        let rename_result = partition.rename(&plan.renames);
         self.status.partition = Some(device);
         self.status.other = describe_other_slot(partition.slots(), self.running, plan.failed);
         if let Some(OtherSlot { failed: Some(failed), .. }) = &mut self.status.other
@@ -123,12 +123,12 @@ impl BootSlots {
         {
             failed.push_str(&format!("; {cause}"));
         }
-        self.start_assessment(partition.slots(), factor);
+        self.start_assessment(partition.slots(), timeout_factor);
         if firmware::is_grub() && !partition.has_grub_environment() {
             self.status.trouble = Some(NO_GRUB_ENVIRONMENT.to_owned());
         }
-        counted?;
-        renamed?;
+        count_result?;
+        rename_result?;
         Ok(self.summary())
     }
 
@@ -147,6 +147,7 @@ impl BootSlots {
         }
     }
 
+    /// Describes the running version's boot assessment and the other slot, for the boot log.
     fn summary(&self) -> String {
         let SlotsStatus { trouble, blessed, other, .. } = &self.status;
         let state = match (blessed, trouble) {
@@ -284,7 +285,8 @@ fn explain_missing_slot(
     }
 }
 
-/// Returns the newest slot other than the running one.
+/// Returns the status of the newest slot other than the running one. `failed` is the image that failed to boot, if any,
+/// with its number of attempts.
 fn describe_other_slot(
     slots: &[Slot],
     running: OsImageId,

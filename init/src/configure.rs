@@ -58,11 +58,13 @@ pub(crate) enum ConfigureError {
     AlreadyTrying,
 }
 
-/// See [`podium_init::protocol::Request::Configure`].
+/// Validates a new config and returns the changes that it causes. Unless `dry_run` is set, an unconfigured machine
+/// adopts it, and a configured one tries it and rolls back if it is not confirmed within `try_timeout`. Implements
+/// [`podium_init::protocol::Request::Configure`].
 pub(crate) fn apply(
     init: &mut Init,
     text: String,
-    limit: Duration,
+    try_timeout: Duration,
     dry_run: bool,
 ) -> Result<ConfigPlan, ConfigureError> {
     let new = ParsedConfig::read(text)?;
@@ -73,7 +75,7 @@ pub(crate) fn apply(
     let digest = new.digest();
     let changes = match init.config.get() {
         None => vec![plan_initial_config(init, &new.config.machine)?],
-        Some(old) => plan_change(init, old, &new.config, limit)?,
+        Some(old) => plan_change(init, old, &new.config, try_timeout)?,
     };
     if !dry_run && changes.is_empty() {
         // Reapplying the active config acknowledges any earlier rollback.
@@ -86,10 +88,10 @@ pub(crate) fn apply(
     if init.config.get().is_some() {
         info(&format!(
             "config {digest} is tried for {} s: {}",
-            limit.as_secs(),
+            try_timeout.as_secs(),
             changes.join(", ")
         ));
-        init.config.schedule_try(uptime(), new, limit);
+        init.config.schedule_try(uptime(), new, try_timeout);
     } else {
         init.config.take(new, ConfigSource::Maintenance);
         Boot::new(LATE_PHASES).advance(init);
@@ -135,7 +137,10 @@ fn plan_initial_config(init: &mut Init, machine: &Machine) -> Result<String, Con
         let drive = install::plan(machine, &mut init.modules.loader)?.drive;
         return Ok(format!("installs itself to {drive}, and reboots"));
     }
-    match decide(&disks, DiskPreference { named: machine.state_disk.as_deref(), late: false }) {
+    match decide(
+        &disks,
+        DiskPreference { named: machine.state_disk.as_deref(), has_late_disk: false },
+    ) {
         Decision::Refuse { reason } => Err(ConfigureError::NoStateDisk { reason }),
         Decision::Use { disk, .. } | Decision::Make { disk } => {
             Ok(format!("starts, with STATE on {disk}"))
@@ -148,10 +153,10 @@ fn plan_change(
     init: &Init,
     old: &MachineConfig,
     new: &MachineConfig,
-    limit: Duration,
+    try_timeout: Duration,
 ) -> Result<Vec<String>, ConfigureError> {
     let [min, max] = TRY_TIMEOUT_RANGE;
-    if limit < min || limit > max {
+    if try_timeout < min || try_timeout > max {
         return Err(ConfigureError::Timeout { min, max });
     }
     if !init.state.is_mounted() {
@@ -194,13 +199,14 @@ pub(crate) fn tick(init: &mut Init) {
             init.installer = install::Installer::Idle;
         }
     }
-    if !init.config.tick(now) || init.shutdown.is_some() {
+    let has_config_changed = init.config.tick(now);
+    if !has_config_changed || init.shutdown.is_some() {
         return;
     }
-    let failed = init.tune();
-    if !failed.is_empty() && init.config.roll_back(&failed.join("; ")) {
-        // The network and the node never saw the failed config, so only tuning needs reverting.
-        init.tune();
+    let errors = init.apply_host_settings();
+    if !errors.is_empty() && init.config.roll_back(&errors.join("; ")) {
+        // The network and the node never saw the failed config, so only the host settings need reverting.
+        init.apply_host_settings();
         init.broadcast(&Event::Config(init.config.status().clone()));
         return;
     }
@@ -211,7 +217,7 @@ pub(crate) fn tick(init: &mut Init) {
 
 /// Handles the installer's exit. On success, creates STATE on the new disk, stores the config there and reboots from
 /// it.
-pub(crate) fn installed(init: &mut Init, succeeded: bool) {
+pub(crate) fn handle_installer_exit(init: &mut Init, succeeded: bool) {
     let Some(path) = init.installer.exited(succeeded) else { return };
     Boot::new(INSTALLED_PHASES).advance(init);
     if !init.state.is_mounted() {

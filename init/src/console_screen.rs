@@ -66,7 +66,8 @@ impl ConsoleScreen {
     }
 }
 
-/// Redraws the status screen if it has changed.
+/// Redraws the status screen if it has changed. Also prints it to the console log on request, and when the node becomes
+/// ready or enters maintenance with a role other than the one last printed.
 pub(crate) fn show(init: &mut Init) {
     let status = init.status();
     let cluster = init.config.get().map(|config| config.cluster.name.as_str());
@@ -75,7 +76,8 @@ pub(crate) fn show(init: &mut Init) {
     let is_settled = |report: &&NodeReport| report.ready || report.role == "maintenance";
     let role = status.node.report.as_ref().filter(is_settled).map(|report| report.role.clone());
     let printed_role = console.printed.as_ref().map(|(_, role)| role.clone());
-    if std::mem::take(&mut console.reprint_requested) || (role.is_some() && role != printed_role) {
+    let has_new_role = role.is_some() && role != printed_role;
+    if std::mem::take(&mut console.reprint_requested) || has_new_role {
         podium_init::stderr::write(format!("\r\n{}\r\n\r\n", lines.join("\r\n")).as_bytes());
         console.printed = Some((uptime(), role.or(printed_role).unwrap_or_default()));
     }
@@ -88,6 +90,7 @@ pub(crate) fn show(init: &mut Init) {
     }
 }
 
+/// Returns the lines of the status screen: a heading, then labelled rows. `warning` is the last one logged.
 fn draw(
     status: &Status,
     cluster: Option<&str>,
@@ -124,8 +127,10 @@ fn draw(
         ("cluster", config.unwrap_or_else(|| "none".to_owned())),
         ("role", role),
     ];
-    let missing = report.map(|report| report.missing.join(", ")).filter(|names| !names.is_empty());
-    rows.extend(missing.map(|missing| ("missing", missing)));
+    let missing = report.map(|report| report.missing.join(", ")).unwrap_or_default();
+    if !missing.is_empty() {
+        rows.push(("missing", missing));
+    }
     for link in &status.network.links {
         let addresses: Vec<String> = link.addresses.iter().map(ToString::to_string).collect();
         let state = match (link.carrier, addresses.is_empty()) {

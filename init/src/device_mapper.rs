@@ -185,6 +185,7 @@ impl DeviceMapper {
         }
     }
 
+    /// Runs a device-mapper ioctl on the device `name`, and returns the request as the kernel has filled it in.
     fn execute(&self, command: Command, name: &str, data: &[u8]) -> nix::Result<Request> {
         let suspension = if matches!(command, Command::Suspend) { SUSPENDED } else { 0 };
         let mut request = Request {

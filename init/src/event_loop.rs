@@ -108,11 +108,11 @@ fn wait(init: &Init, signals: Option<&SignalFd>) -> Vec<EventSource> {
     let mut fds: Vec<PollFd<'_>> = descriptors
         .iter()
         .map(|(source, fd)| {
-            let write = matches!(
+            let wants_write = matches!(
                 source,
                 EventSource::Control(Descriptor::Connection { has_pending_output: true, .. })
             );
-            let flags = if write { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
+            let flags = if wants_write { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
             PollFd::from_borrowed_fd(*fd, flags)
         })
         .collect();
@@ -124,7 +124,7 @@ fn wait(init: &Init, signals: Option<&SignalFd>) -> Vec<EventSource> {
         return Vec::new();
     }
     let ready = descriptors.iter().zip(&fds).filter(|(_, fd)| !fd.revents().is_empty());
-    ready.map(|((ready, _), _)| *ready).collect()
+    ready.map(|((source, _), _)| *source).collect()
 }
 
 /// Returns the descriptors to poll.

@@ -85,21 +85,24 @@ pub fn make_in_zeroes(template: &Path, file: &fs::File, from: u64) -> Result<(),
     write(template, file, from, |_, _| Ok(()))
 }
 
+/// Writes a template's blocks into `file` at the byte `offset`. Block 0 is written last, after a sync, so that an
+/// interrupted write leaves no recognizable file system. `on_journal_superblock` is called with that block's offset.
 fn write(
     template: &Path,
     file: &fs::File,
     offset: u64,
-    at_journal: fn(&fs::File, u64) -> io::Result<()>,
+    on_journal_superblock: fn(&fs::File, u64) -> io::Result<()>,
 ) -> Result<(), TemplateError> {
     let template = fs::read(template).map_err(TemplateError::Read)?;
     let (_, blocks) = unpack(&template).ok_or(TemplateError::Damaged)?;
-    let (first, rest): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(number, _)| *number == 0);
-    for part in [rest, first] {
-        for (number, block) in part {
+    let (block_zero, other_blocks): (Vec<_>, Vec<_>) =
+        blocks.into_iter().partition(|(number, _)| *number == 0);
+    for batch in [other_blocks, block_zero] {
+        for (number, block) in batch {
             let at = offset.saturating_add(u64::from(number).saturating_mul(BLOCK_BYTES));
             file.write_all_at(block, at).map_err(TemplateError::Write)?;
             if block.starts_with(&JOURNAL) {
-                at_journal(file, at).map_err(TemplateError::Write)?;
+                on_journal_superblock(file, at).map_err(TemplateError::Write)?;
             }
         }
         file.sync_all().map_err(TemplateError::Write)?;

@@ -116,19 +116,20 @@ impl ShutdownEvidence {
 /// itself.
 pub fn cause(evidence: &ShutdownEvidence) -> String {
     // The kernel prints the exit status in `wait` format.
-    let hung = format!("Attempted to kill init! exitcode={:#010x}", u32::from(HUNG) << 8);
-    let reset = match (&evidence.panic, evidence.watchdog) {
-        (Some(panic), _) if *panic == hung => {
+    let hung_init_panic =
+        format!("Attempted to kill init! exitcode={:#010x}", u32::from(HUNG) << 8);
+    let crash = match (&evidence.panic, evidence.watchdog) {
+        (Some(panic), _) if *panic == hung_init_panic => {
             Some("init hung before it had armed the watchdog".to_owned())
         }
         (Some(panic), _) => Some(format!("panic: {panic}")),
         (None, true) => Some("the watchdog reset it".to_owned()),
         (None, false) => None,
     };
-    match (&evidence.end, reset) {
-        (Some(end), Some(reset)) => format!("{end}; then {reset}"),
-        (Some(end), None) => end.clone(),
-        (None, Some(reset)) => reset,
+    match (&evidence.end, crash) {
+        (Some(shutdown_reason), Some(crash)) => format!("{shutdown_reason}; then {crash}"),
+        (Some(shutdown_reason), None) => shutdown_reason.clone(),
+        (None, Some(crash)) => crash,
         (None, None) => "power loss, or a reset from outside".to_owned(),
     }
 }
@@ -181,17 +182,21 @@ pub fn failure(root: &Path, image: OsImageId) -> Option<String> {
     let upgrade_reason = Some(format!("upgrade to {version}"));
     boots(root).into_iter().find_map(|boot| {
         let evidence = boot.evidence();
+        // A boot that recorded no build ID matches any build of its version.
         if boot.about.version == version
             && [build.as_str(), ""].contains(&boot.text("build").as_str())
         {
             return Some(cause(&evidence));
         }
-        let was_upgrade = evidence.end == upgrade_reason;
+        if evidence.end != upgrade_reason {
+            return None;
+        }
+        // This boot ended in the upgrade, so a panic or watchdog reset recorded with it belongs to the new version.
         let crash = ShutdownEvidence { end: None, ..evidence };
-        was_upgrade.then(|| match crash == ShutdownEvidence::default() {
-            true => "it never reached STATE".to_owned(),
-            false => cause(&crash),
-        })
+        if crash == ShutdownEvidence::default() {
+            return Some("it never reached STATE".to_owned());
+        }
+        Some(cause(&crash))
     })
 }
 

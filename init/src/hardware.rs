@@ -163,6 +163,7 @@ fn is_remote(folder: &Path) -> bool {
     below.chain([device]).any(|directory| text(&directory.join("transport")) == "tcp")
 }
 
+/// Reads a drive from its directory in `/sys/block`. Returns `None` for empty, virtual, hidden and remote devices.
 fn drive(folder: &Path) -> Option<Drive> {
     let name = file_name(folder);
     let read = |file: &str| text(&folder.join(file));
@@ -209,29 +210,32 @@ pub fn summary() -> String {
 pub fn labels() -> BTreeSet<String> {
     let device = |folder: &PathBuf| ["class", "vendor"].map(|file| text(&folder.join(file)));
     let devices: Vec<_> = entries("/sys/bus/pci/devices").iter().map(device).collect();
-    labels_of(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default(), &drives(), &devices)
+    derive_labels(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default(), &drives(), &devices)
 }
 
-fn labels_of(cpuinfo: &str, drives: &[Drive], devices: &[[String; 2]]) -> BTreeSet<String> {
-    let has = |key: &str, flag: &str| {
+/// Returns the Node labels for the CPU's features, the kinds of fixed drives, and the PCI devices. Each of
+/// `pci_devices` is a class and a vendor as sysfs prints them, such as `0x020000` and `0x8086`.
+fn derive_labels(cpuinfo: &str, drives: &[Drive], pci_devices: &[[String; 2]]) -> BTreeSet<String> {
+    let has_cpu_flag = |key: &str, flag: &str| {
         let line = cpuinfo.lines().find(|line| line.starts_with(key));
         line.is_some_and(|line| line.split(' ').any(|word| word == flag))
     };
-    let x86 = FEATURES.iter().filter(|(flag, _)| has("flags", flag)).map(|(_, name)| *name);
-    let arm = ARM_FEATURES.into_iter().filter(|flag| has("Features", flag));
+    let x86 =
+        FEATURES.iter().filter(|(flag, _)| has_cpu_flag("flags", flag)).map(|(_, name)| *name);
+    let arm = ARM_FEATURES.into_iter().filter(|flag| has_cpu_flag("Features", flag));
     let features = x86.chain(arm).map(|name| format!("cpu-cpuid.{}", name.to_uppercase()));
     let kinds = drives.iter().filter(|drive| drive.is_fixed).flat_map(|drive| match drive.kind {
         DriveKind::Hdd => ["rotationaldisk"].as_slice(),
         DriveKind::Ssd => &["nonrotationaldisk"],
         DriveKind::Nvme => &["nonrotationaldisk", "nvme"],
     });
-    let devices = devices.iter().filter_map(|[class, vendor]| {
+    let pci_labels = pci_devices.iter().filter_map(|[class, vendor]| {
         let class = class.get(2..6)?;
         let vendor = vendor.get(2..)?;
         let is_relevant = CLASSES.iter().any(|prefix| class.starts_with(prefix));
         is_relevant.then(|| format!("pci-{class}_{vendor}.present"))
     });
-    let names = features.chain(kinds.map(|kind| format!("storage-{kind}"))).chain(devices);
+    let names = features.chain(kinds.map(|kind| format!("storage-{kind}"))).chain(pci_labels);
     names.map(|name| format!("{LABELS}/{name}")).collect()
 }
 
@@ -282,11 +286,17 @@ pub fn matches(pattern: &str, text: &str) -> bool {
             last_star = Some((rest, text));
         }
         let [byte, later @ ..] = text else { return pattern.is_empty() };
-        (pattern, text) = match (step(pattern, *byte), last_star) {
-            (Some(rest), _) => (rest, later),
-            (None, Some((rest, [_, later @ ..]))) => *last_star.insert((rest, later)),
-            (None, _) => return false,
-        };
+        if let Some(rest) = step(pattern, *byte) {
+            pattern = rest;
+            text = later;
+        } else if let Some((after_star, [_, unmatched @ ..])) = last_star {
+            // Let the last `*` match one more byte, and retry from there.
+            pattern = after_star;
+            text = unmatched;
+            last_star = Some((pattern, text));
+        } else {
+            return false;
+        }
     }
 }
 
@@ -306,7 +316,7 @@ mod tests {
         let drive = |kind, is_fixed| Drive { kind, is_fixed, ..Drive::default() };
         let drives = [drive(DriveKind::Nvme, true), drive(DriveKind::Hdd, false)];
         let devices = [["0x030200", "0x10de"], ["0x060100", "0x8086"]].map(|it| it.map(From::from));
-        let labels = labels_of("model\t: 1\nflags\t\t: fpu avx2 avx512fp\n", &drives, &devices);
+        let labels = derive_labels("model\t: 1\nflags\t\t: fpu avx2 avx512fp\n", &drives, &devices);
         let names: Vec<_> = labels.iter().filter_map(|it| it.strip_prefix(LABELS)).collect();
         let expected = [
             "/cpu-cpuid.AVX2",
@@ -315,7 +325,7 @@ mod tests {
             "/storage-nvme",
         ];
         assert_eq!(names, expected);
-        let arm = labels_of("Features\t: fp aes sve2\n", &[], &[]);
+        let arm = derive_labels("Features\t: fp aes sve2\n", &[], &[]);
         assert_eq!(arm, ["AES", "SVE2"].map(|name| format!("{LABELS}/cpu-cpuid.{name}")).into());
     }
 }

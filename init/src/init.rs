@@ -53,7 +53,7 @@ pub(crate) struct Init {
     pub(crate) installer: Installer,
     pub(crate) boot_slots: BootSlots,
     /// Description of how the previous boot ended.
-    pub(crate) ended: Option<String>,
+    pub(crate) previous_boot_end: Option<String>,
     pub(crate) settings: Settings,
     pub(crate) network: NetworkSupervisor,
     pub(crate) node: NodeSupervisor,
@@ -79,7 +79,7 @@ impl Init {
             state: StatePartition::default(),
             installer: Installer::default(),
             boot_slots: BootSlots::default(),
-            ended: None,
+            previous_boot_end: None,
             settings: Settings::new(),
             network: NetworkSupervisor::new(),
             node: NodeSupervisor::new(),
@@ -107,7 +107,7 @@ impl Init {
             node: self.node.status(),
             shutdown: self.shutdown.as_ref().map(|shutdown| shutdown.kind),
             slots: self.boot_slots.status().clone(),
-            ended: self.ended.clone(),
+            ended: self.previous_boot_end.clone(),
         }
     }
 
@@ -117,7 +117,7 @@ impl Init {
     }
 
     /// Applies the config's kernel modules, sysctls and data disks. Returns the errors.
-    pub(crate) fn tune(&mut self) -> Vec<String> {
+    pub(crate) fn apply_host_settings(&mut self) -> Vec<String> {
         let Some(machine) = self.config.get().map(|config| &config.machine) else {
             return Vec::new();
         };

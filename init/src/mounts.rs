@@ -99,7 +99,7 @@ pub(crate) fn pivotable_root() -> Result<(), MountError> {
     rustix::process::chdir("/").map_err(at("entering the root"))
 }
 
-/// Tries to mount every kernel file system and returns the first error, if any.
+/// Tries to mount every kernel file system. Returns their number, or the first error.
 pub(crate) fn kernel_file_systems() -> Result<usize, MountError> {
     let mut first_error = None;
     let mut mounted = 0_usize;

@@ -120,7 +120,7 @@ pub(crate) struct NetworkSupervisor {
     /// The desired configuration, or `None` before the first start.
     desired: Option<NetworkConfig>,
     /// See [`NetworkConfig::is_another`].
-    is_another: bool,
+    has_stale_links: bool,
 }
 
 impl NetworkSupervisor {
@@ -131,7 +131,7 @@ impl NetworkSupervisor {
             supervisor: Supervisor::new(),
             child: None,
             desired: None,
-            is_another: false,
+            has_stale_links: false,
         }
     }
 
@@ -142,8 +142,8 @@ impl NetworkSupervisor {
         modules: &mut ModuleLoader,
     ) {
         let desired = NetworkConfig::from_machine_config(config);
-        for failed in modules_for(&desired.network).filter_map(|name| modules.load(name).err()) {
-            warn(&format_chain(&failed));
+        for error in modules_for(&desired.network).filter_map(|name| modules.load(name).err()) {
+            warn(&format_chain(&error));
         }
         match self.desired.replace(desired.clone()) {
             None => {
@@ -151,14 +151,15 @@ impl NetworkSupervisor {
                 let _ = modules.load("ptp_kvm");
                 self.step(Event::Start);
             }
-            Some(before) if before == desired => {}
-            Some(before) => {
-                if !desired.has_same_links(&before) {
+            Some(previous) if previous == desired => {}
+            Some(previous) => {
+                if !desired.has_same_links(&previous) {
                     self.status = NetworkStatus::default();
-                    self.is_another = true;
+                    self.has_stale_links = true;
                 }
                 // This exit is intentional, so skip the restart backoff.
                 self.step(Event::Serving);
+                // Closing its standard input makes the process exit.
                 self.child = None;
             }
         }
@@ -228,11 +229,11 @@ impl NetworkSupervisor {
             let _ = rustix::rand::getrandom(&mut seed, rustix::rand::GetRandomFlags::NONBLOCK);
             let (child, pid) = NetworkChild::spawn(&NetworkConfig {
                 seed: u64::from_le_bytes(seed),
-                is_another: self.is_another,
+                is_another: self.has_stale_links,
                 ..self.desired.clone().unwrap_or_default()
             })?;
             self.child = Some(child);
-            self.is_another = false;
+            self.has_stale_links = false;
             Ok(pid)
         });
     }

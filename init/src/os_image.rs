@@ -182,6 +182,7 @@ impl Manifest {
         Self::parse(std::str::from_utf8(text).map_err(|_| NotAnImage::Foreign)?)
     }
 
+    /// Parses a manifest's `key=value` lines. A key that starts with a dot is a PE section, with its digest.
     fn parse(text: &str) -> Result<Self, NotAnImage> {
         let lines: BTreeMap<&str, &str> =
             text.lines().filter_map(|line| line.split_once('=')).collect();
@@ -238,24 +239,25 @@ pub fn sections(head: &[u8]) -> Result<Vec<Section>, NotAnImage> {
     if !head.starts_with(b"MZ") {
         return Err(NotAnImage::Pe);
     }
-    let number = |at: usize| u32_at(head, at).ok_or(NotAnImage::Truncated);
-    let pe = number(0x3c)?;
-    let count = u16_at(head, pe.saturating_add(6)).ok_or(NotAnImage::Truncated)?;
-    let optional_bytes = u16_at(head, pe.saturating_add(20)).ok_or(NotAnImage::Truncated)?;
-    if slice(head, pe, 4) != Some(b"PE\0\0") {
+    let read_u32 = |at: usize| u32_at(head, at).ok_or(NotAnImage::Truncated);
+    let pe_offset = read_u32(0x3c)?;
+    let count = u16_at(head, pe_offset.saturating_add(6)).ok_or(NotAnImage::Truncated)?;
+    let optional_header_bytes =
+        u16_at(head, pe_offset.saturating_add(20)).ok_or(NotAnImage::Truncated)?;
+    if slice(head, pe_offset, 4) != Some(b"PE\0\0") {
         return Err(NotAnImage::Pe);
     }
-    let table = pe.saturating_add(24).saturating_add(optional_bytes);
+    let table_offset = pe_offset.saturating_add(24).saturating_add(optional_header_bytes);
     let mut sections = Vec::new();
     for index in 0..count {
-        let at = table.saturating_add(index.saturating_mul(SECTION_HEADER_BYTES));
+        let at = table_offset.saturating_add(index.saturating_mul(SECTION_HEADER_BYTES));
         let name = slice(head, at, 8).ok_or(NotAnImage::Truncated)?;
         sections.push(Section {
             name: String::from_utf8_lossy(name).trim_end_matches('\0').to_owned(),
-            address: number(at.saturating_add(12))?,
-            offset: number(at.saturating_add(20))?,
+            address: read_u32(at.saturating_add(12))?,
+            offset: read_u32(at.saturating_add(20))?,
             // The virtual size may exceed the data, and the raw size includes padding.
-            length: number(at.saturating_add(8))?.min(number(at.saturating_add(16))?),
+            length: read_u32(at.saturating_add(8))?.min(read_u32(at.saturating_add(16))?),
         });
     }
     Ok(sections)

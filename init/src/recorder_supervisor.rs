@@ -95,7 +95,7 @@ pub(crate) fn start(init: &mut Init) -> Result<String, RecorderError> {
     let was_reset = init.devices.watchdog.as_ref().is_some_and(|watchdog| watchdog.has_reset);
     let panic_saved =
         drain_pstore(|panic_log| flight_recorder::record_crash(root, panic_log, was_reset));
-    init.ended = flight_recorder::boots(root).first().map(RecordedBoot::cause);
+    init.previous_boot_end = flight_recorder::boots(root).first().map(RecordedBoot::cause);
     // Create the boot's directory here, so that a shutdown reason can be stored even if the child never runs.
     Writer::begin(root, &about(&init.release), BOOTS).map_err(RecorderError::Begin)?;
     init.recorder.step(Event::Start);
@@ -103,7 +103,7 @@ pub(crate) fn start(init: &mut Init) -> Result<String, RecorderError> {
         flight_recorder::record_build(root, build).map_err(RecorderError::BuildId)?;
     }
     panic_saved.map_err(RecorderError::PanicLog)?;
-    Ok(match &init.ended {
+    Ok(match &init.previous_boot_end {
         Some(ended) => format!("the boot before: {ended}"),
         None => "the first boot".to_owned(),
     })

@@ -55,7 +55,16 @@ impl QuorumReport {
 
     /// Returns the reason this machine must not continue without the unreachable voters, or `None` if it may.
     pub fn obstacle(&self) -> Option<String> {
-        let Self { node, leader, since, here, missing, ahead, damaged, .. } = self;
+        let Self {
+            node,
+            leader,
+            since: leaderless_since,
+            here: reachable,
+            missing,
+            ahead,
+            damaged,
+            ..
+        } = self;
         if self.diverged {
             return Some(format!(
                 "the history of {node} has diverged from that of the other voters: choose one with `podium cluster recover --keep NAME`"
@@ -64,15 +73,17 @@ impl QuorumReport {
         if let Some(leader) = leader {
             return Some(format!("{leader} leads the cluster: there is nothing to recover"));
         }
-        if since.is_none() {
+        if leaderless_since.is_none() {
             return Some(format!(
                 "{node} has not yet determined whether any voter leads the cluster; try again"
             ));
         }
-        if here.len().saturating_sub(damaged.len()) > missing.len() + damaged.len() {
-            let here = here.join(", ");
+        // A voter with a damaged store is reachable but cannot vote.
+        let able_to_vote = reachable.len().saturating_sub(damaged.len());
+        if able_to_vote > missing.len() + damaged.len() {
+            let names = reachable.join(", ");
             return Some(format!(
-                "{here} are reachable and can elect a leader; check their consoles to see what they are waiting for"
+                "{names} are reachable and can elect a leader; check their consoles to see what they are waiting for"
             ));
         }
         ahead.as_ref().map(|ahead| {

@@ -98,7 +98,8 @@ impl Shutdown {
         }
     }
 
-    /// Handles one event.
+    /// Advances the shutdown through draining, SIGTERM and SIGKILL. Returns the action that starts the next stage, if
+    /// the event ends the current one.
     pub(crate) fn step(&mut self, now: Duration, event: Event) -> Option<Action> {
         match (self.stage, event) {
             (Stage::Draining { until }, Event::Tick) if now < until => None,

@@ -187,7 +187,8 @@ fn is_inactive(slot: &Slot) -> bool {
     slot.tries.is_some_and(|tries| tries.left == 0)
 }
 
-/// Plans the cleanup after a boot: deactivates every other slot that has attempts left.
+/// Plans the cleanup after a boot: deactivates every other slot that has boot attempts left, and identifies the newest
+/// image that failed to boot.
 pub fn plan_post_boot(slots: &[Slot], running: OsImageId) -> PostBootPlan {
     let mut plan = PostBootPlan::default();
     let was_blessed = slots.iter().any(|slot| slot.image == running && slot.tries.is_none());
@@ -198,6 +199,7 @@ pub fn plan_post_boot(slots: &[Slot], running: OsImageId) -> PostBootPlan {
             None if was_blessed && is_newer(slot, slots, running) => BootCounter::NEW,
             None => continue,
         };
+        // A slot that was due to boot but has no recorded attempt was skipped by the boot manager.
         let done = if left > 0 && done == 0 { SKIPPED } else { done };
         if left > 0 {
             let tries = Some(BootCounter { left: 0, done });

@@ -126,7 +126,7 @@ impl Supervisor {
         self.step(uptime(), outcome);
     }
 
-    /// Handles one event.
+    /// Advances the process's state machine by one event. Returns [`Action::Spawn`] when the process must be started.
     fn step(&mut self, now: Duration, event: Event) -> Option<Action> {
         match (self.state, event) {
             (State::Stopped, Event::Start) => self.spawn(now),

@@ -32,7 +32,7 @@ impl PersistedConfig {
         self.write(CONFIG, text)
     }
 
-    pub(super) fn was_offered(&self, text: &str) -> bool {
+    pub(super) fn is_last_external(&self, text: &str) -> bool {
         self.read(OFFERED).is_some_and(|offered| offered == text)
     }
 

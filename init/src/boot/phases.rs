@@ -96,6 +96,7 @@ pub(super) fn set_clock(init: &mut Init) -> Outcome {
     })
 }
 
+/// Boot phase: loads the hardware watchdog drivers, or the software watchdog if there is no device, and arms it.
 pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
     let modules = &mut init.modules.loader;
     let mut failed = modules.load_list(ModuleList::Guard);
@@ -105,7 +106,7 @@ pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
     }
     init.devices.watchdog = Watchdog::open(uptime());
     boot_timeout::cancel();
-    let armed = match &init.devices.watchdog {
+    let summary = match &init.devices.watchdog {
         Some(Watchdog { has_reset: true, .. }) => "armed; it has reset the machine",
         Some(_) if has_hardware_watchdog => "armed",
         Some(_) => "armed: the kernel's, the machine has none",
@@ -113,9 +114,9 @@ pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
     };
     let failed: Vec<String> = failed.iter().map(|error| format_chain(error)).collect();
     if failed.is_empty() && init.devices.watchdog.is_some() {
-        return Ok(armed.to_owned());
+        return Ok(summary.to_owned());
     }
-    Err(PhaseError::Steps([vec![armed.to_owned()], failed].concat()))
+    Err(PhaseError::Steps([vec![summary.to_owned()], failed].concat()))
 }
 
 /// Starts the module loader process. If that fails, PID 1 loads the modules itself.
@@ -124,6 +125,7 @@ pub(super) fn start_module_child(init: &mut Init) -> Outcome {
     Ok("loading what pods need".to_owned())
 }
 
+/// Boot phase: subscribes to uevents, loads the drivers, and opens the power buttons, the screen and the guest agent.
 pub(super) fn find_devices(init: &mut Init) -> Outcome {
     // Subscribe before scanning, so that a device added in between is seen twice rather than missed.
     match Uevents::open() {
@@ -172,6 +174,7 @@ pub(super) fn start_network(init: &mut Init) -> Outcome {
     Ok(if has_static_addresses { "fixed addresses" } else { "asking for an address" }.to_owned())
 }
 
+/// Boot phase: mounts the STATE partition, and reconciles the active config with the one stored there.
 pub(super) fn mount_state(init: &mut Init) -> Outcome {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let machine = init.config.get().map(|config| &config.machine);
@@ -245,6 +248,7 @@ pub(super) fn finish_data_modules(init: &mut Init) -> Outcome {
     if failed.is_empty() { Ok(format!("{loaded} loaded")) } else { Err(PhaseError::Steps(failed)) }
 }
 
+/// Boot phase: creates the host files that add-ons expect, and enables loading modules on demand.
 pub(super) fn prepare_host(init: &mut Init) -> Outcome {
     if !init.state.is_mounted() {
         return Ok("waits for STATE".to_owned());
@@ -274,7 +278,7 @@ pub(super) fn tune(init: &mut Init) -> Outcome {
     if !init.state.is_mounted() {
         return Ok("waits for STATE".to_owned());
     }
-    let failed = init.tune();
+    let failed = init.apply_host_settings();
     if failed.is_empty() {
         Ok("applied from the machine config".to_owned())
     } else {

@@ -48,7 +48,8 @@ impl DeviceSelector {
         selection
     }
 
-    /// Returns the key under which the node is selected.
+    /// Returns `None` if this selector does not match the device node. Otherwise returns the key that groups matching
+    /// nodes into one allocatable device: a bus address, the node's path, or its directory.
     fn find_key<'a>(&'a self, device: &'a Device, node: &'a Node) -> Option<&'a str> {
         match self {
             Self::Usb { id, serial } => {

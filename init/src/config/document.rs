@@ -233,8 +233,8 @@ impl Document {
     }
 }
 
-/// Derives the config of a network-booted machine from that of its boot server at `peer`. The machine joins as a worker. Returns `None` if
-/// the config does not enable network boot.
+/// Derives the config of a network-booted machine from that of its boot server at `peer`. The machine joins as a
+/// worker. Returns `None` if the config does not enable network boot.
 pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Document> {
     let server = Document::from_yaml(yaml).ok()?;
     let machine = Machine { hostname: Some(name.to_owned()), ..server.netboot?.machine };

@@ -112,6 +112,7 @@ impl ObjectHeader {
             .find_map(|(number, item)| Some(format!("item {number} {}", item.object_problem()?)))
     }
 
+    /// Returns why this header does not identify a single Kubernetes object, if it does not.
     fn object_problem(&self) -> Option<&'static str> {
         let name = self.metadata.as_ref().and_then(|metadata| metadata.name.as_deref());
         let is_missing = |text: Option<&str>| text.is_none_or(str::is_empty);

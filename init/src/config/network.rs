@@ -99,6 +99,7 @@ impl Network {
         let mut free: Vec<&NetworkPort> = ports.iter().collect();
         let mut assigned = vec![Vec::new(); self.links.len()];
         let is_unique = |mac: &&String| ports.iter().filter(|port| port.mac == **mac).count() == 1;
+        // First, links keep their pinned NICs.
         for ((link, link_ports), macs) in self.links.iter().zip(&mut assigned).zip(pins) {
             let LinkKind::Port(selector) = &link.kind else { continue };
             let find_free = |mac: &String| {
@@ -108,9 +109,11 @@ impl Network {
                 link_ports.push(free.remove(position));
             }
         }
-        for (link, link_ports) in
-            self.links.iter().zip(&mut assigned).filter(|(_, link_ports)| link_ports.is_empty())
-        {
+        // Then the remaining links select among the free NICs.
+        for (link, link_ports) in self.links.iter().zip(&mut assigned) {
+            if !link_ports.is_empty() {
+                continue;
+            }
             let (selectors, count_max) = match &link.kind {
                 LinkKind::Port(selector) => (std::slice::from_ref(selector), 1),
                 LinkKind::Bond { ports, .. } => (ports.as_slice(), usize::MAX),

@@ -22,9 +22,12 @@ pub(super) fn size_bytes(text: &str) -> Option<u64> {
     let power =
         ["", "k", "m", "g", "t", "p"].iter().position(|known_prefix| *known_prefix == prefix)?;
     let (whole, fraction) = number.trim().split_once('.').unwrap_or((number.trim(), ""));
-    let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
-    let scaled = digits.checked_mul(base.checked_pow(power.try_into().ok()?)?)?;
-    scaled.checked_div(10_u128.checked_pow(fraction.len().try_into().ok()?)?)?.try_into().ok()
+    let unit_bytes = base.checked_pow(power.try_into().ok()?)?;
+    // Integer arithmetic is exact: 1.5 is 15 / 10.
+    let numerator: u128 = format!("{whole}{fraction}").parse().ok()?;
+    let denominator = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+    let bytes = numerator.checked_mul(unit_bytes)?.checked_div(denominator)?;
+    bytes.try_into().ok()
 }
 
 /// Converts a MAC address, or a glob for one, to the kernel's notation: lower case, with colons.
@@ -32,11 +35,11 @@ pub(super) fn mac(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
     if text.contains(WILDCARDS) {
         // Between brackets, a dash denotes a range.
-        let colons = |part: &str| match part.ends_with(']') {
+        let dashes_to_colons = |part: &str| match part.ends_with(']') {
             true => part.to_owned(),
             false => part.replace('-', ":"),
         };
-        let glob: String = text.split_inclusive(['[', ']']).map(colons).collect();
+        let glob: String = text.split_inclusive(['[', ']']).map(dashes_to_colons).collect();
         let is_valid = glob.chars().all(|c| c.is_ascii_hexdigit() || ":*?[]-".contains(c));
         let has_octets =
             glob.split(|c: char| !c.is_ascii_hexdigit()).all(|digits| digits.len() <= 2);

@@ -76,7 +76,8 @@ impl Patch {
         }
     }
 
-    /// Checks the names and types of the fields, which needs no machine's config.
+    /// Checks the names and types of the patch's fields, by merging it into a placeholder config that has every
+    /// required field and parsing the result.
     pub fn check(&self) -> Result<(), Problem> {
         let mut fields = serde_json::json!({
             "apiVersion": super::API_VERSION, "kind": "MachineConfig",
@@ -285,6 +286,8 @@ pub fn derive(from: &str, to: &str) -> Result<String, Problem> {
     Ok(format!("{:#}", derive_fields(&parse_config(from)?, &parse_config(to)?, "")))
 }
 
+/// Returns the merge patch that turns `from` into `to`. A list with a merge key is replaced by deleting each old item
+/// and adding each new one. `path` is the values' field path in the config.
 fn derive_fields(from: &Value, to: &Value, path: &str) -> Value {
     match (from, to, find_merge_key(path)) {
         (Value::Object(old), Value::Object(new), _) => {
@@ -310,6 +313,8 @@ fn find_merge_key(path: &str) -> Option<&'static str> {
     MERGE_KEYS.iter().find(|(list, _)| *list == path).map(|(_, key)| *key)
 }
 
+/// Applies `patch` to `target`, whose field path is `path`. Mappings merge by field, lists with a merge key merge by
+/// item, and anything else is replaced. `null` removes a field, and `$ifPresent` replaces only fields that are set.
 fn merge(target: &mut Value, patch: &Value, path: &str) -> Result<(), Problem> {
     *target = match (target.take(), patch, find_merge_key(path)) {
         (old, Value::Object(changes), _) => {
@@ -344,6 +349,8 @@ fn merge(target: &mut Value, patch: &Value, path: &str) -> Result<(), Problem> {
     Ok(())
 }
 
+/// Merges `change` into the item that has the same value in the field `key`, or appends it. `$patch: delete` removes
+/// the item instead.
 fn merge_item(
     items: &mut Vec<Value>,
     change: &Value,

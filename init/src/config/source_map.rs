@@ -46,30 +46,31 @@ enum ExpectedToken {
 }
 
 impl SourceMap {
-    /// Reads the keys and values of `yaml`.
+    /// Records the position and field path of each key and value in `yaml`, up to the first syntax error or the size
+    /// limits.
     pub(super) fn parse(yaml: &str) -> Self {
         let mut entries = Vec::new();
         // The path and state of each collection that has begun and not ended.
-        let mut open = Vec::new();
+        let mut open_collections = Vec::new();
         let parser = Parser::new_from_str(yaml.trim_start_matches('\u{feff}'));
         for (event, span) in parser.map_while(Result::ok) {
-            let (text, kind, opens) = match &event {
+            let (text, kind, first_token) = match &event {
                 Event::Scalar(text, style, ..) => (&**text, scalar_kind(text, *style), None),
                 Event::Alias(..) => ("", Kind::Value, None),
                 Event::MappingStart(..) => ("", Kind::Value, Some(ExpectedToken::Key)),
                 Event::SequenceStart(..) => ("", Kind::Value, Some(ExpectedToken::Item(0))),
                 Event::MappingEnd | Event::SequenceEnd => {
-                    open.pop();
+                    open_collections.pop();
                     continue;
                 }
                 _ => continue,
             };
-            let (path, kind) = advance(open.last_mut(), text, kind);
+            let (path, kind) = advance(open_collections.last_mut(), text, kind);
             if path.len() > PATH_BYTES_MAX || entries.len() == ENTRIES_MAX {
                 break;
             }
-            if let Some(expected) = opens {
-                open.push((path.clone(), expected));
+            if let Some(first_token) = first_token {
+                open_collections.push((path.clone(), first_token));
             }
             let position = [span.start.line(), span.start.col().saturating_add(1)];
             let position = position.map(|number| u32::try_from(number).unwrap_or(u32::MAX)).into();

@@ -95,7 +95,7 @@ struct Validator<'a> {
     has_level_6_notation: bool,
 }
 
-/// Returns the config and its warnings.
+/// Validates a parsed document. Returns the config and its warnings, or all problems found.
 pub(super) fn check(
     document: Document,
     source_map: &SourceMap,
@@ -285,6 +285,7 @@ impl Validator<'_> {
         provider.is_some()
     }
 
+    /// Validates the `cluster` section and fills in its defaults. Problems are recorded in `self`.
     fn cluster(&mut self, cluster: document::Cluster) -> Cluster {
         self.label("cluster.name", &cluster.name);
         let (token, voter_token, join_token) = self.tokens(&cluster);
@@ -292,10 +293,15 @@ impl Validator<'_> {
         let expect = cluster.expect.unwrap_or(1);
         self.within("cluster.expect", expect, 0, EXPECT_MAX);
         let pods = Cidr::v4(Ipv4Addr::new(10, 244, 0, 0), 16);
-        let pod_cidr = self.range("cluster.podCIDR", cluster.pod_cidr, pods, POD_PREFIXES);
+        let pod_cidr =
+            self.check_ipv4_cidr("cluster.podCIDR", cluster.pod_cidr, pods, POD_PREFIXES);
         let services = Cidr::v4(Ipv4Addr::new(10, 96, 0, 0), 16);
-        let service_cidr =
-            self.range("cluster.serviceCIDR", cluster.service_cidr, services, SERVICE_PREFIXES);
+        let service_cidr = self.check_ipv4_cidr(
+            "cluster.serviceCIDR",
+            cluster.service_cidr,
+            services,
+            SERVICE_PREFIXES,
+        );
         if pod_cidr.overlaps(service_cidr) {
             self.problem(
                 "cluster.serviceCIDR",
@@ -376,6 +382,7 @@ impl Validator<'_> {
         Overlay::default()
     }
 
+    /// Parses `cluster.peers`, adding the default port where it is missing. Reports and omits invalid addresses.
     fn peers(&mut self, peers: &[String]) -> Vec<SocketAddr> {
         if peers.len() > PEERS_MAX {
             let reason = format!("must be at most {PEERS_MAX} addresses, found {}", peers.len());
@@ -424,11 +431,11 @@ impl Validator<'_> {
         (token, voter_token, join_token)
     }
 
-    /// Validates a token. Errors never include it, because they are printed on the console.
+    /// Decodes a token. An invalid one is reported and yields an empty placeholder. Problems never include the token,
+    /// because they are printed on the console.
     fn token(&mut self, field: &str, text: &str) -> Token {
-        let bytes = URL_SAFE_NO_PAD
-            .decode(self.normalized(text, text.trim().to_owned()).trim_end_matches('='));
-        match bytes {
+        let trimmed = self.normalized(text, text.trim().to_owned());
+        match URL_SAFE_NO_PAD.decode(trimmed.trim_end_matches('=')) {
             Err(_) => {
                 self.problem(field, "is not base64url (letters, digits, '-' and '_')");
             }
@@ -471,7 +478,9 @@ impl Validator<'_> {
         decoded
     }
 
-    fn range(
+    /// Parses an IPv4 network whose prefix length is within `prefixes`. Returns `default` if the field is unset, or
+    /// after reporting that it is invalid.
+    fn check_ipv4_cidr(
         &mut self,
         field: &str,
         text: Option<String>,
@@ -505,6 +514,7 @@ impl Validator<'_> {
         }
     }
 
+    /// Reports a problem unless `pem` has at least one certificate and all of them are well-formed PEM.
     fn certificates(&mut self, field: &str, pem: &str) {
         if !pem.contains("-----BEGIN CERTIFICATE-") {
             return self.problem(field, "holds no PEM certificate");

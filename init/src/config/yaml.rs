@@ -96,41 +96,51 @@ pub(super) fn problem(error: &Error, source_map: &SourceMap) -> Problem {
     let position: (u32, u32) =
         position.map(|number| u32::try_from(number).unwrap_or(u32::MAX)).into();
     let line = Some(position.0).filter(|line| *line > 0);
-    let value = source_map.value_at(position);
-    let mapping = source_map.mapping_at(position);
-    let nearest = source_map.field_at(position).to_owned();
+    let value_path = source_map.value_at(position);
+    let mapping_path = source_map.mapping_at(position);
+    let nearest_path = source_map.field_at(position).to_owned();
     let (field, reason) = match error {
         Error::AliasError { error, .. } => return problem(error, source_map),
         Error::SerdeMissingField { field, .. } => {
-            let line = source_map.line_of(mapping).or(line);
-            return Problem { field: child(mapping, field), line, reason: "is missing".into() };
+            let line = source_map.line_of(mapping_path).or(line);
+            return Problem {
+                field: child(mapping_path, field),
+                line,
+                reason: "is missing".into(),
+            };
         }
-        Error::SerdeUnknownField { field, expected, .. } => {
-            (child(mapping, field), format!("unknown key; known here: {}", expected.join(", ")))
-        }
-        Error::DuplicateMappingKey { .. } => (nearest, "is set twice; remove one".into()),
-        Error::NullIntoString { .. } => (value.into(), "has no value".into()),
+        Error::SerdeUnknownField { field, expected, .. } => (
+            child(mapping_path, field),
+            format!("unknown key; known here: {}", expected.join(", ")),
+        ),
+        Error::DuplicateMappingKey { .. } => (nearest_path, "is set twice; remove one".into()),
+        Error::NullIntoString { .. } => (value_path.into(), "has no value".into()),
         Error::Unexpected { expected, .. } => {
             // An unindented list has the position of its first item.
-            let is_mapping =
+            let expects_mapping =
                 |field: &&str| example(field).is_some_and(|example| !example.starts_with('-'));
-            let value = value.strip_suffix("[0]").filter(is_mapping).unwrap_or(value);
-            (value.into(), expected_shape(expected, value))
+            let value_path =
+                value_path.strip_suffix("[0]").filter(expects_mapping).unwrap_or(value_path);
+            (value_path.into(), expected_shape(expected, value_path))
         }
-        Error::InvalidScalar { ty, .. } => (value.into(), expected_shape(ty, value)),
-        Error::UnknownAnchor { .. } => {
-            (nearest, "refers to an undefined YAML anchor; quote a value that starts with *".into())
-        }
+        Error::InvalidScalar { ty, .. } => (value_path.into(), expected_shape(ty, value_path)),
+        Error::UnknownAnchor { .. } => (
+            nearest_path,
+            "refers to an undefined YAML anchor; quote a value that starts with *".into(),
+        ),
         Error::Budget { .. }
         | Error::AliasReplayLimitExceeded { .. }
         | Error::AliasExpansionLimitExceeded { .. } => {
-            (nearest, "has too many values, aliases or levels of nesting".into())
+            (nearest_path, "has too many values, aliases or levels of nesting".into())
         }
         Error::ExternalMessage { .. } | Error::Eof { .. } => {
-            (nearest, format!("invalid YAML: {}", UserMessageFormatter.format_message(error)))
+            (nearest_path, format!("invalid YAML: {}", UserMessageFormatter.format_message(error)))
         }
         // The library's other messages are written for programmers.
-        _ => (nearest, "has an unsupported YAML tag or type; quote the value if it is text".into()),
+        _ => (
+            nearest_path,
+            "has an unsupported YAML tag or type; quote the value if it is text".into(),
+        ),
     };
     Problem { field, line, reason }
 }

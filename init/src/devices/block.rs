@@ -26,7 +26,7 @@ const EBS_TIMEOUT_MILLISECONDS: &str = "2000000000";
 /// The targets of links, by path.
 type Links = BTreeMap<PathBuf, PathBuf>;
 
-/// Brings the links and timeouts up to date with the machine's disks.
+/// Asks two background threads to update the `/dev/disk/by-*` symlinks and the disks' I/O timeouts.
 pub(crate) fn refresh() {
     static THREADS: LazyLock<[SyncSender<()>; 2]> = LazyLock::new(|| {
         [
@@ -76,6 +76,8 @@ fn update_uuids(root: &Path, created: &mut Links) -> io::Result<()> {
     replace_links(root, &[UUID_DIRECTORY], created, links)
 }
 
+/// Sets the I/O timeout of each block device in `sysfs`, and updates the symlinks to them below `root`. `created` holds
+/// the symlinks of the previous call.
 fn update(sysfs: &Path, root: &Path, created: &mut Links) -> io::Result<()> {
     let mut links = Links::new();
     for entry in fs::read_dir(sysfs)? {
@@ -133,13 +135,14 @@ fn set_timeout(device: &Path) {
 
 /// Returns the directory and name of each link to a disk or partition.
 fn list_names(device: &Path) -> Vec<(&'static str, String)> {
-    let number = read(device, "partition");
-    if !number.is_empty()
+    // The attribute is absent, and so empty, for a whole disk.
+    let partition_number = read(device, "partition");
+    if !partition_number.is_empty()
         && let Some(disk) = device.parent()
     {
         let mut names: Vec<_> = list_names(disk)
             .into_iter()
-            .map(|(directory, name)| (directory, format!("{name}-part{number}")))
+            .map(|(directory, name)| (directory, format!("{name}-part{partition_number}")))
             .collect();
         let variables = fs::read_to_string(device.join("uevent")).unwrap_or_default();
         let label = variables.lines().find_map(|line| line.strip_prefix("PARTNAME="));
@@ -157,6 +160,8 @@ fn list_names(device: &Path) -> Vec<(&'static str, String)> {
     ids.chain(find_path(device).map(|path| ("by-path", path))).collect()
 }
 
+/// Returns a disk's names in `/dev/disk/by-id` that derive from its NVMe, virtio or SCSI identifiers, as udev forms
+/// them.
 fn list_ids(disk: &Path) -> Vec<String> {
     let [vendor, model, serial, namespace, wwid, virtio_serial] =
         ["device/vendor", "device/model", "device/serial", "nsid", "wwid", "serial"]
@@ -185,6 +190,7 @@ fn list_ids(disk: &Path) -> Vec<String> {
     while let [_, kind, _, length, tail @ ..] = rest
         && let Some((id, tail)) = tail.split_at_checked(usize::from(*length))
     {
+        // Designator types of the logical unit: 0 is vendor specific, 1 a T10 vendor ID, 2 EUI-64 and 3 NAA.
         match kind & 0x3f {
             0 => ids.push(format!("scsi-0{vendor}_{model}_{}", escape(id))),
             1 => ids.push(format!("scsi-1{}", escape(id))),
@@ -222,7 +228,7 @@ fn find_usb_id(disk: &Path) -> Option<String> {
         .rev()
         .filter_map(|part| part.to_str())
         .find(|part| part.matches(':').count() == 3)?;
-    let unit = scsi_address.splitn(3, ':').last()?;
+    let target_and_lun = scsi_address.splitn(3, ':').last()?;
     let read_first = |scsi_attribute, usb_attributes: [&str; 2]| {
         let fallbacks = usb_attributes.into_iter().map(|attribute| read(usb, attribute));
         let mut values = std::iter::once(read(disk, scsi_attribute)).chain(fallbacks);
@@ -230,7 +236,7 @@ fn find_usb_id(disk: &Path) -> Option<String> {
     };
     let vendor = read_first("device/vendor", ["manufacturer", "idVendor"]);
     let model = read_first("device/model", ["product", "idProduct"]);
-    Some(format!("usb-{vendor}_{}-{unit}", append_serial(model, &read(usb, "serial"))))
+    Some(format!("usb-{vendor}_{}-{target_and_lun}", append_serial(model, &read(usb, "serial"))))
 }
 
 /// The boot areas of an eMMC, such as `mmcblk0boot0`, have no link.
@@ -246,6 +252,7 @@ fn append_serial(model: String, serial: &str) -> String {
 
 /// Names a disk by its PCI address, and its address on that controller.
 fn find_path(disk: &Path) -> Option<String> {
+    // In the sysfs path, a SCSI address is `host:channel:target:lun` and a PCI address `domain:bus:device.function`.
     let mut parts = disk.iter().rev().filter_map(|part| part.to_str());
     let scsi = parts
         .clone()
@@ -258,7 +265,7 @@ fn find_path(disk: &Path) -> Option<String> {
             "pci-{pci}-ata-{}",
             read(Path::new("/sys/class/ata_port"), &format!("{port}/port_no"))
         ),
-        (None, Some((_, address)), _) => format!("pci-{pci}-scsi-0:{address}"),
+        (None, Some((_host, address)), _) => format!("pci-{pci}-scsi-0:{address}"),
         (None, None, namespace) if !namespace.is_empty() => format!("pci-{pci}-nvme-{namespace}"),
         (None, None, _) => format!("pci-{pci}"),
     })

@@ -67,17 +67,28 @@ pub(crate) fn boot_first(modules: &mut ModuleLoader, partition: &Partition) -> i
 /// node (10.3.5).
 fn load_option(partition: &Partition) -> Vec<u8> {
     const ACTIVE: u32 = 1;
+    // The type and subtype of each device path node.
+    const HARD_DRIVE: [u8; 2] = [4, 1];
+    const FILE_PATH: [u8; 2] = [4, 4];
+    const END_OF_PATH: [u8; 2] = [0x7f, 0xff];
+    // The partition format and the signature type of a hard drive node.
+    const GPT_WITH_GUID: [u8; 2] = [2, 2];
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or_default().to_le_bytes();
     let node = |kind: [u8; 2], data: &[u8]| {
         [&kind[..], &length(data.len().saturating_add(4)), data].concat()
     };
     let Partition { number, first, last, id, .. } = partition;
     let sectors = last.saturating_sub(*first).saturating_add(1);
-    let drive =
-        [&number.to_le_bytes()[..], &first.to_le_bytes(), &sectors.to_le_bytes(), &id.0, &[2, 2]];
+    let drive = [
+        &number.to_le_bytes()[..],
+        &first.to_le_bytes(),
+        &sectors.to_le_bytes(),
+        &id.0,
+        &GPT_WITH_GUID,
+    ];
     let file = utf16(&format!(r"\EFI\BOOT\BOOT{}.EFI", Architecture::HOST.efi_suffix()));
-    let path =
-        [node([4, 1], &drive.concat()), node([4, 4], &file), node([0x7f, 0xff], &[])].concat();
+    let path = [node(HARD_DRIVE, &drive.concat()), node(FILE_PATH, &file), node(END_OF_PATH, &[])]
+        .concat();
     [&ACTIVE.to_le_bytes()[..], &length(path.len()), &utf16(NAME), &path].concat()
 }
 

@@ -100,8 +100,11 @@ impl Tpm {
 
     /// Seals a secret to all images from the running image's signer, and verifies that the running image can unseal it.
     pub(crate) fn seal(&mut self, secret: &[u8; 32]) -> Result<SealedSecret, TpmError> {
-        let authorized =
-            sha256(&[&[0; 32], &POLICY_AUTHORIZE.0.to_be_bytes(), &name(&signer(&self.signer)?)]);
+        let authorized = sha256(&[
+            &[0; 32],
+            &POLICY_AUTHORIZE.0.to_be_bytes(),
+            &object_name(&signer(&self.signer)?),
+        ]);
         let public = [&SEALED_DATA[..], &sized(&sha256(&[&authorized])), &NULL, &EMPTY].concat();
         let sensitive = [&EMPTY[..], &sized(secret)].concat();
         let parent = self.storage_key()?;
@@ -134,61 +137,72 @@ impl Tpm {
         parent: u32,
         sealed: &SealedSecret,
     ) -> Result<Vec<u8>, TpmError> {
-        let object = handle(&self.call(LOAD, &[parent], Some(PASSWORD), &[&sealed.0])?)?;
+        let object = parse_u32(&self.call(LOAD, &[parent], Some(PASSWORD), &[&sealed.0])?)?;
         let session = self.signed_session()?;
         let response = self.call(UNSEAL, &[object], Some(session), &[])?;
         Ok(take_sized(response.get(4..).unwrap_or_default())?.0.to_vec())
     }
 
-    /// Starts a policy session that proves the signer authorized the booted image.
+    /// Starts a policy session that proves the signer authorized the booted image, and returns its handle.
     fn signed_session(&mut self) -> Result<u32, TpmError> {
         const POLICY: [u8; 1] = [1];
         let signer = signer(&self.signer)?;
         let signature = signature(&self.signature).ok_or(TpmError::Unsigned)?;
+        // Load the signer's public key.
         let parameters = [&EMPTY[..], &sized(&signer), &OWNER.to_be_bytes()];
-        let key = handle(&self.call(LOAD_EXTERNAL, &[], None, &parameters)?)?;
+        let key = parse_u32(&self.call(LOAD_EXTERNAL, &[], None, &parameters)?)?;
+        // Start a session, and bind its policy to the current PCR values.
         let parameters = [&sized(&[0; 16])[..], &EMPTY, &POLICY, &NULL, &SHA256];
-        let session =
-            handle(&self.call(START_SESSION, &[NULL_HANDLE, NULL_HANDLE], None, &parameters)?)?;
+        let session = parse_u32(&self.call(
+            START_SESSION,
+            &[NULL_HANDLE, NULL_HANDLE],
+            None,
+            &parameters,
+        )?)?;
         self.call(POLICY_PCR, &[session], None, &[&EMPTY, &sealing::SELECTION])?;
         let response = self.call(POLICY_DIGEST, &[session], None, &[])?;
         let (policy, _) = take_sized(&response)?;
+        // Have the TPM verify the signature of that policy, and authorize the session with the resulting ticket.
         let parameters = [&sized(&sha256(&[policy]))[..], &RSASSA, &SHA256, &sized(&signature)];
         let ticket = self.call(VERIFY_SIGNATURE, &[key], None, &parameters)?;
-        let parameters = [&sized(policy)[..], &EMPTY, &sized(&name(&signer)), &ticket];
+        let parameters = [&sized(policy)[..], &EMPTY, &sized(&object_name(&signer)), &ticket];
         self.call(POLICY_AUTHORIZE, &[session], None, &parameters).map(|_| session)
     }
 
     fn storage_key(&mut self) -> Result<u32, TpmError> {
         let parameters = [&sized(&[0; 4])[..], &sized(&STORAGE_KEY), &NO_CREATION_DATA];
-        handle(&self.call(CREATE_PRIMARY, &[OWNER], Some(PASSWORD), &parameters)?)
+        parse_u32(&self.call(CREATE_PRIMARY, &[OWNER], Some(PASSWORD), &parameters)?)
     }
 
     /// Sends a command and returns the response without its header.
     fn call(
         &mut self,
-        (code, operation): Command,
+        (command_code, operation): Command,
         handles: &[u32],
         session: Option<u32>,
         parameters: &[&[u8]],
     ) -> Result<Vec<u8>, TpmError> {
         /// `TPM_RC_YIELDED`, `TPM_RC_TESTING` and `TPM_RC_RETRY`, returned after the kernel's own retries.
         const RETRYABLE: [u32; 3] = [0x908, 0x90a, 0x922];
+        const TPM_ST_NO_SESSIONS: u16 = 0x8001;
+        const TPM_ST_SESSIONS: u16 = 0x8002;
         let mut body: Vec<u8> = handles.iter().flat_map(|handle| handle.to_be_bytes()).collect();
         if let Some(session) = session {
             // Without a nonce, attributes or a password.
             body.extend([&9u32.to_be_bytes()[..], &session.to_be_bytes(), &[0; 5]].concat());
         }
         body.extend(parameters.concat());
-        let tag: u16 = if session.is_some() { 0x8002 } else { 0x8001 };
+        // A header has 10 bytes: the tag, the total length, and from byte 6 the command or response code.
+        let tag = if session.is_some() { TPM_ST_SESSIONS } else { TPM_ST_NO_SESSIONS };
         let length = u32::try_from(body.len().saturating_add(10)).unwrap_or_default();
-        let command = [&tag.to_be_bytes()[..], &length.to_be_bytes(), &code.to_be_bytes(), &body];
+        let command =
+            [&tag.to_be_bytes()[..], &length.to_be_bytes(), &command_code.to_be_bytes(), &body];
         let mut code = 0;
         for _ in 0..3 {
             self.device.write_all(&command.concat())?;
             let mut response = vec![0; 4096];
             let length = self.device.read(&mut response)?;
-            code = handle(response.get(6..length).unwrap_or_default())?;
+            code = parse_u32(response.get(6..length).unwrap_or_default())?;
             match code {
                 0 => return Ok(response.get(10..length).unwrap_or_default().to_vec()),
                 code if RETRYABLE.contains(&code) => {}
@@ -219,7 +233,7 @@ fn signature(file: &Path) -> Option<Vec<u8>> {
     STANDARD.decode(&banks.sha256.first()?.sig).ok()
 }
 
-fn name(public: &[u8]) -> Vec<u8> {
+fn object_name(public: &[u8]) -> Vec<u8> {
     [&SHA256[..], &sha256(&[public])].concat()
 }
 
@@ -233,6 +247,6 @@ fn take_sized(bytes: &[u8]) -> Result<(&[u8], &[u8]), TpmError> {
     rest.split_at_checked(u16::from_be_bytes(*length).into()).ok_or(TpmError::Truncated)
 }
 
-fn handle(response: &[u8]) -> Result<u32, TpmError> {
+fn parse_u32(response: &[u8]) -> Result<u32, TpmError> {
     response.first_chunk().copied().map(u32::from_be_bytes).ok_or(TpmError::Truncated)
 }

@@ -71,6 +71,7 @@ pub(super) fn has_signature(partition: &fs::File) -> io::Result<bool> {
     Ok(start.starts_with(UNFORMATTED) || classify(&start) == PartitionContents::Ext4)
 }
 
+/// Classifies a partition by its first bytes: the marker of an unformatted partition, ext4's magic number, or zeroes.
 fn classify(start: &[u8]) -> PartitionContents {
     if start.starts_with(UNFORMATTED) {
         return PartitionContents::Empty;
@@ -103,7 +104,7 @@ pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) ->
     Ok(())
 }
 
-/// Grows the mounted file system to the partition's size, if it is smaller.
+/// Grows the mounted file system to the partition's size, if it is smaller. Returns whether it requested a resize.
 fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool> {
     let _wait = hardware_wait::begin(hardware_wait::GROW_TIMEOUT);
     let desired_blocks = (partition_bytes / BLOCK_BYTES).min(BLOCKS_MAX);

@@ -105,19 +105,21 @@ impl Table {
     /// the primary.
     pub(crate) fn read(ends: DiskEnds<'_>, sector_size: SectorSize) -> Option<(Self, TableCopy)> {
         let offset = |sectors| offset(sector_size, sectors);
-        let head = |lba: u64, length: usize| slice(ends.head, offset(lba), length);
-        let primary = parse(head(1, offset(1))?, head, 1, sector_size);
+        let sector_bytes = offset(1);
+        let read_head = |lba: u64, length: usize| slice(ends.head, offset(lba), length);
+        let primary = parse(read_head(1, sector_bytes)?, read_head, 1, sector_size);
         if let Some(table) = primary {
             return Some((table, TableCopy::Primary));
         }
-        let header_at = ends.tail.len().checked_sub(offset(1))?;
-        let header = slice(ends.tail, header_at, offset(1))?;
+        // The backup header is the disk's last sector. It records its own sector number, and its entries precede it.
+        let header_at = ends.tail.len().checked_sub(sector_bytes)?;
+        let header = slice(ends.tail, header_at, sector_bytes)?;
         let header_sector = u64_at(header, 24)?;
-        let entries = |lba: u64, length: usize| {
+        let read_tail = |lba: u64, length: usize| {
             let sectors_before = header_sector.checked_sub(lba)?;
             slice(ends.tail, header_at.checked_sub(offset(sectors_before))?, length)
         };
-        parse(header, entries, header_sector, sector_size).map(|table| (table, TableCopy::Backup))
+        parse(header, read_tail, header_sector, sector_size).map(|table| (table, TableCopy::Backup))
     }
 
     /// Returns the free space after the last partition, for a new partition or for growing STATE: its first and last
@@ -142,25 +144,36 @@ impl Table {
         self.sector_size.sectors((ENTRIES * ENTRY_BYTES) as u64)
     }
 
-    /// Returns the ordered writes that store the table. The caller must sync the disk at each [`Region::Sync`].
+    /// Returns the ordered writes that store the table: the backup at the end of the disk, then the protective MBR and
+    /// the primary entries, and last the primary header. The caller must sync the disk at each [`Region::Sync`].
     pub(crate) fn regions(&self, disk_bytes: u64) -> Vec<Region> {
         let disk_sectors = self.sector_size.sectors(disk_bytes);
         let entries = self.entries();
-        let last = disk_sectors.saturating_sub(1);
-        let backup_entries = last.saturating_sub(self.entry_sectors());
+        let last_sector = disk_sectors.saturating_sub(1);
+        let backup_entries_sector = last_sector.saturating_sub(self.entry_sectors());
         let mut backup = entries.clone();
-        backup.extend_from_slice(&self.header(&entries, last, 1, backup_entries, disk_sectors));
+        backup.extend_from_slice(&self.header(
+            &entries,
+            last_sector,
+            1,
+            backup_entries_sector,
+            disk_sectors,
+        ));
         vec![
-            Region::Write { sector: backup_entries, bytes: backup },
+            Region::Write { sector: backup_entries_sector, bytes: backup },
             Region::Sync,
             Region::Write { sector: 0, bytes: protective_mbr(self.sector_size, disk_sectors) },
             Region::Write { sector: 2, bytes: entries.clone() },
             Region::Sync,
-            Region::Write { sector: 1, bytes: self.header(&entries, 1, last, 2, disk_sectors) },
+            Region::Write {
+                sector: 1,
+                bytes: self.header(&entries, 1, last_sector, 2, disk_sectors),
+            },
             Region::Sync,
         ]
     }
 
+    /// Encodes the partition entry array (UEFI 2.10, 5.3.3).
     fn entries(&self) -> Vec<u8> {
         let mut bytes = vec![0u8; ENTRIES * ENTRY_BYTES];
         for partition in &self.partitions {
@@ -178,12 +191,14 @@ impl Table {
         bytes
     }
 
+    /// Encodes the GPT header (UEFI 2.10, 5.3.2) to be stored at `header_sector`, for the entry array at
+    /// `entries_sector`.
     fn header(
         &self,
         entries: &[u8],
         header_sector: u64,
         other_header_sector: u64,
-        entries_at: u64,
+        entries_sector: u64,
         disk_sectors: u64,
     ) -> Vec<u8> {
         let mut header = vec![0u8; offset(self.sector_size, 1)];
@@ -196,12 +211,12 @@ impl Table {
         put(&mut header, 40, &first_usable.to_le_bytes());
         put(&mut header, 48, &disk_sectors.saturating_sub(first_usable).to_le_bytes());
         put(&mut header, 56, &self.disk.0);
-        put(&mut header, 72, &entries_at.to_le_bytes());
+        put(&mut header, 72, &entries_sector.to_le_bytes());
         put(&mut header, 80, &u32::try_from(ENTRIES).unwrap_or_default().to_le_bytes());
         put(&mut header, 84, &u32::try_from(ENTRY_BYTES).unwrap_or_default().to_le_bytes());
         put(&mut header, 88, &crc32(entries).to_le_bytes());
-        let sum = crc32(header.get(..HEADER_BYTES).unwrap_or_default());
-        put(&mut header, 16, &sum.to_le_bytes());
+        let checksum = crc32(header.get(..HEADER_BYTES).unwrap_or_default());
+        put(&mut header, 16, &checksum.to_le_bytes());
         header
     }
 }
@@ -220,10 +235,11 @@ pub(crate) enum Region {
     Sync,
 }
 
-/// Parses a header and its entries. Returns `None` unless both checksums match.
+/// Parses a GPT header (UEFI 2.10, 5.3.2) and its entries. `read_entries` returns the bytes at a sector, given their
+/// length. Returns `None` unless both checksums match.
 fn parse<'a>(
     header: &[u8],
-    entries: impl Fn(u64, usize) -> Option<&'a [u8]>,
+    read_entries: impl Fn(u64, usize) -> Option<&'a [u8]>,
     header_sector: u64,
     sector_size: SectorSize,
 ) -> Option<Table> {
@@ -231,9 +247,10 @@ fn parse<'a>(
         return None;
     }
     let size = usize::try_from(u32_at(header, 12)?).ok()?;
-    let mut summed = slice(header, 0, size.clamp(HEADER_BYTES, offset(sector_size, 1)))?.to_vec();
-    put(&mut summed, 16, &[0; 4]);
-    if crc32(&summed) != u32_at(header, 16)? {
+    let mut checksummed =
+        slice(header, 0, size.clamp(HEADER_BYTES, offset(sector_size, 1)))?.to_vec();
+    put(&mut checksummed, 16, &[0; 4]);
+    if crc32(&checksummed) != u32_at(header, 16)? {
         return None;
     }
     let count = usize::try_from(u32_at(header, 80)?).ok()?;
@@ -241,7 +258,7 @@ fn parse<'a>(
     if entry_bytes < ENTRY_BYTES || count.checked_mul(entry_bytes)? > ENTRIES * ENTRY_BYTES {
         return None;
     }
-    let bytes = entries(u64_at(header, 72)?, count.saturating_mul(entry_bytes))?;
+    let bytes = read_entries(u64_at(header, 72)?, count.saturating_mul(entry_bytes))?;
     if crc32(bytes) != u32_at(header, 88)? {
         return None;
     }

@@ -156,6 +156,8 @@ pub(crate) fn find_partition(id: &str) -> Result<Option<PathBuf>, UnreadableDriv
     select_partition(hardware::drives().into_iter().map(read), id)
 }
 
+/// Returns the device of the partition with the UUID `id`. `tables` has each drive's partitions. If none matches,
+/// returns the error of the first unreadable drive, which might hold it.
 fn select_partition(
     tables: impl Iterator<Item = Result<Vec<(PathBuf, Guid)>, UnreadableDrive>>,
     id: &str,

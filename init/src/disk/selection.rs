@@ -74,7 +74,7 @@ pub(crate) struct DiskPreference<'a> {
     pub(crate) named: Option<&'a str>,
     /// True if a disk appeared after the first scan. No disk can then be assumed to be the only one, and the STATE disk
     /// may still be missing.
-    pub(crate) late: bool,
+    pub(crate) has_late_disk: bool,
 }
 
 /// Selects the disk for STATE.
@@ -84,7 +84,7 @@ pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision
     let state_paths = paths(with_state.iter().map(|state| state.disk));
     let refuse = |reason: String| Decision::Refuse { reason };
     match (with_state.as_slice(), named) {
-        ([], None) if preference.late => refuse(format!(
+        ([], None) if preference.has_late_disk => refuse(format!(
             "no disk has a STATE partition, and {} came late: name one as machine.state.disk",
             paths(disks.iter())
         )),
@@ -123,20 +123,21 @@ fn state_partition(disk: &Disk) -> Option<ExistingState<'_>> {
 /// Uses an existing STATE partition, growing it to the end of the disk if it is the last partition.
 fn use_partition(state: &ExistingState<'_>) -> Decision {
     let ExistingState { disk, table, number } = *state;
-    let last_of_all = table.partitions.iter().map(|partition| partition.last).max().unwrap_or(0);
-    let end = table
+    let last_used_sector =
+        table.partitions.iter().map(|partition| partition.last).max().unwrap_or(0);
+    let state_end = table
         .partitions
         .iter()
         .find(|partition| partition.number == number)
         .map_or(0, |partition| partition.last);
-    let (_, limit) = table.free_end(disk.bytes);
-    let grow =
-        end == last_of_all && table.sector_size.offset(limit.saturating_sub(end)) >= GROW_BYTES_MIN;
+    let (_, usable_end) = table.free_end(disk.bytes);
+    let should_grow = state_end == last_used_sector
+        && table.sector_size.offset(usable_end.saturating_sub(state_end)) >= GROW_BYTES_MIN;
     let repair = matches!(disk.contents, Contents::Partitioned(_, TableCopy::Backup));
     Decision::Use {
         disk: disk.path.clone(),
         partition: number,
-        grow_to: grow.then_some(limit),
+        grow_to: should_grow.then_some(usable_end),
         repair,
     }
 }
@@ -169,7 +170,9 @@ fn make_on_named_disk(disks: &[Disk], named: &str) -> Decision {
     }
 }
 
-fn make_if_blank(disk: &Disk, although: &str) -> Decision {
+/// Decides to create STATE on a disk if it is blank and large enough. `reason_prefix` starts the explanation of why a
+/// disk with contents is refused.
+fn make_if_blank(disk: &Disk, reason_prefix: &str) -> Decision {
     let path = &disk.path;
     match &disk.contents {
         Contents::Blank if disk.bytes >= STATE_BYTES_MIN + (2 << 20) => {
@@ -184,11 +187,13 @@ fn make_if_blank(disk: &Disk, although: &str) -> Decision {
             }
         }
         Contents::Partitioned(..) => Decision::Refuse {
-            reason: format!("{path} is left alone: {although}it has partitions and none is STATE"),
-        },
-        Contents::Foreign(what) => Decision::Refuse {
             reason: format!(
-                "{path} is left alone: {although}it holds data ({what}); STATE is made on blank disks only"
+                "{path} is left alone: {reason_prefix}it has partitions and none is STATE"
+            ),
+        },
+        Contents::Foreign(description) => Decision::Refuse {
+            reason: format!(
+                "{path} is left alone: {reason_prefix}it holds data ({description}); STATE is made on blank disks only"
             ),
         },
     }
@@ -231,7 +236,7 @@ mod tests {
 
     /// Returns the decision for the first scan of a boot.
     fn boot(disks: &[Disk], named: Option<&str>) -> Decision {
-        decide(disks, DiskPreference { named, late: false })
+        decide(disks, DiskPreference { named, has_late_disk: false })
     }
 
     fn foreign() -> Contents {
@@ -352,7 +357,7 @@ mod tests {
     #[test]
     fn late_disk_is_selected_only_if_named_or_has_state() {
         let blank = [disk("/dev/sda", Contents::Blank)];
-        let late = |named| DiskPreference { named, late: true };
+        let late = |named| DiskPreference { named, has_late_disk: true };
         let reason = refused(decide(&blank, late(None)));
         assert!(reason.contains("/dev/sda came late"), "{reason}");
         assert_eq!(

@@ -118,19 +118,21 @@ impl StatePartition {
     pub(crate) fn mount(
         &mut self,
         machine: Option<&Machine>,
-        named: Option<&str>,
+        configured_disk: Option<&str>,
         modules: &mut ModuleLoader,
     ) {
         if self.is_mounted() {
             return;
         }
         if native::is_native() {
+            // The host provides the directory.
             self.status = provided();
             return;
         }
         let drives = list_drives();
         let first_drives = self.first_drives.get_or_insert_with(|| drives.clone());
-        let preference = DiskPreference { named, late: *first_drives != drives };
+        let preference =
+            DiskPreference { named: configured_disk, has_late_disk: *first_drives != drives };
         self.latest_drives = Some(drives);
         let disks = scan::disks();
         self.awaits_install =
@@ -235,6 +237,8 @@ impl StatePartition {
         }
     }
 
+    /// Decrypts and mounts STATE, with the secret that the recovery key has yielded, or else with the one sealed in the
+    /// header. Returns [`StateStatus::Locked`] if unsealing fails.
     fn open_encrypted(
         &mut self,
         device: &Path,

@@ -18,7 +18,7 @@ use crate::hardware_wait;
 const FOLDER: &str = Storage::FOLDER;
 /// Holds a marker file for each disk name ever used, so that a blank disk is not formatted in place of one that is slow
 /// to appear.
-const KNOWN: &str = "/var/lib/podium/machine/disks";
+const USED_NAMES_DIRECTORY: &str = "/var/lib/podium/machine/disks";
 
 /// Error setting up a data disk.
 #[derive(Debug, thiserror::Error)]
@@ -54,12 +54,14 @@ pub(crate) fn mount(storage: &Storage) -> Result<(), StorageError> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let folder = Path::new(FOLDER).join(&storage.name);
     let device_of = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    if device_of(&folder).is_some_and(|device| Some(device) != device_of(Path::new(FOLDER))) {
+    let is_mounted =
+        device_of(&folder).is_some_and(|device| Some(device) != device_of(Path::new(FOLDER)));
+    if is_mounted {
         return Ok(());
     }
     let _ = fs::remove_dir(&folder);
     let device = find_or_make(storage)?;
-    let made = match ext4::probe(&device).map_err(StorageError::Probe)? {
+    let is_new = match ext4::probe(&device).map_err(StorageError::Probe)? {
         PartitionContents::Ext4 => false,
         PartitionContents::Foreign => return Err(StorageError::Foreign(device)),
         PartitionContents::Zeroed => return Err(StorageError::Zeroed(device)),
@@ -68,23 +70,26 @@ pub(crate) fn mount(storage: &Storage) -> Result<(), StorageError> {
             true
         }
     };
-    fs::create_dir_all(KNOWN)
-        .and_then(|()| fs::File::create(Path::new(KNOWN).join(&storage.name))?.sync_all())
+    fs::create_dir_all(USED_NAMES_DIRECTORY)
+        .and_then(|()| {
+            fs::File::create(Path::new(USED_NAMES_DIRECTORY).join(&storage.name))?.sync_all()
+        })
         .and_then(|()| fs::create_dir_all(&folder))
-        .and_then(|()| ext4::mount(&device, &folder, c"errors=remount-ro", made))
+        .and_then(|()| ext4::mount(&device, &folder, c"errors=remount-ro", is_new))
         .map_err(|cause| {
             let _ = fs::remove_dir(&folder);
             StorageError::Mount { device, cause }
         })
 }
 
+/// Returns the partition of a data disk, creating it on a matching disk if the name has never been used.
 fn find_or_make(storage: &Storage) -> Result<PathBuf, StorageError> {
     let drives = scan::drives();
-    let mut named = drives.iter().filter_map(|(_, disk)| find_partition(disk, &storage.name));
-    match (named.next(), named.next()) {
+    let mut partitions = drives.iter().filter_map(|(_, disk)| find_partition(disk, &storage.name));
+    match (partitions.next(), partitions.next()) {
         (Some(first), Some(second)) => return Err(StorageError::DuplicateName(first, second)),
         (Some(device), None) => return Ok(device),
-        (None, _) if Path::new(KNOWN).join(&storage.name).exists() => {
+        (None, _) if Path::new(USED_NAMES_DIRECTORY).join(&storage.name).exists() => {
             return Err(StorageError::Missing);
         }
         (None, _) => {}

@@ -12,6 +12,7 @@ use crate::disk::storage;
 use crate::guest_agent;
 use crate::init::Init;
 
+/// Drains the kernel's uevents: loads drivers for new devices, and looks for STATE or data disks on new disks.
 pub(super) fn handle_uevents(init: &mut Init) {
     let mut has_new_disk = false;
     let mut has_block_events = false;

@@ -13,7 +13,7 @@ use crate::settings::clock;
 pub(super) fn handle_reports(init: &mut Init) {
     for report in init.network.reports() {
         match report {
-            Report::Network { status, hostname } => take_status(init, status, hostname),
+            Report::Network { status, hostname } => handle_network_status(init, status, hostname),
             Report::Time { server, offset_milliseconds, asked_at } => {
                 if asked_at >= init.settings.clock_set_at {
                     correct_clock(init, server, offset_milliseconds);
@@ -24,7 +24,9 @@ pub(super) fn handle_reports(init: &mut Init) {
     }
 }
 
-fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>) {
+/// Stores and broadcasts a new network status, and updates `resolv.conf`. Adopts the hostname from DHCP unless the
+/// config sets one.
+fn handle_network_status(init: &mut Init, status: NetworkStatus, dhcp_hostname: Option<String>) {
     if status.address() != init.network.status.address() {
         match status.address() {
             Some(address) => {
@@ -34,8 +36,11 @@ fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>)
         }
     }
     write_resolv_conf(&status);
-    let is_configured = init.config.get().is_some_and(|config| config.machine.hostname.is_some());
-    if let Some(name) = hostname.filter(|name| !is_configured && *name != init.settings.hostname) {
+    let has_configured_hostname =
+        init.config.get().is_some_and(|config| config.machine.hostname.is_some());
+    if let Some(name) =
+        dhcp_hostname.filter(|name| !has_configured_hostname && *name != init.settings.hostname)
+    {
         let _ = init.settings.set_hostname(&name);
     }
     init.network.status = status.clone();
@@ -43,11 +48,14 @@ fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>)
     init.broadcast(&Event::Network(status));
 }
 
+/// Corrects the clock by the offset from an NTP server, or from the hypervisor if `server` is `None`. Logs and
+/// broadcasts only the first synchronization and later steps.
 fn correct_clock(init: &mut Init, server: Option<IpAddr>, offset_milliseconds: i64) {
     let source = server.map_or("the hypervisor".to_owned(), |server| server.to_string());
-    let built = init.release.built;
+    let build_time = init.release.built;
     let was_synchronized = init.settings.was_synchronized;
-    let Some(status) = clock::correct(server, offset_milliseconds, built, was_synchronized) else {
+    let Some(status) = clock::correct(server, offset_milliseconds, build_time, was_synchronized)
+    else {
         warn(&format!(
             "ignoring the time from {source}: its offset of {offset_milliseconds} ms cannot be applied"
         ));

@@ -6,6 +6,7 @@ use podium_std_ext::format_chain;
 use crate::configure;
 use crate::init::Init;
 
+/// Replies to the pending requests of the control connection `token`. A new subscriber also receives the current state.
 pub(super) fn serve(init: &mut Init, token: u64) {
     let requests = init.control.as_mut().map(|control| control.serve(token)).unwrap_or_default();
     for request in requests {

@@ -46,10 +46,10 @@ fn reap(init: &mut Init) {
     loop {
         match waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {
             Ok(WaitStatus::Exited(pid, code)) => {
-                exited(init, pid, Some(code), format!("exit code {code}"));
+                handle_exit(init, pid, Some(code), format!("exit code {code}"));
             }
             Ok(WaitStatus::Signaled(pid, signal, _)) => {
-                exited(init, pid, None, format!("signal {}", signal as i32));
+                handle_exit(init, pid, None, format!("signal {}", signal as i32));
             }
             Ok(WaitStatus::StillAlive) => return,
             Ok(_) | Err(Errno::EINTR) => {}
@@ -61,7 +61,8 @@ fn reap(init: &mut Init) {
     }
 }
 
-fn exited(init: &mut Init, pid: Pid, code: Option<i32>, description: String) {
+/// Notifies the supervisor of the child process that has exited. `code` is `None` if a signal killed it.
+fn handle_exit(init: &mut Init, pid: Pid, code: Option<i32>, description: String) {
     let Ok(pid) = u32::try_from(pid.as_raw()) else { return };
     if init.node.pid() == Some(pid) {
         if init.shutdown.is_none() && !init.node.is_replaced() {
@@ -77,7 +78,7 @@ fn exited(init: &mut Init, pid: Pid, code: Option<i32>, description: String) {
     } else if init.recorder.pid() == Some(pid) {
         init.recorder.exited(pid);
     } else if init.installer.pid() == Some(pid) {
-        configure::installed(init, code == Some(0));
+        configure::handle_installer_exit(init, code == Some(0));
     } else if init.guest_agent.pid() == Some(pid)
         && let Some(kind) = init.guest_agent.exited(pid, code)
     {

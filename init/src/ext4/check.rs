@@ -148,6 +148,7 @@ pub fn is_intact(device: &Path) -> Result<bool, CheckError> {
     Ok(true)
 }
 
+/// Runs a forced e2fsck with the e2fsck.conf(5) text `config`, saving overwritten blocks in the file `undo`.
 fn run_with_undo(
     device: &Path,
     arguments: &[&str],

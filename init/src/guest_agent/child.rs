@@ -34,6 +34,8 @@ pub(crate) fn run() -> ExitCode {
     }
 }
 
+/// Drops all privileges, and serves the QEMU guest agent protocol on standard input and output until the hypervisor
+/// requests a shutdown.
 fn serve() -> io::Result<ShutdownKind> {
     let mut session = Session::new(Release::read().version, interfaces);
     setgid(Gid::from_raw(NOBODY))?;

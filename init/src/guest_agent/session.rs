@@ -60,15 +60,15 @@ impl Session {
     /// Appends the replies to all complete requests to `output`. Stops at a shutdown request, and returns it.
     pub(super) fn receive(&mut self, input: &[u8], output: &mut Vec<u8>) -> Option<ShutdownKind> {
         for (index, part) in input.split(|byte| *byte == DELIMITER).enumerate() {
+            // The client sends a delimiter to discard an incomplete request.
             if index > 0 {
                 self.reset();
             }
             self.pending.extend_from_slice(part);
             while let Some(request) = self.next_request() {
                 let id = request.as_ref().ok().and_then(|request| request.get("id")).cloned();
-                let (key, value) = match request
-                    .map_or_else(failure, |request| self.execute(&request))
-                {
+                let outcome = request.map_or_else(failure, |request| self.execute(&request));
+                let (key, value) = match outcome {
                     Outcome::Return(value) => ("return", value),
                     Outcome::Delimited(value) => {
                         output.push(DELIMITER);
@@ -103,6 +103,7 @@ impl Session {
         request
     }
 
+    /// Executes one QEMU guest agent command.
     fn execute(&self, request: &Value) -> Outcome {
         let Some(command) = request.get("execute").and_then(Value::as_str) else {
             return failure("the request has no string 'execute'");

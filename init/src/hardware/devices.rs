@@ -71,6 +71,7 @@ pub fn may_include_reserved(pattern: &str) -> bool {
     RESERVED_PATHS.split(' ').any(|glob| matches(glob, start) || glob.starts_with(&prefix))
 }
 
+/// Lists the character device nodes in sysfs, grouped by the USB or PCI device that they belong to.
 fn scan(sysfs: &Path) -> Vec<Device> {
     let mut devices = BTreeMap::<String, Device>::new();
     for link in entries(sysfs.join("dev/char")) {

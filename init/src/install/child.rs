@@ -45,6 +45,8 @@ pub(crate) fn run() -> ExitCode {
     }
 }
 
+/// Installs an OS image on the disk at `path`: clears the disk, creates the ESP from a template, stages the image in
+/// it, and writes the partition table last.
 fn install(path: &str, image: &Path) -> io::Result<()> {
     let disk = Path::new(path);
     let image = File::open(image)?;
@@ -52,11 +54,11 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     let drive = Drive { path: path.to_owned(), bytes: scan::bytes_of(disk), ..Drive::default() };
     let sector_size = scan::sector_size(&drive).map_err(io::Error::other)?;
     let template = fs::read(sector_size.esp_template())?;
-    let (size, blocks) = ext4::unpack(&template).ok_or(io::ErrorKind::InvalidData)?;
-    let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES));
+    let (esp_blocks, blocks) = ext4::unpack(&template).ok_or(io::ErrorKind::InvalidData)?;
+    let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(esp_blocks) * BLOCK_BYTES));
     let mut table =
         partition_table::new(sector_size, drive.bytes, &[esp, (STATE_TYPE, STATE_NAME, None)])?;
-    let start = table.offsets().next().unwrap_or_default();
+    let esp_offset = table.offsets().next().unwrap_or_default();
 
     partition_table::blank(disk)?;
     for offset in table.offsets() {
@@ -67,10 +69,10 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     for (number, block) in blocks {
         file.write_all_at(
             block,
-            start.saturating_add(u64::from(number).saturating_mul(BLOCK_BYTES)),
+            esp_offset.saturating_add(u64::from(number).saturating_mul(BLOCK_BYTES)),
         )?;
     }
-    let staged = Partition::open_inside(disk, start).and_then(|mut slots| {
+    let staged = Partition::open_inside(disk, esp_offset).and_then(|mut slots| {
         let image = slots.stage(version, &image)?;
         // Add a boot counter, so that the first boot reveals whether boot counting works.
         slots.rename(&[Rename { image, tries: Some(BootCounter::NEW) }])

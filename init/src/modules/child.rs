@@ -97,6 +97,7 @@ pub(crate) fn run() -> ExitCode {
     if served.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// Loads each requested module list, and reports the loaded modules and the errors. Returns when `requests` closes.
 fn serve(
     mut loader: ModuleLoader,
     mut requests: impl io::Read,
@@ -106,10 +107,10 @@ fn serve(
     let mut buffer = [0u8; 256];
     loop {
         while let Some(list) = inbox.next::<ModuleList>().map_err(io::Error::other)? {
-            let before = loader.loaded.clone();
+            let already_loaded = loader.loaded.clone();
             let failed = loader.load_list(list);
             let failed = failed.iter().map(|error| Report::Failed(format_chain(error)));
-            let loaded = loader.loaded.difference(&before).cloned().map(Report::Loaded);
+            let loaded = loader.loaded.difference(&already_loaded).cloned().map(Report::Loaded);
             for report in loaded.chain(failed).chain([Report::Done]) {
                 reports.write_all(&frame::encode(&report).map_err(io::Error::other)?)?;
             }

@@ -215,6 +215,8 @@ impl ModuleLoader {
         Ok(())
     }
 
+    /// Loads one module into the kernel, without its dependencies, and deletes its file to free memory. The result is
+    /// [`Insertion::Declined`] if the module does not support this machine.
     fn insert(&self, module: &str) -> io::Result<Insertion> {
         let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
         let state = fs::read(format!("/sys/module/{module}/initstate"));

@@ -92,12 +92,14 @@ fn load_arguments() -> Result<(), ModprobeError> {
     Ok(())
 }
 
+/// Loads the modules that provide `request`, a name or alias. `aliases` is the text of the image's alias table.
 fn load(aliases: &str, request: &str) -> Result<(), ModprobeError> {
     let names = resolve(aliases, request);
     if names.is_empty() {
         return Err(ModprobeError::NotInImage(request.to_owned()));
     }
     let mut loader = ModuleLoader::open("/lib/modules".as_ref());
+    // `-` stands for a built-in module.
     let loadable = names.into_iter().filter(|name| *name != "-");
     let errors: Vec<LoadError> = loadable.filter_map(|name| loader.load(name).err()).collect();
     if errors.is_empty() {

@@ -35,14 +35,18 @@ pub(crate) fn run() -> ExitCode {
     }
 }
 
+/// Main loop of the network process: configures the links, and reports status changes to PID 1 and time sources to the
+/// clock thread. Returns when PID 1 closes standard input.
 fn configure() -> io::Result<()> {
     // Permanently drop all other capabilities before reading any network input.
     crate::spawn::keep_capabilities(CAPABILITIES)?;
     let config = read_config()?;
-    let (sources, for_clock) = mpsc::channel();
-    let configured = config.time_servers.clone();
+    let (source_sender, source_receiver) = mpsc::channel();
+    let configured_servers = config.time_servers.clone();
     let hypervisor = time::hypervisor_clock();
-    std::thread::Builder::new().name("clock".to_owned()).spawn(move || time::follow(&for_clock))?;
+    std::thread::Builder::new()
+        .name("clock".to_owned())
+        .spawn(move || time::follow(&source_receiver))?;
     let mut links = Links::open(config).map_err(io::Error::other)?;
     let stdin = io::stdin();
     let mut last_status = None;
@@ -52,10 +56,10 @@ fn configure() -> io::Result<()> {
         if last_status.as_ref() != Some(&status) {
             // A native machine cannot set the clock, and has no use for a default source.
             let network = if is_native() { &NetworkStatus::default() } else { &status };
-            let leased = links.time_servers();
-            let _ = sources.send(time::Source::select(
-                &configured,
-                &leased,
+            let leased_servers = links.time_servers();
+            let _ = source_sender.send(time::Source::select(
+                &configured_servers,
+                &leased_servers,
                 hypervisor.as_deref(),
                 network,
             ));

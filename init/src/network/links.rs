@@ -40,7 +40,7 @@ pub(super) struct Links {
     /// See [`link_order::withhold_until`].
     withheld_until: Option<Duration>,
     /// Whether a lease has been reported. From then on, none is withheld.
-    has_reported: bool,
+    has_reported_lease: bool,
 }
 
 #[derive(Debug)]
@@ -58,7 +58,7 @@ struct ManagedLink {
     socket: Option<PacketSocket>,
     /// Binds the DHCP client port during a renewal. The response is read as a raw frame, but without this socket the
     /// kernel would reply with ICMP port unreachable.
-    renewing: Option<UdpSocket>,
+    renewal_socket: Option<UdpSocket>,
     /// Routes installed for the lease.
     routes: Vec<Route>,
     /// Whether the static addresses have been assigned.
@@ -109,6 +109,7 @@ impl ManagedLink {
         if let Some(lease) = self.client.lease() {
             addresses.push(lease.address);
         }
+        // SLAAC addresses are reported only once the link no longer waits for a DHCP lease.
         if self.lease_wait.end().is_none() {
             addresses.extend(&self.advertised);
         }
@@ -137,15 +138,16 @@ impl ManagedLink {
 }
 
 impl Links {
+    /// Opens the netlink sockets and brings the loopback interface up.
     pub(super) fn open(config: NetworkConfig) -> Result<Self, NetlinkError> {
         let watch = LinkWatch::open()?.with_ipv6_addresses()?;
         let mut netlink = Netlink::open()?;
         if let Some(lo) = netlink.link("lo")? {
             netlink.set_up(lo.index, true)?;
         }
-        if config.is_another
-            && let Err(error) = bonds_vlans::clear(&mut netlink)
-        {
+        // The links may still have a previous config's settings.
+        let has_stale_links = config.is_another;
+        if has_stale_links && let Err(error) = bonds_vlans::clear(&mut netlink) {
             report_error(&error);
         }
         Ok(Self {
@@ -155,7 +157,7 @@ impl Links {
             links: BTreeMap::new(),
             needs_refresh: true,
             withheld_until: None,
-            has_reported: false,
+            has_reported_lease: false,
         })
     }
 
@@ -175,11 +177,12 @@ impl Links {
         for link in self.links.values_mut() {
             link.lease_wait = link.lease_wait.next(now, link.client.lease().is_some());
         }
-        if self.is_automatic() && !self.has_reported {
+        // Without configured links, the first lease is withheld while a preferred link may still get one.
+        if self.is_automatic() && !self.has_reported_lease {
             let candidates: Vec<_> = self.links.values().map(ManagedLink::candidate).collect();
             self.withheld_until = link_order::withhold_until(&candidates, now);
             let has_reported = self.leases().next().is_some();
-            self.has_reported = has_reported;
+            self.has_reported_lease = has_reported;
         }
     }
 
@@ -212,7 +215,7 @@ impl Links {
     }
 
     /// Returns the reason why the node must not use this link's lease, if there is one.
-    fn exclusion(&self, link: &ManagedLink) -> Option<&'static str> {
+    fn exclusion_reason(&self, link: &ManagedLink) -> Option<&'static str> {
         if !self.is_automatic() {
             return None;
         }
@@ -224,7 +227,7 @@ impl Links {
     }
 
     fn used(&self) -> impl Iterator<Item = &ManagedLink> {
-        self.ordered().into_iter().filter(|link| self.exclusion(link).is_none())
+        self.ordered().into_iter().filter(|link| self.exclusion_reason(link).is_none())
     }
 
     fn leases(&self) -> impl Iterator<Item = &Lease> {
@@ -234,7 +237,7 @@ impl Links {
     pub(super) fn status(&self) -> NetworkStatus {
         let link_status = |link: &ManagedLink| {
             let mut status = link.status();
-            if let Some(reason) = self.exclusion(link) {
+            if let Some(reason) = self.exclusion_reason(link) {
                 status.addresses.clear();
                 status.lease = format!("{}; {reason}", status.lease);
             }
@@ -266,6 +269,7 @@ impl Links {
         self.leases().flat_map(|lease| &lease.time_servers).map(Ipv4Addr::to_string).collect()
     }
 
+    /// Reconciles the managed links with the config and the kernel's interfaces, and updates their SLAAC addresses.
     fn refresh(&mut self, now: Duration) -> Result<(), NetlinkError> {
         let desired =
             bonds_vlans::build(&mut self.netlink, &self.config.network, &self.config.pins)?;
@@ -302,6 +306,8 @@ impl Links {
         Ok(())
     }
 
+    /// Starts managing an interface or updates its record: brings it up, applies its static addresses and routes with
+    /// `metric`, and tells its DHCP client about carrier changes.
     fn manage(
         &mut self,
         link: &Link,
@@ -323,10 +329,11 @@ impl Links {
             self.netlink.set_up(index, true)?;
         }
         let had_carrier = self.links.get(&index).is_some_and(|managed| managed.link.carrier);
+        // Seeds the DHCP client differently on each link.
         let seed = mac.iter().fold(self.config.seed ^ u64::from(index), |seed, byte| {
             seed << 8 ^ seed >> 56 ^ u64::from(*byte)
         });
-        let configured = self.links.entry(index).or_insert_with(|| ManagedLink {
+        let managed = self.links.entry(index).or_insert_with(|| ManagedLink {
             link: link.clone(),
             mac,
             is_usb: is_usb(&link.name),
@@ -335,23 +342,23 @@ impl Links {
             metric,
             client: Client::new(seed),
             socket: None,
-            renewing: None,
+            renewal_socket: None,
             routes: Vec::new(),
             has_static_addresses: false,
             advertised: Vec::new(),
             lease_wait: LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT)),
         });
         // A bond inherits the MAC address of its first member.
-        configured.link = link.clone();
-        configured.mac = mac;
+        managed.link = link.clone();
+        managed.mac = mac;
         if link.carrier != had_carrier {
-            configured.since = now;
+            managed.since = now;
         }
-        if link.carrier && !had_carrier && configured.lease_wait != LeaseWait::Leased {
-            configured.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT));
+        if link.carrier && !had_carrier && managed.lease_wait != LeaseWait::Leased {
+            managed.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT));
         }
-        let uses_dhcp = configured.addressing.dhcp;
-        let static_result = configured.apply_static(&mut self.netlink);
+        let uses_dhcp = managed.addressing.dhcp;
+        let static_result = managed.apply_static(&mut self.netlink);
         match (had_carrier, link.carrier) {
             (false, true) if uses_dhcp => self.step_client(index, now, Event::LinkUp),
             (true, false) if uses_dhcp => self.step_client(index, now, Event::LinkDown),
@@ -360,30 +367,33 @@ impl Links {
         static_result
     }
 
+    /// Passes all pending DHCP replies on an interface to its client.
     fn receive(&mut self, index: u32, now: Duration) {
         loop {
-            let Some(configured) = self.links.get_mut(&index) else { return };
-            let Some(socket) = &configured.socket else { return };
+            let Some(managed) = self.links.get_mut(&index) else { return };
+            let Some(socket) = &managed.socket else { return };
             match socket.receive() {
                 Ok(Some(frame)) => {
-                    if let Some(message) = message::decode(configured.mac, &frame) {
+                    if let Some(message) = message::decode(managed.mac, &frame) {
                         self.step_client(index, now, Event::received(message));
                     }
                 }
                 Ok(None) => return,
                 // The link went down under the socket; the kernel will announce it.
-                Err(_) => configured.socket = None,
+                Err(_) => managed.socket = None,
             }
         }
     }
 
+    /// Passes an event to an interface's DHCP client and performs the resulting actions. The sockets are open only
+    /// while the client expects a reply.
     fn step_client(&mut self, index: u32, now: Duration, event: Event) {
-        let Some(configured) = self.links.get_mut(&index) else { return };
+        let Some(managed) = self.links.get_mut(&index) else { return };
         let mut actions = Vec::new();
-        configured.client.step(now, event, &mut actions);
-        if configured.client.is_listening() && configured.socket.is_none() {
+        managed.client.step(now, event, &mut actions);
+        if managed.client.is_listening() && managed.socket.is_none() {
             match PacketSocket::open(index) {
-                Ok(socket) => configured.socket = Some(socket),
+                Ok(socket) => managed.socket = Some(socket),
                 Err(error) => report_error(&error),
             }
         }
@@ -392,14 +402,15 @@ impl Links {
                 report_error(&error);
             }
         }
-        if let Some(configured) = self.links.get_mut(&index)
-            && !configured.client.is_listening()
+        if let Some(managed) = self.links.get_mut(&index)
+            && !managed.client.is_listening()
         {
-            configured.socket = None;
-            configured.renewing = None;
+            managed.socket = None;
+            managed.renewal_socket = None;
         }
     }
 
+    /// Performs one action of an interface's DHCP client. A leased address is announced with a gratuitous ARP.
     fn apply(&mut self, index: u32, action: &Action) -> Result<(), NetlinkError> {
         match action {
             Action::Send(outgoing) => {
@@ -408,13 +419,13 @@ impl Links {
                 Ok(())
             }
             Action::Configure(lease) => {
-                if let Some(configured) = self.links.get(&index)
+                if let Some(managed) = self.links.get(&index)
                     && let (Some(socket), IpAddr::V4(address)) =
-                        (&configured.socket, lease.address.address)
+                        (&managed.socket, lease.address.address)
                 {
-                    let _ = socket.send(&message::announcement(configured.mac, address));
+                    let _ = socket.send(&message::announcement(managed.mac, address));
                 }
-                self.configure(index, lease)
+                self.apply_lease(index, lease)
             }
             Action::Release(lease) => self.netlink.delete_address(index, lease.address),
         }
@@ -423,27 +434,29 @@ impl Links {
     /// Sends a DHCP message, either by UDP unicast or as a raw broadcast frame.
     fn send(&mut self, index: u32, outgoing: &Outgoing) -> io::Result<()> {
         let hostname = self.config.hostname.as_deref();
-        let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
+        let Some(managed) = self.links.get_mut(&index) else { return Ok(()) };
         if let Some((address, server)) = outgoing.unicast_addresses() {
-            let datagram = message::datagram(configured.mac, hostname, outgoing);
-            let socket = match configured.renewing.take() {
+            let datagram = message::datagram(managed.mac, hostname, outgoing);
+            let socket = match managed.renewal_socket.take() {
                 Some(socket) => socket,
                 None => UdpSocket::bind((address, CLIENT_PORT))?,
             };
             let sent = socket.send_to(&datagram, (server, SERVER_PORT));
-            configured.renewing = Some(socket);
+            managed.renewal_socket = Some(socket);
             return sent.map(drop);
         }
-        let frame = message::broadcast(configured.mac, hostname, outgoing);
-        configured.socket.as_ref().map_or(Ok(()), |socket| socket.send(&frame))
+        let frame = message::broadcast(managed.mac, hostname, outgoing);
+        managed.socket.as_ref().map_or(Ok(()), |socket| socket.send(&frame))
     }
 
-    fn configure(&mut self, index: u32, lease: &Lease) -> Result<(), NetlinkError> {
+    /// Applies a DHCP lease's MTU, address and routes to an interface. Ignores leased routes into the pod and Service
+    /// CIDRs, and those of an automatically detected management network.
+    fn apply_lease(&mut self, index: u32, lease: &Lease) -> Result<(), NetlinkError> {
         let is_automatic = self.is_automatic();
-        let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
-        let mtu = configured.addressing.mtu.or(lease.mtu.map(u32::from));
+        let Some(managed) = self.links.get_mut(&index) else { return Ok(()) };
+        let mtu = managed.addressing.mtu.or(lease.mtu.map(u32::from));
         if let Some(mtu) = mtu
-            && mtu != configured.link.mtu
+            && mtu != managed.link.mtu
         {
             self.netlink.set_mtu(index, mtu)?;
         }
@@ -456,14 +469,14 @@ impl Links {
             })
         };
         let is_management =
-            is_automatic && Scope::from_lease(lease, configured.is_usb) == Scope::Management;
+            is_automatic && Scope::from_lease(lease, managed.is_usb) == Scope::Management;
         let leased = lease.routes.iter().filter(|route| !is_management && !is_into_cluster(route));
-        let desired: Vec<_> = leased.chain(&configured.addressing.routes).copied().collect();
-        let routes = kernel_routes(index, configured.metric, &[lease.address], &desired);
-        let before = std::mem::replace(&mut configured.routes, routes.clone());
+        let desired: Vec<_> = leased.chain(&managed.addressing.routes).copied().collect();
+        let routes = kernel_routes(index, managed.metric, &[lease.address], &desired);
+        let previous_routes = std::mem::replace(&mut managed.routes, routes.clone());
         // The kernel deletes the routes of a removed address, but a renewal can change the routes while keeping the
         // address.
-        for obsolete in before.iter().filter(|route| !routes.contains(route)) {
+        for obsolete in previous_routes.iter().filter(|route| !routes.contains(route)) {
             self.netlink.delete_route(obsolete)?;
         }
         routes.iter().try_for_each(|route| self.netlink.replace_route(route))

@@ -29,7 +29,8 @@ pub(super) fn list_ports() -> Vec<NetworkPort> {
     ports
 }
 
-/// Without STATE, nothing is pinned. Links with equal selectors get their lines in order.
+/// Reads the MAC addresses of the NICs that each link has used. Each line of the file is `MAC,MAC SELECTOR`, and links
+/// with equal selectors get their lines in order. A missing file pins nothing.
 pub(super) fn load(file: &Path, network: &Network) -> Pins {
     let text = fs::read_to_string(file).unwrap_or_else(|error| {
         // A machine that may be on the wrong NIC is more useful than one without a network.
@@ -46,14 +47,14 @@ pub(super) fn load(file: &Path, network: &Network) -> Pins {
         let position = lines.iter().position(|(_, selector)| *selector == description);
         let macs = position.map_or("", |position| lines.remove(position).0);
         // A link that names a NIC's MAC address takes it from the link that has used it.
-        let is_kept = |mac: &&str| description.contains(mac) || !is_named(network, mac);
+        let is_kept = |mac: &&str| description.contains(mac) || !is_selected_by_mac(network, mac);
         let kept = macs.split_terminator(',').filter(is_kept);
         pins.push(kept.map(str::to_owned).collect());
     }
     pins
 }
 
-fn is_named(network: &Network, mac: &str) -> bool {
+fn is_selected_by_mac(network: &Network, mac: &str) -> bool {
     let mut selectors = network.links.iter().flat_map(|link| match &link.kind {
         LinkKind::Port(selector) => std::slice::from_ref(selector),
         LinkKind::Bond { ports, .. } => ports.as_slice(),

@@ -36,44 +36,45 @@ const BURST: Duration = Duration::from_millis(250);
 /// A slower response is too imprecise to use.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Polls the source last received on the channel, until the channel closes.
+/// Polls the time source last received on the channel and reports the results to PID 1, until the channel closes. A
+/// failed poll is retried with exponential backoff, and polling is faster after a clock jump.
 pub(super) fn follow(sources: &Receiver<Source>) {
-    let mut current = Source::None;
-    let mut retry = RETRY_MIN;
+    let mut source = Source::None;
+    let mut retry_delay = RETRY_MIN;
     let mut wait = INTERVAL;
-    let mut last: Option<Outcome> = None;
+    let mut last_outcome: Option<Outcome> = None;
     let mut burst = Burst { booted_at: booted_at(), wait: INTERVAL };
-    for turn in 0.. {
+    for round in 0.. {
         // Messages that queued up during a slow poll cause only one more.
         let latest = |first| sources.try_iter().last().unwrap_or(first);
         match sources.recv_timeout(wait).map(latest) {
-            Ok(new) if new == current => {}
+            Ok(new) if new == source => {}
             Ok(new) => {
-                current = new;
-                retry = RETRY_MIN;
-                last = None;
+                source = new;
+                retry_delay = RETRY_MIN;
+                last_outcome = None;
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
         wait = INTERVAL;
         let asked_at = monotonic();
-        let outcome = match &current {
+        let outcome = match &source {
             Source::None => continue,
-            Source::Servers(names) => poll_servers(rotated(addresses(names), turn), query),
+            Source::Servers(names) => poll_servers(rotated(addresses(names), round), query),
             Source::Hypervisor(device) => poll_hypervisor(device),
         };
-        if let Some(message) = outcome.report(last.as_ref(), asked_at) {
+        if let Some(message) = outcome.report(last_outcome.as_ref(), asked_at) {
             report(&message);
         }
         if matches!(outcome, Outcome::InSync(_) | Outcome::Hypervisor { .. }) {
-            retry = RETRY_MIN;
+            retry_delay = RETRY_MIN;
         } else {
-            wait = retry;
-            retry = retry.saturating_mul(2).min(INTERVAL);
+            wait = retry_delay;
+            retry_delay = retry_delay.saturating_mul(2).min(INTERVAL);
         }
         wait = wait.min(burst.wait(booted_at()));
-        last = Some(outcome);
+        last_outcome = Some(outcome);
     }
 }
 

@@ -149,6 +149,7 @@ impl Events {
     }
 }
 
+/// Blocks until a complete frame has arrived, and decodes it. `inbox` keeps the bytes that follow it.
 fn receive<T: DeserializeOwned>(
     stream: &mut UnixStream,
     inbox: &mut FrameBuffer,

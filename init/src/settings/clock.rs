@@ -20,12 +20,12 @@ pub(crate) fn at_least(built: Duration) -> ClockStatus {
     ClockStatus { source, stepped_milliseconds: 0 }
 }
 
-/// Corrects the clock by its source's offset, and has the kernel keep the RTC up to date. Rejects a time before the
-/// image's build.
+/// Corrects the clock by its source's offset, and has the kernel keep the RTC up to date. `server` is `None` for the
+/// hypervisor. Returns `None` if the corrected time precedes the image's build, or the clock cannot be set.
 pub(crate) fn correct(
     server: Option<IpAddr>,
     offset_milliseconds: i64,
-    built: Duration,
+    build_time: Duration,
     was_synchronized: bool,
 ) -> Option<ClockStatus> {
     let offset = Duration::from_millis(offset_milliseconds.unsigned_abs());
@@ -34,7 +34,7 @@ pub(crate) fn correct(
     } else {
         now().saturating_add(offset)
     };
-    if corrected < built {
+    if corrected < build_time {
         return None;
     }
     let (stepped, slewed) = step_and_slew(offset_milliseconds, was_synchronized);

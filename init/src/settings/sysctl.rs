@@ -67,7 +67,7 @@ pub(crate) struct ApplyResult {
     pub(crate) missing: Vec<&'static str>,
 }
 
-/// Sets all parameters.
+/// Sets the built-in sysctls. Returns how many were set, and the names of those that could not be.
 pub(crate) fn apply() -> ApplyResult {
     // On a shared kernel, only the parameters of the network namespace belong to the machine.
     let is_native = podium_init::native::is_native();
@@ -123,16 +123,19 @@ impl SysctlOverrides {
     /// rejects.
     pub(crate) fn set(&mut self, desired: &BTreeMap<String, String>) -> Vec<String> {
         let file = |name: &str| Path::new(FOLDER).join(name);
-        for (name, before) in self.0.extract_if(.., |name, _| !desired.contains_key(name)) {
-            let _ = fs::write(file(&name), before);
+        let original_values = &mut self.0;
+        for (name, original) in
+            original_values.extract_if(.., |name, _| !desired.contains_key(name))
+        {
+            let _ = fs::write(file(&name), original);
         }
         let mut refused = Vec::new();
         for (name, value) in desired {
-            let set = fs::read_to_string(file(name)).and_then(|before| {
-                self.0.entry(name.clone()).or_insert(before);
+            let result = fs::read_to_string(file(name)).and_then(|original| {
+                original_values.entry(name.clone()).or_insert(original);
                 fs::write(file(name), format!("{value}\n"))
             });
-            if let Err(error) = set {
+            if let Err(error) = result {
                 refused.push(format!("machine.sysctls.{}: {error}", name.replace('/', ".")));
             }
         }

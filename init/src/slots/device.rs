@@ -116,7 +116,8 @@ impl Partition {
         self.execute(steps, image).map(|()| id)
     }
 
-    /// Replaces the boot manager, unless it is unchanged. After an error, either the old or the new one is intact.
+    /// Replaces the boot manager, unless it is unchanged, and returns whether it did. After an error, either the old or
+    /// the new one is intact.
     pub fn replace_loader(&mut self, loader: &[u8]) -> Result<bool, SlotsError> {
         let path = loader_path(Architecture::HOST);
         let (folder, name) = self.volume.file(&path).ok_or(SlotsError::NoLoader)?;
@@ -185,14 +186,14 @@ impl Partition {
     /// Returns the sector of GRUB's environment block.
     fn find_grub_environment(&self) -> Option<u64> {
         let (_, file) = self.volume.file(grub::ENVIRONMENT)?;
-        let (clusters, _) = self.volume.chain(file.first);
+        let (clusters, _) = self.volume.chain(file.first_cluster);
         Some(self.volume.sector_of(*clusters.first()?))
     }
 
     fn reader(&self, name: &Name) -> Result<Reader, SlotsError> {
         let file = self.disk.file.try_clone().map_err(SlotsError::Open)?;
         let cluster_bytes = self.volume.cluster_bytes();
-        let clusters = self.volume.chain(name.first).0.into_iter().rev();
+        let clusters = self.volume.chain(name.first_cluster).0.into_iter().rev();
         let offsets =
             clusters.map(|cluster| self.volume.sector_of(cluster).saturating_mul(SECTOR_BYTES));
         Ok(Reader {

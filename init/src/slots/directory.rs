@@ -42,13 +42,13 @@ pub(super) struct Name {
     pub(super) alias: [u8; 11],
     pub(super) kind: Kind,
     /// The first cluster; 0 if there is none.
-    pub(super) first: u32,
+    pub(super) first_cluster: u32,
     pub(super) bytes: u32,
 }
 
 impl Name {
     /// Index of the short entry, whose presence makes the file exist.
-    pub(super) fn head(&self) -> usize {
+    pub(super) fn short_entry_index(&self) -> usize {
         self.entries.end.saturating_sub(1)
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn names(entries: &[Entry]) -> Vec<Name> {
         }
         let mut alias = [0; 11];
         alias.iter_mut().zip(entry).for_each(|(to, from)| *to = *from);
-        let (from, text) = long_name(entries, index, checksum(&alias))
+        let (first_index, text) = long_name(entries, index, checksum(&alias))
             .unwrap_or_else(|| (index, short_name(&alias)));
         let kind = match attributes {
             _ if first_byte == b'.' || attributes & LABEL != 0 => Kind::Other,
@@ -76,24 +76,26 @@ pub(super) fn names(entries: &[Entry]) -> Vec<Name> {
         };
         names.push(Name {
             text,
-            entries: from..index.saturating_add(1),
+            entries: first_index..index.saturating_add(1),
             alias,
             kind,
-            first: long(entry, 20, 26),
-            bytes: long(entry, 30, 28),
+            first_cluster: split_u32(entry, 20, 26),
+            bytes: split_u32(entry, 30, 28),
         });
     }
     names
 }
 
-/// Decodes the long name that precedes a short entry, and returns it with its first index.
-fn long_name(entries: &[Entry], head: usize, sum: u8) -> Option<(usize, String)> {
+/// Decodes the VFAT long name that precedes the short entry at `short_index`. Returns the index of its first entry and
+/// the name, or `None` if an entry is missing or has another checksum.
+fn long_name(entries: &[Entry], short_index: usize, alias_checksum: u8) -> Option<(usize, String)> {
     let mut units = Vec::new();
     for ordinal in 1..=LONG_ENTRIES_MAX {
-        let at = head.checked_sub(usize::from(ordinal))?;
+        let at = short_index.checked_sub(usize::from(ordinal))?;
         let entry = entries.get(at)?;
         let order = byte(entry, 0);
-        if byte(entry, 11) != LONG || byte(entry, 13) != sum || order & !LAST != ordinal {
+        if byte(entry, 11) != LONG || byte(entry, 13) != alias_checksum || order & !LAST != ordinal
+        {
             return None;
         }
         units.extend(char_offsets().map(|offset| short(entry, offset)));
@@ -120,9 +122,10 @@ fn short_name(alias: &[u8; 11]) -> String {
     }
 }
 
-/// Encodes the directory entries of a file.
-pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> Vec<Entry> {
-    let sum = checksum(alias);
+/// Encodes the directory entries of a file: its VFAT long name in parts of 13 UTF-16 units, last part first, and then
+/// the short entry with the 8.3 `alias`.
+pub(super) fn compose(text: &str, alias: &[u8; 11], first_cluster: u32, bytes: u32) -> Vec<Entry> {
+    let alias_checksum = checksum(alias);
     let units: Vec<u16> = text.encode_utf16().collect();
     let parts = units.chunks(13);
     let count = parts.len();
@@ -133,7 +136,7 @@ pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> V
         let order = u8::try_from(index.saturating_add(1)).unwrap_or(LONG_ENTRIES_MAX) | last;
         put(&mut entry, 0, &[order]);
         put(&mut entry, 11, &[LONG]);
-        put(&mut entry, 13, &[sum]);
+        put(&mut entry, 13, &[alias_checksum]);
         // The name ends with one NUL, followed by 0xFFFF padding.
         let units = part.iter().copied().chain([0]).chain(std::iter::repeat(u16::MAX));
         for (offset, unit) in char_offsets().zip(units) {
@@ -144,17 +147,18 @@ pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> V
     let mut entry = [0; 32];
     put(&mut entry, 0, alias);
     put(&mut entry, 11, &[ARCHIVE]);
+    // The dates of creation, last access and last write.
     for offset in [16, 18, 24] {
         put(&mut entry, offset, &DATE);
     }
-    set_target(&mut entry, first, bytes);
+    set_target(&mut entry, first_cluster, bytes);
     entries.push(entry);
     entries
 }
 
 /// Sets an entry's first cluster and file size.
-pub(super) fn set_target(entry: &mut Entry, first: u32, bytes: u32) {
-    let [low, second, third, high] = first.to_le_bytes();
+pub(super) fn set_target(entry: &mut Entry, first_cluster: u32, bytes: u32) {
+    let [low, second, third, high] = first_cluster.to_le_bytes();
     put(entry, 20, &[third, high]);
     put(entry, 26, &[low, second]);
     put(entry, 28, &bytes.to_le_bytes());
@@ -185,7 +189,7 @@ fn short(entry: &Entry, at: usize) -> u16 {
 }
 
 /// Reads a u32 whose high and low halves are at these offsets.
-fn long(entry: &Entry, high: usize, low: usize) -> u32 {
+fn split_u32(entry: &Entry, high: usize, low: usize) -> u32 {
     (u32::from(short(entry, high)) << 16) | u32::from(short(entry, low))
 }
 
@@ -206,7 +210,7 @@ mod tests {
                 entries: 0..entries.len(),
                 alias: *b"PODIUM~1EFI",
                 kind: Kind::File,
-                first: 0x12_3456,
+                first_cluster: 0x12_3456,
                 bytes: 7_000_000,
             };
             assert_eq!(names(&entries), [name]);

@@ -88,7 +88,7 @@ pub(super) struct Volume {
     /// Number and contents of the FSInfo sector.
     pub(super) fs_info: Option<(u64, Vec<u8>)>,
     /// The complete FAT: each cluster's successor. May have more entries than there are clusters.
-    pub(super) links: Vec<u32>,
+    pub(super) fat: Vec<u32>,
     /// Whether each cluster is reachable from a directory entry. Cluster numbers start at 2.
     used: Vec<bool>,
     folders: Vec<Directory>,
@@ -100,25 +100,28 @@ impl Volume {
     /// Reads the file system's structure and the slots' manifests.
     pub(super) fn read(disk: &dyn ReadAt) -> Result<Self, FatError> {
         let (mut volume, root) = Self::read_geometry(disk)?;
-        let mut open = vec![(String::new(), root)];
+        let mut pending_directories = vec![(String::new(), root)];
         // A power loss can leave a file with two directory entries.
-        let mut files = BTreeSet::new();
-        while let Some((path, first)) = open.pop() {
-            let (clusters, is_terminated) = volume.claim(first, &path)?;
+        let mut seen_files = BTreeSet::new();
+        while let Some((path, first_cluster)) = pending_directories.pop() {
+            let (clusters, is_terminated) = volume.mark_chain_used(first_cluster, &path)?;
             if !is_terminated {
                 return Err(FatError::Folder(path));
             }
             let entries = volume.read_entries(disk, &clusters)?;
             for name in directory::names(&entries) {
-                let inside = format!("{path}/{}", name.text).trim_start_matches('/').to_owned();
+                let child_path = format!("{path}/{}", name.text).trim_start_matches('/').to_owned();
                 match name.kind {
-                    Kind::Folder => open.push((inside, name.first)),
-                    Kind::File if name.first != 0 && files.insert(name.first) => {
-                        let (clusters, _) = volume.claim(name.first, &inside)?;
+                    Kind::Folder => pending_directories.push((child_path, name.first_cluster)),
+                    Kind::File
+                        if name.first_cluster != 0 && seen_files.insert(name.first_cluster) =>
+                    {
+                        let (clusters, _) =
+                            volume.mark_chain_used(name.first_cluster, &child_path)?;
                         if path.eq_ignore_ascii_case(FOLDER)
                             && let Some(build) = volume.read_build(disk, &clusters)
                         {
-                            volume.builds.insert(name.first, build);
+                            volume.builds.insert(name.first_cluster, build);
                         }
                     }
                     Kind::File | Kind::Other => {}
@@ -132,43 +135,44 @@ impl Volume {
     /// Reads the boot sector and the FAT. Also returns the root directory's first cluster.
     fn read_geometry(disk: &dyn ReadAt) -> Result<(Self, u32), FatError> {
         let boot = read_sectors(disk, 0, 1)?;
-        let [byte, short, long] = [1, 2, 4].map(|length| {
+        let [u8_at, u16_at, u32_at] = [1, 2, 4].map(|length| {
             let boot = boot.as_slice();
             move |at| number(boot, at, length)
         });
-        let sector_size = SectorSize::from_bytes(short(11)).ok_or(FatError::Foreign)?;
+        let sector_size = SectorSize::from_bytes(u16_at(11)).ok_or(FatError::Foreign)?;
+        // Fields of the BIOS parameter block, converted from the volume's sectors to units of `SECTOR_BYTES`.
         let [per_cluster, reserved, sectors, table_sectors, fs_info_at] =
-            [byte(13), short(14), long(32), long(36), short(48)]
+            [u8_at(13), u16_at(14), u32_at(32), u32_at(36), u16_at(48)]
                 .map(|count| sector_size.offset(count) / SECTOR_BYTES);
-        let copies = byte(16);
-        let is_fat32 = short(510) == 0xAA55 && short(22) == 0;
-        let clusters_at = reserved.saturating_add(copies.saturating_mul(table_sectors));
+        let fat_copies = u8_at(16);
+        let is_fat32 = u16_at(510) == 0xAA55 && u16_at(22) == 0;
+        let clusters_at = reserved.saturating_add(fat_copies.saturating_mul(table_sectors));
         let clusters = sectors.saturating_sub(clusters_at).checked_div(per_cluster).unwrap_or(0);
-        let table_is_whole =
+        let fat_covers_clusters =
             clusters.saturating_add(2) <= table_sectors.saturating_mul(LINKS_PER_SECTOR as u64);
         if !is_fat32
             || reserved == 0
-            || !(1..=2).contains(&copies)
+            || !(1..=2).contains(&fat_copies)
             || clusters < CLUSTERS_MIN
             || table_sectors > TABLE_SECTORS_MAX
-            || !table_is_whole
+            || !fat_covers_clusters
         {
             return Err(FatError::Foreign);
         }
         let table = read_sectors(disk, reserved, table_sectors)?;
-        let links = table.as_chunks::<4>().0.iter().map(|link| u32::from_le_bytes(*link));
+        let fat = table.as_chunks::<4>().0.iter().map(|link| u32::from_le_bytes(*link));
         let fs_info = read_sectors(disk, fs_info_at, 1)?;
         let has_fs_info =
             fs_info_at > 0 && fs_info_at < reserved && fs_info.starts_with(FSINFO_SIGNATURE);
-        let root = u32::try_from(long(44)).unwrap_or_default();
+        let root = u32::try_from(u32_at(44)).unwrap_or_default();
         let volume = Self {
             sectors_per_cluster: per_cluster,
-            tables: (0..copies)
+            tables: (0..fat_copies)
                 .map(|copy| reserved.saturating_add(copy.saturating_mul(table_sectors)))
                 .collect(),
             clusters_at,
             fs_info: has_fs_info.then_some((fs_info_at, fs_info)),
-            links: links.collect(),
+            fat: fat.collect(),
             used: vec![false; usize::try_from(clusters.saturating_add(2)).unwrap_or_default()],
             folders: Vec::new(),
             builds: BTreeMap::new(),
@@ -198,7 +202,7 @@ impl Volume {
     }
 
     /// Marks the clusters of a file or directory as used, up to any break in the chain.
-    fn claim(&mut self, first: u32, path: &str) -> Result<(Vec<u32>, bool), FatError> {
+    fn mark_chain_used(&mut self, first: u32, path: &str) -> Result<(Vec<u32>, bool), FatError> {
         let (clusters, is_terminated) = self.chain(first);
         for cluster in &clusters {
             match self.used.get_mut(cluster_index(*cluster)) {
@@ -216,7 +220,7 @@ impl Volume {
         // Bound the length, in case the chain has a cycle.
         while next >= 2 && cluster_index(next) < self.used.len() && clusters.len() < self.used.len()
         {
-            let link = self.links.get(cluster_index(next)).copied().unwrap_or_default();
+            let link = self.fat.get(cluster_index(next)).copied().unwrap_or_default();
             clusters.push(next);
             next = link & LINK;
             if next >= LAST_FROM {
@@ -228,7 +232,7 @@ impl Volume {
 
     /// Returns the unreachable clusters, in order. They are free even if the FAT marks them as allocated.
     pub(super) fn free(&self) -> Vec<u32> {
-        let clusters = (0_u32..).zip(self.links.iter().zip(&self.used)).skip(2);
+        let clusters = (0_u32..).zip(self.fat.iter().zip(&self.used)).skip(2);
         let free = clusters.filter(|(_, (link, used))| !**used && (**link & LINK) != BAD);
         free.map(|(cluster, _)| cluster).collect()
     }
@@ -262,7 +266,7 @@ impl Volume {
     pub(super) fn slots(&self) -> Vec<(Slot, Name)> {
         let Some(folder) = self.folder(FOLDER) else { return Vec::new() };
         slots(&directory::names(&folder.entries), &self.builds, |name| {
-            let (clusters, is_terminated) = self.chain(name.first);
+            let (clusters, is_terminated) = self.chain(name.first_cluster);
             is_terminated
                 && (clusters.len() as u64).saturating_mul(self.cluster_bytes())
                     >= u64::from(name.bytes)
@@ -279,7 +283,8 @@ fn slots(
     let mut slots: Vec<(Slot, Name)> = Vec::new();
     for name in names.iter().filter(|name| name.kind == Kind::File && name.bytes > 0) {
         let Some((stem, tries)) = read_name(&name.text) else { continue };
-        let image = OsImageId { version: stem.version, build: builds.get(&name.first).copied() };
+        let image =
+            OsImageId { version: stem.version, build: builds.get(&name.first_cluster).copied() };
         let slot = Slot { image, rebuild: stem.rebuild, tries, bytes: name.bytes };
         match slots.iter_mut().find(|(listed, _)| listed.stem() == stem || listed.image == image) {
             _ if !is_complete(name) => {}
@@ -298,8 +303,8 @@ fn rank(slot: &Slot) -> (bool, u16, u16) {
 }
 
 /// Sets a cluster's successor in the FAT. `None` ends the chain.
-pub(super) fn link(links: &mut [u32], cluster: u32, next: Option<u32>) {
-    if let Some(link) = links.get_mut(cluster_index(cluster)) {
+pub(super) fn link(fat: &mut [u32], cluster: u32, next: Option<u32>) {
+    if let Some(link) = fat.get_mut(cluster_index(cluster)) {
         *link = (*link & !LINK) | next.unwrap_or(LAST);
     }
 }

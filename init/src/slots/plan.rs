@@ -55,8 +55,11 @@ pub enum NoSpace {
 pub(super) fn capacity(volume: &Volume) -> u64 {
     let mut clusters = volume.free().len();
     if let Some(fallback) = find_fallback(volume) {
-        let others = volume.slots().into_iter().filter(|(_, file)| file.first != fallback.first);
-        let lengths = others.map(|(_, file)| volume.chain(file.first).0.len());
+        let others = volume
+            .slots()
+            .into_iter()
+            .filter(|(_, file)| file.first_cluster != fallback.first_cluster);
+        let lengths = others.map(|(_, file)| volume.chain(file.first_cluster).0.len());
         clusters = lengths.fold(clusters, usize::saturating_add);
     }
     (clusters as u64).saturating_mul(volume.cluster_bytes())
@@ -64,7 +67,7 @@ pub(super) fn capacity(volume: &Volume) -> u64 {
 
 /// Plans deleting the inactive slots, if an image of this size fits only without them.
 ///
-/// Removing the directory entries is enough, because [`store`] reuses orphaned clusters.
+/// Removing the directory entries is enough, because [`plan_file_data`] reuses orphaned clusters.
 pub(super) fn make_room(volume: &Volume, bytes: u64) -> Result<Vec<Step>, NoSpace> {
     let free_bytes = (volume.free().len() as u64).saturating_mul(volume.cluster_bytes());
     if bytes <= free_bytes {
@@ -76,7 +79,9 @@ pub(super) fn make_room(volume: &Volume, bytes: u64) -> Result<Vec<Step>, NoSpac
         Some(_) | None => return Err(NoSpace::File { bytes, free }),
     };
     let folder = volume.folder(FOLDER).ok_or(NoSpace::Name)?;
-    let is_old = |name: &Name| read_name(&name.text).is_some() && name.first != fallback.first;
+    let is_old = |name: &Name| {
+        read_name(&name.text).is_some() && name.first_cluster != fallback.first_cluster
+    };
     let mut editor = DirectoryEditor::new(volume, folder);
     editor.exchange(is_old, None, None)?;
     editor.tidy();
@@ -101,10 +106,12 @@ pub(super) fn stage(
     bytes: u64,
 ) -> Result<Vec<Step>, NoSpace> {
     let folder = volume.folder(FOLDER).ok_or(NoSpace::Name)?;
-    let UnlinkedFile { first, bytes, links, mut steps } = store(volume, bytes)?;
+    let UnlinkedFile { first_cluster, bytes, fat, mut steps } = plan_file_data(volume, bytes)?;
     let kept = volume.slots().into_iter().find(|(slot, _)| Some(slot.image) == kept);
     let is_slot = |name: &Name| read_name(&name.text).is_some();
-    let is_kept = |name: &Name| kept.as_ref().is_some_and(|(_, file)| file.first == name.first);
+    let is_kept = |name: &Name| {
+        kept.as_ref().is_some_and(|(_, file)| file.first_cluster == name.first_cluster)
+    };
     let is_old = |name: &Name| is_slot(name) && !is_kept(name);
     let mut old = directory::names(&folder.entries);
     old.retain(is_old);
@@ -115,34 +122,36 @@ pub(super) fn stage(
         let text = Stem { rebuild: false, ..slot.stem() }.file_name(slot.tries);
         editor.exchange(
             is_slot,
-            Some(NewEntry { text, first: file.first, bytes: file.bytes }),
+            Some(NewEntry { text, first_cluster: file.first_cluster, bytes: file.bytes }),
             None,
         )?;
     }
     let rebuild = kept.as_ref().is_some_and(|(slot, _)| slot.image.version == version);
     let text = Stem { version, rebuild }.file_name(Some(BootCounter::INACTIVE));
-    editor.exchange(is_old, Some(NewEntry { text, first, bytes }), Some(SLOT_SECTOR))?;
+    editor.exchange(is_old, Some(NewEntry { text, first_cluster, bytes }), Some(SLOT_SECTOR))?;
     editor.tidy();
     steps.extend(editor.steps);
-    steps.extend(release(volume, &links, &old));
+    steps.extend(plan_freeing(volume, &fat, &old));
     Ok(steps)
 }
 
-/// Plans replacing a file: writes the new contents to free space, then repoints its directory entry.
+/// Plans replacing the file `name` with `bytes` bytes of new contents: writes them to free clusters, repoints the
+/// file's directory entry, and frees the old clusters.
 pub(super) fn replace(
     volume: &Volume,
     folder: &Directory,
     name: &Name,
     bytes: u64,
 ) -> Result<Vec<Step>, NoSpace> {
-    let UnlinkedFile { first, bytes, links, mut steps } = store(volume, bytes)?;
+    let UnlinkedFile { first_cluster, bytes, fat, mut steps } = plan_file_data(volume, bytes)?;
     let mut editor = DirectoryEditor::new(volume, folder);
     let mut entries = editor.entries.clone();
-    let head = entries.iter_mut().skip(name.head()).take(1);
-    head.for_each(|entry| directory::set_target(entry, first, bytes));
+    if let Some(short_entry) = entries.get_mut(name.short_entry_index()) {
+        directory::set_target(short_entry, first_cluster, bytes);
+    }
     editor.save(entries);
     steps.extend(editor.steps);
-    steps.extend(release(volume, &links, std::slice::from_ref(name)));
+    steps.extend(plan_freeing(volume, &fat, std::slice::from_ref(name)));
     Ok(steps)
 }
 
@@ -160,16 +169,18 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
         };
         let text = slot.stem().file_name(tries);
         let names = directory::names(&editor.entries);
-        let correct_name = names.iter().find(|name| name.first == file.first && name.text == text);
+        let correct_name =
+            names.iter().find(|name| name.first_cluster == file.first_cluster && name.text == text);
+        // Add the correct name if it is missing, and remove every other name of this slot.
         let new = correct_name.is_none().then_some(NewEntry {
             text,
-            first: file.first,
+            first_cluster: file.first_cluster,
             bytes: file.bytes,
         });
         let is_old = |name: &Name| {
-            read_name(&name.text)
-                .is_some_and(|(stem, _)| stem == slot.stem() || name.first == file.first)
-                && Some(name) != correct_name
+            read_name(&name.text).is_some_and(|(stem, _)| {
+                stem == slot.stem() || name.first_cluster == file.first_cluster
+            }) && Some(name) != correct_name
         };
         editor.exchange(is_old, new, None)?;
     }
@@ -179,67 +190,77 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
 
 /// File data that has no directory entry yet.
 struct UnlinkedFile {
-    first: u32,
+    first_cluster: u32,
     bytes: u32,
     /// The FAT with this file's chain added and orphaned clusters freed.
-    links: Vec<u32>,
+    fat: Vec<u32>,
     steps: Vec<Step>,
 }
 
 /// Plans writing a file to free clusters and verifying it.
-fn store(volume: &Volume, bytes: u64) -> Result<UnlinkedFile, NoSpace> {
+fn plan_file_data(volume: &Volume, bytes: u64) -> Result<UnlinkedFile, NoSpace> {
     let free = volume.free();
     let free_bytes = (free.len() as u64).saturating_mul(volume.cluster_bytes());
     let no_space = NoSpace::File { bytes, free: free_bytes };
-    let count = usize::try_from(bytes.div_ceil(volume.cluster_bytes())).map_err(|_| no_space)?;
+    let cluster_count =
+        usize::try_from(bytes.div_ceil(volume.cluster_bytes())).map_err(|_| no_space)?;
     // Prefer a contiguous run, which firmware reads in one operation.
-    let is_contiguous = |piece: &&[u32]| match piece {
-        [first, .., last] => (last.saturating_sub(*first) as usize).saturating_add(1) == count,
+    let is_contiguous = |run: &&[u32]| match run {
+        [first, .., last] => {
+            (last.saturating_sub(*first) as usize).saturating_add(1) == cluster_count
+        }
         [_] | [] => true,
     };
-    let piece = free.windows(count.max(1)).find(is_contiguous);
-    let clusters = piece.or_else(|| free.get(..count)).filter(|clusters| !clusters.is_empty());
+    let run = free.windows(cluster_count.max(1)).find(is_contiguous);
+    let clusters =
+        run.or_else(|| free.get(..cluster_count)).filter(|clusters| !clusters.is_empty());
     let (Some(clusters), Ok(file_bytes)) = (clusters, u32::try_from(bytes)) else {
         return Err(no_space);
     };
-    let mut links = volume.links.clone();
-    free.iter().for_each(|cluster| link(&mut links, *cluster, Some(0)));
-    let following = clusters.iter().skip(1).copied().map(Some).chain([None]);
-    clusters.iter().zip(following).for_each(|(cluster, next)| link(&mut links, *cluster, next));
+    let mut fat = volume.fat.clone();
+    // Free orphaned clusters (0 marks a free one), then chain the file's clusters.
+    for cluster in &free {
+        link(&mut fat, *cluster, Some(0));
+    }
+    let successors = clusters.iter().skip(1).copied().map(Some).chain([None]);
+    for (cluster, next) in clusters.iter().zip(successors) {
+        link(&mut fat, *cluster, next);
+    }
+    // For each run of consecutive clusters, its first sector and its byte range of the file.
     let mut extents = Vec::new();
-    let mut at = 0_u64;
-    for piece in clusters.chunk_by(|cluster, next| cluster.saturating_add(1) == *next) {
-        let end = at
-            .saturating_add((piece.len() as u64).saturating_mul(volume.cluster_bytes()))
+    let mut file_offset = 0_u64;
+    for run in clusters.chunk_by(|cluster, next| cluster.saturating_add(1) == *next) {
+        let end = file_offset
+            .saturating_add((run.len() as u64).saturating_mul(volume.cluster_bytes()))
             .min(bytes);
-        if let Some(first) = piece.first() {
-            extents.push((volume.sector_of(*first), at..end));
+        if let Some(first) = run.first() {
+            extents.push((volume.sector_of(*first), file_offset..end));
         }
-        at = end;
+        file_offset = end;
     }
     let copies = extents.iter().cloned().map(|(sector, from)| Step::Copy { sector, from });
     let mut steps: Vec<Step> = copies.collect();
-    steps.extend(write_links(volume, &volume.links, &links));
+    steps.extend(write_fat(volume, &volume.fat, &fat));
     steps.extend(invalidate_free_count(volume));
     steps.push(Step::Sync);
     steps.extend(extents.into_iter().map(|(sector, from)| Step::Compare { sector, from }));
-    let first = clusters.first().copied().unwrap_or_default();
-    Ok(UnlinkedFile { first, bytes: file_bytes, links, steps })
+    let first_cluster = clusters.first().copied().unwrap_or_default();
+    Ok(UnlinkedFile { first_cluster, bytes: file_bytes, fat, steps })
 }
 
 /// Frees the clusters of unlinked files.
-fn release(volume: &Volume, links: &[u32], files: &[Name]) -> Vec<Step> {
-    let mut without = links.to_vec();
-    for cluster in files.iter().flat_map(|file| volume.chain(file.first).0) {
+fn plan_freeing(volume: &Volume, fat: &[u32], files: &[Name]) -> Vec<Step> {
+    let mut without = fat.to_vec();
+    for cluster in files.iter().flat_map(|file| volume.chain(file.first_cluster).0) {
         link(&mut without, cluster, Some(0));
     }
-    let mut steps = write_links(volume, links, &without);
+    let mut steps = write_fat(volume, fat, &without);
     steps.push(Step::Sync);
     steps
 }
 
 /// Returns writes for the changed sectors in each copy of the FAT.
-fn write_links(volume: &Volume, before: &[u32], after: &[u32]) -> Vec<Step> {
+fn write_fat(volume: &Volume, before: &[u32], after: &[u32]) -> Vec<Step> {
     let mut steps = Vec::new();
     for table in &volume.tables {
         let sectors = before.chunks(LINKS_PER_SECTOR).zip(after.chunks(LINKS_PER_SECTOR));
@@ -262,7 +283,7 @@ fn invalidate_free_count(volume: &Volume) -> Option<Step> {
 /// A directory entry to create.
 struct NewEntry {
     text: String,
-    first: u32,
+    first_cluster: u32,
     bytes: u32,
 }
 
@@ -288,9 +309,9 @@ impl<'a> DirectoryEditor<'a> {
         editor
     }
 
-    /// Adds write steps for the changed sectors.
+    /// Makes `entries` the directory's contents: adds a write step for each changed sector, followed by a sync.
     fn save(&mut self, entries: Vec<Entry>) {
-        let before = self.steps.len();
+        let steps_before = self.steps.len();
         let volume = self.volume;
         let sectors = self.folder.clusters.iter().flat_map(|cluster| {
             let first = volume.sector_of(*cluster);
@@ -301,7 +322,7 @@ impl<'a> DirectoryEditor<'a> {
         for (sector, (_, new)) in sectors.zip(contents).filter(|(_, (old, new))| old != new) {
             self.steps.push(Step::Write { sector, bytes: new.concat() });
         }
-        if self.steps.len() > before {
+        if self.steps.len() > steps_before {
             self.steps.push(Step::Sync);
         }
         self.entries = entries;
@@ -317,28 +338,35 @@ impl<'a> DirectoryEditor<'a> {
     ) -> Result<(), NoSpace> {
         let names = directory::names(&self.entries);
         let old: Vec<&Name> = names.iter().filter(|name| is_old(name)).collect();
-        if let Some(NewEntry { text, first, bytes }) = new {
+        if let Some(NewEntry { text, first_cluster, bytes }) = new {
             let alias = directory::free_alias(&names).ok_or(NoSpace::Name)?;
-            let new = directory::compose(&text, &alias, first, bytes);
-            let sectors = self.entries.len() / ENTRIES_PER_SECTOR;
-            let preferred = sector.into_iter().chain(old.iter().map(|name| sector_of(name.head())));
-            let at = preferred
-                .filter(|sector| *sector < sectors)
-                .chain(0..sectors)
+            let new = directory::compose(&text, &alias, first_cluster, bytes);
+            let sector_count = self.entries.len() / ENTRIES_PER_SECTOR;
+            let preferred = sector
+                .into_iter()
+                .chain(old.iter().map(|name| sector_of(name.short_entry_index())));
+            let new_index = preferred
+                .filter(|sector| *sector < sector_count)
+                .chain(0..sector_count)
                 .find_map(|sector| find_free_run(&names, &old, sector, new.len()))
                 .ok_or(NoSpace::Name)?;
-            // No earlier entry may be an end-of-directory marker.
+            // No earlier entry may be an end-of-directory marker. Free those of earlier sectors in a write of its own.
             let mut entries = self.entries.clone();
-            let before = sector_of(at).saturating_mul(ENTRIES_PER_SECTOR);
-            entries.iter_mut().take(before).filter(|entry| is_end(entry)).for_each(free);
+            let sector_start = sector_of(new_index).saturating_mul(ENTRIES_PER_SECTOR);
+            entries.iter_mut().take(sector_start).filter(|entry| is_end(entry)).for_each(free);
             self.save(entries.clone());
-            entries.iter_mut().take(at).filter(|entry| is_end(entry)).for_each(free);
-            for name in old.iter().filter(|name| sector_of(name.head()) == sector_of(at)) {
+            // One write adds the new entry and removes the old ones in its sector.
+            entries.iter_mut().take(new_index).filter(|entry| is_end(entry)).for_each(free);
+            for name in old
+                .iter()
+                .filter(|name| sector_of(name.short_entry_index()) == sector_of(new_index))
+            {
                 remove_entries(&mut entries, name);
             }
-            entries.iter_mut().skip(at).zip(new).for_each(|(entry, new)| *entry = new);
+            entries.iter_mut().skip(new_index).zip(new).for_each(|(entry, new)| *entry = new);
             self.save(entries);
         }
+        // Remove the old entries that remain in other sectors.
         let remaining = directory::names(&self.entries);
         let mut entries = self.entries.clone();
         for name in remaining.iter().filter(|name| old.contains(name)) {
@@ -366,7 +394,7 @@ impl<'a> DirectoryEditor<'a> {
 
 /// Finds the first run of `count` entries in a sector that are free or will be freed by the same write.
 fn find_free_run(names: &[Name], old: &[&Name], sector: usize, count: usize) -> Option<usize> {
-    let stays = |name: &&Name| !old.contains(name) || sector_of(name.head()) != sector;
+    let stays = |name: &&Name| !old.contains(name) || sector_of(name.short_entry_index()) != sector;
     let is_taken = |at: usize| names.iter().filter(stays).any(|name| name.entries.contains(&at));
     let from = sector.saturating_mul(ENTRIES_PER_SECTOR);
     let last = from.saturating_add(ENTRIES_PER_SECTOR).checked_sub(count)?;
@@ -375,9 +403,11 @@ fn find_free_run(names: &[Name], old: &[&Name], sector: usize, count: usize) -> 
 
 /// Frees those entries of a file that share a sector with its short entry, which deletes the file.
 fn remove_entries(entries: &mut [Entry], name: &Name) {
-    let sector = sector_of(name.head());
+    let sector = sector_of(name.short_entry_index());
     for at in name.entries.clone().filter(|at| sector_of(*at) == sector) {
-        entries.iter_mut().skip(at).take(1).for_each(free);
+        if let Some(entry) = entries.get_mut(at) {
+            free(entry);
+        }
     }
 }
 

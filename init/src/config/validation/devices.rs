@@ -14,6 +14,7 @@ const SHARES_MAX: u32 = 1000;
 const UDEV_DIRECTORIES: [&str; 2] = ["/by-id", "/by-path"];
 
 impl Validator<'_> {
+    /// Validates the device resources at the field path `at`. Problems are recorded in `self`.
     pub(super) fn check_devices(
         &mut self,
         at: &str,
@@ -60,6 +61,7 @@ impl Validator<'_> {
         checked
     }
 
+    /// Validates the device selector at the field path `at`. Returns `None` after reporting one that is unusable.
     fn check_selector(
         &mut self,
         at: &str,
@@ -97,12 +99,16 @@ impl Validator<'_> {
         }
     }
 
+    /// Validates a device path or glob. Reports it and returns `None` if it could match a reserved or unintended
+    /// device.
     fn check_path_selector(&mut self, at: &str, text: &str) -> Option<DeviceSelector> {
         let path = self.check_device_path(at, text)?;
-        let start = path.split(notation::WILDCARDS).next().unwrap_or_default();
+        let literal_prefix = path.split(notation::WILDCARDS).next().unwrap_or_default();
         let reason = if may_include_reserved(&path) {
             "may match a disk, or the machine's memory, console or watchdog; use a narrower path, or a PersistentVolume for a disk"
-        } else if path.starts_with(RAW_USB_DIRECTORY) || RAW_USB_DIRECTORY.starts_with(start) {
+        } else if path.starts_with(RAW_USB_DIRECTORY)
+            || RAW_USB_DIRECTORY.starts_with(literal_prefix)
+        {
             "may match any USB device, because their numbers change; select one with `usb`"
         } else if UDEV_DIRECTORIES.iter().any(|directory| path.contains(directory)) {
             "is a link of udev, which the machine lacks; use `usb` with `serial`, or `pci`, and set this path as containerPath"
@@ -113,7 +119,7 @@ impl Validator<'_> {
         None
     }
 
-    /// Returns the path without repeated or trailing slashes.
+    /// Returns the path without repeated or trailing slashes, or `None` after reporting that it is not below `/dev`.
     fn check_device_path(&mut self, at: &str, text: &str) -> Option<String> {
         let relative = text.trim().strip_prefix("/dev/").unwrap_or_default();
         let names: Vec<&str> = relative.split('/').filter(|name| !name.is_empty()).collect();

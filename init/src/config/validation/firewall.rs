@@ -7,6 +7,7 @@ use crate::config::{Cidr, Firewall, FirewallRule, IpProtocol, document};
 const ENTRIES_MAX: usize = 64;
 
 impl Validator<'_> {
+    /// Validates `cluster.firewall`. `joinFrom` defaults to `apiFrom`.
     pub(super) fn firewall(&mut self, firewall: &document::Firewall) -> Firewall {
         if firewall.api_from.is_empty() {
             self.problem(
@@ -26,6 +27,7 @@ impl Validator<'_> {
         Firewall { api_from, join_from, rules: rules.collect() }
     }
 
+    /// Validates one firewall rule. Without a protocol, it applies to TCP, UDP and SCTP.
     fn firewall_rule(&mut self, field: &str, rule: &document::FirewallRule) -> FirewallRule {
         let protocols = match rule.protocol.as_deref().map(str::to_ascii_uppercase).as_deref() {
             None => vec![IpProtocol::Tcp, IpProtocol::Udp, IpProtocol::Sctp],

@@ -9,6 +9,7 @@ use super::{Validator, is_p256};
 use crate::config::{ImageSignatures, document};
 
 impl Validator<'_> {
+    /// Validates the `imageSignatures` rules and parses their public keys.
     pub(super) fn image_signatures(
         &mut self,
         rules: Vec<document::ImageSignatures>,
@@ -19,13 +20,15 @@ impl Validator<'_> {
             let field = |name: &str| format!("imageSignatures[{index}].{name}");
             let images = rule.images;
             if !is_prefix(&images) {
-                let rule = "must be *, a registry as docker.io, or a path in one as docker.io/library, without a tag";
-                self.problem(field("images"), format!("{rule}, found {images:?}"));
+                let expected = "must be *, a registry as docker.io, or a path in one as docker.io/library, without a tag";
+                self.problem(field("images"), format!("{expected}, found {images:?}"));
             } else if !seen.insert(images.clone()) {
                 let reason = format!("{images} is listed twice: merge its keys into one entry");
                 self.problem(field("images"), reason);
             }
-            if rule.keys.is_empty() != rule.unsigned.unwrap_or_default() {
+            let has_keys = !rule.keys.is_empty();
+            let allows_unsigned = rule.unsigned.unwrap_or_default();
+            if has_keys == allows_unsigned {
                 self.problem(field("keys"), "either keys or `unsigned: true` is needed, not both");
             }
             let mut keys = Vec::new();

@@ -15,8 +15,9 @@ use crate::sealing;
 const STORAGE_NAME_MAX: usize = 36;
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 /// Kubernetes labels that `NodeRestriction` lets a node set on itself and that are not set automatically.
-const OWN_LABELS: [&str; 2] = ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
-const OWN_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+const NODE_SETTABLE_LABELS: [&str; 2] =
+    ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
+const NODE_SETTABLE_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
 /// Returns true if the section uses settings that releases before level 3 reject.
 pub(super) fn needs_level_3(machine: &document::Machine) -> bool {
@@ -40,6 +41,7 @@ pub(super) fn needs_level_8(machine: &document::Machine) -> bool {
 }
 
 impl Validator<'_> {
+    /// Validates the machine section at the field path `at`. Problems are recorded in `self`.
     pub(super) fn machine(&mut self, at: &str, machine: document::Machine) -> Machine {
         if let Some(hostname) = &machine.hostname {
             self.label(&format!("{at}.hostname"), hostname);
@@ -152,6 +154,7 @@ impl Validator<'_> {
         Encryption { recovery_key: key.unwrap_or_default(), tpm: encryption.tpm != Some(false) }
     }
 
+    /// Validates the data disks at the field path `at`: their names and selectors.
     fn disks(&mut self, at: &str, disks: Vec<document::Storage>) -> Vec<Storage> {
         let mut names = BTreeSet::new();
         let mut checked = Vec::new();
@@ -206,13 +209,15 @@ impl Validator<'_> {
         Proxy { url: proxy.url, except: proxy.except }
     }
 
+    /// Validates the syntax of Node labels, and rejects those that `NodeRestriction` forbids a node to set on itself.
     fn node_labels(&mut self, at: &str, labels: &BTreeMap<String, String>) {
         for (key, value) in labels {
             let field = format!("{at}.{key}");
             self.key_and_value(&field, key, value);
             let domain = key.split_once('/').map_or("", |(domain, _)| domain);
             let within = |parent: &str| domain == parent || domain.ends_with(&format!(".{parent}"));
-            let may_set = OWN_LABELS.contains(&key.as_str()) || OWN_DOMAINS.into_iter().any(within);
+            let may_set = NODE_SETTABLE_LABELS.contains(&key.as_str())
+                || NODE_SETTABLE_DOMAINS.into_iter().any(within);
             if !may_set && (within("kubernetes.io") || within("k8s.io")) {
                 self.problem(
                     field,

@@ -14,6 +14,8 @@ const NAME_MAX: usize = 15;
 const MTU: [u32; 2] = [1360, 9216];
 
 impl Validator<'_> {
+    /// Validates the network section at the field path `at`, which has either a list of links or the single-interface
+    /// short form.
     pub(super) fn network(&mut self, at: &str, network: document::Network) -> Network {
         let mut links = Vec::new();
         if network.links.is_empty() {
@@ -67,6 +69,8 @@ impl Validator<'_> {
         Some(Link { name: String::new(), kind: LinkKind::Port(port), addressing })
     }
 
+    /// Validates one link: a NIC, a bond or a VLAN. `earlier_links` are those that precede it in the config. After a
+    /// problem, the result is a placeholder.
     fn link(&mut self, at: &str, link: document::Link, earlier_links: &[Link]) -> Link {
         let name = link.name.clone().unwrap_or_default();
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
@@ -94,6 +98,7 @@ impl Validator<'_> {
         Link { name, kind, addressing }
     }
 
+    /// Validates a bond's mode and the selectors of its NICs.
     fn bond(&mut self, at: &str, bond: document::Bond) -> LinkKind {
         let mode = match bond.mode.as_str() {
             "active-backup" => BondMode::ActiveBackup,
@@ -109,8 +114,11 @@ impl Validator<'_> {
         if bond.links.is_empty() {
             self.problem(format!("{at}.links"), "is empty: a bond needs a port");
         }
-        let port = |(number, port)| self.port(&format!("{at}.links[{number}]"), port);
-        LinkKind::Bond { mode, ports: bond.links.into_iter().enumerate().map(port).collect() }
+        let mut ports = Vec::new();
+        for (index, selector) in bond.links.into_iter().enumerate() {
+            ports.push(self.port(&format!("{at}.links[{index}]"), selector));
+        }
+        LinkKind::Bond { mode, ports }
     }
 
     fn vlan(&mut self, at: &str, vlan: &document::Vlan, earlier_links: &[Link]) -> LinkKind {

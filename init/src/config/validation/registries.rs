@@ -18,12 +18,13 @@ pub(super) fn needs_level_6(registry: &document::Registry) -> bool {
 }
 
 impl Validator<'_> {
+    /// Validates the `registries` section. Each host may be listed once.
     pub(super) fn registries(&mut self, registries: Vec<document::Registry>) -> Vec<Registry> {
         let mut seen = std::collections::BTreeSet::new();
         let mut checked = Vec::new();
-        for (at, registry) in registries.into_iter().enumerate() {
-            let field = format!("registries[{at}].host");
-            self.registry_host(&format!("registries[{at}]"), &registry);
+        for (index, registry) in registries.into_iter().enumerate() {
+            let field = format!("registries[{index}].host");
+            self.registry_host(&format!("registries[{index}]"), &registry);
             if !seen.insert(registry.host.clone()) {
                 self.problem(
                     &field,
@@ -32,7 +33,8 @@ impl Validator<'_> {
             }
             let mut mirrors = Vec::new();
             for (number, mirror) in registry.mirrors.into_iter().enumerate() {
-                mirrors.push(self.mirror(&format!("registries[{at}].mirrors[{number}]"), mirror));
+                mirrors
+                    .push(self.mirror(&format!("registries[{index}].mirrors[{number}]"), mirror));
             }
             checked.push(Registry {
                 host: registry.host,
@@ -70,9 +72,11 @@ impl Validator<'_> {
         }
     }
 
+    /// Validates a registry mirror's URL, CA and credentials.
     fn mirror(&mut self, field: &str, mirror: document::Mirror) -> Mirror {
-        let plain = mirror.url.strip_prefix("http://");
-        match plain.or_else(|| mirror.url.strip_prefix("https://")) {
+        let is_plain_http = mirror.url.starts_with("http://");
+        let scheme = if is_plain_http { "http://" } else { "https://" };
+        match mirror.url.strip_prefix(scheme) {
             // The URL is not repeated, because it may contain a password.
             _ if mirror.url.contains('@') => {
                 let reason = "must not contain credentials; use username and password";
@@ -89,7 +93,7 @@ impl Validator<'_> {
                 self.problem(format!("{field}.url"), reason);
             }
         }
-        self.registry_ca(field, mirror.ca.as_deref(), plain.is_some());
+        self.registry_ca(field, mirror.ca.as_deref(), is_plain_http);
         let credential = match (mirror.username, mirror.password) {
             (Some(username), Some(password)) => Some(Credential { username, password }),
             (None, None) => None,

@@ -8,8 +8,9 @@ use crate::hardware::DriveKind;
 const LEVEL_3_UNITS: [&str; 6] = ["MB", "GB", "TB", "MiB", "GiB", "TiB"];
 
 impl Validator<'_> {
+    /// Validates the disk selector at the field path `at`.
     pub(super) fn drives(&mut self, at: &str, disk: document::Disk) -> DriveMatch {
-        if self.has_empty_value(at, &disk) {
+        if self.report_empty_values(at, &disk) {
             // Every disk has a path, so in a stored config this selects none.
             return DriveMatch { path: Some(String::new()), ..DriveMatch::default() };
         }
@@ -26,7 +27,8 @@ impl Validator<'_> {
         DriveMatch { path, model, serial, kind, bytes_min, bytes_max }
     }
 
-    fn has_empty_value(&mut self, at: &str, disk: &document::Disk) -> bool {
+    /// Reports a disk selector that is empty, and each of its fields that is. Returns whether there was any.
+    fn report_empty_values(&mut self, at: &str, disk: &document::Disk) -> bool {
         if self.source_map.empty_fields().any(|field| field == at) {
             let reason = "has no value; write `disk: {path: /dev/sda}`, or `disk: {}` for any disk";
             self.problem_if_new(at, reason);

@@ -28,6 +28,8 @@ struct Log {
     appended: Condvar,
 }
 
+/// Starts the threads that emulate `/dev/kmsg` with two sockets in `directory`: one collects log lines, and the other
+/// streams them to each reader.
 pub(super) fn serve(directory: &Path) -> io::Result<()> {
     let writers = UnixDatagram::bind(directory.join(WRITE_SOCKET))?;
     let readers = seqpacket()?;

@@ -77,7 +77,7 @@ fn rename(disk: &Disk, from: &str, to: &str) -> Sectors {
     entries[old.entries.clone()].iter_mut().for_each(|entry| entry[0] = FREE);
     let end = entries.iter().position(|entry| entry[0] == END).unwrap_or(entries.len());
     let alias = directory::free_alias(&names).expect("an alias");
-    let new = directory::compose(to, &alias, old.first, old.bytes);
+    let new = directory::compose(to, &alias, old.first_cluster, old.bytes);
     assert!(end + new.len() <= entries.len(), "the firmware has to enlarge the folder");
     entries[end..end + new.len()].copy_from_slice(&new);
     let sectors = folder.clusters.iter().flat_map(|cluster| {
