@@ -123,6 +123,7 @@ struct IpPacket<'a> {
     payload: &'a [u8],
 }
 
+/// Extracts the source and destination addresses, the protocol and the payload of an IPv4 or IPv6 packet.
 fn parse_ip(ether_type: u16, packet: &[u8]) -> Option<IpPacket<'_>> {
     let v4 = |offset: usize| packet.get(offset..)?.first_chunk::<4>().copied().map(IpAddr::from);
     let v6 = |offset: usize| packet.get(offset..)?.first_chunk::<16>().copied().map(IpAddr::from);

@@ -238,16 +238,21 @@ impl Client {
         }
     }
 
+    /// Handles a server's reply according to the client's state (RFC 2131, section 4.4), and appends the resulting
+    /// actions.
     fn receive(&mut self, now: Duration, message: Incoming, out: &mut Vec<Action>) {
         match (&self.state, message) {
             (State::Selecting { exchange }, Incoming::Offer { transaction, server, address })
                 if transaction == exchange.transaction =>
             {
+                // Prefer the address held before the link went down: accept another only after a further DHCPDISCOVER.
                 if let Some(retained) = &mut self.retained
                     && retained.active.address() != address
-                    && *retained.contested_at.get_or_insert(exchange.attempts) == exchange.attempts
                 {
-                    return;
+                    let first_offered_at = *retained.contested_at.get_or_insert(exchange.attempts);
+                    if first_offered_at == exchange.attempts {
+                        return;
+                    }
                 }
                 let exchange = Exchange { attempts: 0, next_send_at: now, ..*exchange };
                 self.state = State::Requesting { exchange, server, address };
@@ -274,9 +279,9 @@ impl Client {
                 State::Requesting { exchange, server, .. },
                 Incoming::Nak { transaction, server: from },
             ) if transaction == exchange.transaction && from == *server => {
-                out.extend(
-                    self.retained.take().map(|retained| Action::Release(retained.active.lease)),
-                );
+                if let Some(retained) = self.retained.take() {
+                    out.push(Action::Release(retained.active.lease));
+                }
                 self.start_discovery(now, out);
             }
             (
@@ -291,12 +296,16 @@ impl Client {
         }
     }
 
+    /// Runs the timers that are due: retransmission, renewal (T1), rebinding (T2) and lease expiry. `self.retained` is
+    /// the lease held before the link went down.
     fn tick(&mut self, now: Duration, out: &mut Vec<Action>) {
         let jitter = self.jitter();
         let expired = self.retained.take_if(|retained| {
             now >= retained.active.granted_at + retained.active.lease.valid_for
         });
-        out.extend(expired.map(|retained| Action::Release(retained.active.lease)));
+        if let Some(retained) = expired {
+            out.push(Action::Release(retained.active.lease));
+        }
         match &mut self.state {
             State::Stopped => {}
             State::Selecting { exchange } => {

@@ -298,7 +298,8 @@ impl Netlink {
         }
     }
 
-    /// Sends one request and collects the answers up to the end of the dump or the acknowledgement.
+    /// Sends one request and collects the replies up to the end of the dump or the acknowledgement. `doing` describes
+    /// the operation in errors.
     fn call(
         &mut self,
         message: RouteNetlinkMessage,
@@ -407,6 +408,7 @@ impl AsFd for LinkWatch {
     }
 }
 
+/// Decodes an `RTM_NEWLINK` message. Returns `None` for any other.
 fn parse_link(message: &RouteNetlinkMessage) -> Option<Link> {
     let RouteNetlinkMessage::NewLink(message) = message else { return None };
     let mut link = Link {
@@ -433,6 +435,7 @@ fn parse_link(message: &RouteNetlinkMessage) -> Option<Link> {
             _ => {}
         }
     }
+    // A virtual interface with this alias counts as a physical NIC, which has no kind.
     let is_nic_alias = |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::IfAlias(alias) if alias == NIC_ALIAS);
     if message.attributes.iter().any(is_nic_alias) {
         link.kind = None;
@@ -440,6 +443,7 @@ fn parse_link(message: &RouteNetlinkMessage) -> Option<Link> {
     Some(link)
 }
 
+/// Decodes an `RTM_NEWADDR` message, if it is for the interface `index`.
 fn parse_address(message: &RouteNetlinkMessage, index: u32) -> Option<Cidr> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
     if message.header.index != index {
@@ -475,6 +479,7 @@ fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
+/// Decodes an `RTM_NEWROUTE` message, if it is a unicast route in `table`. The default metric is returned as 0.
 fn parse_route(table: u8, message: &RouteNetlinkMessage) -> Option<Route> {
     let RouteNetlinkMessage::NewRoute(message) = message else { return None };
     if message.header.table != table || message.header.kind != RouteType::Unicast {

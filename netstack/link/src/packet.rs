@@ -39,6 +39,7 @@ impl PacketSocket {
         Self::bind(link, ether_type.into())
     }
 
+    /// Opens a non-blocking `AF_PACKET` socket on the interface with the index `link`, for the EtherType `protocol`.
     fn bind(link: u32, protocol: libc::c_int) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;

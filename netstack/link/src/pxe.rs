@@ -56,24 +56,28 @@ pub fn answer(request: &[u8], port: Port, server: Ipv4Addr, http_port: u16) -> O
     answer_for(SERVED, request, port, (server, http_port))
 }
 
+/// Builds the ProxyDHCP reply that offers the boot file at `server`. Returns `None` unless the request comes from PXE
+/// or HTTP boot firmware with one of the given architecture types.
 fn answer_for(
-    (pxe, http): ClientTypes,
+    (pxe_architectures, http_architecture): ClientTypes,
     request: &[u8],
     port: Port,
     (server, http_port): (Ipv4Addr, u16),
 ) -> Option<Vec<u8>> {
-    let (head, options) = request.split_first_chunk::<HEAD_BYTES>()?;
-    if head.first() != Some(&BOOT_REQUEST) || !head.ends_with(&COOKIE) {
+    let (header, options) = request.split_first_chunk::<HEAD_BYTES>()?;
+    if header.first() != Some(&BOOT_REQUEST) || !header.ends_with(&COOKIE) {
         return None;
     }
-    let kind = match (port, find_option(options, KIND)?) {
+    let reply_type = match (port, find_option(options, KIND)?) {
         (Port::Dhcp, [DISCOVER]) => OFFER,
         (Port::BootService, [REQUEST]) => ACKNOWLEDGEMENT,
         _ => return None,
     };
     let (class, file) = match find_option(options, ARCHITECTURE)? {
-        [0, client] if pxe.contains(client) => ("PXEClient", FILE.to_owned()),
-        [0, client] if *client == http => {
+        [0, architecture] if pxe_architectures.contains(architecture) => {
+            ("PXEClient", FILE.to_owned())
+        }
+        [0, architecture] if *architecture == http_architecture => {
             ("HTTPClient", format!("http://{server}:{http_port}/{FILE}"))
         }
         _ => return None,
@@ -83,7 +87,7 @@ fn answer_for(
     }
 
     // Echo the transaction ID and the client and relay addresses.
-    let mut reply = head.to_vec();
+    let mut reply = header.to_vec();
     let mut overwrite = |offset: usize, bytes: &[u8]| {
         reply.iter_mut().skip(offset).zip(bytes).for_each(|(to, from)| *to = *from);
     };
@@ -94,7 +98,7 @@ fn answer_for(
     overwrite(FILE_OFFSET, file.as_bytes());
     let machine_id = find_option(options, MACHINE_ID).map(|machine_id| (MACHINE_ID, machine_id));
     let own_options: [(u8, &[u8]); 4] = [
-        (KIND, &[kind]),
+        (KIND, &[reply_type]),
         (SERVER, &server.octets()),
         (CLASS, class.as_bytes()),
         (BOOT_FILE, file.as_bytes()),
@@ -107,6 +111,7 @@ fn answer_for(
     Some(reply)
 }
 
+/// Returns the value of the DHCP option with the code `wanted`. Code 0 is padding.
 fn find_option(mut options: &[u8], wanted: u8) -> Option<&[u8]> {
     loop {
         options = match options {

@@ -28,7 +28,8 @@ impl StaticRoute {
     }
 }
 
-/// The kernel routes for `wanted` on an interface with the addresses `own`, in an order that the kernel accepts.
+/// Returns the kernel routes for `wanted` on an interface with the addresses `own`, in an order that the kernel
+/// accepts: direct routes, host routes to routers outside the attached networks, and then routes through routers.
 pub fn kernel_routes(link: u32, metric: u32, own: &[Cidr], wanted: &[StaticRoute]) -> Vec<Route> {
     let kernel_route = |destination: Cidr, gateway: Option<IpAddr>, onlink: bool| Route {
         destination,

@@ -221,6 +221,7 @@ fn if_unicast(address: Ipv4Addr) -> Option<Ipv4Addr> {
     (!is_special).then_some(address)
 }
 
+/// Extracts the lease from a DHCPACK. Returns `None` if its address or subnet mask is invalid.
 fn parse_lease(dhcp: &DhcpPacket<&[u8]>, repr: &DhcpRepr<'_>, server: Ipv4Addr) -> Option<Lease> {
     let mask = u32::from(repr.subnet_mask.unwrap_or(Ipv4Addr::new(255, 255, 255, 0)));
     let prefix_length = u8::try_from(mask.leading_ones()).ok()?;

@@ -40,6 +40,7 @@ impl Netlink {
         self.call(RouteNetlinkMessage::SetLink(message), NLM_F_ACK, &doing).map(drop)
     }
 
+    /// Creates a bond or VLAN interface, unless the name exists. `parent` is the index of a VLAN's lower interface.
     fn add_stacked(
         &mut self,
         name: &str,

@@ -145,6 +145,7 @@ impl Netlink {
     }
 }
 
+/// Builds a permanent entry for the ARP/NDP table or the forwarding database of the interface `index`.
 fn neighbour_message(index: u32, table: NeighbourTable, neighbour: &Neighbour) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.ifindex = index;
@@ -162,6 +163,7 @@ fn neighbour_message(index: u32, table: NeighbourTable, neighbour: &Neighbour) -
     message
 }
 
+/// Decodes an `RTM_NEWNEIGH` message, if it is a permanent entry of the interface `index`.
 fn parse_neighbour(message: &RouteNetlinkMessage, index: u32) -> Option<Neighbour> {
     let RouteNetlinkMessage::NewNeighbour(message) = message else { return None };
     if message.header.ifindex != index || message.header.state != NeighbourState::Permanent {
