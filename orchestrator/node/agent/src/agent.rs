@@ -192,7 +192,7 @@ impl Agent {
     /// # Errors
     /// Fails if the kernel returns an error.
     pub fn fence(&self, driver: &str, handle: &str, why: &str) -> Result<(), DriverError> {
-        self.host.claims.fence((driver, handle), |uid| {
+        self.host.claims.fence(driver, handle, |uid| {
             let message = format!("The pod was killed to fence its volume {handle}: {why}.");
             self.pods.evict(uid, Rejection { reason: "VolumeFenced".to_owned(), message });
             let killed = cgroup::kill(&self.host.config.pod_cgroup_path(uid));
@@ -320,16 +320,19 @@ impl Agent {
         container: &str,
         options: LogOptions,
     ) -> Result<LogStream, LogError> {
-        let (archive_dir, find_options) = (self.host.config.kept_log_dir(), options.clone());
+        let archive_dir = self.host.config.kept_log_dir();
+        let find_options = options.clone();
         let [namespace, pod, container] = [namespace, pod, container].map(str::to_owned);
         let find = move || {
-            logs::deleted_pods::find(&archive_dir, (&namespace, &pod), &container, &find_options)
+            logs::deleted_pods::find(&archive_dir, &namespace, &pod, &container, &find_options)
         };
         let log = podium_tasks::spawn_blocking(find).await.map_err(|error| LogError::Io {
             path: self.host.config.kept_log_dir(),
             source: error.into(),
         })?;
-        Ok(log?.map_or_else(LogStream::empty, |log| logs::open(log, options, Arc::new(|| true))))
+        let Some(log) = log? else { return Ok(LogStream::empty()) };
+        let has_exited = Arc::new(|| true);
+        Ok(logs::open(log, options, has_exited))
     }
 
     /// Runs a command in a container.

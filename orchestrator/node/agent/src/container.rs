@@ -200,6 +200,8 @@ pub(crate) fn container_config(
     })
 }
 
+/// Lists a container's mounts: its volumes, then the `/etc` files and the termination log, unless a volume is mounted
+/// at their path.
 fn build_mounts(
     config: &AgentConfig,
     pod: &Pod,
@@ -238,6 +240,7 @@ fn build_mounts(
     Ok(mounts)
 }
 
+/// Converts one entry of `volumeMounts` to the shim's mount of the published volume.
 fn volume_mount(
     mount: &VolumeMount,
     environment: &Environment,
@@ -313,6 +316,7 @@ fn same_path(left: &str, right: &str) -> bool {
     Path::new(&absolute(left)).components().eq(Path::new(&absolute(right)).components())
 }
 
+/// Determines a container's user and groups. The container's security context overrides the pod's.
 fn run_as(
     context: Option<&SecurityContext>,
     pod: Option<&PodSecurityContext>,
@@ -347,6 +351,7 @@ fn check_id(field: &'static str, id: i64) -> Result<u32, ContainerConfigError> {
     u32::try_from(id).map_err(|_| ContainerConfigError::InvalidId { field, id })
 }
 
+/// Converts a container's security context for the shim. Only the seccomp profile falls back to the pod's.
 fn security(
     context: Option<&SecurityContext>,
     pod: Option<&PodSecurityContext>,

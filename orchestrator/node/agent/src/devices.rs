@@ -101,7 +101,8 @@ struct State {
 }
 
 impl DeviceManager {
-    /// Creates the manager from the records on disk.
+    /// Creates the manager from the records on disk. `retries` receives the UIDs of pods that should try again to get
+    /// their devices.
     pub(crate) fn new(
         config: &AgentConfig,
         api: Arc<dyn StorageApi>,

@@ -92,23 +92,24 @@ impl Resolver {
     }
 }
 
-/// Generates a pod's `resolv.conf` according to its DNS policy.
+/// Generates a pod's `resolv.conf` according to its DNS policy. `node_resolv_conf` is the text of the node's own file.
 pub(crate) fn resolv_conf(
     pod: &Pod,
     cluster_dns: &[IpAddr],
     cluster_domain: &str,
-    node: &str,
+    node_resolv_conf: &str,
 ) -> String {
     let spec = pod.spec.as_ref();
     let policy = spec.and_then(|spec| spec.dns_policy.as_deref()).unwrap_or("ClusterFirst");
     let host_network = spec.and_then(|spec| spec.host_network) == Some(true);
-    let cluster = match policy {
+    let uses_cluster_dns = match policy {
         "ClusterFirst" => !host_network,
         "ClusterFirstWithHostNet" => true,
         _ => false,
     };
-    let mut resolver = if policy == "None" { Resolver::default() } else { Resolver::parse(node) };
-    if cluster {
+    let mut resolver =
+        if policy == "None" { Resolver::default() } else { Resolver::parse(node_resolv_conf) };
+    if uses_cluster_dns {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let searches = [format!("{namespace}.svc."), "svc.".to_owned(), String::new()];
         resolver.nameservers = cluster_dns.iter().map(ToString::to_string).collect();
@@ -129,22 +130,22 @@ pub(crate) fn resolv_conf(
 /// The pod's hostname, and its domain if it has a subdomain (headless Service).
 pub(crate) fn names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>) {
     let spec = pod.spec.as_ref();
-    let given = |value: Option<&String>| value.filter(|value| !value.is_empty()).cloned();
-    if let Some(name) = given(spec.and_then(|spec| spec.hostname_override.as_ref())) {
+    let non_empty = |value: Option<&String>| value.filter(|value| !value.is_empty()).cloned();
+    if let Some(name) = non_empty(spec.and_then(|spec| spec.hostname_override.as_ref())) {
         return (name, None);
     }
     if let Some(name) = crate::container::annotations::hostname(pod) {
         return (name.to_owned(), None);
     }
     // A `hostNetwork` pod gets the node's hostname from the kernel.
-    let on_host = spec.filter(|spec| spec.host_network == Some(true));
-    if let Some(node) = given(on_host.and_then(|spec| spec.node_name.as_ref())) {
+    let host_network_spec = spec.filter(|spec| spec.host_network == Some(true));
+    if let Some(node) = non_empty(host_network_spec.and_then(|spec| spec.node_name.as_ref())) {
         return (node, None);
     }
-    let name = given(spec.and_then(|spec| spec.hostname.as_ref()))
+    let name = non_empty(spec.and_then(|spec| spec.hostname.as_ref()))
         .unwrap_or_else(|| shortened(pod.metadata.name.as_deref().unwrap_or_default()));
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-    let domain = given(spec.and_then(|spec| spec.subdomain.as_ref()))
+    let domain = non_empty(spec.and_then(|spec| spec.subdomain.as_ref()))
         .map(|subdomain| format!("{subdomain}.{namespace}.svc.{cluster_domain}"));
     (name, domain)
 }

@@ -81,7 +81,7 @@ pub(crate) fn resource(
     let resources = container.resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     let requests = resources.and_then(|resources| resources.requests.as_ref());
-    let (list, name) = match selector.resource.split_once('.') {
+    let (container_list, name) = match selector.resource.split_once('.') {
         Some(("limits", name)) => (limits, name),
         Some(("requests", name)) => (requests.or(limits), name),
         Some(_) | None => {
@@ -89,13 +89,17 @@ pub(crate) fn resource(
         }
     };
     let pod_limits = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
-    let lists = [list, if selector.resource.starts_with("limits.") { pod_limits } else { None }];
+    // A pod-level limit stands in for a missing container limit.
+    let lists =
+        [container_list, if selector.resource.starts_with("limits.") { pod_limits } else { None }];
     let amount = lists.into_iter().find_map(|list| Quantity::parse(&list?.get(name)?.0).ok());
-    let milli = match amount {
+    // Without any limit, the node's allocatable amount applies.
+    let (allocatable_cpu_milli, allocatable_memory_bytes) = facts.allocatable;
+    let milli_amount = match amount {
         Some(amount) => i128::from(amount.milli_value()),
         None if selector.resource.starts_with("requests.") => 0,
-        None if name == "cpu" => i128::from(facts.allocatable.0),
-        None if name == "memory" => i128::from(facts.allocatable.1).saturating_mul(1000),
+        None if name == "cpu" => i128::from(allocatable_cpu_milli),
+        None if name == "memory" => i128::from(allocatable_memory_bytes).saturating_mul(1000),
         None => 0,
     };
     let divisor = selector.divisor.as_ref().and_then(|divisor| Quantity::parse(&divisor.0).ok());
@@ -103,8 +107,9 @@ pub(crate) fn resource(
         Some(divisor) => i128::from(divisor.milli_value()),
         None => 1000,
     };
-    let (whole, rest) = (milli.div_euclid(divisor), milli.rem_euclid(divisor));
-    Ok(whole.saturating_add(i128::from(rest > 0)).to_string())
+    let (quotient, remainder) =
+        (milli_amount.div_euclid(divisor), milli_amount.rem_euclid(divisor));
+    Ok(quotient.saturating_add(i128::from(remainder > 0)).to_string())
 }
 
 /// Splits `name['key']` into the name and the key.

@@ -165,6 +165,7 @@ async fn send(request: &Request) -> Result<Response, HttpError> {
     }
 }
 
+/// Sends one GET request over `stream`. Only the body of a 3xx response is read, because probes report it.
 async fn exchange(
     request: &Request,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -172,8 +173,8 @@ async fn exchange(
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
     let (mut sender, connection) = handshake.await?;
     // Dropping the set closes the connection, also on a timeout.
-    let mut driver = tokio::task::JoinSet::new();
-    driver.spawn(connection);
+    let mut connection_task = tokio::task::JoinSet::new();
+    connection_task.spawn(connection);
     let mut builder = hyper::Request::get(&request.path)
         .header("host", &request.host)
         .header("connection", "close")

@@ -136,6 +136,7 @@ enum Flow {
 }
 
 impl Reader {
+    /// Sends the log, or its last `tail` entries, going through its rotated files from oldest to newest.
     async fn run(&mut self, tail: Option<u64>) -> Result<(), LogError> {
         let log = self.log.clone();
         let position =
@@ -172,22 +173,23 @@ impl Reader {
         Ok(())
     }
 
-    /// Copies a file up to EOF. When following, continues until the file is rotated.
+    /// Copies a file up to EOF. When following, continues until the file is rotated. Returns `Continue` if the reader
+    /// should go on with the next file.
     async fn copy(
         &mut self,
         file: &mut File,
         identity: files::FileIdentity,
     ) -> Result<Flow, LogError> {
         let mut buffer = vec![0; 64 << 10];
-        let mut kept = Vec::new();
+        let mut unsent = Vec::new();
         loop {
             // Check before reading, so that output written just before the exit is not lost.
             let ended = (self.ended)();
             let replaced = files::is_replaced(&self.log, identity);
             let count = file.read(&mut buffer).await.map_err(failed(&self.log))?;
             if count > 0 {
-                kept.extend_from_slice(buffer.get(..count).unwrap_or_default());
-                if let Flow::Stop = self.send_entries(&mut kept).await {
+                unsent.extend_from_slice(buffer.get(..count).unwrap_or_default());
+                if let Flow::Stop = self.send_entries(&mut unsent).await {
                     return Ok(Flow::Stop);
                 }
             } else if replaced {

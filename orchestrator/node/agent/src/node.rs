@@ -122,14 +122,13 @@ impl Capacity {
         (bytes / 1024).saturating_mul(1024)
     }
 
-    /// `status.capacity` and `status.allocatable`.
+    /// Returns `status.capacity` and `status.allocatable`, in that order.
     pub(crate) fn lists(&self, config: &AgentConfig) -> [BTreeMap<String, String>; 2] {
-        let bytes = |amount: u64| amount.to_string();
-        let list = |cpu_milli: u64, memory: u64, storage: u64| {
+        let build_list = |cpu_milli: u64, memory: u64, storage: u64| {
             let mut list = BTreeMap::from([
                 ("cpu".to_owned(), print_cpu(cpu_milli)),
                 ("memory".to_owned(), format!("{}Ki", memory >> 10)),
-                ("ephemeral-storage".to_owned(), bytes(storage)),
+                ("ephemeral-storage".to_owned(), storage.to_string()),
                 ("pods".to_owned(), config.pods_max.to_string()),
             ]);
             let pools = self.huge_pages.pools();
@@ -137,10 +136,11 @@ impl Capacity {
             list
         };
         [
-            list(self.cpus.saturating_mul(1000), self.memory_bytes, self.storage_bytes),
-            list(
+            build_list(self.cpus.saturating_mul(1000), self.memory_bytes, self.storage_bytes),
+            build_list(
                 self.allocatable_cpu_milli(config),
                 self.allocatable_memory_bytes(config),
+                // 90% of the disk is allocatable.
                 (self.storage_bytes / 10).saturating_mul(9),
             ),
         ]
@@ -162,15 +162,15 @@ pub(crate) fn facts(
     images: Vec<(Vec<String>, u64)>,
     pressure: NodePressure,
 ) -> NodeFacts {
-    let [all, allocatable] = capacity.lists(config);
-    let line = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
-    let uptime = line("/proc/uptime");
+    let [total, allocatable] = capacity.lists(config);
+    let read_trimmed = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
+    let uptime = read_trimmed("/proc/uptime");
     let seconds = uptime.split_whitespace().next().and_then(|seconds| seconds.parse().ok());
     NodeFacts {
-        capacity: all,
+        capacity: total,
         allocatable,
-        kernel_version: line("/proc/sys/kernel/osrelease"),
-        boot_id: line("/proc/sys/kernel/random/boot_id"),
+        kernel_version: read_trimmed("/proc/sys/kernel/osrelease"),
+        boot_id: read_trimmed("/proc/sys/kernel/random/boot_id"),
         uptime: Duration::try_from_secs_f64(seconds.unwrap_or_default()).unwrap_or_default(),
         architecture: podium_types::HOST_ARCHITECTURE.to_owned(),
         images,

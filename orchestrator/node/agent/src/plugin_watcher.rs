@@ -73,6 +73,7 @@ pub(crate) fn start(host: &Arc<Host>) -> io::Result<()> {
     Ok(())
 }
 
+/// Registers each plugin socket that appears and deregisters each that disappears. `changes` is the inotify descriptor.
 async fn follow(host: Arc<Host>, mut changes: Receiver) {
     let mut registrations: BTreeMap<Socket, JoinHandle<()>> = BTreeMap::new();
     loop {
@@ -132,6 +133,8 @@ async fn register(host: Arc<Host>, socket: Socket) {
     }
 }
 
+/// Runs the kubelet's plugin registration protocol once: queries the plugin, registers it by its type, and reports the
+/// result to it.
 async fn try_register(host: &Host, socket: &Socket) -> Result<(), RegistrationError> {
     let service = Service {
         socket: socket.path.clone(),

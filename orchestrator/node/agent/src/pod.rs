@@ -72,7 +72,8 @@ impl PodEffects {
         Self { runtime, reporter, start, results, listener: Mutex::default() }
     }
 
-    /// Starts a command. Status reports and Events are forwarded synchronously to preserve their order.
+    /// Starts a command. Status reports and Events are forwarded synchronously to preserve their order. Other commands
+    /// run in a task, which reports their event and then their completion.
     pub(crate) fn begin(self: &Arc<Self>, command: PodCommand) {
         match command {
             PodCommand::ReportStatus(status) => {
@@ -86,7 +87,8 @@ impl PodEffects {
                 self.runtime.host.env.events.record(&self.runtime.name, &occurrence);
             }
             command => {
-                let (effects, dispatch) = (Arc::clone(self), command.dispatch());
+                let effects = Arc::clone(self);
+                let dispatch = command.dispatch();
                 podium_tasks::spawn(async move {
                     let work = std::pin::pin!(effects.execute(command.clone()));
                     match contain_future(COMPONENT, work).await {

@@ -68,7 +68,8 @@ impl Pods {
     pub(crate) fn list(&self, pods: Vec<Arc<Pod>>, found: BTreeMap<String, RecoveredPod>) {
         let listed: BTreeMap<String, &Arc<Pod>> =
             pods.iter().map(|pod| (PodRef::of(pod).uid, pod)).collect();
-        let (mut left, mut adopted) = (BTreeMap::new(), Vec::new());
+        let mut recovered_states = BTreeMap::new();
+        let mut adopted = Vec::new();
         for (uid, found) in found {
             let pod = listed.get(&uid).map(|pod| Arc::clone(pod));
             tracing::info!(
@@ -78,28 +79,28 @@ impl Pods {
                 "recovered pod"
             );
             let (runtime, recovered, subscription) = adopt::take_over(&self.host, &uid, pod, found);
-            left.insert(uid.clone(), recovered);
-            adopted.push((uid, self.effects(runtime), subscription));
+            recovered_states.insert(uid.clone(), recovered);
+            adopted.push((uid, self.build_executor(runtime), subscription));
         }
-        self.locked(|table, now, out| {
-            for (uid, effects, subscription) in adopted {
+        self.run_step(|table, now, commands| {
+            for (uid, executor, subscription) in adopted {
                 // Handling a shim event takes the lock, so none is handled before the pod is registered.
                 if let Some(subscription) = subscription {
-                    effects.listen(subscription);
+                    executor.listen(subscription);
                 }
-                table.effects.insert(uid, effects);
+                table.effects.insert(uid, executor);
             }
             for pod in &pods {
                 self.ensure_executor(table, pod);
             }
-            table.node.list(now, pods, left, out);
+            table.node.list(now, pods, recovered_states, commands);
             table.effects.keys().for_each(|uid| table.sync_pod(uid));
         });
     }
 
     /// Applies the current version of a Pod bound to this node.
     pub(crate) fn desire(&self, pod: Arc<Pod>) {
-        self.locked(|table, now, out| {
+        self.run_step(|table, now, out| {
             self.ensure_executor(table, &pod);
             let uid = PodRef::of(&pod).uid;
             table.node.desire(now, pod, out);
@@ -109,7 +110,7 @@ impl Pods {
 
     /// Runs a state machine step and starts the resulting commands.
     pub(crate) fn decide(&self, decide: impl FnOnce(&mut NodePods, Now, &mut Vec<NodeCommand>)) {
-        self.locked(|table, now, out| decide(&mut table.node, now, out));
+        self.run_step(|table, now, out| decide(&mut table.node, now, out));
     }
 
     /// Looks up a pod's runtime by name.
@@ -170,19 +171,23 @@ impl Pods {
         table.effects.entry(uid).or_insert_with(|| {
             let runtime =
                 PodRuntime::new(Arc::clone(&self.host), Arc::clone(pod), RunningSandbox::default());
-            self.effects(Arc::new(runtime))
+            self.build_executor(Arc::new(runtime))
         });
     }
 
-    fn effects(&self, runtime: Arc<PodRuntime>) -> Arc<PodEffects> {
+    fn build_executor(&self, runtime: Arc<PodRuntime>) -> Arc<PodEffects> {
         let results = ResultSender::new(&runtime.name, self.results.clone());
         Arc::new(PodEffects::new(runtime, results))
     }
 
-    fn locked(&self, decide: impl FnOnce(&mut Table, Now, &mut Vec<NodeCommand>)) {
+    /// Runs `decide` under the table lock, starts the commands that it issues, and drops the executors of pods that are
+    /// gone.
+    fn run_step(&self, decide: impl FnOnce(&mut Table, Now, &mut Vec<NodeCommand>)) {
         let mut table = self.table();
-        let (now, mut commands) = (self.host.now(), Vec::new());
+        let now = self.host.now();
+        let mut commands = Vec::new();
         decide(&mut table, now, &mut commands);
+        // These pods were torn down because a stale pod list omitted them. They start over with a new executor.
         for pod in table.node.returned() {
             table.effects.remove(&PodRef::of(&pod).uid);
             self.ensure_executor(&mut table, &pod);
@@ -213,19 +218,20 @@ async fn run(pods: Arc<Pods>, mut results: mpsc::UnboundedReceiver<(String, Comm
     let mut decided = pods.decided.subscribe();
     loop {
         decided.mark_unchanged();
-        let wake = pods.table().node.next_wake().map(|at| pods.host.instant(at));
-        let asleep = async {
-            match wake {
-                Some(wake) => tokio::time::sleep_until(wake).await,
+        let wake_at = pods.table().node.next_wake().map(|at| pods.host.instant(at));
+        let timer = async {
+            match wake_at {
+                Some(wake_at) => tokio::time::sleep_until(wake_at).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
-            answer = results.recv() => {
-                let Some((uid, answer)) = answer else { return };
-                pods.decide(|node, now, out| node.handle_result(now, &uid, answer, out));
+            result = results.recv() => {
+                let Some((uid, result)) = result else { return };
+                pods.decide(|node, now, out| node.handle_result(now, &uid, result, out));
             }
-            () = asleep => pods.decide(NodePods::tick),
+            () = timer => pods.decide(NodePods::tick),
+            // Another step may have changed the next wake time.
             _ = decided.changed() => {}
         }
     }

@@ -236,6 +236,7 @@ impl Connection {
         Ok(Self { stream, decoder: Decoder::default() })
     }
 
+    /// Sends a request and waits for the reply. `fds` are passed with the first bytes.
     async fn call(&mut self, request: &Request, fds: &[OwnedFd]) -> Result<Reply, ShimError> {
         let bytes = frame::encode(request)?;
         let mut sent = 0;

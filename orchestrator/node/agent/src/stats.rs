@@ -69,13 +69,14 @@ impl StatsCollector {
         collector
     }
 
+    /// Builds the kubelet's stats summary of the node and its pods. Only one request at a time scans the disk.
     pub(crate) async fn summary(self: Arc<Self>, depth: StatsDetail) -> Result<Summary, JoinError> {
         let scan_guard = match depth {
             StatsDetail::Load => None,
             StatsDetail::All => Some(Arc::clone(&self.scan_lock).lock_owned().await),
         };
         let read = move || {
-            let _turn = scan_guard;
+            let _scan_guard = scan_guard;
             let node = self.node();
             let pods = self
                 .residents()
@@ -108,10 +109,12 @@ impl StatsCollector {
             );
             groups.push(resident.group);
         }
-        let read =
-            |path: PathBuf| cgroup::cpu_nanos(&path).map(|used| (path, (Instant::now(), used)));
-        let sample = groups.into_iter().filter_map(read).collect();
+        let read_cpu_time = |path: PathBuf| {
+            cgroup::cpu_nanos(&path).map(|used_nanos| (path, (Instant::now(), used_nanos)))
+        };
+        let sample = groups.into_iter().filter_map(read_cpu_time).collect();
         let mut samples = self.samples.lock_unpoisoned();
+        // Keep only this sample and the previous one.
         samples.truncate(1);
         samples.push_front(sample);
     }
@@ -131,19 +134,22 @@ impl StatsCollector {
         pods.residents().into_iter().map(resident).collect()
     }
 
-    /// Reads a cgroup's usage. Returns `None` if the cgroup does not exist.
+    /// Reads a cgroup's usage. Returns `None` if the cgroup does not exist. The CPU rate is measured from the newest
+    /// sample that is at least [`SAMPLE_INTERVAL`] old.
     fn load(&self, path: &Path) -> Option<Load> {
         let now = Instant::now();
         let mut load = cgroup::load(path, self.host.now().wall)?;
         let samples = self.samples.lock_unpoisoned();
-        let mut earlier = samples
+        let mut earlier_samples = samples
             .iter()
             .filter_map(|sample| sample.get(path))
-            .map(|(at, used)| (now.duration_since(*at), *used));
-        if let Some((window, before)) = earlier.find(|(window, _)| *window >= SAMPLE_INTERVAL) {
-            let used = load.cpu.usage_core_nano_seconds.checked_sub(before);
+            .map(|(at, used_nanos)| (now.duration_since(*at), *used_nanos));
+        if let Some((window, earlier_nanos)) =
+            earlier_samples.find(|(window, _)| *window >= SAMPLE_INTERVAL)
+        {
+            let used_nanos = load.cpu.usage_core_nano_seconds.checked_sub(earlier_nanos);
             load.cpu.usage_nano_cores =
-                used.map(|used| (used as f64 / window.as_secs_f64()) as u64);
+                used_nanos.map(|used_nanos| (used_nanos as f64 / window.as_secs_f64()) as u64);
             load.cpu.window_milliseconds = window.as_millis() as u64;
         }
         Some(load)
@@ -164,32 +170,34 @@ impl StatsCollector {
         }
     }
 
-    fn pod(&self, resident: &RunningPod, depth: StatsDetail, fs: &Disk) -> Option<PodStats> {
-        let container = |instance: &Instance| {
+    /// Collects the usage of a pod and its containers, with network and disk usage at full detail. `None` if the pod's
+    /// cgroup is gone.
+    fn pod(&self, running: &RunningPod, depth: StatsDetail, fs: &Disk) -> Option<PodStats> {
+        let container_stats = |instance: &Instance| {
             Some(ContainerStats {
                 name: instance.container.clone(),
-                start_time: find_start_time(&resident.pod, &instance.container).unwrap_or_default(),
-                load: self.load(&resident.group.join(instance.runtime_id(&resident.name.uid)))?,
+                start_time: find_start_time(&running.pod, &instance.container).unwrap_or_default(),
+                load: self.load(&running.group.join(instance.runtime_id(&running.name.uid)))?,
                 ..ContainerStats::default()
             })
         };
-        let PodRef { namespace, name, uid } = resident.name.clone();
+        let PodRef { namespace, name, uid } = running.name.clone();
         let mut stats = PodStats {
             pod_ref: PodReference { name, namespace, uid },
-            load: self.load(&resident.group)?,
-            containers: resident.instances.iter().filter_map(container).collect(),
+            load: self.load(&running.group)?,
+            containers: running.instances.iter().filter_map(container_stats).collect(),
             ..PodStats::default()
         };
         if depth == StatsDetail::All {
-            let process = |instance: &Instance| {
-                cgroup::any_process(&resident.group.join(instance.runtime_id(&resident.name.uid)))
+            let find_process = |instance: &Instance| {
+                cgroup::any_process(&running.group.join(instance.runtime_id(&running.name.uid)))
             };
-            stats.network = resident
+            stats.network = running
                 .instances
                 .iter()
-                .find_map(|instance| network::main(&process(instance)?))
+                .find_map(|instance| network::main(&find_process(instance)?))
                 .unwrap_or_default();
-            self.add_disk_usage(&resident.name, fs, &mut stats);
+            self.add_disk_usage(&running.name, fs, &mut stats);
         }
         Some(stats)
     }

@@ -164,13 +164,13 @@ pub(crate) async fn exec(
     if options.tty {
         return exec_on_terminal(shim, id, command, options).await;
     }
-    let (ends, stdio) = pipes(options)?;
+    let (client_pipes, stdio) = pipes(options)?;
     let (process, _) = shim.exec(id, command, ExecStdio::Streams(stdio)).await?;
     let exit = Box::pin(async move { Ok(ExecExit { code: process.wait().await?.code }) });
     Ok(ExecSession {
-        stdin: ends.stdin,
-        stdout: ends.stdout,
-        stderr: ends.stderr,
+        stdin: client_pipes.stdin,
+        stdout: client_pipes.stdout,
+        stderr: client_pipes.stderr,
         resizer: None,
         exit,
     })
@@ -182,8 +182,9 @@ pub(crate) async fn attach(
     id: &str,
     options: ExecOptions,
 ) -> Result<ExecSession, StreamError> {
-    let (ends, stdio) = pipes(ExecOptions { stderr: options.stderr && !options.tty, ..options })?;
-    let input = stdio[0].try_clone()?;
+    let (client_pipes, stdio) =
+        pipes(ExecOptions { stderr: options.stderr && !options.tty, ..options })?;
+    let stdin_reader = stdio[0].try_clone()?;
     let attachment = shim.attach(id, stdio).await?;
     let resizer =
         options.tty.then(|| Resizer(Resize::Container { shim: shim.clone(), id: id.to_owned() }));
@@ -191,17 +192,29 @@ pub(crate) async fn attach(
     let exit = Box::pin(async move {
         attachment.wait().await;
         let status = shim.status().await;
-        let runs = |it: &protocol::ContainerStatus| {
-            it.id == id && matches!(it.state, protocol::ContainerState::Running { .. })
+        let is_running = |container: &protocol::ContainerStatus| {
+            container.id == id
+                && matches!(container.state, protocol::ContainerState::Running { .. })
         };
-        if !has_ended(&input) && status.is_ok_and(|status| status.containers.iter().any(runs)) {
+        // If the client has not closed stdin and the container still runs, the shim has dropped the client for reading
+        // too slowly.
+        if !has_ended(&stdin_reader)
+            && status.is_ok_and(|status| status.containers.iter().any(is_running))
+        {
             return Err(StreamError::SlowClient);
         }
         Ok(ExecExit { code: 0 })
     });
-    Ok(ExecSession { stdin: ends.stdin, stdout: ends.stdout, stderr: ends.stderr, resizer, exit })
+    Ok(ExecSession {
+        stdin: client_pipes.stdin,
+        stdout: client_pipes.stdout,
+        stderr: client_pipes.stderr,
+        resizer,
+        exit,
+    })
 }
 
+/// Runs a command in a container on a pseudo-terminal, whose master side serves as both stdin and stdout.
 async fn exec_on_terminal(
     shim: &Shim,
     id: &str,
@@ -245,29 +258,30 @@ fn has_ended(pipe: &OwnedFd) -> bool {
         && polled[0].revents().contains(PollFlags::HUP)
 }
 
-/// Creates pipes for the requested streams, and opens `/dev/null` for the others.
+/// Creates pipes for the requested streams, and opens `/dev/null` for the others. Returns the client's ends, and the
+/// process's stdin, stdout and stderr.
 fn pipes(options: ExecOptions) -> io::Result<(StdioPipes, [OwnedFd; 3])> {
-    let null = || -> io::Result<OwnedFd> {
+    let open_null = || -> io::Result<OwnedFd> {
         Ok(File::options().read(true).write(true).open("/dev/null")?.into())
     };
-    let output = |wanted: bool| -> io::Result<(Option<Output>, OwnedFd)> {
+    let open_output = |wanted: bool| -> io::Result<(Option<Output>, OwnedFd)> {
         if !wanted {
-            return Ok((None, null()?));
+            return Ok((None, open_null()?));
         }
         let (reader, writer) = io::pipe()?;
         let reader = pipe::Receiver::from_owned_fd(reader.into())?;
         Ok((Some(Box::pin(reader) as Output), writer.into()))
     };
-    let (stdin, input) = if options.stdin {
+    let (stdin, process_stdin) = if options.stdin {
         let (reader, writer) = io::pipe()?;
         let writer = pipe::Sender::from_owned_fd(writer.into())?;
         (Some(Box::pin(writer) as Input), reader.into())
     } else {
-        (None, null()?)
+        (None, open_null()?)
     };
-    let (stdout, out) = output(options.stdout)?;
-    let (stderr, error) = output(options.stderr)?;
-    Ok((StdioPipes { stdin, stdout, stderr }, [input, out, error]))
+    let (stdout, process_stdout) = open_output(options.stdout)?;
+    let (stderr, process_stderr) = open_output(options.stderr)?;
+    Ok((StdioPipes { stdin, stdout, stderr }, [process_stdin, process_stdout, process_stderr]))
 }
 
 /// The master side of a terminal.

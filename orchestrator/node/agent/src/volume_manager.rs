@@ -228,12 +228,12 @@ impl VolumeManager {
         if let Some(record) = in_use {
             return Ok(record);
         }
-        let get = |key: &ObjectKey| {
+        let watch_and_get = |key: &ObjectKey| {
             // Register before reading, so that no change is missed.
             self.table().pending_lookups.entry(uid.clone()).or_default().insert(key.clone());
             self.env.storage.view(key)
         };
-        let source = source::find(&requester.pod, volume, &get);
+        let source = source::find(&requester.pod, volume, &watch_and_get);
         let source = source
             .map_err(|error| BlockReason::from_error(error).during("MountVolume.SetUp", name))?;
         Ok(source.record(&self.root))
@@ -273,10 +273,10 @@ impl VolumeManager {
         let mut progress = self.progress.subscribe();
         let deadline = Instant::now().saturating_add(WAIT_TIMEOUT);
         loop {
-            let is_over = *progress.borrow_and_update() || Instant::now() >= deadline;
+            let must_stop_waiting = *progress.borrow_and_update() || Instant::now() >= deadline;
             match block_reasons().into_iter().max() {
                 None => return Ok(()),
-                Some(worst) if is_over || worst.is_failure() => return Err(worst),
+                Some(worst) if must_stop_waiting || worst.is_failure() => return Err(worst),
                 Some(_) => drop(tokio::time::timeout_at(deadline, progress.changed()).await),
             }
         }

@@ -190,7 +190,10 @@ impl Volumes {
         let mut records = VolumeRecords::open(&dirs.pod);
         let mut result = Ok(());
         let budget = FileBudget::new(pod);
-        for volume in volumes_of(pod).take_while(|_| !budget.is_exhausted()) {
+        for volume in volumes_of(pod) {
+            if budget.is_exhausted() {
+                break;
+            }
             let request = Request { pod, volume, facts, budget: budget.begin(volume) };
             let mut local =
                 LocalVolume { name: &volume.name, folders: dirs, records: &mut records };

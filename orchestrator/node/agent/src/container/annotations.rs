@@ -52,27 +52,30 @@ pub(crate) fn hostname(pod: &Pod) -> Option<&str> {
     (is_valid && !name.is_empty() && !is_on_host).then_some(name)
 }
 
-/// Lists the requested populations of the volumes that `container` mounts.
+/// Lists the initial content for the volumes that `container` mounts. The [`POPULATE`] annotation maps a volume's name
+/// to its source: an absolute path in the image, or a projected volume that holds an archive.
 pub(crate) fn populations(
     pod: &Pod,
     container: &Container,
     volumes: &PublishedVolumes,
 ) -> Result<Vec<Population>, PopulateError> {
-    let (Some(text), true) = (find(pod, POPULATE), is_regular(pod, container)) else {
+    let Some(text) = find(pod, POPULATE) else { return Ok(Vec::new()) };
+    if !is_regular(pod, container) {
         return Ok(Vec::new());
-    };
+    }
     let requested: BTreeMap<String, String> = serde_json::from_str(text)?;
     let mut populations = Vec::new();
     for (name, source) in requested {
         if !container.volume_mounts.iter().flatten().any(|mount| mount.name == name) {
             continue;
         }
-        let is_own = has_volume(pod, &name, |volume| {
+        let is_writable_kind = has_volume(pod, &name, |volume| {
             let claim = volume.persistent_volume_claim.as_ref();
             volume.empty_dir.is_some() || claim.is_some_and(|claim| claim.read_only != Some(true))
         });
-        let target =
-            volumes.get(&name).filter(|volume| is_own && !volume.read_only && !volume.block);
+        let target = volumes
+            .get(&name)
+            .filter(|volume| is_writable_kind && !volume.read_only && !volume.block);
         let Some(target) = target else { return Err(PopulateError::Target(name)) };
         let content = match volumes.get(&source) {
             None if source.starts_with('/') => InitialContent::Image(source),
@@ -88,20 +91,22 @@ pub(crate) fn populations(
 }
 
 /// Checks [`IMAGE_VOLUMES`], if the pod has it, against the directories that the image has `declared` with `VOLUME`.
+/// The mounts that the annotation lists must be exactly the declared directories that no other mount provides.
 pub(crate) fn check_image_volumes(
     pod: &Pod,
     container: &Container,
     declared: &[String],
 ) -> Result<(), ImageVolumesError> {
-    let (Some(text), true) = (find(pod, IMAGE_VOLUMES), is_regular(pod, container)) else {
+    let Some(text) = find(pod, IMAGE_VOLUMES) else { return Ok(()) };
+    if !is_regular(pod, container) {
         return Ok(());
-    };
+    }
     let listed: BTreeSet<String> = serde_json::from_str(text)?;
     let mount_paths = container.volume_mounts.iter().flatten().map(|mount| &*mount.mount_path);
-    let (for_image, other_paths): (BTreeSet<&str>, BTreeSet<&str>) =
+    let (listed_paths, other_paths): (BTreeSet<&str>, BTreeSet<&str>) =
         mount_paths.partition(|path| listed.contains(*path));
     let needed = image_volumes::select_unmounted(declared, other_paths);
-    if needed.iter().eq(for_image) {
+    if needed.iter().eq(listed_paths) {
         return Ok(());
     }
     Err(ImageVolumesError::Mismatch(Mismatch { needed }))

@@ -11,17 +11,8 @@ pub(crate) fn number(name: &str) -> Option<i32> {
         return (1..=64).contains(&number).then_some(number);
     }
     let upper = name.to_uppercase();
-    let full = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
-    let realtime = |base: &str, sign: i32, from: i32| {
-        let rest = full.strip_prefix(base)?;
-        if rest.is_empty() {
-            return Some(from);
-        }
-        let distance = i32::from(rest.get(1..)?.parse::<u8>().ok()?);
-        Some(from.saturating_add(sign.saturating_mul(distance)))
-            .filter(|number| (34..=64).contains(number))
-    };
-    let canonical = match full.as_str() {
+    let full_name = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
+    let canonical = match full_name.as_str() {
         "SIGIOT" => "SIGABRT",
         "SIGCLD" => "SIGCHLD",
         "SIGPOLL" => "SIGIO",
@@ -31,8 +22,19 @@ pub(crate) fn number(name: &str) -> Option<i32> {
         .parse::<nix::sys::signal::Signal>()
         .ok()
         .map(|signal| signal as i32)
-        .or_else(|| realtime("SIGRTMIN", 1, 34))
-        .or_else(|| realtime("SIGRTMAX", -1, 64))
+        .or_else(|| parse_realtime(&full_name, "SIGRTMIN", 1, 34))
+        .or_else(|| parse_realtime(&full_name, "SIGRTMAX", -1, 64))
+}
+
+/// Parses a real-time signal such as `SIGRTMIN+3`. Its offset counts from `base_number` in `direction`, which is 1 or -1.
+fn parse_realtime(name: &str, base_name: &str, direction: i32, base_number: i32) -> Option<i32> {
+    let suffix = name.strip_prefix(base_name)?;
+    if suffix.is_empty() {
+        return Some(base_number);
+    }
+    let offset = i32::from(suffix.get(1..)?.parse::<u8>().ok()?);
+    let number = base_number.saturating_add(direction.saturating_mul(offset));
+    (34..=64).contains(&number).then_some(number)
 }
 
 #[cfg(test)]

@@ -99,11 +99,16 @@ impl Certificates {
         source_key: SourceKey,
         params: PodCertificateParams,
     ) -> LatestCredential {
-        let begin = || {
+        let start_renewal = || {
             let (latest, receiver) = watch::channel(Err(IssueError::Pending));
-            let (source, events) = (Arc::clone(&self.source), Arc::clone(&self.events));
-            let (pod, refreshes) = (pod.clone(), self.refreshes.clone());
-            let renewal = Renewal { pod, params, source, events, refreshes, latest };
+            let renewal = Renewal {
+                pod: pod.clone(),
+                params,
+                source: Arc::clone(&self.source),
+                events: Arc::clone(&self.events),
+                refreshes: self.refreshes.clone(),
+                latest,
+            };
             podium_tasks::spawn(async move {
                 tokio::select! {
                     () = renewal.latest.closed() => {}
@@ -112,9 +117,9 @@ impl Certificates {
             });
             receiver
         };
-        let mut held = self.held();
-        let sources = held.entry(pod.uid.clone()).or_default();
-        sources.entry(source_key).or_insert_with(begin).borrow().clone()
+        let mut credentials_by_pod = self.held();
+        let sources = credentials_by_pod.entry(pod.uid.clone()).or_default();
+        sources.entry(source_key).or_insert_with(start_renewal).borrow().clone()
     }
 
     /// Drops the keys of a removed pod and stops their renewal.
@@ -148,14 +153,16 @@ struct Renewal {
 }
 
 impl Renewal {
+    /// Obtains the credential and renews it whenever it is due, forever. Failures are retried with backoff.
     async fn run(&self) {
-        let mut pause = RETRY_BACKOFF.0;
+        let (backoff_min, backoff_max) = RETRY_BACKOFF;
+        let mut backoff = backoff_min;
         loop {
             match self.obtain().await {
-                Ok((credential, due)) => {
+                Ok((credential, renewal_deadline)) => {
                     self.publish(Ok(credential));
-                    pause = RETRY_BACKOFF.0;
-                    due.wait().await;
+                    backoff = backoff_min;
+                    renewal_deadline.wait().await;
                 }
                 Err(error @ IssueError::Refused { .. }) => {
                     self.report_failure(error);
@@ -163,26 +170,28 @@ impl Renewal {
                 }
                 Err(error) => {
                     self.report_failure(error);
-                    sleep(pause).await;
-                    pause = RETRY_BACKOFF.1.min(pause.saturating_mul(2));
+                    sleep(backoff).await;
+                    backoff = backoff_max.min(backoff.saturating_mul(2));
                 }
             }
         }
     }
 
-    /// Obtains a new credential and its renewal deadline.
+    /// Submits a PodCertificateRequest and polls it until the signer responds. Returns the credential and its renewal
+    /// deadline.
     async fn obtain(&self) -> Result<(Credential, Deadline), IssueError> {
-        let filed = self.source.request(&self.pod, &self.params).await;
+        let submitted = self.source.request(&self.pod, &self.params).await;
         let SubmittedRequest { name, key } =
-            filed.map_err(|error| IssueError::Submit(Arc::new(error)))?;
-        let (filed_at, mut pause) = (Deadline::now(), POLL_INTERVALS.0);
+            submitted.map_err(|error| IssueError::Submit(Arc::new(error)))?;
+        let submitted_at = Deadline::now();
+        let (mut interval, interval_max) = POLL_INTERVALS;
         loop {
-            sleep(pause).await;
-            pause = POLL_INTERVALS.1.min(pause.saturating_mul(2));
+            sleep(interval).await;
+            interval = interval_max.min(interval.saturating_mul(2));
             match self.source.response(&self.pod, &name).await {
                 Ok(SignerResponse::Pending) => {}
                 Ok(SignerResponse::Issued { chain, refresh_after }) => {
-                    return Ok((Credential { key, chain }, filed_at.after(refresh_after)));
+                    return Ok((Credential { key, chain }, submitted_at.after(refresh_after)));
                 }
                 Ok(SignerResponse::Refused { verdict, message }) => {
                     return Err(IssueError::Refused { verdict, message });

@@ -52,25 +52,25 @@ impl Tokens {
         Self { source, held: Mutex::default(), changed: Notify::new() }
     }
 
-    /// Returns a token for a pod. Falls back to the pod's existing token if none can be fetched. Blocks.
+    /// Returns a token for a pod, from the cache unless that is stale. If none can be fetched, falls back to the stale
+    /// one, or else to the one that `read_existing` finds in the pod's volume. Blocks.
     pub(crate) fn get(
         &self,
         pod: &PodRef,
         request: &PodTokenRequest,
-        existing: impl FnOnce() -> Option<String>,
+        read_existing: impl FnOnce() -> Option<String>,
     ) -> Result<String, TokenError> {
-        let known = {
-            let held = self.held();
-            let held = held.get(&pod.uid).and_then(|tokens| tokens.get(request));
-            if let Some(held) = held.filter(|held| !self.is_stale(held)) {
-                return Ok(held.text.clone());
+        let stale_text = {
+            let cache = self.held();
+            match cache.get(&pod.uid).and_then(|tokens| tokens.get(request)) {
+                Some(cached) if !self.is_stale(cached) => return Ok(cached.text.clone()),
+                cached => cached.map(|cached| cached.text.clone()),
             }
-            held.map(|held| held.text.clone())
         };
         let fetched = Handle::current().block_on(self.source.fetch(pod, request));
-        let (PodToken { text, lifetime: life }, is_new) = match fetched {
+        let (PodToken { text, lifetime }, is_new) = match fetched {
             Ok(token) => (token, true),
-            Err(error) => match known.or_else(existing) {
+            Err(error) => match stale_text.or_else(read_existing) {
                 None => return Err(error),
                 Some(text) => {
                     tracing::warn!(%pod, %error, "cannot refresh the ServiceAccount token; keeping the current one");
@@ -78,16 +78,17 @@ impl Tokens {
                 }
             },
         };
+        // Refresh after 80% of the lifetime.
         let refresh_at = Deadline::now()
-            .after(life.checked_div(5).unwrap_or_default().saturating_mul(4).min(MAX_AGE));
+            .after(lifetime.checked_div(5).unwrap_or_default().saturating_mul(4).min(MAX_AGE));
         // This node may not have seen the new token's signing key yet.
-        let waits = !is_new || self.source.is_revoked(&text);
-        let held = CachedToken {
+        let needs_retry = !is_new || self.source.is_revoked(&text);
+        let cached = CachedToken {
             text: text.clone(),
             refresh_at,
-            retry_at: waits.then(|| Instant::now().saturating_add(RETRY_INTERVAL)),
+            retry_at: needs_retry.then(|| Instant::now().saturating_add(RETRY_INTERVAL)),
         };
-        self.held().entry(pod.uid.clone()).or_default().insert(request.clone(), held);
+        self.held().entry(pod.uid.clone()).or_default().insert(request.clone(), cached);
         self.changed.notify_one();
         Ok(text)
     }
@@ -134,12 +135,15 @@ impl Tokens {
 /// Refreshes the volumes of pods with stale tokens, until `pods` is dropped.
 pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
     loop {
-        let latest = Instant::now().saturating_add(CLOCK_CHECK_INTERVAL);
-        let wake = host.tokens.next().map_or(latest, |next| next.min(latest));
+        let next_clock_check = Instant::now().saturating_add(CLOCK_CHECK_INTERVAL);
+        let wake_at =
+            host.tokens.next().map_or(next_clock_check, |next| next.min(next_clock_check));
         // Due tokens are checked after both a timeout and a notification.
-        let _ =
-            timeout(wake.saturating_duration_since(Instant::now()), host.tokens.changed.notified())
-                .await;
+        let _ = timeout(
+            wake_at.saturating_duration_since(Instant::now()),
+            host.tokens.changed.notified(),
+        )
+        .await;
         let Some(pods) = pods.upgrade() else { return };
         for uid in host.tokens.due() {
             let event = CommandResult::Event(PodEvent::ReferencesChanged);

@@ -137,9 +137,10 @@ pub(super) fn inject(
             source,
             unreadable_specs: unreadable_specs.clone(),
         })?;
-        for (part, owner) in [(None, &file.spec), (Some(name), device)] {
-            if applied.insert((&file.path, part)) {
-                apply_edits(&owner["containerEdits"], config)
+        // The spec's common edits have no device name.
+        for (device_name, definition) in [(None, &file.spec), (Some(name), device)] {
+            if applied.insert((&file.path, device_name)) {
+                apply_edits(&definition["containerEdits"], config)
                     .map_err(|source| CdiError::SpecEdits { path: file.path.clone(), source })?;
             }
         }
@@ -154,7 +155,8 @@ fn apply_edits(edits: &Value, config: &mut ContainerConfig) -> Result<(), EditEr
 
 /// Returns the readable CDI specs, and a description of the unreadable ones. One vendor's broken file does not affect other devices.
 fn read_specs(directories: &[PathBuf]) -> (Vec<SpecFile>, String) {
-    let (mut files, mut errors) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut errors = Vec::new();
     for (priority, directory) in directories.iter().enumerate() {
         for (_, path) in disk_usage::entries(directory).filter(|(_, path)| path.is_file()) {
             let spec = match path.extension().and_then(OsStr::to_str) {
@@ -183,6 +185,8 @@ fn read_yaml(path: &Path) -> Result<Value, SpecError> {
     Ok(serde_saphyr::from_str(&fs::read_to_string(path)?).map_err(Box::new)?)
 }
 
+/// Finds the spec file and the definition of the device `<kind>=<name>`. `files` is in ascending priority; the highest
+/// wins, and two definitions of that priority are an error.
 fn resolve<'a>(
     files: &'a [SpecFile],
     name: &str,
@@ -276,6 +280,7 @@ impl DeviceNode {
 }
 
 impl Mount {
+    /// Adds this mount to a container, replacing one at the same path.
     fn apply(self, config: &mut ContainerConfig) -> Result<(), EditError> {
         let Self { host_path: source, container_path: destination, options } = self;
         if !source.starts_with('/') || !destination.starts_with('/') {

@@ -79,6 +79,8 @@ impl DeviceManager {
         Shim::at(&self.run_dir.join(uid)).set_devices(id, nodes).await
     }
 
+    /// Keeps the device nodes of a pod's containers current as devices are plugged and unplugged, until the pod has no
+    /// configured devices. Only the first of consecutive failures is logged.
     async fn follow_pod(self: Arc<Self>, uid: String) {
         let mut changes = self.pod_devices_changed.subscribe();
         let mut absences = Absences::new();
@@ -88,7 +90,9 @@ impl DeviceManager {
             self.replace_missing(&uid, &mut absences).await;
             let result = self.update_containers(&uid).await;
             drop(guard);
-            if let (Err(error), false) = (&result, has_failed) {
+            if let Err(error) = &result
+                && !has_failed
+            {
                 tracing::warn!(
                     pod = uid,
                     error = format_chain(error),
@@ -117,6 +121,8 @@ impl DeviceManager {
         }
     }
 
+    /// Sends the shim the current device nodes of each container that has configured devices and has not exited.
+    /// Continues after a failure, and returns the last error.
     async fn update_containers(&self, uid: &str) -> Result<(), ShimError> {
         let shim = Shim::at(&self.run_dir.join(uid));
         let containers = match shim.status().await {
@@ -142,7 +148,8 @@ impl DeviceManager {
 }
 
 impl State {
-    /// Returns whether the resource has changed.
+    /// Sets a resource from the machine config. Each device is offered `shares` times, under different IDs, so that
+    /// several containers can use it. Returns whether the resource has changed.
     pub(super) fn configure(&mut self, configured: DeviceResource) -> bool {
         let resource = self.resources.entry(configured.name.clone()).or_default();
         if resource.configured.as_ref() == Some(&configured) {
@@ -203,27 +210,29 @@ impl State {
         Some((resource, resource.devices.get(parse_key(share.id)?)?))
     }
 
-    /// Lists a container's nodes with their paths in the container. A path that is taken gets the suffix `-1`, `-2` and so on.
+    /// Lists a container's device nodes with their paths in the container. If a resource has a `container_path`, the
+    /// first node of each device moves there, unless it is a raw USB node. A path that is taken gets the suffix `-1`,
+    /// `-2` and so on.
     fn list_nodes(&self, uid: &str, container: &str) -> Vec<CharDevice> {
         let mut nodes = Vec::new();
-        let mut others = Vec::new();
-        let mut seen = BTreeSet::new();
+        let mut unmoved_nodes = Vec::new();
+        let mut seen_paths = BTreeSet::new();
         for share in self.list_shares(uid).filter(|share| share.container == container) {
             let Some((resource, device)) = self.find_device(&share) else { continue };
-            let mut device =
-                device.iter().filter(|node| seen.insert(&node.path)).cloned().peekable();
+            let mut device_nodes =
+                device.iter().filter(|node| seen_paths.insert(&node.path)).cloned().peekable();
             if let Some(path) = &resource.container_path
                 && let Some(first) =
-                    device.next_if(|first| !first.path.starts_with(RAW_USB_DIRECTORY))
+                    device_nodes.next_if(|first| !first.path.starts_with(RAW_USB_DIRECTORY))
             {
                 nodes.push(CharDevice { path: path.clone(), ..first });
             }
-            others.extend(device);
+            unmoved_nodes.extend(device_nodes);
         }
-        nodes.extend(others);
-        let mut counts = BTreeMap::<String, usize>::new();
+        nodes.extend(unmoved_nodes);
+        let mut uses_by_path = BTreeMap::<String, usize>::new();
         for node in &mut nodes {
-            let count = counts.entry(node.path.clone()).or_default();
+            let count = uses_by_path.entry(node.path.clone()).or_default();
             if *count > 0 {
                 node.path = format!("{}-{count}", node.path);
             }
@@ -232,22 +241,26 @@ impl State {
         nodes
     }
 
-    /// Updates `absences`, and exchanges the shares that have been missing for [`REPLACEMENT_DELAY`] for free ones of the same resource.
-    /// Returns whether it has exchanged any.
+    /// Replaces each device of the pod that has been unplugged for [`REPLACEMENT_DELAY`] with a free one of the same
+    /// resource. Updates `absences`, which records since when each is missing. Returns whether any was replaced.
     fn replace_missing(&mut self, uid: &str, absences: &mut Absences, now: Instant) -> bool {
         let missing = self.list_shares(uid).filter(|share| self.find_device(share).is_none());
         let missing = missing.map(|share| (share.resource.to_owned(), share.id.to_owned()));
         *absences =
             missing.map(|key| (key.clone(), absences.get(&key).copied().unwrap_or(now))).collect();
         let mut is_replaced = false;
-        for ((resource, id), since) in &*absences {
-            let is_due = now.saturating_duration_since(*since) >= REPLACEMENT_DELAY;
-            let Some(free) = self.find_free(resource).filter(|_| is_due) else { continue };
+        for ((resource, missing_id), missing_since) in &*absences {
+            if now.saturating_duration_since(*missing_since) < REPLACEMENT_DELAY {
+                continue;
+            }
+            let Some(free_id) = self.find_free(resource) else { continue };
             let assignments =
                 self.pods.get_mut(uid).into_iter().flat_map(|pod| &mut pod.assignments);
             for assignment in assignments.filter(|assignment| assignment.resource == *resource) {
-                for held in assignment.ids.iter_mut().filter(|held| *held == id) {
-                    held.clone_from(&free);
+                for assigned_id in
+                    assignment.ids.iter_mut().filter(|assigned_id| *assigned_id == missing_id)
+                {
+                    assigned_id.clone_from(&free_id);
                 }
             }
             is_replaced = true;

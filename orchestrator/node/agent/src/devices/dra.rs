@@ -72,6 +72,7 @@ pub(super) struct Driver {
 }
 
 impl DeviceManager {
+    /// Registers a DRA driver that serves at `socket`, replacing an earlier one with the same `registration` socket.
     pub(crate) fn register_driver(
         &self,
         registration: &Socket,
@@ -82,8 +83,9 @@ impl DeviceManager {
         let supported = SERVICES
             .into_iter()
             .find(|(version, _)| versions.iter().any(|offered| offered == version));
-        let (_, name) = supported.ok_or_else(|| DraError::UnsupportedVersions(versions.clone()))?;
-        let service = Service { socket, name, timeout: CALL_TIMEOUT };
+        let (_, service_name) =
+            supported.ok_or_else(|| DraError::UnsupportedVersions(versions.clone()))?;
+        let service = Service { socket, name: service_name, timeout: CALL_TIMEOUT };
         self.deregister_driver(registration);
         self.state().drivers.push(Driver {
             name: info.name.clone(),
@@ -147,6 +149,7 @@ impl DeviceManager {
     async fn prepare_claim(&self, uid: &str, claim: PreparedClaim) -> Result<(), ClaimError> {
         let _exclusive = self.find_lock(&claim.uid).lock_owned().await;
         let service = self.find_driver(&claim.driver)?;
+        // Record the claim before the call, so that it is unprepared even after a crash.
         self.add_claim(uid, claim.clone())?;
         self.write_record(uid, false).await?;
         let request = api::NodePrepareResourcesRequest {
@@ -164,6 +167,7 @@ impl DeviceManager {
             share_id: device.share_id,
             cdi_names: device.cdi_device_ids,
         });
+        // Replace the entry that was added above with one that has the devices.
         self.update(uid, |pod| {
             pod.claims.pop();
             pod.claims.push(PreparedClaim { devices: devices.collect(), ..claim });
@@ -188,7 +192,9 @@ impl DeviceManager {
         Ok(())
     }
 
+    /// Releases a pod's ResourceClaims, last first. The driver unprepares a claim only when its last user releases it.
     pub(super) async fn unprepare_claims(&self, uid: &str) -> Result<(), DraError> {
+        // `devices_of` returns a copy, so the claim stays recorded until it is unprepared.
         while let Some(claim) = self.devices_of(uid).claims.pop() {
             let _exclusive = self.find_lock(&claim.uid).lock_owned().await;
             let user_count = self

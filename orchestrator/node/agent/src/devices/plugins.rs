@@ -175,6 +175,7 @@ impl DeviceManager {
         self.update_resource(&name, |resource| resource.devices.clear());
     }
 
+    /// Connects to the plugin of the resource `name`, and applies each device list that it sends until the stream ends.
     async fn list_and_watch(&self, name: &str, service: &Service) -> Result<(), PluginError> {
         let options = service
             .call("GetDevicePluginOptions", Empty::new())
@@ -198,16 +199,21 @@ impl DeviceManager {
         Ok(())
     }
 
+    /// Applies `change` to a resource, unless the calling task follows a plugin that has been replaced. If the number
+    /// of devices or of healthy ones changes, reports the new capacity and retries waiting pods.
     fn update_resource(&self, name: &str, change: impl FnOnce(&mut Resource)) {
         let mut state = self.state();
-        let is_current = |resource: &&mut Resource| {
+        let is_followed_by_this_task = |resource: &&mut Resource| {
             resource.task.as_ref().map(AbortHandle::id) == tokio::task::try_id()
         };
-        let Some(resource) = state.resources.get_mut(name).filter(is_current) else { return };
-        let counts = |resource: &Resource| (resource.devices.len(), resource.healthy().count());
-        let before = counts(resource);
+        let Some(resource) = state.resources.get_mut(name).filter(is_followed_by_this_task) else {
+            return;
+        };
+        let count_devices =
+            |resource: &Resource| (resource.devices.len(), resource.healthy().count());
+        let old_counts = count_devices(resource);
         change(resource);
-        if counts(resource) != before {
+        if count_devices(resource) != old_counts {
             drop(state);
             self.capacity_changed.notify_one();
             self.retry_waiting_pods();
@@ -228,7 +234,7 @@ impl DeviceManager {
     /// Assigns devices to each container, in start order. Extended resources that never had a plugin need no devices.
     pub(super) async fn allocate(&self, pod: &Pod) -> Result<(), PluginError> {
         let uid = PodRef::of(pod).uid;
-        let mut exited = Vec::new();
+        let mut exited_init_containers = Vec::new();
         let containers: Vec<&Container> = crate::pod::spec::containers(pod).collect();
         let init_containers =
             pod.spec.as_ref().and_then(|spec| spec.init_containers.as_deref()).unwrap_or_default();
@@ -246,7 +252,7 @@ impl DeviceManager {
                         container,
                         resource,
                         count,
-                        exited: &exited,
+                        exited: &exited_init_containers,
                         later,
                     };
                     let result = self.assign(&request).await;
@@ -257,18 +263,21 @@ impl DeviceManager {
                     })?;
                 }
             }
+            // An init container that is not a sidecar exits, so later containers can reuse its devices.
             if container.restart_policy.as_deref() != Some("Always")
                 && init_containers
                     .iter()
                     .any(|init_container| init_container.name == container.name)
             {
-                exited.push(container.name.as_str());
+                exited_init_containers.push(container.name.as_str());
             }
             remaining = later;
         }
         Ok(())
     }
 
+    /// Reserves the devices of one resource for one container. For a plugin's resource, also calls Allocate and stores
+    /// the container edits that it returns.
     async fn assign(&self, request: &Request<'_>) -> Result<(), AssignError> {
         if self.is_configured(request.resource) {
             return self.state().reserve(request, &[]).map(drop);
@@ -288,6 +297,7 @@ impl DeviceManager {
         let mut response: api::AllocateResponse =
             plugin.service.call("Allocate", call).await.map_err(AssignError::Call)?;
         let response = response.container_responses.pop().ok_or(AssignError::EmptyResponse)?;
+        // `reserve` has appended the assignment.
         self.update(request.pod_uid, |pod| {
             if let Some(reserved) = pod.assignments.last_mut() {
                 reserved.cdi_names = list_cdi_names(&response);
@@ -330,7 +340,8 @@ impl DeviceManager {
 }
 
 impl State {
-    /// Returns the devices that a container may use. Fails if there are fewer than it requests.
+    /// Returns the devices that a container may use. Fails if there are fewer than it requests. `held` are those that
+    /// its pod has and no container that runs at the same time uses, the container's own first.
     fn find_candidates(&self, request: &Request<'_>) -> Result<Candidates, AssignError> {
         let mut container_ids = BTreeSet::new();
         let mut reusable_ids = BTreeSet::new();

@@ -51,6 +51,7 @@ pub(super) fn handler(manager: Arc<DeviceManager>, pods: Weak<Pods>) -> Handler 
     })
 }
 
+/// Lists the devices and ResourceClaims of a pod's sidecars and regular containers.
 fn describe_pod(state: &State, name: &PodRef, pod: &Pod) -> api::PodResources {
     let record = state.pods.get(&name.uid).cloned().unwrap_or_default();
     let long_running = pod.spec.iter().flat_map(|spec| {

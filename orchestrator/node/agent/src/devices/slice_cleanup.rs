@@ -58,7 +58,8 @@ impl DeviceManager {
         self.driver_tracked.notify_one();
     }
 
-    /// Runs the cleanup forever. The node's cache must be filled.
+    /// Deletes the ResourceSlices of DRA drivers that have stopped on this node, forever. The node's cache must be
+    /// filled.
     pub(crate) async fn clean_up_slices(self: Arc<Self>, node: String) {
         match self.list_slices(&node).await {
             Ok(slices) => slices.iter().for_each(|slice| self.track_driver(driver_of(slice))),
@@ -66,8 +67,8 @@ impl DeviceManager {
         }
         loop {
             let running = self.find_running_drivers().await;
-            let due = self.state().slice_owners.observe(&running, Instant::now());
-            for driver in due {
+            let expired_drivers = self.state().slice_owners.observe(&running, Instant::now());
+            for driver in expired_drivers {
                 match self.delete_slices(&node, &driver).await {
                     Ok(()) => drop(self.state().slice_owners.0.remove(&driver)),
                     Err(error) => {

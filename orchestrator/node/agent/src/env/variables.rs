@@ -62,13 +62,15 @@ impl Environment {
         if missing.is_empty() { Ok(expanded) } else { Err(VariableError::Missing(missing)) }
     }
 
+    /// Expands `$(NAME)` references as Kubernetes does: `$$` is a literal `$`, and an unknown or unclosed reference
+    /// stays as it is. Calls `visit_name` for each reference.
     fn expand_with(
         &self,
         text: &str,
         mut visit_name: impl FnMut(&str),
     ) -> Result<String, VariableError> {
         let mut expanded = String::with_capacity(text.len());
-        // Searching this end of the text again for each `$(` would take quadratic time.
+        // The length of the text after the last `)`. Searching it again for each `$(` would take quadratic time.
         let unclosed_bytes = text.rsplit(')').next().map_or(0, str::len);
         let mut rest = text;
         while let Some((before, tail)) = rest.split_once('$') {

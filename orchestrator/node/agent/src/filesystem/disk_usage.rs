@@ -81,15 +81,15 @@ struct UsageScan {
 }
 
 impl UsageScan {
-    /// The recursive disk usage of a directory, in bytes.
+    /// The recursive disk usage of a directory, in bytes. Sets `gave_up` if the tree has too many files or is too deep.
     fn bytes_of(&mut self, folder: &Path) -> u64 {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let top = openat(CWD, folder, flags, Mode::empty()).and_then(Dir::new);
-        let mut open: Vec<Dir> = top.into_iter().collect();
+        let root = openat(CWD, folder, flags, Mode::empty()).and_then(Dir::new);
+        let mut open_dirs: Vec<Dir> = root.into_iter().collect();
         let mut bytes = 0_u64;
-        while let Some(here) = open.last_mut() {
-            let Some(Ok(entry)) = here.read() else {
-                open.pop();
+        while let Some(current) = open_dirs.last_mut() {
+            let Some(Ok(entry)) = current.read() else {
+                open_dirs.pop();
                 continue;
             };
             let name = entry.file_name();
@@ -101,15 +101,15 @@ impl UsageScan {
                 break;
             }
             // A concurrently deleted file uses no space.
-            let Ok(stat) = here.fd().and_then(|fd| statat(fd, name, AtFlags::SYMLINK_NOFOLLOW))
+            let Ok(stat) = current.fd().and_then(|fd| statat(fd, name, AtFlags::SYMLINK_NOFOLLOW))
             else {
                 continue;
             };
             bytes = bytes.saturating_add(self.count(&stat));
             if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
-                match enter(here, name) {
-                    Ok(_) if open.len() == DEPTH_MAX => self.gave_up = true,
-                    Ok(folder) => open.push(folder),
+                match enter(current, name) {
+                    Ok(_) if open_dirs.len() == DEPTH_MAX => self.gave_up = true,
+                    Ok(folder) => open_dirs.push(folder),
                     Err(_) => {}
                 }
             }

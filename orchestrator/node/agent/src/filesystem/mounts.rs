@@ -63,19 +63,21 @@ pub(crate) fn unmount(ours: &[Mount]) -> io::Result<()> {
         return Ok(());
     }
     // A bind mount may share a peer group with its source, so unmounts would propagate there. Make all mounts private first.
-    let all = table()?;
-    for entry in all.iter().filter(|entry| ours.contains(&entry.mount)) {
-        let covers =
-            |above: &Entry| above.parent == entry.id && above.mount.path == entry.mount.path;
-        if !all.iter().any(covers) {
+    let mount_table = table()?;
+    for entry in mount_table.iter().filter(|entry| ours.contains(&entry.mount)) {
+        let is_mounted_over =
+            |child: &Entry| child.parent == entry.id && child.mount.path == entry.mount.path;
+        if !mount_table.iter().any(is_mounted_over) {
             mount_change(&entry.mount.path, MountPropagationFlags::PRIVATE)?;
         }
     }
+    // Unmount from the leaves up.
     loop {
-        let all = table()?;
-        let is_bare = |entry: &&Entry| !all.iter().any(|above| above.parent == entry.id);
-        let mut known = all.iter().filter(|entry| ours.contains(&entry.mount));
-        let Some(entry) = known.find(is_bare) else { return Ok(()) };
+        let mount_table = table()?;
+        let has_no_submounts =
+            |entry: &&Entry| !mount_table.iter().any(|child| child.parent == entry.id);
+        let mut our_entries = mount_table.iter().filter(|entry| ours.contains(&entry.mount));
+        let Some(entry) = our_entries.find(has_no_submounts) else { return Ok(()) };
         // Unmount lazily, so that a process that only monitors the node cannot block pod termination.
         let flags = UnmountFlags::DETACH | UnmountFlags::NOFOLLOW;
         rustix::mount::unmount(&entry.mount.path, flags)?;
@@ -102,12 +104,14 @@ fn parse(line: &[u8]) -> Option<Entry> {
 
 /// Decodes mountinfo's octal escapes for whitespace and backslashes.
 fn unescape(text: &[u8]) -> Vec<u8> {
-    let octal = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok();
+    let parse_octal = |digits: &[u8]| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok();
     let mut plain = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((first, after)) = rest.split_first() {
-        let code = after.split_at_checked(3).filter(|_| *first == b'\\');
-        if let Some((byte, after)) = code.and_then(|(code, after)| Some((octal(code)?, after))) {
+        if *first == b'\\'
+            && let Some((digits, after)) = after.split_at_checked(3)
+            && let Some(byte) = parse_octal(digits)
+        {
             plain.push(byte);
             rest = after;
         } else {

@@ -75,6 +75,7 @@ pub(crate) fn remove(folder: &Path, ours: &[Mount]) -> Result<(), RemovalError> 
     let mut removal =
         Removal { current, path, levels: Vec::new(), top: None, moved: 0, failure: None };
     removal.enter(name);
+    // If `folder` is a directory, keep it open: subtrees that are nested too deeply are moved into it.
     if !removal.levels.is_empty() {
         let top = openat(&removal.current, c".", flags, Mode::empty());
         removal.top = Some(top.map_err(failed("open", folder))?);
@@ -88,11 +89,11 @@ struct Level {
     /// The directory's name in its parent.
     name: CString,
     /// The parent directory's device and inode, which are verified when returning to it.
-    above: DirectoryId,
+    parent_id: DirectoryId,
     /// Subdirectories still to be removed.
     subdirs: Vec<CString>,
     /// Entries that cannot be removed.
-    left: BTreeSet<CString>,
+    unremovable: BTreeSet<CString>,
 }
 
 /// Device and inode.
@@ -131,15 +132,19 @@ impl Removal {
         let entered = openat2(&self.current, &name, flags, Mode::empty(), resolve)
             .and_then(|folder| Ok((folder, id_of(&self.current)?)));
         match entered {
-            Ok((folder, above)) => {
+            Ok((folder, parent_id)) => {
                 self.current = folder;
                 self.path.push(os(&name));
-                let (subdirs, left) = (Vec::new(), BTreeSet::new());
-                self.levels.push(Level { name, above, subdirs, left });
+                self.levels.push(Level {
+                    name,
+                    parent_id,
+                    subdirs: Vec::new(),
+                    unremovable: BTreeSet::new(),
+                });
             }
             // The entry is a file or a symlink.
             Err(Errno::NOTDIR | Errno::LOOP) => self.unlink(name, AtFlags::empty()),
-            Err(error) => self.keep(name, error),
+            Err(error) => self.record_failure(name, error),
         }
     }
 
@@ -156,7 +161,7 @@ impl Removal {
             }
         };
         if let Err(error) = moved {
-            self.keep(name, error);
+            self.record_failure(name, error);
         }
     }
 
@@ -167,8 +172,9 @@ impl Removal {
         for entry in listed {
             let entry = entry.map_err(failed("list", &self.path))?;
             let name = entry.file_name();
-            let known = self.levels.last().is_some_and(|level| level.left.contains(name));
-            if known || name == c"." || name == c".." {
+            let is_unremovable =
+                self.levels.last().is_some_and(|level| level.unremovable.contains(name));
+            if is_unremovable || name == c"." || name == c".." {
                 continue;
             }
             // Entries of unknown type are tried as directories first.
@@ -181,41 +187,41 @@ impl Removal {
                 break;
             }
         }
-        let found = !subdirs.is_empty();
+        let has_subdirs = !subdirs.is_empty();
         if let Some(level) = self.levels.last_mut() {
             level.subdirs = subdirs;
         }
-        Ok(found)
+        Ok(has_subdirs)
     }
 
     /// Ascends to the parent and removes the directory, unless it contains unremovable entries.
     fn leave(&mut self) -> Result<(), RemovalError> {
         let Some(level) = self.levels.pop() else { return Ok(()) };
         let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let above = openat(&self.current, c"..", flags, Mode::empty());
-        let above = above.map_err(failed("return from", &self.path))?;
-        if id_of(&above).map_err(failed("return from", &self.path))? != level.above {
+        let parent = openat(&self.current, c"..", flags, Mode::empty());
+        let parent = parent.map_err(failed("return from", &self.path))?;
+        if id_of(&parent).map_err(failed("return from", &self.path))? != level.parent_id {
             // The directory was moved concurrently, and its new parent may be outside the tree.
             return Err(failed("return from", &self.path)(Errno::STALE));
         }
-        self.current = above;
+        self.current = parent;
         self.path.pop();
-        if level.left.is_empty() {
+        if level.unremovable.is_empty() {
             self.unlink(level.name, AtFlags::REMOVEDIR);
-        } else if let Some(above) = self.levels.last_mut() {
-            above.left.insert(level.name);
+        } else if let Some(parent) = self.levels.last_mut() {
+            parent.unremovable.insert(level.name);
         }
         Ok(())
     }
 
     fn unlink(&mut self, name: CString, flags: AtFlags) {
         if let Err(error) = unlinkat(&self.current, &name, flags) {
-            self.keep(name, error);
+            self.record_failure(name, error);
         }
     }
 
     /// Records an entry that cannot be removed.
-    fn keep(&mut self, name: CString, error: Errno) {
+    fn record_failure(&mut self, name: CString, error: Errno) {
         if error == Errno::NOENT {
             return;
         }
@@ -226,7 +232,7 @@ impl Removal {
             error => failed("remove", &path)(error),
         });
         if let Some(level) = self.levels.last_mut() {
-            level.left.insert(name);
+            level.unremovable.insert(name);
         }
     }
 }

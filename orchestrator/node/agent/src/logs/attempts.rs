@@ -26,18 +26,17 @@ pub(crate) fn prune(folder: &Path, keep_from: u32, now: SystemTime) {
     }
     let mut budget_bytes = BUDGET_BYTES;
     for files in attempts.values().rev() {
-        let facts: Vec<_> = files.iter().filter_map(|file| file.metadata().ok()).collect();
-        let bytes = facts.iter().map(fs::Metadata::len).sum::<u64>();
-        let written = facts.iter().filter_map(|it| it.modified().ok()).max();
+        let metadata: Vec<_> = files.iter().filter_map(|file| file.metadata().ok()).collect();
+        let bytes = metadata.iter().map(fs::Metadata::len).sum::<u64>();
+        let modified_at = metadata.iter().filter_map(|metadata| metadata.modified().ok()).max();
         let is_recent =
-            written.is_some_and(|at| now.duration_since(at).unwrap_or_default() < RETENTION);
-        match budget_bytes
-            .checked_sub(bytes.max(MIN_CHARGE_BYTES))
-            .filter(|_| is_recent && bytes > 0)
-        {
-            Some(left) => budget_bytes = left,
+            modified_at.is_some_and(|at| now.duration_since(at).unwrap_or_default() < RETENTION);
+        let charged_bytes = bytes.max(MIN_CHARGE_BYTES);
+        if is_recent && bytes > 0 && charged_bytes <= budget_bytes {
+            budget_bytes = budget_bytes.saturating_sub(charged_bytes);
+        } else {
             // Files that cannot be removed now are removed with the pod.
-            None => files.iter().for_each(|file| drop(fs::remove_file(file))),
+            files.iter().for_each(|file| drop(fs::remove_file(file)));
         }
     }
 }

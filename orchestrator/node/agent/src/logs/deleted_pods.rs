@@ -40,50 +40,70 @@ pub(crate) fn keep(logs: &Path, archive: &Path, now: SystemTime) -> io::Result<(
 /// Finds the log of the most recently deleted pod with this name. `container` may be empty if only one container ran.
 pub(crate) fn find(
     archive: &Path,
-    (namespace, pod): (&str, &str),
+    namespace: &str,
+    pod: &str,
     container: &str,
     options: &LogOptions,
 ) -> Result<Option<PathBuf>, LogError> {
     // Names contain no underscores. Request values are only compared with file names, never used as paths.
     let prefix = format!("{namespace}_{pod}_");
-    let folders = entries(archive).filter(|(name, _)| name.starts_with(&prefix));
-    let last = folders.map(|(_, it)| (time_of(&it), it)).max();
-    let since = options.since.map(SystemTime::from);
-    let Some((_, folder)) = last.filter(|(time, _)| Some(*time) >= since) else { return Ok(None) };
-    let all: BTreeMap<String, PathBuf> = entries(&folder).collect();
-    let only = all.values().next().filter(|_| container.is_empty() && all.len() == 1);
-    let Some(folder) = all.get(container).or(only) else {
-        let names: Vec<&str> = all.keys().map(String::as_str).collect();
+    let pod_dirs = entries(archive).filter(|(name, _)| name.starts_with(&prefix));
+    let newest = pod_dirs.map(|(_, pod_dir)| (time_of(&pod_dir), pod_dir)).max();
+    let Some((deleted_at, pod_dir)) = newest else { return Ok(None) };
+    if options.since.is_some_and(|since| deleted_at < SystemTime::from(since)) {
+        return Ok(None);
+    }
+    let container_dirs: BTreeMap<String, PathBuf> = entries(&pod_dir).collect();
+    let container_dir = if container.is_empty() && container_dirs.len() == 1 {
+        container_dirs.values().next()
+    } else {
+        container_dirs.get(container)
+    };
+    let Some(container_dir) = container_dir else {
+        let names: Vec<&str> = container_dirs.keys().map(String::as_str).collect();
         return Err(LogError::WhichContainer(pod.to_owned(), names.join(" ")));
     };
-    let numbered =
-        |(name, log): (String, PathBuf)| Some((name.strip_suffix(".log")?.parse().ok()?, log));
-    let attempts: BTreeMap<u32, PathBuf> = entries(folder).filter_map(numbered).collect();
-    Ok(attempts.into_values().nth_back(usize::from(options.previous)))
+    // Logs are named `<attempt>.log`.
+    let logs_by_attempt: BTreeMap<u32, PathBuf> = entries(container_dir)
+        .filter_map(|(name, log)| Some((name.strip_suffix(".log")?.parse().ok()?, log)))
+        .collect();
+    let skipped_attempts = usize::from(options.previous);
+    Ok(logs_by_attempt.into_values().nth_back(skipped_attempts))
 }
 
 /// Cached mtime and size of each archived directory. Archives are immutable, so each is measured once.
 #[derive(Debug, Default)]
-pub(crate) struct Inventory(BTreeMap<PathBuf, (SystemTime, u64)>);
+pub(crate) struct Inventory(BTreeMap<PathBuf, ArchivedLogs>);
+
+#[derive(Debug)]
+struct ArchivedLogs {
+    deleted_at: SystemTime,
+    bytes: u64,
+}
 
 impl Inventory {
     /// Removes expired logs and those that exceed the size budget. Newer logs take priority.
     pub(crate) fn sweep(&mut self, archive: &Path, now: SystemTime, mut budget_bytes: u64) {
-        let mut known = std::mem::take(&mut self.0);
-        let measured = |(_, it): (String, PathBuf)| {
-            (known.remove(&it).unwrap_or_else(|| (time_of(&it), bytes_of(&it))), it)
-        };
-        let mut all: Vec<_> = entries(archive).map(measured).collect();
-        all.sort_by_key(|((time, _), _)| Reverse(*time));
-        for ((time, bytes), folder) in all {
+        let mut cached = std::mem::take(&mut self.0);
+        let mut pods = Vec::new();
+        for (_, pod_dir) in entries(archive) {
+            let logs = cached.remove(&pod_dir).unwrap_or_else(|| ArchivedLogs {
+                deleted_at: time_of(&pod_dir),
+                bytes: bytes_of(&pod_dir),
+            });
+            pods.push((pod_dir, logs));
+        }
+        pods.sort_by_key(|(_, logs)| Reverse(logs.deleted_at));
+        for (pod_dir, logs) in pods {
             // A future mtime means that the clock was set back.
-            let age = now.duration_since(time).unwrap_or_else(|ahead| ahead.duration());
-            if let Some(left) =
-                budget_bytes.checked_sub(bytes.max(MIN_CHARGE_BYTES)).filter(|_| age < RETENTION)
+            let age = now.duration_since(logs.deleted_at).unwrap_or_else(|ahead| ahead.duration());
+            if age < RETENTION
+                && let Some(remaining_bytes) =
+                    budget_bytes.checked_sub(logs.bytes.max(MIN_CHARGE_BYTES))
             {
-                budget_bytes = left;
-                self.0.insert(folder, (time, bytes));
-            } else if let Err(error) = remove_dir::remove(&folder, &[]) {
+                budget_bytes = remaining_bytes;
+                self.0.insert(pod_dir, logs);
+            } else if let Err(error) = remove_dir::remove(&pod_dir, &[]) {
                 tracing::warn!(%error, "cannot remove the logs of a deleted pod; will retry");
             }
         }
@@ -125,7 +145,7 @@ mod tests {
         let shelf = archive(root.path(), &pods, &["c/9.log", "c/10.log", "c/10.log.2"]);
         let mut options = LogOptions::default();
         let found =
-            |container, options: &LogOptions| find(&shelf, ("a", "p"), container, options).ok();
+            |container, options: &LogOptions| find(&shelf, "a", "p", container, options).ok();
         assert_eq!(found("", &options), Some(Some(shelf.join("a_p_y/c/10.log"))));
         assert!(!shelf.join("a_p_y/c/10.log.2").exists());
         assert_eq!(found("../b_p_x/c", &options), None);

@@ -27,15 +27,15 @@ pub(super) fn is_replaced(log: &Path, held: FileIdentity) -> bool {
 /// Returns the start of the oldest file, or the position `tail` entries before the end. `None` if no file exists.
 pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<LogPosition>> {
     let parts = parts(log)?;
-    let Some(mut left) = tail else {
+    let Some(mut remaining_lines) = tail else {
         return Ok(parts.into_iter().next().map(|path| LogPosition { path, offset: 0 }));
     };
     let mut start_position = None;
     for path in parts.into_iter().rev() {
-        let (offset, found) = tail_offset(&path, left)?;
+        let (offset, found_lines) = tail_offset(&path, remaining_lines)?;
         start_position = Some(LogPosition { path, offset });
-        left = left.saturating_sub(found);
-        if left == 0 {
+        remaining_lines = remaining_lines.saturating_sub(found_lines);
+        if remaining_lines == 0 {
             break;
         }
     }
@@ -85,28 +85,34 @@ fn parts(log: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(parts.into_iter().map(|(_, path)| path).collect())
 }
 
-/// Returns the offset of the last `count` lines and the number of lines found.
+/// Returns the offset of the last `count` lines and the number of lines found. Reads the file backwards in chunks.
 fn tail_offset(path: &Path, count: u64) -> io::Result<(u64, u64)> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     let mut buffer = vec![0; 64 << 10];
-    let (mut end, mut seen) = (length, 0_u64);
+    let mut end = length;
+    let mut found_lines = 0_u64;
     while end > 0 {
         let size = end.min(64 << 10);
         let start = end.saturating_sub(size);
         file.seek(SeekFrom::Start(start))?;
         let chunk = buffer.get_mut(..usize::try_from(size).unwrap_or(0)).unwrap_or_default();
         file.read_exact(chunk)?;
-        for (after, byte) in (start.saturating_add(1)..=end).rev().zip(chunk.iter().rev()) {
+        for (next_offset, byte) in (start.saturating_add(1)..=end).rev().zip(chunk.iter().rev()) {
             // A trailing newline does not start another line.
-            if *byte == b'\n' && after != length {
-                seen = seen.saturating_add(1);
-                if seen == count {
-                    return Ok((after, count));
+            if *byte == b'\n' && next_offset != length {
+                found_lines = found_lines.saturating_add(1);
+                if found_lines == count {
+                    return Ok((next_offset, count));
                 }
             }
         }
         end = start;
     }
-    if count == 0 { Ok((length, 0)) } else { Ok((0, seen.saturating_add(u64::from(length > 0)))) }
+    // The start of the file is reached. Its first line has no newline before it.
+    if count == 0 {
+        Ok((length, 0))
+    } else {
+        Ok((0, found_lines.saturating_add(u64::from(length > 0))))
+    }
 }

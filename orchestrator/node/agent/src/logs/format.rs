@@ -17,7 +17,8 @@ pub(super) struct Format {
     since: Option<Timestamp>,
     stream: Option<LogOrigin>,
     timestamps: bool,
-    left: Option<u64>,
+    /// What remains of `limitBytes`, if that is set.
+    remaining_bytes: Option<u64>,
     /// Whether the next log entry begins a new line of output.
     at_line_start: bool,
 }
@@ -28,12 +29,12 @@ impl Format {
             since: options.since,
             stream: options.stream,
             timestamps: options.timestamps,
-            left: options.limit_bytes,
+            remaining_bytes: options.limit_bytes,
             at_line_start: true,
         }
     }
 
-    /// Formats complete log lines into `out`. Malformed lines are skipped.
+    /// Formats complete log lines into `out`. Malformed lines are skipped. Stops at the request's byte limit.
     pub(super) fn write(&mut self, lines: &[u8], out: &mut Vec<u8>) -> Progress {
         for entry in lines.split_inclusive(|byte| *byte == b'\n').filter_map(Entry::parse) {
             if !self.wants(&entry) {
@@ -49,14 +50,14 @@ impl Format {
                 out.push(b'\n');
             }
             self.at_line_start = !entry.partial;
-            if let Some(left) = &mut self.left {
+            if let Some(remaining_bytes) = &mut self.remaining_bytes {
                 let written = u64::try_from(out.len() - start).unwrap_or(u64::MAX);
-                if written >= *left {
-                    out.truncate(start + usize::try_from(*left).unwrap_or(usize::MAX));
-                    *left = 0;
+                if written >= *remaining_bytes {
+                    out.truncate(start + usize::try_from(*remaining_bytes).unwrap_or(usize::MAX));
+                    *remaining_bytes = 0;
                     return Progress::LimitReached;
                 }
-                *left = left.saturating_sub(written);
+                *remaining_bytes = remaining_bytes.saturating_sub(written);
             }
         }
         Progress::More

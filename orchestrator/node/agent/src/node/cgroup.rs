@@ -25,18 +25,18 @@ pub(crate) struct CgroupError {
 /// Creates the parent cgroup of all pods and delegates the controllers to it. Returns the controllers that the kernel lacks.
 pub(crate) fn delegate(root: &Path, parent: &str) -> Result<Vec<&'static str>, CgroupError> {
     let parent = Path::new(parent);
-    let mut group = root.to_owned();
-    let offered = read(&group.join("cgroup.controllers"))?;
-    let (has, missing): (Vec<_>, Vec<_>) = CONTROLLERS
+    let mut cgroup = root.to_owned();
+    let offered = read(&cgroup.join("cgroup.controllers"))?;
+    let (available, missing): (Vec<_>, Vec<_>) = CONTROLLERS
         .into_iter()
         .partition(|name| offered.split_whitespace().any(|offered| offered == *name));
-    let wanted: Vec<_> = has.iter().map(|name| format!("+{name}")).collect();
-    let wanted = wanted.join(" ");
-    write(&group.join("cgroup.subtree_control"), &wanted)?;
+    let enable_command: Vec<_> = available.iter().map(|name| format!("+{name}")).collect();
+    let enable_command = enable_command.join(" ");
+    write(&cgroup.join("cgroup.subtree_control"), &enable_command)?;
     for part in parent.components().filter(|part| matches!(part, std::path::Component::Normal(_))) {
-        group.push(part);
-        fs::create_dir_all(&group).map_err(error("create", &group))?;
-        write(&group.join("cgroup.subtree_control"), &wanted)?;
+        cgroup.push(part);
+        fs::create_dir_all(&cgroup).map_err(error("create", &cgroup))?;
+        write(&cgroup.join("cgroup.subtree_control"), &enable_command)?;
     }
     Ok(missing)
 }

@@ -22,26 +22,27 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// number of files.
 const IDLE_FACTOR: u32 = 10;
 
-/// Runs the eviction loop until `pods` is dropped.
+/// Periodically removes old logs and evicts pods because of disk usage, until `pods` is dropped. A slow check lengthens
+/// the wait before the next one.
 pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
     let mut wait = CHECK_INTERVAL;
-    let mut kept = Inventory::default();
+    let mut archived_logs = Inventory::default();
     loop {
         tokio::time::sleep(wait).await;
         let Some(pods) = pods.upgrade() else { return };
-        let began = tokio::time::Instant::now();
-        let known = pods.residents();
+        let started = tokio::time::Instant::now();
+        let running_pods = pods.residents();
         let task_host = Arc::clone(&host);
         let checked = podium_tasks::spawn_blocking(move || {
             let budget_bytes =
                 if task_host.has_disk_pressure() { 0 } else { deleted_pods::BUDGET_BYTES };
             symlinks::sweep(&task_host.config.log_dir);
-            kept.sweep(&task_host.config.kept_log_dir(), SystemTime::now(), budget_bytes);
-            (kept, select_evictions(&task_host, known))
+            archived_logs.sweep(&task_host.config.kept_log_dir(), SystemTime::now(), budget_bytes);
+            (archived_logs, select_evictions(&task_host, running_pods))
         });
         // An aborted check is repeated in the next round.
-        let (swept, evictions) = checked.await.unwrap_or_default();
-        kept = swept;
+        let (swept_logs, evictions) = checked.await.unwrap_or_default();
+        archived_logs = swept_logs;
         for Eviction { uid, verdict } in evictions {
             tracing::warn!(
                 pod = uid,
@@ -50,7 +51,7 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
             );
             pods.evict(&uid, verdict);
         }
-        wait = CHECK_INTERVAL.max(began.elapsed().saturating_mul(IDLE_FACTOR));
+        wait = CHECK_INTERVAL.max(started.elapsed().saturating_mul(IDLE_FACTOR));
     }
 }
 
@@ -66,8 +67,8 @@ fn select_evictions(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction>
     let measured: Vec<(Arc<Pod>, DiskUsage)> = pods
         .into_iter()
         .map(|(name, pod)| {
-            let wanted = disk.has_pressure() || is_limited(&pod);
-            let usage = if wanted {
+            let needs_measuring = disk.has_pressure() || is_limited(&pod);
+            let usage = if needs_measuring {
                 disk_usage::usage_of(&host.config, &name)
             } else {
                 DiskUsage::default()
@@ -75,9 +76,8 @@ fn select_evictions(host: &Host, pods: Vec<(PodRef, Arc<Pod>)>) -> Vec<Eviction>
             (pod, usage)
         })
         .collect();
-    let residents: Vec<_> =
-        measured.iter().map(|(pod, usage)| PodDiskUsage { pod, usage }).collect();
-    host.evictions(|evictions| evictions.decide(host.now().monotonic, disk, &residents))
+    let usages: Vec<_> = measured.iter().map(|(pod, usage)| PodDiskUsage { pod, usage }).collect();
+    host.evictions(|evictions| evictions.decide(host.now().monotonic, disk, &usages))
 }
 
 impl Host {

@@ -82,10 +82,12 @@ impl HugePages {
                 container_limits.extend(Limits.of_container(entry));
             }
         }
-        group
-            .ancestors()
-            .zip([container_limits, Limits.of_pod(&spec)])
-            .try_for_each(|(group, limits)| self.write(group, &limits))
+        let pod_limits = Limits.of_pod(&spec);
+        self.write(group, &container_limits)?;
+        match group.parent() {
+            Some(pod_group) => self.write(pod_group, &pod_limits),
+            None => Ok(()),
+        }
     }
 
     fn write(self, group: &Path, limits: &ResourceAmounts) -> io::Result<()> {

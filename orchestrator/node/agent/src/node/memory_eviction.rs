@@ -15,7 +15,8 @@ use crate::stats::{unreclaimable_bytes, working_set_bytes};
 /// Memory runs out faster than disk space, and a check reads only three files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs until `pods` is dropped.
+/// Periodically checks the node's memory, evicts a pod if it is short, and updates the memory pressure flag. Runs until
+/// `pods` is dropped.
 pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
     let mut evictions = MemoryEvictions::default();
     loop {

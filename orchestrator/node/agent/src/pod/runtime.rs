@@ -203,8 +203,8 @@ impl PodRuntime {
                 let _late = tokio::time::timeout(limit, withdrawn).await;
                 Some(PodEvent::EndpointWithdrawn)
             }
-            silent => {
-                self.execute_without_event(silent).await;
+            other => {
+                self.execute_without_event(other).await;
                 None
             }
         }
@@ -243,6 +243,7 @@ impl PodRuntime {
         }
     }
 
+    /// Sets up the pod's local volumes, and then waits for its PVC volumes. Pod deletion ends the wait.
     async fn prepare_volumes(self: &Arc<Self>) -> Result<(), BlockReason> {
         self.pin_volume_images().await.map_err(BlockReason::from_error)?;
         let runtime = Arc::clone(self);
@@ -258,14 +259,14 @@ impl PodRuntime {
         // Store these volumes now, so that they are refreshed even if the PVC volumes fail.
         self.with_state(|state| state.volumes = volumes);
         let pod = self.pod();
-        let claimed = tokio::select! {
+        let pvc_volumes = tokio::select! {
             biased;
-            claimed = self.host.claims.provide(&pod) => claimed?,
+            pvc_volumes = self.host.claims.provide(&pod) => pvc_volumes?,
             () = self.deleted.notified() => {
                 return Err(BlockReason::Failed("the pod is being deleted".to_owned()));
             }
         };
-        self.with_state(|state| state.volumes.extend(claimed));
+        self.with_state(|state| state.volumes.extend(pvc_volumes));
         Ok(())
     }
 
@@ -330,6 +331,8 @@ impl PodRuntime {
         Ok(())
     }
 
+    /// Attaches the sandbox to the pod network and returns the pod's addresses. Updates `/etc/hosts` and the volumes,
+    /// which may contain them.
     async fn attach_network(self: &Arc<Self>) -> Result<Vec<IpAddr>, CommandError> {
         let addresses = if self.is_host_network() {
             self.host.addresses.borrow().clone()

@@ -57,35 +57,35 @@ impl StatusReporter {
     }
 }
 
+/// Sends each change of `pending` to the API, with backoff while that is unavailable. If the Pod no longer exists,
+/// calls `on_gone` and returns.
 async fn run(
     host: Arc<Host>,
     pod: PodRef,
-    mut wanted: watch::Receiver<PendingStatus>,
-    gone: impl Fn(),
+    mut pending: watch::Receiver<PendingStatus>,
+    on_gone: impl Fn(),
 ) {
     let mut sent = PendingStatus::default();
     let mut delay = RETRY_FIRST;
     loop {
-        let next = wanted.borrow_and_update().clone();
-        let result =
-            if next == sent { None } else { Some(send(&host, &pod, &next, &mut sent).await) };
-        match result {
-            None => {
-                if wanted.changed().await.is_err() {
-                    return;
-                }
-                continue;
-            }
-            Some(Ok(())) => delay = RETRY_FIRST,
-            Some(Err(SinkError::Gone)) => {
-                gone();
+        let next = pending.borrow_and_update().clone();
+        if next == sent {
+            if pending.changed().await.is_err() {
                 return;
             }
-            Some(Err(SinkError::Refused(message))) => {
+            continue;
+        }
+        match send(&host, &pod, &next, &mut sent).await {
+            Ok(()) => delay = RETRY_FIRST,
+            Err(SinkError::Gone) => {
+                on_gone();
+                return;
+            }
+            Err(SinkError::Refused(message)) => {
                 tracing::error!(pod = %pod, message, "the API server rejected the pod status");
                 sent = next;
             }
-            Some(Err(SinkError::Unavailable(message))) => {
+            Err(SinkError::Unavailable(message)) => {
                 tracing::debug!(pod = %pod, message, "cannot write the pod status; will retry");
                 tokio::time::sleep(delay).await;
                 delay = delay.saturating_mul(2).min(RETRY_LONGEST);
@@ -96,6 +96,8 @@ async fn run(
     }
 }
 
+/// Writes the status and then deletes the Pod, each only if `next` differs from `sent` in it. Records each success in
+/// `sent`.
 async fn send(
     host: &Host,
     pod: &PodRef,
@@ -103,7 +105,9 @@ async fn send(
     sent: &mut PendingStatus,
 ) -> Result<(), SinkError> {
     let sink = &host.env.statuses;
-    if let Some((_, status)) = next.status.as_ref().filter(|_| next.status != sent.status) {
+    if next.status != sent.status
+        && let Some((_, status)) = &next.status
+    {
         sink.write(pod, status).await?;
         sent.status.clone_from(&next.status);
     }

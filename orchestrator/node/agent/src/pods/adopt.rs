@@ -34,7 +34,8 @@ pub(crate) struct RecoveredPod {
     pub(crate) this_boot: bool,
 }
 
-/// Scans for leftover pod records and shims.
+/// Scans for leftover pod records and shims. Returns them by pod UID. Kills the processes of a pod whose shim does not
+/// respond.
 pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, RecoveredPod>> {
     let mut records: BTreeMap<_, _> = records::scan(&config.state_dir)?.into_iter().collect();
     let shims = directory_names(&config.run_dir)?;
@@ -44,7 +45,7 @@ pub(crate) async fn scan(config: &AgentConfig) -> io::Result<BTreeMap<String, Re
         let dir = config.shim_dir(&uid);
         let this_boot = shims.contains(&uid) && dir.join("containers").exists();
         let shim = match Shim::at(&dir).subscribe().await {
-            Ok(answer) if answer.0.uid == uid => Some(answer),
+            Ok((status, subscription)) if status.uid == uid => Some((status, subscription)),
             Ok(_) | Err(_) => {
                 kill_leftover_processes(config, &uid);
                 None
@@ -77,9 +78,10 @@ pub(crate) fn take_over(
     let record = found.record.clone().unwrap_or_else(|| blank_record(uid, pod.as_deref()));
     let pod = pod.unwrap_or_else(|| Arc::new(record.object()));
     let PodRecordV1 { addresses, containers, .. } = record.clone().into_latest();
-    let images = containers.into_iter().filter_map(|(name, it)| Some((name, it.image?.id)));
+    let image_ids =
+        containers.into_iter().filter_map(|(name, container)| Some((name, container.image?.id)));
     let shim_pid = found.shim.as_ref().map(|(status, _)| status.pid);
-    let running = RunningSandbox { addresses, shim_pid, image_ids: images.collect() };
+    let running = RunningSandbox { addresses, shim_pid, image_ids: image_ids.collect() };
     let runtime = Arc::new(PodRuntime::new(Arc::clone(host), pod, running));
     let found = RecoveredPod { record: Some(record.clone()), ..found };
     let sandbox = sandbox_of(&runtime, &found);
@@ -115,8 +117,9 @@ fn sandbox_of(runtime: &PodRuntime, found: &RecoveredPod) -> Option<Sandbox> {
     if !found.this_boot {
         return None;
     }
+    // The shim has died during this boot. Recover the exits that it recorded.
     let record = found.record.clone()?.into_latest();
-    let recorded = |(container, record): (&String, &ContainerRecord)| {
+    let read_exited_instance = |(container, record): (&String, &ContainerRecord)| {
         let instance = Instance { container: container.clone(), attempt: record.running? };
         let exit = sandbox::recorded_exit(&runtime.dir(), &instance.id())?;
         let exit = runtime.read_exit(&instance, &exit);
@@ -124,7 +127,7 @@ fn sandbox_of(runtime: &PodRuntime, found: &RecoveredPod) -> Option<Sandbox> {
     };
     Some(Sandbox {
         alive: false,
-        instances: record.containers.iter().filter_map(recorded).collect(),
+        instances: record.containers.iter().filter_map(read_exited_instance).collect(),
     })
 }
 

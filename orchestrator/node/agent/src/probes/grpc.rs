@@ -30,12 +30,14 @@ enum HealthError {
     Unhealthy(ServingStatus),
 }
 
+/// Runs a gRPC health probe against the pod, within `limit`.
 pub(super) async fn check(
     action: &GRPCAction,
-    pod: Option<IpAddr>,
+    pod_address: Option<IpAddr>,
     limit: Duration,
 ) -> ProbeOutcome {
-    let Some(address) = pod.zip(u16::try_from(action.port).ok()).map(SocketAddr::from) else {
+    let Some(address) = pod_address.zip(u16::try_from(action.port).ok()).map(SocketAddr::from)
+    else {
         return ProbeOutcome::Unknown("cannot resolve the probe's address or port".to_owned());
     };
     let service = action.service.as_deref().unwrap_or_default();
@@ -54,17 +56,17 @@ async fn call_health(address: SocketAddr, service: &str) -> Result<(), HealthErr
         .map_err(|source| DialError::Connect { address, source })?;
     let request = encode(&HealthCheckRequest { service: service.to_owned(), ..Default::default() });
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
-    let answer = match client::open(stream, &url, request, RESPONSE_BYTES_MAX).await?.single().await
-    {
-        Err(GrpcError::Status { code: Code::Unimplemented, .. }) => {
-            return Err(HealthError::Unimplemented);
-        }
-        Err(GrpcError::Status { code, .. }) => {
-            return Err(HealthError::Status { code });
-        }
-        answer => answer?,
-    };
-    match decode::<HealthCheckResponse>(&answer)?.status.enum_value_or_default() {
+    let response =
+        match client::open(stream, &url, request, RESPONSE_BYTES_MAX).await?.single().await {
+            Err(GrpcError::Status { code: Code::Unimplemented, .. }) => {
+                return Err(HealthError::Unimplemented);
+            }
+            Err(GrpcError::Status { code, .. }) => {
+                return Err(HealthError::Status { code });
+            }
+            response => response?,
+        };
+    match decode::<HealthCheckResponse>(&response)?.status.enum_value_or_default() {
         ServingStatus::SERVING => Ok(()),
         status => Err(HealthError::Unhealthy(status)),
     }

@@ -50,10 +50,13 @@ pub(crate) fn find_overrides(pod: &Pod, probe: &Probe) -> Option<Value> {
 }
 
 impl Health {
+    /// Builds the health state for an image's `HEALTHCHECK`. The JSON object `overrides` replaces its settings, and
+    /// zero means Docker's default. A check without a command gets no probe.
     pub(crate) fn new(check: &ImageHealthCheck, overrides: &Value) -> Self {
-        let number = |name: &str| u32::try_from(overrides.get(name)?.as_u64()?).ok();
-        let duration = |name, own: Duration| {
-            let chosen = number(name).map_or(own, |seconds| Duration::from_secs(seconds.into()));
+        let read_override = |name: &str| u32::try_from(overrides.get(name)?.as_u64()?).ok();
+        let choose_duration = |name, from_image: Duration| {
+            let chosen = read_override(name)
+                .map_or(from_image, |seconds| Duration::from_secs(seconds.into()));
             if chosen.is_zero() { DEFAULT_DURATION } else { chosen }
         };
         let command = match check.test.as_slice() {
@@ -65,15 +68,16 @@ impl Health {
             }
             _ => None,
         };
-        let timeout_seconds = duration("timeoutSeconds", check.timeout).as_millis().div_ceil(1000);
-        let retries = number("retries").unwrap_or(check.retries);
+        let timeout_seconds =
+            choose_duration("timeoutSeconds", check.timeout).as_millis().div_ceil(1000);
+        let retries = read_override("retries").unwrap_or(check.retries);
         Self {
             probe: command.map(|command| Probe {
                 exec: Some(ExecAction { command: Some(command) }),
                 timeout_seconds: Some(timeout_seconds.try_into().unwrap_or(i32::MAX)),
                 ..Probe::default()
             }),
-            interval: duration("intervalSeconds", check.interval),
+            interval: choose_duration("intervalSeconds", check.interval),
             retries: if retries == 0 { DEFAULT_RETRIES } else { retries },
             checked_at: None,
             failures: 0,

@@ -96,9 +96,10 @@ fn counter(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
+/// Parses a pressure stall information (PSI) file, which has a `some` line and a `full` line.
 fn pressure(text: &str) -> Option<Pressure> {
-    let stall = |who: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(who))?;
+    let parse_line = |prefix: &str| {
+        let line = text.lines().find_map(|line| line.strip_prefix(prefix))?;
         let field = |name: &str| line.split(' ').find_map(|word| word.strip_prefix(name));
         let [avg10, avg60, avg300] =
             ["avg10=", "avg60=", "avg300="].map(|name| field(name)?.parse().ok());
@@ -109,7 +110,7 @@ fn pressure(text: &str) -> Option<Pressure> {
             total: field("total=")?.parse().ok()?,
         })
     };
-    Some(Pressure { some: stall("some")?, full: stall("full")? })
+    Some(Pressure { some: parse_line("some")?, full: parse_line("full")? })
 }
 
 #[cfg(test)]

@@ -63,16 +63,26 @@ impl StatsCollector {
     }
 }
 
+/// Lists the cgroups of a pod's containers, and then the pod's own. Unless the pod uses the host network, its entry
+/// names a process whose `/proc` directory has the pod's network counters.
 fn list_cgroups(RunningPod { name, pod, group: path, instances }: &RunningPod) -> Vec<Cgroup> {
-    let (namespace, pod_name) = (name.namespace.clone(), name.name.clone());
-    let pod_group = Cgroup { path: path.clone(), namespace, pod: pod_name, ..Cgroup::default() };
-    let container = |instance: &Instance| {
-        let image = spec::container(pod, &instance.container).and_then(|spec| spec.image.clone());
-        let (path, container) =
-            (path.join(instance.runtime_id(&name.uid)), instance.container.clone());
-        Cgroup { path, container, image: image.unwrap_or_default(), ..pod_group.clone() }
+    let pod_group = Cgroup {
+        path: path.clone(),
+        namespace: name.namespace.clone(),
+        pod: name.name.clone(),
+        ..Cgroup::default()
     };
-    let mut groups: Vec<Cgroup> = instances.iter().map(container).collect();
+    let container_group = |instance: &Instance| {
+        let image = spec::container(pod, &instance.container).and_then(|spec| spec.image.clone());
+
+        Cgroup {
+            path: path.join(instance.runtime_id(&name.uid)),
+            container: instance.container.clone(),
+            image: image.unwrap_or_default(),
+            ..pod_group.clone()
+        }
+    };
+    let mut groups: Vec<Cgroup> = instances.iter().map(container_group).collect();
     let has_pod_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true));
     let process = if has_pod_network {
         groups.iter().find_map(|group| cgroup::any_process(&group.path))

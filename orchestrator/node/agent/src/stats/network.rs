@@ -7,7 +7,8 @@ use podium_types::kinds::metrics::summary::Network;
 /// Reads the traffic counters of a process's main interface: that of its first route, which is the default route if one exists.
 pub(super) fn main(process: &str) -> Option<Network> {
     let read = |file| read_to_string(format!("/proc/{process}/net/{file}")).ok();
-    let (routes, links) = (read("route")?, read("dev")?);
+    let routes = read("route")?;
+    let links = read("dev")?;
     let name = routes.lines().nth(1)?.split_whitespace().next()?;
     let line =
         links.lines().find_map(|line| line.trim_start().strip_prefix(name)?.strip_prefix(':'))?;

@@ -32,6 +32,8 @@ pub(crate) fn set_lifetime(session: ExecSession, pod: &Pod, command: &[String]) 
     }
 }
 
+/// Makes a session's stderr end at most [`HOOK_OUTPUT_GRACE`] after its process exits, even if a background process
+/// keeps the pipe open.
 fn close_stderr_at_exit(session: ExecSession) -> ExecSession {
     let Some(output) = session.stderr else { return session };
     let mut stderr = DrainOnDrop { output, runtime: Handle::current() };

@@ -41,15 +41,19 @@ pub(super) struct MountOptions {
 impl MountOptions {
     /// Parses options like mount(8): the later of two conflicting options wins.
     pub(super) fn parse(options: &[String]) -> Result<Self, DriverError> {
-        let (mut flags, mut rest) = (MountFlags::empty(), Vec::new());
+        let mut flags = MountFlags::empty();
+        let mut file_system_options = Vec::new();
         let is_for_the_kernel = |option: &&str| !["", "_netdev", "nofail"].contains(option);
-        for option in options.iter().flat_map(|it| it.split(',')).filter(is_for_the_kernel) {
-            match FLAGS.iter().find(|(on, off, _)| [*on, *off].contains(&option)) {
-                Some((on, _, flag)) => flags.set(*flag, *on == option),
-                None => rest.push(option),
+        for option in options.iter().flat_map(|list| list.split(',')).filter(is_for_the_kernel) {
+            match FLAGS
+                .iter()
+                .find(|(set_name, clear_name, _)| [*set_name, *clear_name].contains(&option))
+            {
+                Some((set_name, _, flag)) => flags.set(*flag, *set_name == option),
+                None => file_system_options.push(option),
             }
         }
-        let data = CString::new(rest.join(","));
+        let data = CString::new(file_system_options.join(","));
         Ok(Self {
             flags,
             data: data
@@ -72,22 +76,23 @@ pub fn is_mount_point(path: &Path) -> Result<bool, DriverError> {
 /// Fails if a system call fails.
 pub fn bind_mount(from: &Path, to: &Path, read_only: bool) -> Result<(), DriverError> {
     if !is_mount_point(to)? {
-        let found = statx(CWD, from, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
-        let mode = found.map_err(DriverError::of("find", from))?.stx_mode;
-        let made = match FileType::from_raw_mode(mode.into()) {
+        let source_stat = statx(CWD, from, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
+        let mode = source_stat.map_err(DriverError::of("find", from))?.stx_mode;
+        let created = match FileType::from_raw_mode(mode.into()) {
             FileType::Directory => fs::create_dir(to),
             _ => fs::File::create_new(to).map(drop),
         };
-        match made {
+        match created {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            made => made.map_err(DriverError::of("create", to))?,
+            created => created.map_err(DriverError::of("create", to))?,
         }
         mount_bind(from, to).map_err(DriverError::of("mount the volume on", to))?;
     }
     if read_only {
         // Preserve the flags inherited from the source, which a remount would clear.
-        let had = mounts::options_at(to).map_err(DriverError::of("look for mounts on", to))?;
-        let flags = MountOptions::parse(had.as_slice())?.flags;
+        let current_options =
+            mounts::options_at(to).map_err(DriverError::of("look for mounts on", to))?;
+        let flags = MountOptions::parse(current_options.as_slice())?.flags;
         mount_remount(to, flags | MountFlags::BIND | MountFlags::RDONLY, c"")
             .map_err(DriverError::of("set the read-only flag on", to))?;
     }

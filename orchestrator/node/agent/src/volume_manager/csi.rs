@@ -79,6 +79,8 @@ impl Plugin {
         }
     }
 
+    /// Builds the CSI `VolumeCapability`: block or mount access, and the access mode. The group is passed only to a
+    /// driver that applies `fsGroup` itself.
     fn capability(&self, volume: &NodeVolume) -> csi::VolumeCapability {
         let mut capability = csi::VolumeCapability::new();
         if volume.block {

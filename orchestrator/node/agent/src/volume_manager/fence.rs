@@ -7,25 +7,31 @@ use super::driver::DriverError;
 use super::record::{MountProgress, VolumeId};
 
 impl VolumeManager {
-    /// Revokes a volume from its pods (fencing): calls `end` with the UID of each pod that uses it, then releases it. A container that
-    /// starts later must request the volume again, and never sees an empty directory instead. Blocks.
+    /// Revokes a volume from its pods (fencing): calls `stop_pod` with the UID of each pod that uses it, then releases
+    /// it. A container that starts later must request the volume again, and never sees an empty directory instead.
+    /// Blocks.
     pub(crate) fn fence(
         &self,
-        (driver, handle): (&str, &str),
-        end: impl Fn(&str) -> Result<(), DriverError>,
+        driver: &str,
+        handle: &str,
+        stop_pod: impl Fn(&str) -> Result<(), DriverError>,
     ) -> Result<(), DriverError> {
         let id = VolumeId { driver: driver.to_owned(), handle: handle.to_owned() };
-        let recorded = || self.records.scan().into_iter().map(|it| it.0).find(|it| it.id == id);
-        let known = self.table().volumes.get(&id).map(|it| it.volume_state.record.clone());
+        let read_from_disk = || {
+            self.records.scan().into_iter().map(|(record, _)| record).find(|record| record.id == id)
+        };
+        let in_memory =
+            self.table().volumes.get(&id).map(|entry| entry.volume_state.record.clone());
         // Only the on-disk record exists until the first pod list arrives, which never happens on a partitioned node.
-        let Some(record) = known.or_else(recorded) else { return Ok(()) };
-        record.users.keys().try_for_each(|uid| end(uid))?;
+        let Some(record) = in_memory.or_else(read_from_disk) else { return Ok(()) };
+        record.users.keys().try_for_each(|uid| stop_pod(uid))?;
         let mut table = self.table();
         if let Some(entry) = table.volumes.get_mut(&id) {
             record.users.keys().for_each(|uid| entry.volume_state.release(uid));
             entry.wake.notify_one();
             return Ok(());
         }
+        // The volume has no reconciler, so unmount it here.
         self.records.write_progress(&id, &MountProgress::default())?;
         record.users.values().try_for_each(|user| unmount_all(&user.target))
     }

@@ -26,14 +26,14 @@ const DIR_BITS: u32 = 0o2770;
 /// Applies `fsGroup` to a volume. With `OnRootMismatch`, nothing is done if the root directory already matches, which is safe because the
 /// root is changed last.
 pub(super) fn apply(volume: &Path, group: u32, on_root_mismatch: bool) -> Result<(), DriverError> {
-    let given = open(volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).and_then(|top| {
-        if on_root_mismatch && required_mode(&fstat(&top)?, group).is_none() {
+    let applied = open(volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).and_then(|root| {
+        if on_root_mismatch && required_mode(&fstat(&root)?, group).is_none() {
             return Ok(());
         }
-        apply_recursively(&top, group)?;
-        change(&top, group)
+        apply_recursively(&root, group)?;
+        change(&root, group)
     });
-    given.map_err(|error| match error {
+    applied.map_err(|error| match error {
         Errno::MFILE => {
             DriverError::new(format!("fsGroup: directories are nested deeper than {DEPTH_MAX}"))
         }
@@ -41,17 +41,21 @@ pub(super) fn apply(volume: &Path, group: u32, on_root_mismatch: bool) -> Result
     })
 }
 
-fn apply_recursively(top: &OwnedFd, group: u32) -> Result<(), Errno> {
-    let mut open: Vec<Dir> = list(top)?.into_iter().collect();
-    while let Some(here) = open.last_mut() {
-        let Some(entry) = here.read().transpose()? else {
-            open.pop();
+/// Applies the group to everything below `root`, depth first. Fails with `EMFILE` if the tree is deeper than
+/// [`DEPTH_MAX`].
+fn apply_recursively(root: &OwnedFd, group: u32) -> Result<(), Errno> {
+    let mut open_dirs: Vec<Dir> = list(root)?.into_iter().collect();
+    while let Some(current) = open_dirs.last_mut() {
+        let Some(entry) = current.read().transpose()? else {
+            open_dirs.pop();
             continue;
         };
-        let Some(file) = find(here.fd()?, entry.file_name())? else { continue };
+        let Some(file) = find(current.fd()?, entry.file_name())? else { continue };
         change(&file, group)?;
-        open.extend(list(&file)?);
-        if open.len() > DEPTH_MAX {
+        if let Some(subdirectory) = list(&file)? {
+            open_dirs.push(subdirectory);
+        }
+        if open_dirs.len() > DEPTH_MAX {
             return Err(Errno::MFILE);
         }
     }

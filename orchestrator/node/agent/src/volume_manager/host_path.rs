@@ -17,17 +17,20 @@ pub(super) const DRIVER: &str = "kubernetes.io~path";
 pub(super) struct PathDriver;
 
 impl VolumeDriver for PathDriver {
+    /// Checks the host path, creating it if its type says so. A block device that is used as a file system is mounted
+    /// at the staging path.
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
-        let (path, staging) = (path_of(volume), &volume.location.staging);
+        let path = path_of(volume);
+        let staging = &volume.location.staging;
         // Only `hostPath` volumes have a type, which may be empty.
         if let Some(kind) = volume.attributes.get("type") {
             host_path::provide(path, kind).map_err(|error| DriverError::new(error.to_string()))?;
         }
-        let found = path.metadata().map_err(DriverError::of("find", path))?.file_type();
-        if volume.block && !found.is_block_device() {
+        let file_type = path.metadata().map_err(DriverError::of("find", path))?.file_type();
+        if volume.block && !file_type.is_block_device() {
             return Err(DriverError::new(format!("{} is not a block device", path.display())));
         }
-        if volume.block || !found.is_block_device() || is_mount_point(staging)? {
+        if volume.block || !file_type.is_block_device() || is_mount_point(staging)? {
             return Ok(());
         }
         let kind = if volume.file_system.is_empty() { "ext4" } else { &volume.file_system };

@@ -56,6 +56,7 @@ impl VolumeReconciler {
         }
     }
 
+    /// Executes the volume's steps as they become due, until it is torn down and no pod requests it.
     pub(super) async fn run(mut self, wake: Arc<Notify>) {
         loop {
             let step = match self.with_state(|state| state.next(Instant::now())) {
@@ -70,11 +71,11 @@ impl VolumeReconciler {
                 }
             };
             let outcome = self.execute(&step).await;
-            if let Err(obstacle) = &outcome {
+            if let Err(block_reason) = &outcome {
                 tracing::info!(
                     volume = self.id.handle,
                     ?step,
-                    ?obstacle,
+                    obstacle = ?block_reason,
                     "volume operation is blocked; will retry"
                 );
             }
@@ -82,20 +83,23 @@ impl VolumeReconciler {
                 return;
             }
             self.with_state(|state| state.finish(step, outcome, Instant::now()));
+            // Wake the pods that wait for a step.
             self.manager.progress.send_modify(|_| {});
         }
     }
 
+    /// Executes one step, and returns the delay after which to repeat it, if any. Publishing and maintenance are
+    /// skipped if the pod has released the volume.
     async fn execute(&mut self, step: &Step) -> Outcome {
-        let requester = |uid| self.with_state(|state| state.wanted.get(uid).cloned());
+        let find_requester = |uid| self.with_state(|state| state.wanted.get(uid).cloned());
         match step {
             Step::Unpublish(uid) => self.unpublish(uid).await.map(|()| None),
             Step::Close => self.close().await.map(|()| None),
-            Step::Publish(uid) => match requester(uid) {
+            Step::Publish(uid) => match find_requester(uid) {
                 Some(requester) => self.publish(&requester).await.map(|()| None),
                 None => Ok(None),
             },
-            Step::Maintain(uid) => match requester(uid) {
+            Step::Maintain(uid) => match find_requester(uid) {
                 Some(requester) => self.maintain(&requester).await,
                 None => Ok(None),
             },
@@ -107,23 +111,26 @@ impl VolumeReconciler {
         let Some(target) = record.users.get(uid).map(|user| user.target.clone()) else {
             return Ok(());
         };
-        let (driver, root) = (self.driver()?, self.manager.root.clone());
+        let driver = self.driver()?;
+        let root = self.manager.root.clone();
         self.unconfirmed_paths.remove(&target);
         self.update_progress(|progress| progress.published.retain(|published| published != uid))
             .await?;
         self.run_on_thread(move || {
-            driver.unpublish(&record.place(), &target)?;
+            driver.unpublish(&record.location(), &target)?;
             remove_mount_point(&target, &root)
         })
         .await?;
         self.update_record(|record| drop(record.users.remove(uid))).await
     }
 
+    /// Tears down a volume that no pod uses: unstages it, removes it from the Node's `volumesInUse`, and deletes its
+    /// record.
     async fn close(&mut self) -> Result<(), BlockReason> {
         let record = self.record();
         if record.staged {
             let driver = self.driver()?;
-            let location = record.place();
+            let location = record.location();
             let root = self.manager.root.clone();
             self.update_progress(|progress| progress.staged = false).await?;
             self.run_on_thread(move || {

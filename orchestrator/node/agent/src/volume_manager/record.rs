@@ -66,7 +66,7 @@ enum VersionedRecord {
 }
 
 impl Record {
-    pub(super) fn place(&self) -> VolumeLocation {
+    pub(super) fn location(&self) -> VolumeLocation {
         VolumeLocation {
             handle: self.id.handle.clone(),
             staging: self.staging.clone().unwrap_or_default(),

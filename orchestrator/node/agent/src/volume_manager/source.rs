@@ -161,7 +161,7 @@ impl Source {
         Record {
             id: self.id.clone(),
             name: object::name(&self.volume).to_owned(),
-            listed_as: self.claim.as_ref().and_then(|_| storage::unique_name(&self.volume)),
+            listed_as: if self.claim.is_some() { storage::unique_name(&self.volume) } else { None },
             staging: (!self.is_inline()).then_some(staging),
             block: storage::is_block(&self.volume),
             ..Record::default()
@@ -199,7 +199,7 @@ impl Source {
         };
         let file_system = ["csi", "local"].iter().find_map(|source| text(&spec[source]["fsType"]));
         NodeVolume {
-            location: record.place(),
+            location: record.location(),
             block: record.block,
             file_system: file_system.unwrap_or_default(),
             mount_options: list_at(spec, &["mountOptions"]).iter().filter_map(text).collect(),

@@ -158,22 +158,25 @@ impl VolumeState {
         NextAction::Do(step.clone())
     }
 
-    /// Records the result of a step.
+    /// Records the result of a step, schedules its repetition or its retry with backoff, and drops the retries that no
+    /// longer apply.
     pub(super) fn finish(&mut self, step: Step, outcome: Outcome, now: Instant) {
-        let before = self.retries.remove(&step).and_then(|it| it.last_failure);
+        let previous_failure = self.retries.remove(&step).and_then(|retry| retry.last_failure);
         let (wait, last_failure) = match outcome {
             Ok(wait) => (wait, None),
             Err(block_reason) => {
-                let wait = before
+                let wait = previous_failure
                     .map_or(BACKOFF_INITIAL, |(_, wait)| BACKOFF_MAX.min(wait.saturating_mul(2)));
                 (Some(wait), Some((block_reason, wait)))
             }
         };
+        // Run again at once if an object that the step depends on has changed while it ran.
         let is_repeated = last_failure.is_some() || matches!(step, Step::Maintain(_));
         let wait = if self.outdated && is_repeated { Some(Duration::ZERO) } else { wait };
-        self.retries.extend(
-            wait.map(|wait| (step, ScheduledRetry { at: now.saturating_add(wait), last_failure })),
-        );
+        if let Some(wait) = wait {
+            self.retries
+                .insert(step, ScheduledRetry { at: now.saturating_add(wait), last_failure });
+        }
         self.leaving.retain(|uid| self.record.users.contains_key(uid));
         let is_unused = self.is_unused();
         self.retries.retain(|step, _| match step {

@@ -141,7 +141,7 @@ fn entry(driver: &str, info: &NodeInfo) -> Value {
     entry
 }
 
-/// Updates a driver's labels and node ID annotation on a Node.
+/// Updates a driver's labels and node ID annotation on a Node. `info` is `None` for a driver that has been removed.
 fn update_node_metadata(
     node: &mut Value,
     driver: &str,
@@ -161,8 +161,11 @@ fn update_node_metadata(
         object::annotation(node, NODE_IDS).and_then(|text| serde_json::from_str(text).ok());
     let mut ids: BTreeMap<String, String> = annotated.unwrap_or_default();
     let id = info.map(|info| info.id.clone());
-    if ids.remove(driver) != id {
-        ids.extend(id.map(|id| (driver.to_owned(), id)));
+    let previous_id = ids.remove(driver);
+    if previous_id != id {
+        if let Some(id) = id {
+            ids.insert(driver.to_owned(), id);
+        }
         let annotations = child_mut(object::metadata_mut(node), "annotations");
         match ids.is_empty() {
             true => annotations.remove(NODE_IDS),

@@ -62,22 +62,26 @@ impl VolumeManager {
 
     /// Queries a volume's driver if the cached sample is stale. Drops `pending` when the driver responds.
     fn measure(&self, entry: &Entry, pending: mpsc::Sender<()>) {
-        let (record, done) = (&entry.volume_state.record, &entry.volume_state.done);
-        let user = done.published.iter().find_map(|uid| record.users.get(uid));
-        let (Some(user), Some(driver)) = (user, self.driver(&record.id.driver)) else { return };
-        let mut reading = entry.usage_cache.reading();
-        if reading.in_flight || reading.taken_at.is_some_and(|at| at.elapsed() < CACHE_TTL) {
+        let record = &entry.volume_state.record;
+        let progress = &entry.volume_state.done;
+        let pod_mount = progress.published.iter().find_map(|uid| record.users.get(uid));
+        let (Some(pod_mount), Some(driver)) = (pod_mount, self.driver(&record.id.driver)) else {
+            return;
+        };
+        let mut sample = entry.usage_cache.reading();
+        if sample.in_flight || sample.taken_at.is_some_and(|at| at.elapsed() < CACHE_TTL) {
             return;
         }
-        let (gauge, place, target) =
-            (Arc::clone(&entry.usage_cache), record.place(), user.target.clone());
-        let asked = self.on_thread(move || {
-            let usage = driver.usage(&place, &target).ok().flatten();
-            *gauge.reading() =
+        let cache = Arc::clone(&entry.usage_cache);
+        let location = record.location();
+        let target = pod_mount.target.clone();
+        let spawned = self.on_thread(move || {
+            let usage = driver.usage(&location, &target).ok().flatten();
+            *cache.reading() =
                 UsageSample { usage, taken_at: Some(Instant::now()), in_flight: false };
             drop(pending);
         });
-        reading.in_flight = asked.is_ok();
+        sample.in_flight = spawned.is_ok();
     }
 }
 

@@ -30,43 +30,45 @@ pub(crate) struct File {
 /// Files by path relative to the volume.
 pub(crate) type Files = BTreeMap<String, File>;
 
-/// Makes the volume hold exactly these files.
+/// Makes the volume hold exactly these files. They are written to a new directory, and the `..data` symlink is switched
+/// to it atomically, as the kubelet does.
 pub(crate) fn write(
     volume: &Path,
     files: &Files,
     request: &Request<'_>,
 ) -> Result<(), VolumeError> {
     for path in files.keys() {
-        let inside = Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
-        if !inside || path.starts_with("..") || path.is_empty() {
+        let is_inside =
+            Path::new(path).components().all(|part| matches!(part, Component::Normal(_)));
+        if !is_inside || path.starts_with("..") || path.is_empty() {
             return Err(VolumeError::Invalid(format!(
                 "path \"{path}\" is not a valid file path within the volume"
             )));
         }
     }
-    let data = volume.join(DATA);
-    let old = fs::read_link(&data).ok();
-    if old.is_some() && holds(&data, files)? {
+    let data_link = volume.join(DATA);
+    let old_dir = fs::read_link(&data_link).ok();
+    if old_dir.is_some() && holds(&data_link, files)? {
         return Ok(());
     }
     request.budget.check_shared_memory(volume)?;
     let name = fresh_name(volume);
-    let folder = volume.join(&name);
-    if let Err(error) = fill(&folder, files, request.fs_group()) {
+    let new_dir = volume.join(&name);
+    if let Err(error) = fill(&new_dir, files, request.fs_group()) {
         // Each retry would otherwise leave another partial copy.
-        remove_dir::remove(&folder, &[])?;
+        remove_dir::remove(&new_dir, &[])?;
         return Err(error);
     }
-    let link = volume.join(NEW_DATA);
-    remove_if_exists(&link)?;
-    symlink(&name, &link).map_err(failed("link", &link))?;
-    fs::rename(&link, &data).map_err(failed("replace", &data))?;
+    let new_link = volume.join(NEW_DATA);
+    remove_if_exists(&new_link)?;
+    symlink(&name, &new_link).map_err(failed("link", &new_link))?;
+    fs::rename(&new_link, &data_link).map_err(failed("replace", &data_link))?;
     link_names(volume, files)?;
-    if let Some(old) = old {
-        let old = volume.join(old);
-        let moved = move_mount_points(&old, &folder).or_else(ignore_absence);
-        remove_dir::remove(&old, &[])?;
-        moved.map_err(failed("move the mount points of", &old))?;
+    if let Some(old_dir) = old_dir {
+        let old_dir = volume.join(old_dir);
+        let moved = move_mount_points(&old_dir, &new_dir).or_else(ignore_absence);
+        remove_dir::remove(&old_dir, &[])?;
+        moved.map_err(failed("move the mount points of", &old_dir))?;
     }
     Ok(())
 }
@@ -95,6 +97,7 @@ pub(crate) fn read_current(volume: &Path, path: &str) -> Option<String> {
     fs::read_to_string(volume.join(DATA).join(path)).ok()
 }
 
+/// Creates `folder` and writes the files into it. With a `group` (`fsGroup`), they belong to it and it may read them.
 fn fill(folder: &Path, files: &Files, group: Option<u32>) -> Result<(), VolumeError> {
     fs::create_dir_all(folder).map_err(failed("create", folder))?;
     fs::set_permissions(folder, fs::Permissions::from_mode(0o755))
@@ -130,8 +133,8 @@ fn fill(folder: &Path, files: &Files, group: Option<u32>) -> Result<(), VolumeEr
 
 /// Creates the top-level symlinks and removes obsolete ones.
 fn link_names(volume: &Path, files: &Files) -> Result<(), VolumeError> {
-    let first = |path: &str| path.split('/').next().unwrap_or(path).to_owned();
-    let wanted: BTreeSet<String> = files.keys().map(|path| first(path)).collect();
+    let first_component = |path: &str| path.split('/').next().unwrap_or(path).to_owned();
+    let wanted: BTreeSet<String> = files.keys().map(|path| first_component(path)).collect();
     for name in &wanted {
         let link = volume.join(name);
         let target = Path::new(DATA).join(name);
@@ -164,18 +167,20 @@ fn holds(folder: &Path, files: &Files) -> Result<bool, VolumeError> {
     Ok(true)
 }
 
-fn list(folder: &Path, below: &Path, found: &mut BTreeSet<PathBuf>) -> Result<(), VolumeError> {
-    let here = folder.join(below);
-    let entries = match fs::read_dir(&here) {
+/// Adds the files in `root/subdir` to `found`, recursively, with paths relative to `root`. A missing directory counts
+/// as empty.
+fn list(root: &Path, subdir: &Path, found: &mut BTreeSet<PathBuf>) -> Result<(), VolumeError> {
+    let directory = root.join(subdir);
+    let entries = match fs::read_dir(&directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(failed("list", &here)(error)),
+        Err(error) => return Err(failed("list", &directory)(error)),
     };
     for entry in entries {
-        let entry = entry.map_err(failed("list", &here))?;
-        let path = below.join(entry.file_name());
-        if entry.file_type().map_err(failed("inspect", &here))?.is_dir() {
-            list(folder, &path, found)?;
+        let entry = entry.map_err(failed("list", &directory))?;
+        let path = subdir.join(entry.file_name());
+        if entry.file_type().map_err(failed("inspect", &directory))?.is_dir() {
+            list(root, &path, found)?;
         } else {
             found.insert(path);
         }

@@ -43,7 +43,8 @@ impl FileBudget {
         self
     }
 
-    /// Charges a file and adds it to `files`.
+    /// Adds a file to `files`, and counts its tmpfs size (whole pages, and an inode for each path component) against
+    /// the pod's limits.
     pub(super) fn add(&self, files: &mut Files, path: &str, file: File) -> Result<(), VolumeError> {
         let bytes =
             file.content.len().next_multiple_of(PAGE_BYTES) + path.split('/').count() * INODE_BYTES;

@@ -86,6 +86,7 @@ fn create_volume_dir(path: &Path, group: Option<u32>) -> Result<(), VolumeError>
     fs::rename(&new, path).map_err(failed("name", path))
 }
 
+/// Mounts a memory-backed emptyDir. `kind` is `tmpfs` or `hugetlbfs`.
 fn mount_in_memory(
     kind: &'static str,
     size_option: Option<String>,
@@ -102,8 +103,8 @@ fn mount_in_memory(
         options.push_str(&format!(",{size}"));
     }
     let flags = MountFlags::NOSUID | MountFlags::NODEV;
-    let what = FileSystem { kind, source: kind, flags, options: &options };
-    local.mount(&local.in_memory(), &what)
+    let file_system = FileSystem { kind, source: kind, flags, options: &options };
+    local.mount(&local.in_memory(), &file_system)
 }
 
 /// The tmpfs size: the lowest of `sizeLimit`, the pod's memory limit and allocatable memory. If none is known, the kernel uses half of the

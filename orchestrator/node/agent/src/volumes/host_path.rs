@@ -61,21 +61,27 @@ fn create_if_missing(path: &Path, kind: &str) -> Result<(), VolumeError> {
     }
 }
 
+/// Checks that `path` exists and is of the hostPath type `kind`.
 fn check(path: &Path, kind: &str) -> Result<(), VolumeError> {
-    let wrong = |what: String| format!("hostPath type check failed: {} {what}", path.display());
-    let found = fs::metadata(path)
-        .map_err(|_| VolumeError::Missing(wrong("does not exist".to_owned())))?
+    let describe_failure =
+        |problem: String| format!("hostPath type check failed: {} {problem}", path.display());
+    let file_type = fs::metadata(path)
+        .map_err(|_| VolumeError::Missing(describe_failure("does not exist".to_owned())))?
         .file_type();
-    let fits = match kind {
+    let is_expected_type = match kind {
         "" => true,
-        "Directory" | "DirectoryOrCreate" => found.is_dir(),
-        "File" | "FileOrCreate" => found.is_file(),
-        "Socket" => found.is_socket(),
-        "CharDevice" => found.is_char_device(),
-        "BlockDevice" => found.is_block_device(),
+        "Directory" | "DirectoryOrCreate" => file_type.is_dir(),
+        "File" | "FileOrCreate" => file_type.is_file(),
+        "Socket" => file_type.is_socket(),
+        "CharDevice" => file_type.is_char_device(),
+        "BlockDevice" => file_type.is_block_device(),
         other => {
             return Err(VolumeError::Invalid(format!("hostPath type {other} is not supported")));
         }
     };
-    if fits { Ok(()) } else { Err(VolumeError::Invalid(wrong(format!("is not a {kind}")))) }
+    if is_expected_type {
+        Ok(())
+    } else {
+        Err(VolumeError::Invalid(describe_failure(format!("is not a {kind}"))))
+    }
 }

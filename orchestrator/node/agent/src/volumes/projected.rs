@@ -69,20 +69,21 @@ impl Driver for ProjectedDriver {
 }
 
 impl ProjectedDriver {
+    /// Builds the file of a projected ServiceAccount token. Falls back to the token that is already in `volume`.
     fn token(
         &self,
         request: &Request<'_>,
-        part: &ServiceAccountTokenProjection,
+        projection: &ServiceAccountTokenProjection,
         mode: Option<i32>,
         volume: &Path,
     ) -> Result<File, VolumeError> {
         let params = PodTokenRequest {
             account: account_of(request),
-            audience: part.audience.clone().unwrap_or_default(),
-            seconds: part.expiration_seconds.unwrap_or(DEFAULT_SECONDS),
+            audience: projection.audience.clone().unwrap_or_default(),
+            seconds: projection.expiration_seconds.unwrap_or(DEFAULT_SECONDS),
         };
-        let present = || atomic_writer::read_current(volume, &part.path);
-        let token = self.tokens.get(&PodRef::of(request.pod), &params, present);
+        let read_existing = || atomic_writer::read_current(volume, &projection.path);
+        let token = self.tokens.get(&PodRef::of(request.pod), &params, read_existing);
         let token = token
             .map_err(|error| VolumeError::Missing(format!("failed to fetch token: {error}")))?;
         // As with the kubelet, the token is private if it is known who reads it.
@@ -91,36 +92,45 @@ impl ProjectedDriver {
         Ok(File { owner, content: token.into_bytes(), mode })
     }
 
-    /// Returns the paths and contents of the files for a pod certificate and its private key. Falls back to the volume's existing files.
+    /// Returns the paths and contents of the files for a pod certificate and its private key. Falls back to the
+    /// volume's existing files. `index` is the position of the source in the volume.
     fn credential(
         &self,
         request: &Request<'_>,
         index: usize,
-        part: &PodCertificateProjection,
+        projection: &PodCertificateProjection,
         volume: &Path,
     ) -> Result<Vec<(String, String)>, VolumeError> {
-        let params = PodCertificateParams { account: account_of(request), source: part.clone() };
+        let params =
+            PodCertificateParams { account: account_of(request), source: projection.clone() };
         let source_key = (request.volume.name.clone(), index);
-        let paths = [&part.credential_bundle_path, &part.key_path, &part.certificate_chain_path];
+        let paths = [
+            &projection.credential_bundle_path,
+            &projection.key_path,
+            &projection.certificate_chain_path,
+        ];
         let paths = paths.map(|path| path.clone().filter(|path| !path.is_empty())).into_iter();
         match self.certificates.get(&PodRef::of(request.pod), source_key, params) {
             Ok(Credential { key, chain }) => {
+                // In the order of `paths`.
                 let texts = [format!("{key}{chain}"), key, chain];
                 Ok(paths.zip(texts).filter_map(|(path, text)| Some((path?, text))).collect())
             }
-            Err(why) => {
-                let present =
-                    |path: String| atomic_writer::read_current(volume, &path).map(|it| (path, it));
-                paths.flatten().map(present).collect::<Option<_>>().ok_or_else(|| {
-                    let signer = &part.signer_name;
+            Err(error) => {
+                let read_existing = |path: String| {
+                    atomic_writer::read_current(volume, &path).map(|text| (path, text))
+                };
+                paths.flatten().map(read_existing).collect::<Option<_>>().ok_or_else(|| {
+                    let signer = &projection.signer_name;
                     VolumeError::Missing(format!(
-                        "no certificate from the signer {signer:?}: {why}"
+                        "no certificate from the signer {signer:?}: {error}"
                     ))
                 })
             }
         }
     }
 
+    /// Builds the files of one projected source other than a token or a pod certificate.
     fn files(
         &self,
         request: &Request<'_>,

@@ -17,7 +17,7 @@ pub(super) fn anchors(
     objects: &dyn ObjectReader,
     source: &ClusterTrustBundleProjection,
 ) -> Result<String, VolumeError> {
-    let bundles = chosen(objects, source)?;
+    let bundles = select_bundles(objects, source)?;
     if bundles.is_empty() && source.optional != Some(true) {
         let signer = source.signer_name.as_deref().unwrap_or_default();
         return Err(VolumeError::Missing(match &source.name {
@@ -35,7 +35,8 @@ pub(super) fn anchors(
     Ok(pem::write(anchors))
 }
 
-fn chosen(
+/// Returns the ClusterTrustBundles that a source selects: by name, or else by signer and labels.
+fn select_bundles(
     objects: &dyn ObjectReader,
     source: &ClusterTrustBundleProjection,
 ) -> Result<Vec<ClusterTrustBundle>, VolumeError> {

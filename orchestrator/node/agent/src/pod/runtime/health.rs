@@ -10,6 +10,8 @@ use crate::probes::image_health::Health;
 use crate::probes::{self, Target};
 
 impl PodRuntime {
+    /// Answers a probe with the image's `HEALTHCHECK`. A startup probe runs the check each time. Other probes run it
+    /// only when its own interval has passed, and report the accumulated result. An image without a check is healthy.
     pub(super) async fn check_image_health(
         &self,
         instance: &Instance,
@@ -35,14 +37,15 @@ impl PodRuntime {
         outcome
     }
 
+    /// Returns an instance's health check state, or a new one from its image. `None` if the image is not available.
     async fn find_health(
         &self,
         instance: &Instance,
         overrides: &Value,
         target: &Target<'_>,
     ) -> Option<Health> {
-        let known = self.with_state(|state| state.health.get(&instance.container).cloned());
-        if let Some((attempt, health)) = known
+        let cached = self.with_state(|state| state.health.get(&instance.container).cloned());
+        if let Some((attempt, health)) = cached
             && attempt == instance.attempt
         {
             return Some(health);

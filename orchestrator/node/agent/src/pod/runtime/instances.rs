@@ -149,6 +149,8 @@ impl PodRuntime {
         Ok(Some(running.id.clone()))
     }
 
+    /// Builds the shim's configuration of an instance, with its environment and devices, and creates the instance's
+    /// directories. Blocks.
     fn container_config(
         &self,
         instance: &Instance,
@@ -291,12 +293,8 @@ impl PodRuntime {
             &mut status.container_statuses,
             &mut status.ephemeral_container_statuses,
         ];
-        for container in lists
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter(|container| container.container_id.is_some())
-        {
+        let containers = lists.into_iter().flatten().flatten();
+        for container in containers.filter(|container| container.container_id.is_some()) {
             let resolved =
                 self.with_state(|state| state.users.get(&container.name).map(container_user));
             container.user = resolved.or_else(|| spec::status(&pod, &container.name)?.user.clone());
@@ -346,7 +344,7 @@ impl PodRuntime {
     /// Removes an instance from the shim. An instance that was created but failed to start is killed first.
     async fn discard(&self, id: &str) {
         let shim = self.shim();
-        let exited = async {
+        let kill_until_exited = async {
             loop {
                 let Ok(status) = shim.status().await else { return };
                 let Some(container) = status.containers.iter().find(|container| container.id == id)
@@ -358,15 +356,15 @@ impl PodRuntime {
                     protocol::ContainerState::Created { .. }
                     | protocol::ContainerState::Running { .. } => {
                         // The loop retries a failed signal.
-                        let _unheard = shim.signal(id, signals::KILL, true).await;
+                        let _ = shim.signal(id, signals::KILL, true).await;
                     }
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         // Any leftovers are removed with the sandbox, as when the shim has died.
-        let _late = tokio::time::timeout(DISCARD_TIMEOUT, exited).await;
-        let _gone = shim.remove(id).await;
+        let _ = tokio::time::timeout(DISCARD_TIMEOUT, kill_until_exited).await;
+        let _ = shim.remove(id).await;
     }
 }
 

@@ -34,6 +34,7 @@ struct CgroupResize {
 }
 
 impl PodRuntime {
+    /// Applies the pod's current requests and limits to the cgroups of `instances` and of the pod.
     pub(super) async fn resize(self: &Arc<Self>, instances: Vec<Instance>) -> PodEvent {
         let pod = self.pod();
         let pod_cgroup = CgroupResize {
@@ -68,6 +69,7 @@ fn resize(groups: &[CgroupResize]) -> Result<(), ResizeError> {
     groups.iter().rev().try_for_each(write)
 }
 
+/// Writes a cgroup's CPU weight and its CPU and memory limits. An unset limit is written as `max`.
 fn write(CgroupResize { path, owner, size }: &CgroupResize) -> Result<(), ResizeError> {
     let or_max = |limit: Option<String>| Some(limit.unwrap_or_else(|| "max".to_owned()));
     let files = [

@@ -17,10 +17,14 @@ use crate::volume_manager::storage_api;
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 impl VolumeReconciler {
+    /// Keeps a published volume current: restores its `volumesInUse` entry, expands it, and republishes it if its
+    /// driver requires that. Returns the delay until the next republish, if any.
     pub(super) async fn maintain(&mut self, requester: &PodContext) -> Outcome {
-        let (record, source) = (self.record(), self.source(requester)?);
+        let record = self.record();
+        let source = self.source(requester)?;
         let Some(user) = record.users.get(&requester.pod.uid) else { return Ok(None) };
-        let (api, node) = (&*self.manager.env.storage, &self.manager.node);
+        let api = &*self.manager.env.storage;
+        let node = &self.manager.node;
         if let Some(name) = &record.listed_as {
             // A recreated Node has lost its `volumesInUse`.
             let cached_node = self.get(&storage_api::node_key(node));

@@ -65,12 +65,14 @@ pub(super) struct PublishCall {
 }
 
 impl VolumeReconciler {
+    /// Makes the volume available to a pod: checks the attachment, stages and publishes the volume, applies `fsGroup`,
+    /// and expands it if that is due.
     pub(super) async fn publish(&mut self, requester: &PodContext) -> Result<(), BlockReason> {
         let source = self.source(requester)?;
         let csi_driver = self.csi_driver();
         self.check_usable(&source, &csi_driver, requester)?;
         let driver = self.driver()?;
-        self.update_record(|_| {}).await?;
+        self.persist_record().await?;
         let mut volume = source.describe(&self.record(), requester);
         volume.attachment = self.attachment(&source, &csi_driver).await?;
         self.stage(&source, volume.clone()).await?;
@@ -78,26 +80,29 @@ impl VolumeReconciler {
         let uid = &requester.pod.uid;
         let is_recorded = self.record().users.contains_key(uid);
         // From here on, pod termination waits for the remaining steps.
-        let Some(user) = self.add_user(uid, source.to_pod_mount(requester, &self.manager.root))
+        let Some(pod_mount) =
+            self.add_user(uid, source.to_pod_mount(requester, &self.manager.root))
         else {
             return Ok(());
         };
         if !is_recorded {
-            self.unconfirmed_paths.insert(user.target.clone());
+            self.unconfirmed_paths.insert(pod_mount.target.clone());
         }
-        self.update_record(|_| {}).await?;
-        let published = self.node_publish(call, &user).await;
-        self.settle_setup(&user.target, published, |record| drop(record.users.remove(uid))).await?;
-        let needs_fs_group =
-            !user.read_only && source.supports_fs_group(&csi_driver) && !driver.applies_group();
+        self.persist_record().await?;
+        let published = self.node_publish(call, &pod_mount).await;
+        self.settle_setup(&pod_mount.target, published, |record| drop(record.users.remove(uid)))
+            .await?;
+        let needs_fs_group = !pod_mount.read_only
+            && source.supports_fs_group(&csi_driver)
+            && !driver.applies_group();
         if let Some(group) = requester.group
             && needs_fs_group
         {
-            let trusts_root = requester.on_root_mismatch;
-            let target = user.target.clone();
-            self.run_on_thread(move || fs_group::apply(&target, group, trusts_root)).await?;
+            let on_root_mismatch = requester.on_root_mismatch;
+            let target = pod_mount.target.clone();
+            self.run_on_thread(move || fs_group::apply(&target, group, on_root_mismatch)).await?;
         }
-        let expanded = self.expand(&source, requester, &user).await;
+        let expanded = self.expand(&source, requester, &pod_mount).await;
         // A built-in volume is usable at its old size, and the failure is on the claim.
         if !self.is_built_in() {
             expanded?;
@@ -105,6 +110,11 @@ impl VolumeReconciler {
         self.update_progress(|progress| progress.published.extend([uid.clone()])).await?;
         self.manager.request_retry(uid);
         Ok(())
+    }
+
+    /// Writes the record to disk as it is.
+    async fn persist_record(&mut self) -> Result<(), BlockReason> {
+        self.update_record(|_| {}).await
     }
 
     /// Handles the result of staging or publishing at `path`. After a final error, `forget` takes the step out of the record: a driver
@@ -132,22 +142,25 @@ impl VolumeReconciler {
     }
 
     /// Adds a pod's mount to the record, unless the pod has released the volume. A recorded target path never changes.
-    fn add_user(&self, uid: &str, mut user: PodMount) -> Option<PodMount> {
+    /// Returns the mount as recorded.
+    fn add_user(&self, uid: &str, mut pod_mount: PodMount) -> Option<PodMount> {
         let mut table = self.manager.table();
         let mut mounts =
             table.volumes.values().filter_map(|entry| entry.volume_state.record.users.get(uid));
-        let is_taken = mounts.any(|mount| mount.target == user.target);
+        let is_target_taken = mounts.any(|mount| mount.target == pod_mount.target);
         let state = &mut table.volumes.get_mut(&self.id)?.volume_state;
-        state.wanted.get(uid)?;
+        if !state.wanted.contains_key(uid) {
+            return None;
+        }
         if let Some(recorded) = state.record.users.get(uid) {
-            user.target.clone_from(&recorded.target);
-        } else if is_taken {
+            pod_mount.target.clone_from(&recorded.target);
+        } else if is_target_taken {
             // An inline volume has the name of one of the pod's PersistentVolumes. Names are lowercase, so the prefix is unique.
             let directory = format!("Second-{}", state.record.name);
-            user.target = user.target.parent()?.with_file_name(directory).join("mount");
+            pod_mount.target = pod_mount.target.parent()?.with_file_name(directory).join("mount");
         }
-        state.record.users.insert(uid.to_owned(), user.clone());
-        Some(user)
+        state.record.users.insert(uid.to_owned(), pod_mount.clone());
+        Some(pod_mount)
     }
 
     /// Returns the contents of `vol_data.json`, which only volumes of external drivers have.
@@ -211,27 +224,29 @@ impl VolumeReconciler {
         csi_driver: &Value,
     ) -> Result<BTreeMap<String, String>, BlockReason> {
         let Some(name) = self.record().listed_as else { return Ok(BTreeMap::new()) };
-        let (api, node) = (&*self.manager.env.storage, &self.manager.node);
+        let api = &*self.manager.env.storage;
+        let node = &self.manager.node;
         self.follow(&storage_api::node_key(node));
-        let is_listed = storage_api::is_attached(
-            &storage_api::set_in_use(api, node, &name, true).await?,
-            &name,
-        );
+        let updated_node = storage_api::set_in_use(api, node, &name, true).await?;
+        let is_listed_as_attached = storage_api::is_attached(&updated_node, &name);
         let needs_attachment = !self.is_built_in() && storage::needs_attachment(Some(csi_driver));
         let key = match pvcs::attachment_of(&source.volume, node) {
             Some(key) if needs_attachment => key,
-            _ if is_listed => return Ok(BTreeMap::new()),
+            // Without a VolumeAttachment, the Node status alone decides.
+            _ if is_listed_as_attached => return Ok(BTreeMap::new()),
             _ => return Err(explain_unattached(&Value::Null)),
         };
         self.follow(&key);
         let attachment = api.read(&key).await?.unwrap_or_default();
         let is_deleting = object::deletion_timestamp(&attachment).is_some();
-        if is_listed && !is_deleting && attachment["status"]["attached"] == true {
+        if is_listed_as_attached && !is_deleting && attachment["status"]["attached"] == true {
             return Ok(source::string_map(at(&attachment, &["status", "attachmentMetadata"])));
         }
         Err(explain_unattached(&attachment))
     }
 
+    /// Stages the volume, unless it is staged or needs no staging. The attempt is recorded first, so that it is undone
+    /// even after a crash.
     async fn stage(&mut self, source: &Source, mut volume: NodeVolume) -> Result<(), BlockReason> {
         if self.with_state(|state| state.done.staged || state.record.staging.is_none()) {
             return Ok(());
@@ -246,7 +261,9 @@ impl VolumeReconciler {
         self.update_record(|record| record.staged = true).await?;
         let staged = self.run_on_thread(move || {
             create_dir(&volume.location.staging)?;
-            data.map_or(Ok(()), |data| vol_data::write(&volume.location.staging, &data))?;
+            if let Some(data) = data {
+                vol_data::write(&volume.location.staging, &data)?;
+            }
             driver.stage(&volume)
         });
         let staged = staged.await;
@@ -285,8 +302,12 @@ impl VolumeReconciler {
         let request =
             PublishRequest { target: user.target.clone(), read_only: user.read_only, context };
         self.run_on_thread(move || {
-            request.target.parent().map_or(Ok(()), create_dir)?;
-            data.map_or(Ok(()), |data| vol_data::write(&request.target, &data))?;
+            if let Some(parent) = request.target.parent() {
+                create_dir(parent)?;
+            }
+            if let Some(data) = data {
+                vol_data::write(&request.target, &data)?;
+            }
             driver.publish(&volume, &request)
         })
         .await
