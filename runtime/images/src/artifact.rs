@@ -114,7 +114,8 @@ impl Download {
         stream::try_unfold(self, next).boxed()
     }
 
-    /// The next chunk, or `None` at the end.
+    /// The next chunk, or `None` at the end. Resumes after errors, and skips the bytes that a restarted response
+    /// repeats.
     async fn next(&mut self) -> Result<Option<Bytes>, RegistryError> {
         loop {
             match self.body.next().await {
@@ -128,6 +129,7 @@ impl Download {
                     let chunk = chunk.slice(already_delivered.min(chunk.len())..);
                     if !chunk.is_empty() {
                         self.delivered = self.delivered.saturating_add(chunk.len() as u64);
+                        // Progress resets the retries.
                         self.retries = self.policy;
                         return Ok(Some(chunk));
                     }

@@ -47,7 +47,8 @@ impl Collector {
     }
 
     /// Runs one garbage collection pass. `now` is monotonic. Call it regularly even when there is free space, because
-    /// it records when images were last used.
+    /// it records when images were last used. `space` measures the disk. Returns a shortage if not enough could be
+    /// freed.
     pub async fn look(
         &mut self,
         space: impl Fn() -> Result<DiskSpace, StoreError>,
@@ -59,6 +60,7 @@ impl Collector {
             return Ok(None);
         }
         // Deleting partial downloads and the layers cached for peers may be enough.
+        // This collection keeps every image.
         self.images
             .collect(|stored| stored.iter().map(|image| image.digest.clone()).collect())
             .await?;

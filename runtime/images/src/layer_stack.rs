@@ -91,6 +91,8 @@ impl LayerStack {
         };
         let result = unpacked.map_err(LayerRejection::Layer).and_then(|unpacked| {
             if unpacked.diff_id == ids.diff {
+                // A layer whose files depend on the layers below is stored under its chain ID, and any other under its
+                // diff ID.
                 let is_chained =
                     unpacked.depends_on_lower || self.store.has_implied_parents(&ids.diff);
                 let id = if is_chained { &ids.chain } else { &ids.diff };

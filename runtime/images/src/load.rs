@@ -69,7 +69,8 @@ pub enum LoadError {
     Disk(#[from] StoreError),
 }
 
-/// Loads one archive at a time. An archive that does not fit is rejected before `body` is read.
+/// Loads one archive at a time. An archive that does not fit is rejected before `body` is read. Returns the loaded
+/// images with their names, and keeps the archive.
 pub(crate) async fn run(
     inner: &Arc<Inner>,
     parameters: ArchiveUpload,

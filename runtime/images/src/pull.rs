@@ -102,20 +102,21 @@ impl Pull<'_> {
         credential: Option<&Credential>,
     ) -> Result<ImageRecord, PullError> {
         // A mirror serves all pods of the machine, so only an image from the registry itself is tied to the credential.
-        let login_at = |endpoint: &Endpoint| if endpoint.is_mirror() { None } else { credential };
+        let credential_for =
+            |endpoint: &Endpoint| if endpoint.is_mirror() { None } else { credential };
         let is_cached_for =
-            |endpoint: &Endpoint, image: &Digest| self.is_cached(image, login_at(endpoint));
+            |endpoint: &Endpoint, image: &Digest| self.is_cached(image, credential_for(endpoint));
         let (remote, root) =
             RemoteRepository::open(self.config, self.reference, credential, &is_cached_for).await?;
         let _image_lease = self.leases.take([&root.digest]);
         self.require_signature(&remote, &root.endpoint, &root.digest).await?;
         let stored = self.store.image(&root.digest);
         let _layer_lease = self.leases.take(stored.iter().flat_map(|record| &record.diff_ids));
-        let intact = match stored {
+        let intact_record = match stored {
             Some(record) if self.are_intact(&record.diff_ids).await? => Some(record),
             Some(_) | None => None,
         };
-        if let Some(record) = &intact
+        if let Some(record) = &intact_record
             && is_cached_for(&root.endpoint, &root.digest)
         {
             self.put_name(record)?;
@@ -123,8 +124,8 @@ impl Pull<'_> {
         }
         // Even for a stored image, fetching the manifest is what proves access with this credential.
         let resolved = remote.resolve(&root, self.platform).await?;
-        self.record_credential(&root.digest, login_at(&root.endpoint))?;
-        match intact {
+        self.record_credential(&root.digest, credential_for(&root.endpoint))?;
+        match intact_record {
             Some(record) => self.put_name(&record).map(|()| record),
             None => self.store_image(&remote, root.digest, resolved).await,
         }

@@ -243,7 +243,7 @@ impl Store {
         keep: &BTreeSet<Digest>,
         leased: &LeaseLock<'_>,
     ) -> Result<GcResult, StoreError> {
-        let mut collected = GcResult::default();
+        let mut counts = GcResult::default();
         let mut needed: BTreeSet<Digest> = leased.digests().cloned().collect();
         let is_kept = |digest: &Digest| keep.contains(digest) || needed.contains(digest);
         let (kept, removed): (Vec<_>, Vec<_>) = self
@@ -255,7 +255,7 @@ impl Store {
         }
         for image in removed {
             remove(&self.root.join("images").join(image.digest.hex()))?;
-            collected.images += 1;
+            counts.images += 1;
         }
         for image in kept {
             needed.extend([image.digest, image.manifest, image.config]);
@@ -267,16 +267,17 @@ impl Store {
             for path in self.paths(folder)? {
                 let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
                 // An entry with an extension is in progress or already marked.
+                // `packed` only caches layers for peers, so it is always emptied.
                 if path.extension().is_some() || (needed.contains(name) && folder != "packed") {
                     continue;
                 }
                 // Rename first, so that a partly deleted layer never looks complete.
-                let aside = self.temporary(ASIDE);
-                fs::rename(&path, &aside).map_err(StoreError::of("delete", &path))?;
-                collected.layers += usize::from(folder == "layers");
+                let trash_path = self.temporary(ASIDE);
+                fs::rename(&path, &trash_path).map_err(StoreError::of("delete", &path))?;
+                counts.layers += usize::from(folder == "layers");
             }
         }
-        Ok(collected)
+        Ok(counts)
     }
 
     /// Deletes the marked content.

@@ -38,9 +38,10 @@ impl RemoteRepository<'_> {
             }
             let _ = std::fs::remove_file(path);
             // After a resume, the corrupt bytes may have come from another endpoint: start over once.
-            if !std::mem::take(&mut is_resumed) {
+            if !is_resumed {
                 return result;
             }
+            is_resumed = false;
         }
     }
 

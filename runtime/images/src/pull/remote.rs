@@ -50,8 +50,9 @@ impl<'a> RemoteRepository<'a> {
         self.any_with_progress(attempt, || 0).await
     }
 
-    /// Like [`Self::any`], for a resumable download. As in containerd, only failures without progress count: the
-    /// retries start over whenever `count_bytes` exceeds all of its earlier results.
+    /// Runs `attempt` at each endpoint in order until one succeeds, and retries those with transient errors after a
+    /// backoff. As in containerd, only failures without progress count: the retries start over whenever `count_bytes`,
+    /// the size downloaded so far, exceeds all of its earlier results.
     pub(super) async fn any_with_progress<'s, T, F>(
         &'s self,
         attempt: impl Fn(&'s Endpoint) -> F,

@@ -40,8 +40,8 @@ struct Candidate {
 }
 
 impl<'a> RemoteRepository<'a> {
-    /// Selects the endpoints and calls [`Self::find_root`]. As with containerd and Docker, a registry on loopback that
-    /// has no settings of its own may use plain HTTP.
+    /// Selects the endpoints and finds the reference's top-level manifest or index. As with containerd and Docker, a
+    /// registry on loopback that has no settings of its own may use plain HTTP.
     pub(super) async fn open(
         config: &Config,
         reference: &'a Reference,
@@ -110,7 +110,7 @@ impl<'a> RemoteRepository<'a> {
         platform: &Platform,
     ) -> Result<ResolvedImage, PullError> {
         let mut documents = Vec::new();
-        let mut available = Vec::new();
+        let mut other_platforms = Vec::new();
         let mut pending = vec![Candidate {
             digest: root.digest.clone(),
             bytes: root.bytes.clone(),
@@ -128,7 +128,7 @@ impl<'a> RemoteRepository<'a> {
             let manifest = match self.document(&bytes)? {
                 Document::Manifest(manifest) => manifest,
                 Document::Index(index) => {
-                    available.extend(index.platforms());
+                    other_platforms.extend(index.platforms());
                     for digest in index.candidates(platform).into_iter().rev() {
                         let is_selected = index.has_platform(digest);
                         pending.push(Candidate {
@@ -147,7 +147,7 @@ impl<'a> RemoteRepository<'a> {
             })?;
             documents.push(bytes);
             if !is_selected && let Some(other) = configuration.find_platform_mismatch(platform) {
-                available.push(other);
+                other_platforms.push(other);
                 continue;
             }
             return Ok(ResolvedImage {
@@ -164,7 +164,7 @@ impl<'a> RemoteRepository<'a> {
         Err(PullError::Platform {
             reference: self.reference.to_string(),
             platform: platform.clone(),
-            available,
+            available: other_platforms,
         })
     }
 

@@ -40,6 +40,7 @@ pub async fn save(
     }
 }
 
+/// Downloads the image with one credential and writes it to `archive`. Returns the reference's digest.
 async fn save_with(
     config: &Config,
     reference: &Reference,

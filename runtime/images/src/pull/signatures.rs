@@ -41,6 +41,7 @@ impl Pull<'_> {
         if self.store.is_signed(image, rule) {
             return Ok(());
         }
+        // `others` counts the signatures that are found but not accepted.
         let mut search = Search { remote, endpoint, rule, image, others: 0 };
         let signature = match search.under_tag().await? {
             Some(signature) => Some(signature),

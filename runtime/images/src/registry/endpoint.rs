@@ -31,6 +31,7 @@ pub(crate) struct BlobResponse {
 }
 
 impl Endpoint {
+    /// Creates an endpoint for `server`. `mirror_of` is the registry host that it mirrors, if any.
     pub(super) fn new(
         config: &Config,
         server: &Mirror,
@@ -44,8 +45,8 @@ impl Endpoint {
         let transport = Transport::new(settings, None)?;
         let process = config.sandbox_program.clone().map(DownloadProcess::new);
         let path = transport.base.path().trim_end_matches('/');
-        let is_root = server.override_path || path.starts_with("/v2/") || path.ends_with("/v2");
-        let api_root = if is_root { path.to_owned() } else { format!("{path}/v2") };
+        let is_api_root = server.override_path || path.starts_with("/v2/") || path.ends_with("/v2");
+        let api_root = if is_api_root { path.to_owned() } else { format!("{path}/v2") };
         Ok(Self { transport, process, api_root, mirror_of: mirror_of.map(str::to_owned) })
     }
 

@@ -153,7 +153,7 @@ impl RegistryError {
         }
     }
 
-    /// Classifies a request that got no complete response.
+    /// Classifies a request that got no complete response. `place` names the server, and `what` the requested object.
     pub(super) fn from_request(
         place: String,
         what: String,
@@ -193,7 +193,7 @@ impl RegistryError {
         }
     }
 
-    /// Classifies an unsuccessful response.
+    /// Classifies an unsuccessful response. `place` names the server, and `what` the requested object.
     pub(super) fn from_response(
         place: String,
         what: String,

@@ -64,23 +64,24 @@ impl DownloadProcess {
     ) -> Result<(Head, Body), RegistryError> {
         let place = transport.place();
         let what = request.what.clone();
-        let failed = move |error: io::Error| RegistryError::Connection {
+        let to_error = move |error: io::Error| RegistryError::Connection {
             place: place.clone(),
             what: what.clone(),
             reason: format!("the download process failed: {error}"),
         };
-        let (mut socket, running) = self.connect().map_err(&failed)?;
+        let (mut socket, running) = self.connect().map_err(&to_error)?;
         frame::send(&mut socket, &(&transport.settings, request, url.as_str()))
             .await
-            .map_err(&failed)?;
+            .map_err(&to_error)?;
         let head: Result<Head, RegistryError> =
-            frame::receive(&mut socket, FRAME_BYTES_MAX).await.map_err(&failed)?;
+            frame::receive(&mut socket, FRAME_BYTES_MAX).await.map_err(&to_error)?;
+        // The stream holds `running`, which keeps the process alive until the body is read.
         let body = stream::try_unfold(
-            (socket, running, failed),
-            |(mut socket, running, failed)| async move {
+            (socket, running, to_error),
+            |(mut socket, running, to_error)| async move {
                 let chunk: Chunk =
-                    frame::receive(&mut socket, FRAME_BYTES_MAX).await.map_err(&failed)?;
-                Ok(chunk?.map(|bytes| (bytes, (socket, running, failed))))
+                    frame::receive(&mut socket, FRAME_BYTES_MAX).await.map_err(&to_error)?;
+                Ok(chunk?.map(|bytes| (bytes, (socket, running, to_error))))
             },
         );
         Ok((head?, body.boxed()))

@@ -48,6 +48,8 @@ impl Store {
         Ok((File::create_new(&path).map_err(StoreError::of("create", &path))?, Upload(path)))
     }
 
+    /// Moves an uploaded archive into the store and adds it to the archive index, where it takes over its image names
+    /// from earlier archives.
     pub(crate) fn keep_archive(
         &self,
         upload: &Upload,

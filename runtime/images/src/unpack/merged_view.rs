@@ -72,7 +72,7 @@ impl MergedView {
         Self { roots: [&[upper.to_owned()], lower].concat(), depends_on_lower: false, linked: None }
     }
 
-    /// Returns the paths at which a file of a lower layer is still visible, if it has several names.
+    /// Returns the paths at which a hard-linked file of a lower layer is still visible in the merged view.
     pub(super) fn find_lower_names(&mut self, file: &VisibleFile) -> io::Result<Vec<PathBuf>> {
         if file.metadata.nlink() == 1 {
             return Ok(Vec::new());
@@ -83,8 +83,9 @@ impl MergedView {
         let inode = file.metadata.ino();
         let mut paths =
             self.linked.as_mut().and_then(|linked| linked.remove(&inode)).unwrap_or_default();
-        let mut visible = Vec::new();
+        let mut visible_paths = Vec::new();
         while let Some(path) = paths.pop() {
+            // Look up the path component by component: an upper layer may hide or replace it.
             let mut node = None;
             for name in &path {
                 node = Some(self.child(node.as_ref(), name)?);
@@ -93,10 +94,10 @@ impl MergedView {
                 .and_then(|node| node.file)
                 .is_some_and(|topmost| topmost.metadata.ino() == inode)
             {
-                visible.push(path);
+                visible_paths.push(path);
             }
         }
-        Ok(visible)
+        Ok(visible_paths)
     }
 
     /// Follows all symbolic links in `path`. Returns one node for each component of the result, and so none for the
@@ -126,7 +127,8 @@ impl MergedView {
         Ok(nodes)
     }
 
-    /// Looks up one name in `parent`, or in the root, without following a symbolic link.
+    /// Looks up one name in `parent`, or in the root, without following a symbolic link. As in overlayfs, the topmost
+    /// entry wins, and directories merge down to the first that is opaque.
     pub(super) fn child(&mut self, parent: Option<&Node>, name: &OsStr) -> io::Result<Node> {
         let (path, layers) = match parent {
             Some(parent) => (parent.path.join(name), parent.layers.clone()),

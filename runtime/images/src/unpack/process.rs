@@ -61,6 +61,7 @@ fn run(program: &Path, job: &Job, layer: &mut impl Read) -> io::Result<Outcome> 
         .map_err(|_| io::Error::other(format!("it ended without a result ({status})")))
 }
 
+/// Sends the job and then the layer to the unpack process, and returns its serialized result.
 fn communicate(child: &mut Child, job: &Job, layer: &mut impl Read) -> io::Result<Vec<u8>> {
     let (mut stdin, stdout) =
         child.stdin.take().zip(child.stdout.take()).ok_or(io::ErrorKind::BrokenPipe)?;
@@ -77,7 +78,8 @@ fn communicate(child: &mut Child, job: &Job, layer: &mut impl Read) -> io::Resul
     Ok(output)
 }
 
-/// The entry point of the process.
+/// The entry point of the unpack process. Reads a job and then the layer from stdin, unpacks it in a sandbox that sees
+/// only the layer directories, and prints the outcome as JSON.
 pub fn serve_unpack() -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut line = String::new();

@@ -91,6 +91,7 @@ impl<R: Read> Archive<R> {
             let Some(header) = self.read_header()? else { return Ok(None) };
             let size = field(&header_path(&header), "size", &header.as_old().size)?;
             match header.entry_type().as_byte() {
+                // GNU long name, GNU long link target and pax records apply to the entry that follows.
                 b'L' => overrides.path = Some(self.read_long_name(size)?),
                 b'K' => overrides.link = Some(self.read_long_name(size)?),
                 b'x' => overrides.read(&self.read_metadata(size, PAX_BYTES_MAX)?)?,
@@ -241,6 +242,7 @@ fn until_nul(bytes: &[u8]) -> &[u8] {
 fn numeric_field<T: TryFrom<i128>>(bytes: &[u8]) -> Option<T> {
     let value = match bytes {
         [first @ 0x80..=0xff, rest @ ..] => {
+            // Bit 7 marks base 256, and bit 6 is the sign in two's complement.
             let high = i128::from(first & 0x3f).saturating_sub(i128::from(first & 0x40));
             rest.iter().fold(high, |value, byte| {
                 value.saturating_mul(256).saturating_add(i128::from(*byte))

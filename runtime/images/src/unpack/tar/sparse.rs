@@ -58,7 +58,8 @@ impl Sparse {
         }
     }
 
-    /// Returns the size of the file, and the ranges of it that the entry's remaining content fills.
+    /// Returns the size of the file, and the ranges of it that the entry's remaining content fills. `None` if the map
+    /// is invalid.
     pub(super) fn layout(
         mut self,
         archive: &mut Archive<impl Read>,
@@ -71,7 +72,7 @@ impl Sparse {
         let size = self.size?;
         let mut extents = Vec::new();
         let mut end = 0;
-        let mut stored = 0_u64;
+        let mut stored_bytes = 0_u64;
         for pair in self.numbers.chunks(2) {
             let &[offset, length] = pair else { return None };
             let new_end = offset.checked_add(length)?;
@@ -79,10 +80,10 @@ impl Sparse {
                 return None;
             }
             end = new_end;
-            stored = stored.saturating_add(length);
+            stored_bytes = stored_bytes.saturating_add(length);
             extents.push(offset..end);
         }
-        (stored == archive.content).then_some((size, extents))
+        (stored_bytes == archive.content).then_some((size, extents))
     }
 
     /// Reads a sparse map of format 1.0, in which the content starts with the count of extents and the map: one number
