@@ -140,7 +140,7 @@ pub(crate) async fn run() -> anyhow::Result<()> {
         .map_err(|_| anyhow::anyhow!("the TLS crypto provider is already installed"))?;
     let (config, status) = init_client::fetch_config_and_status().await?;
     let machine = init_client::listen()?;
-    let reported =
+    let console_status =
         ReportedState::start(&machine, status.hostname, config.timings.factor.max(1), started);
     let options = Options {
         state: STATE.into(),
@@ -150,11 +150,11 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     };
     let opened = OpenedMachine::open(options).await?;
     tracing::info!(milliseconds = started.elapsed().as_millis(), "the store is open");
-    let failure = opened.failure();
+    let store_failure = opened.failure();
     let (restart, mut restart_requested) = watch::channel(None);
     tokio::select! {
-        ended = join_and_run(config, machine, opened, reported, (started, restart)) => ended,
-        reason = failure => bail!("the store has stopped, so the node is exiting: {reason}"),
+        result = join_and_run(config, machine, opened, console_status, (started, restart)) => result,
+        reason = store_failure => bail!("the store has stopped, so the node is exiting: {reason}"),
         Ok(reason) = restart_requested.wait_for(Option::is_some) => {
             tracing::info!("{}; restarting the node process, pods keep running", (*reason).unwrap_or_default());
             Ok(())
@@ -209,6 +209,7 @@ async fn join_and_run(
     let cluster = unless_shutdown(&machine, discover).await?;
     let Some(cluster) = cluster else { return Ok(()) };
     identity::start_guard(&clone_guard, &cluster.peers);
+    // `joined` is set only on a worker.
     if cluster.joined.is_none() {
         // Only set here, so this cannot fail.
         let _ = health_check.store.set(Arc::clone(&cluster.store));
@@ -344,7 +345,7 @@ impl NodeContext {
             heartbeats.accept_datagrams(podium_uplink::heartbeat::datagram::PORT);
         }
         let _ = self.health_check.heartbeats.set(Arc::clone(&heartbeats));
-        let handed_over = self.start_announcer(Arc::clone(&heartbeats));
+        let announcer_handover = self.start_announcer(Arc::clone(&heartbeats));
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
         let (peer_logs, machine_api) =
             self.start_recorder(Arc::clone(&upgrader), agent.clone(), images, progress);
@@ -384,7 +385,7 @@ impl NodeContext {
         let grace = self.wait_for_shutdown(&close_api).await?;
         let pods_left = agent.shutdown(grace.saturating_sub(SHUTDOWN_TIMEOUT)).await;
         tracing::info!(left = pods_left, "pod shutdown finished");
-        handed_over.await;
+        announcer_handover.await;
         close_api.send_replace(true);
         // Process exit closes any remaining connections.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await;

@@ -102,6 +102,7 @@ impl PatchController {
         );
         let mut interval = RESYNC_INTERVAL;
         loop {
+            // Wait for a change or for the interval to pass.
             let _ = timeout(interval, changes.next()).await;
             interval = RESYNC_INTERVAL;
             let mut all_work = find_work(&self.pipeline.store().local()).unwrap_or_else(|error| {
@@ -137,9 +138,9 @@ impl PatchController {
     /// Starts a config trial on the machine if one is due and no other disruption is under way, then records its
     /// outcome.
     async fn reconcile(&self, work: &mut Work) -> anyhow::Result<()> {
-        let is_free = Disruption::read(&work.machine).is_none()
+        let may_disrupt = Disruption::read(&work.machine).is_none()
             || work.find_step() == Some(DisruptionStep::Granted);
-        if work.progress.trial.is_none() && is_free {
+        if work.progress.trial.is_none() && may_disrupt {
             self.begin(work).await?;
         }
         let Some(trial) = work.progress.trial.clone() else { return Ok(()) };
@@ -158,11 +159,12 @@ impl PatchController {
 
     /// Checks the machine's config, and starts a trial if a pending patch changes it.
     async fn begin(&self, work: &mut Work) -> anyhow::Result<()> {
-        let active = self.send(work, MachineCommand::ShowConfig).await?;
-        if active["onTrial"] == true {
+        let active_config = self.send(work, MachineCommand::ShowConfig).await?;
+        if active_config["onTrial"] == true {
             return Ok(());
         }
-        let digest = active["digest"].as_str().context("the machine sent no digest")?.to_owned();
+        let digest =
+            active_config["digest"].as_str().context("the machine sent no digest")?.to_owned();
         let mut progress =
             PatchProgress { digest, checked: list_uids(&work.patches), ..PatchProgress::default() };
         progress.applied = work
@@ -172,7 +174,7 @@ impl PatchController {
             .filter(|uid| progress.checked.contains(uid))
             .cloned()
             .collect();
-        let active_text = active["text"].as_str().context("the machine sent no config")?;
+        let active_text = active_config["text"].as_str().context("the machine sent no config")?;
         let text = match plan(active_text, &work.patches, &mut progress) {
             Ok(Some(text)) => text,
             Ok(None) => return self.save(work, progress).await,
@@ -208,8 +210,10 @@ impl PatchController {
                 .await;
         }
         let digest = accepted["digest"].as_str().context("the machine sent no digest")?.to_owned();
-        progress.trial =
-            Some(PatchTrial { digest, failed_before: list_failed_checks(&active).collect() });
+        progress.trial = Some(PatchTrial {
+            digest,
+            failed_before: list_failed_checks(&active_config).collect(),
+        });
         self.save(work, progress).await?;
         self.send(work, try_config(false)).await?;
         Ok(())
@@ -218,7 +222,7 @@ impl PatchController {
     /// Polls a machine during its config trial, and keeps the config once the machine is still connected with it.
     async fn confirm(&self, work: &Work, trial: &PatchTrial) -> TrialOutcome {
         let started = Instant::now();
-        let mut obstacle = "the machine did not respond with the patched config".to_owned();
+        let mut failure_reason = "the machine did not respond with the patched config".to_owned();
         let trial_time = Duration::from_secs(work.choose_trial_seconds().into());
         while started.elapsed() < REVERT_TIMEOUT.saturating_add(trial_time) {
             sleep(POLL_INTERVAL).await;
@@ -228,24 +232,31 @@ impl PatchController {
             ) {
                 return TrialOutcome::NotStarted;
             }
-            let Ok(active) = self.send(work, MachineCommand::ShowConfig).await else { continue };
-            let is_on_trial = active["onTrial"] == true;
-            if active["digest"] != trial.digest {
-                match active["undone"].as_str() {
+            let Ok(active_config) = self.send(work, MachineCommand::ShowConfig).await else {
+                continue;
+            };
+            let is_on_trial = active_config["onTrial"] == true;
+            // The machine runs another config: that of another trial, or its old one.
+            if active_config["digest"] != trial.digest {
+                match active_config["undone"].as_str() {
                     _ if is_on_trial => continue,
-                    Some(reason) => return TrialOutcome::Failed(format!("{obstacle}; {reason}")),
+                    Some(reason) => {
+                        return TrialOutcome::Failed(format!("{failure_reason}; {reason}"));
+                    }
                     None => return TrialOutcome::NotStarted,
                 }
             }
-            let blocking_check = list_failed_checks(&active).find(|check| {
+            // Losing the cluster always blocks. Another check blocks only if it passed before, unless the patch is
+            // forced.
+            let blocking_check = list_failed_checks(&active_config).find(|check| {
                 check == "cluster" || (!work.is_forced() && !trial.failed_before.contains(check))
             });
             if is_on_trial && let Some(check) = blocking_check {
-                obstacle = format!("the machine cannot reach its {check}");
+                failure_reason = format!("the machine cannot reach its {check}");
             } else if let Err(error) =
-                podium_api::lockout::check(&self.pipeline.store().local(), &active, None)
+                podium_api::lockout::check(&self.pipeline.store().local(), &active_config, None)
             {
-                obstacle = error.to_string();
+                failure_reason = error.to_string();
             } else if self
                 .send(work, MachineCommand::KeepConfig { digest: trial.digest.clone() })
                 .await
@@ -254,7 +265,7 @@ impl PatchController {
                 return TrialOutcome::Confirmed;
             }
         }
-        TrialOutcome::Failed(obstacle)
+        TrialOutcome::Failed(failure_reason)
     }
 
     async fn send(&self, work: &Work, command: MachineCommand) -> Result<Value, Status> {
@@ -316,11 +327,11 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
     let mut all_work = Vec::new();
     let prefix = ObjectKey::prefix(&resources::MACHINES, None);
     // The last patch may have been deleted during its trial.
-    let has_planned_work = || {
+    let is_any_machine_disrupted = || {
         view.range(&prefix)
             .any(|record| str::from_utf8(&record.value).is_ok_and(|text| text.contains(DISRUPTION)))
     };
-    if patches.is_empty() && !has_planned_work() {
+    if patches.is_empty() && !is_any_machine_disrupted() {
         return Ok(all_work);
     }
     let mut failed_uids = Vec::new();
@@ -372,8 +383,9 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
     Ok(all_work)
 }
 
-/// Returns the config that the pending patches lead to. If they change nothing, records them as applied, and records
-/// any drift.
+/// Returns the config that the pending patches lead to. If they change nothing, returns `None` and updates `progress`:
+/// all patches count as applied, and `drift` lists the fields that have since been changed away from them. `objects`
+/// are in the order of `progress.checked`.
 fn plan(
     config: &str,
     objects: &[Value],

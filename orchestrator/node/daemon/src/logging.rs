@@ -30,6 +30,7 @@ const NODE_TARGETS: [&str; 5] =
 /// command line.
 pub(crate) fn start() {
     let directives = std::env::var(ENVIRONMENT_VARIABLE).unwrap_or_default();
+    // A parse error can be logged only once logging has started.
     let (filter, parse_error) = match log_filter(&directives) {
         Ok(filter) => (filter, None),
         Err(error) => (EnvFilter::new(LOG_FILTER), Some(error)),

@@ -61,6 +61,7 @@ pub(crate) async fn run() -> anyhow::Result<()> {
 async fn provision(mut machine: InitEvents) -> anyhow::Result<()> {
     let is_locked = describe().await?.challenge.is_some();
     machine.addresses.wait_for(|addresses| !addresses.is_empty()).await?;
+    // PID 1 stops this process once it has installed the config.
     if !is_locked && fetch_config().await {
         return std::future::pending().await;
     }
@@ -210,8 +211,8 @@ async fn serve(listener: TcpListener, endpoint: MaintenanceEndpoint) {
     let session_lock = Arc::new(Mutex::new(None));
     loop {
         let Ok((stream, remote)) = listener.accept().await else { continue };
-        let (closer, closed) = oneshot::channel::<()>();
-        let slot = pool.enter(remote.ip(), closer);
+        let (displace, displaced) = oneshot::channel::<()>();
+        let slot = pool.enter(remote.ip(), displace);
         let endpoint = endpoint.clone();
         let session_lock = Arc::clone(&session_lock);
         podium_tasks::spawn(async move {
@@ -224,7 +225,7 @@ async fn serve(listener: TcpListener, endpoint: MaintenanceEndpoint) {
             let served = async {
                 let (session, client_request, mut image_owner) = tokio::select! {
                     received = receive_request => received?,
-                    _ = closed => bail!("displaced by a newer connection"),
+                    _ = displaced => bail!("displaced by a newer connection"),
                 };
                 drop(slot);
                 handle_session(session, client_request, &mut image_owner).await
@@ -250,6 +251,7 @@ fn discard_foreign_image(
     Ok(())
 }
 
+/// Responds to a setup client's request, and then passes the resulting request, if any, to PID 1.
 async fn handle_session(
     mut session: Session,
     client_request: MaintenanceRequest,

@@ -137,7 +137,8 @@ impl ManifestInstaller {
     }
 
     /// Enqueues the manifests in the store, so that any leader can create them. If the voters' configs differ, the
-    /// first leader's wins.
+    /// first leader's wins. `marker` is the store key that names the queue and selects its content: built-in objects,
+    /// or the manifests themselves.
     async fn enqueue(&self, marker: &str) -> Result<(), StoreError> {
         let documents = self.manifests.documents::<Json>().unwrap_or_else(|error| {
             let reason = error.to_string();

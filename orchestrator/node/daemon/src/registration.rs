@@ -145,8 +145,10 @@ impl Registration {
             pressure = facts.pressure;
             let wait = match self.write(&facts).await {
                 Ok(()) => {
-                    registered.send_if_modified(|was_registered| {
-                        !std::mem::replace(was_registered, true)
+                    registered.send_if_modified(|is_registered| {
+                        let is_changed = !*is_registered;
+                        *is_registered = true;
+                        is_changed
                     });
                     SYNC_INTERVAL
                 }
@@ -351,14 +353,15 @@ impl Registration {
             return;
         };
         for condition in conditions {
-            let Some(before) = old_conditions.iter().find(|old| old["type"] == condition["type"])
+            let Some(old_condition) =
+                old_conditions.iter().find(|old| old["type"] == condition["type"])
             else {
                 continue;
             };
-            if before["status"] == condition["status"] {
-                for time in ["lastTransitionTime", "lastHeartbeatTime"] {
-                    if let Some(timestamp) = before.get(time) {
-                        condition[time] = timestamp.clone();
+            if old_condition["status"] == condition["status"] {
+                for field in ["lastTransitionTime", "lastHeartbeatTime"] {
+                    if let Some(timestamp) = old_condition.get(field) {
+                        condition[field] = timestamp.clone();
                     }
                 }
             }

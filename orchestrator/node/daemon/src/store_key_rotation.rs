@@ -84,7 +84,9 @@ impl StoreKeyRotator {
                 POLL_INTERVAL
             };
             status_tx.send_if_modified(|published| {
-                std::mem::replace(published, status.clone()) != status
+                let is_changed = *published != status;
+                *published = status;
+                is_changed
             });
             tokio::select! {
                 _ = machines.next() => {}
@@ -104,6 +106,8 @@ impl StoreKeyRotator {
         Some(StoreKey { number, made_at: made.map(Time), rotating: !alone, sealed: self.sealed })
     }
 
+    /// Collects the inputs of the rotation decision. The Machine's annotation holds the key number that an
+    /// administrator has requested.
     fn read_inputs(&self, machine_key: &str) -> RotationInputs {
         let view = self.store.local();
         let machine = view

@@ -13,7 +13,8 @@ use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
 
-/// Updates the store's offer whenever the boot slots or the Machine's annotation change.
+/// Offers the other Raft members the store format version (feature level) that this machine supports, whenever the boot
+/// slots or the Machine's annotation change.
 pub(crate) async fn run(
     name: String,
     store: Arc<RaftStore>,

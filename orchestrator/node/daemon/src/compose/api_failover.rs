@@ -18,7 +18,8 @@ use super::NodeContext;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl NodeContext {
-    /// Returns the addresses that replace the local API server, which are normally none.
+    /// Returns the addresses that replace the local API server for pods. Normally there are none; while this voter has
+    /// no leader, it is the address of a leader that the other voters report.
     pub(super) fn start_api_failover(&self) -> watch::Receiver<Vec<IpAddr>> {
         let (sender, receiver) = watch::channel(Vec::new());
         let Some(voter) = &self.voter else { return receiver };

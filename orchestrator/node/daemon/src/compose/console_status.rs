@@ -108,19 +108,24 @@ impl Reporter {
 }
 
 /// This machine's role and the voters that are not Ready. Workers are omitted: there may be thousands, and none is
-/// essential.
+/// essential. `None` until the node has started.
 fn role_and_missing_voters(health_check: &HealthCheck) -> Option<(String, Vec<String>)> {
     let sources = health_check.parts.get()?;
     let directory = health_check.directory.get()?.borrow();
+    let is_worker = sources.mirror.is_some();
     let view = sources.state.local();
     let voters = directory.iter().filter(|(_, entry)| entry.voter).map(|(name, _)| name);
     let heartbeats = health_check.heartbeats.get()?;
     // A worker does not receive other nodes' conditions, but it exchanges heartbeats with every voter.
-    let is_available = |name: &str| match sources.mirror {
-        Some(_) => heartbeats.time_since_contact(name) < heartbeats.timings().silence,
-        None => podium_node_common::readiness::is_ready(&view, name),
+    let is_available = |name: &str| {
+        if is_worker {
+            heartbeats.time_since_contact(name) < heartbeats.timings().silence
+        } else {
+            podium_node_common::readiness::is_ready(&view, name)
+        }
     };
     let missing =
         voters.filter(|name| **name != sources.name && !is_available(name)).cloned().collect();
-    Some((if sources.mirror.is_some() { "worker" } else { "voter" }.to_owned(), missing))
+    let role = if is_worker { "worker" } else { "voter" };
+    Some((role.to_owned(), missing))
 }

@@ -40,20 +40,20 @@ pub(super) fn watch(resources: Vec<config::DeviceResource>, agent: Agent) -> io:
         return Ok(());
     }
     let uevents = Uevents::open()?;
-    let mut reported = Ok(());
-    let follow = move || loop {
+    let mut previous_check = Ok(());
+    let rescan_forever = move || loop {
         let present = hardware::list();
         agent.set_device_resources(select(&resources, &present));
-        let checked = config::check(&resources, &present);
-        if let Err(error) = &checked
-            && checked != reported
+        let check = config::check(&resources, &present);
+        if let Err(error) = &check
+            && check != previous_check
         {
             tracing::warn!(%error, "a device is not offered to pods");
         }
-        reported = checked;
+        previous_check = check;
         wait_for_change(&uevents);
     };
-    thread::Builder::new().name("devices".to_owned()).spawn(follow).map(drop)
+    thread::Builder::new().name("devices".to_owned()).spawn(rescan_forever).map(drop)
 }
 
 /// Returns after a uevent about a device node, or after [`RESCAN_INTERVAL`].

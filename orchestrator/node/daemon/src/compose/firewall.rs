@@ -47,7 +47,7 @@ impl HostFirewall {
         mut families: watch::Receiver<ClusterCidrs>,
     ) {
         loop {
-            let mut cluster: BTreeSet<Cidr> = directory
+            let mut cluster_cidrs: BTreeSet<Cidr> = directory
                 .borrow_and_update()
                 .values()
                 .filter(|machine| !machine.key.is_empty())
@@ -56,11 +56,11 @@ impl HostFirewall {
                 .map(Cidr::host)
                 .collect();
             // The directory is empty until the first sync.
-            let is_known = !cluster.is_empty();
-            cluster.extend(&families.borrow_and_update().cluster_pods);
-            if is_known
-                && cluster != self.cluster
-                && let Err(error) = self.update(cluster).await
+            let is_synced = !cluster_cidrs.is_empty();
+            cluster_cidrs.extend(&families.borrow_and_update().cluster_pods);
+            if is_synced
+                && cluster_cidrs != self.cluster
+                && let Err(error) = self.update(cluster_cidrs).await
             {
                 tracing::warn!("cannot update the host firewall: {error:#}");
                 tokio::time::sleep(RETRY).await;

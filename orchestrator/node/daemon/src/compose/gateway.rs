@@ -14,6 +14,7 @@ impl NodeContext {
     /// Starts the gateway. Call it before the Service rules are first programmed, so that terminating pods also wait
     /// for the gateway to drain.
     pub(super) fn start_gateway(&self, progress: &Arc<DrainProgress>) {
+        // The gateway has not programmed any endpoints yet.
         progress.routed(0);
         let pipeline = self.voter.as_ref().map(|voter| voter.pipeline.clone());
         if let Some(pipeline) = &pipeline {

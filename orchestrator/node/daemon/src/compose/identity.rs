@@ -49,10 +49,11 @@ impl NodeContext {
         })
     }
 
-    /// Starts to act on the store: on this node's pods, and on planned reboots.
+    /// Starts watching the store for this node's pods and planned reboots. Pods start only after the check that this
+    /// machine is not a clone of the registered one. If the store has diverged, only marks it as rolled back.
     pub(super) fn start_pod_watch(&self, agent: Agent) {
         let state = Arc::clone(&self.state);
-        let guard = Arc::clone(&self.clone_guard);
+        let clone_guard = Arc::clone(&self.clone_guard);
         let name = self.name.clone();
         if state.status().role == Role::Diverged {
             podium_node_storage::mark_store_rolled_back();
@@ -68,7 +69,7 @@ impl NodeContext {
                 .get(&key)
                 .and_then(|record| serde_json::from_slice(&record.value).ok());
             let registered = machine.as_ref().map(machine_directory::entry).unwrap_or_default();
-            guard.check_registered(&registered.addresses).await;
+            clone_guard.check_registered(&registered.addresses).await;
             pod_watch::run(state, agent, name).await;
         });
     }

@@ -17,7 +17,7 @@ impl NodeContext {
         &self,
         heartbeats: Arc<HeartbeatTable>,
     ) -> impl Future<Output = ()> + use<> {
-        let (chosen, mut is_chosen) = watch::channel(false);
+        let (is_announcing_tx, mut is_announcing) = watch::channel(false);
         let announcer = Announcer {
             store: Arc::clone(&self.state),
             client: Arc::clone(&self.client),
@@ -25,13 +25,16 @@ impl NodeContext {
             directory: self.directory.clone(),
             addresses: self.machine.addresses.clone(),
             shutdown: self.machine.shutdown.clone(),
-            chosen,
+            chosen: is_announcing_tx,
         };
         podium_tasks::spawn(announcer.run());
         async move {
             // After a timeout, other nodes take over once they detect that this machine is down.
-            let _ =
-                tokio::time::timeout(SHUTDOWN_TIMEOUT, is_chosen.wait_for(|chosen| !chosen)).await;
+            let _ = tokio::time::timeout(
+                SHUTDOWN_TIMEOUT,
+                is_announcing.wait_for(|announcing| !announcing),
+            )
+            .await;
         }
     }
 

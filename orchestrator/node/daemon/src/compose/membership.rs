@@ -133,13 +133,15 @@ pub(super) async fn voter(
         pods: node_pods.to_string(),
         voters: Vec::new(),
     };
-    let seating = Arc::clone(&cluster.seating);
-    let member = Arc::clone(&store);
-    let others = any_voter(cluster);
+    // After a demotion, the process restarts as a worker.
+    let membership = Arc::clone(&cluster.seating);
+    let raft_store = Arc::clone(&store);
+    let other_voters = any_voter(cluster);
     let restart_on_demotion = restart.clone();
     podium_tasks::spawn(async move {
-        let reason = seating.await_demotion(&member, &others, join_response).await;
-        if *seating.former.listing.borrow() == Listing::Left {
+        let reason = membership.await_demotion(&raft_store, &other_voters, join_response).await;
+        // This member has given up its history for that of the other voters.
+        if *membership.former.listing.borrow() == Listing::Left {
             drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
             tokio::time::sleep(podium_membership::quorum_recovery::RESTART_DELAY).await;
         }
@@ -163,15 +165,15 @@ pub(super) fn worker(
     let watch_cache = WatchCache::new(cluster.identity.member, HistoryLimits::default());
     let state: Arc<dyn StoreHandle> = Arc::new(watch_cache.clone());
     let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
-    let dial = Arc::new(any_voter(cluster));
-    let client: SharedClient = Arc::new(RemoteClient::new(dial.clone()));
+    let voter_dialer = Arc::new(any_voter(cluster));
+    let client: SharedClient = Arc::new(RemoteClient::new(voter_dialer.clone()));
     let initial_keys = PublishedKeys::initial(&joined.authority_pem);
     let published = initial_keys.clone().follow(Arc::clone(&state));
     podium_tasks::spawn(renew_credential(
         name.to_owned(),
         initial_keys,
         Arc::clone(&state),
-        dial.clone(),
+        voter_dialer.clone(),
     ));
     let mut voter_keys =
         VoterKeyCache::new(cluster.voters.clone(), joined.clone(), cluster.files.clone());
@@ -183,14 +185,18 @@ pub(super) fn worker(
         members.send_replace(list);
     };
     let followed_cache = watch_cache.clone();
-    let on_rollback = restart.clone();
+    let restart_on_rollback = restart.clone();
     podium_tasks::spawn(async move {
-        worker::follow(dial, followed_cache, on_member_list).await;
+        // Returns only if the voters were rolled back.
+        worker::follow(voter_dialer, followed_cache, on_member_list).await;
         drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
-        on_rollback.send_replace(Some("the voters were rolled back to an earlier state"));
+        restart_on_rollback.send_replace(Some("the voters were rolled back to an earlier state"));
     });
-    let seating = Arc::clone(&cluster.seating);
-    podium_tasks::spawn(async move { restart.send_replace(Some(seating.take(members_rx).await)) });
+    // `take` waits for a promotion to Raft member, which needs a restart.
+    let membership = Arc::clone(&cluster.seating);
+    podium_tasks::spawn(
+        async move { restart.send_replace(Some(membership.take(members_rx).await)) },
+    );
     podium_tasks::spawn(follow_pod_cidr(
         name.to_owned(),
         joined.pods.clone(),

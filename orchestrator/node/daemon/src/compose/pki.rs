@@ -30,20 +30,20 @@ impl NodeContext {
         podium_tasks::spawn(async move {
             loop {
                 // Controllers restart when the CA changes, as they do when the API server addresses change.
-                let changed = authority.changed();
+                let ca_changed = authority.changed();
                 manager.settings.root_ca_pem = authority.pem();
                 let tokens = TokenController {
                     pipeline: manager.pipeline.clone(),
                     root_ca_pem: authority.pem(),
                 };
-                let lead = || {
+                let run_controllers = || {
                     let controllers =
                         podium_control_plane::run_controllers(manager.clone(), environment.clone());
                     futures::future::join(controllers, tokens.clone().run())
                 };
                 tokio::select! {
-                    () = podium_backup_service::unless_restoring(Arc::clone(&state), lead) => {}
-                    () = changed => {}
+                    () = podium_backup_service::unless_restoring(Arc::clone(&state), run_controllers) => {}
+                    () = ca_changed => {}
                 }
             }
         });

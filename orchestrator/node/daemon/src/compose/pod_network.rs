@@ -48,7 +48,7 @@ impl NodeContext {
                 }
             }
         });
-        let (works, is_working) = watch::channel(false);
+        let (is_ready_tx, is_ready) = watch::channel(false);
         podium_tasks::spawn(overlay::run(OverlayContext {
             store: Arc::clone(&self.state),
             name: self.name.clone(),
@@ -61,8 +61,8 @@ impl NodeContext {
             addresses: self.machine.addresses.clone(),
             families: self.families.clone(),
             machines: Arc::clone(&self.cluster.peers),
-            works,
+            works: is_ready_tx,
         }));
-        is_working
+        is_ready
     }
 }

@@ -52,25 +52,26 @@ impl NodeContext {
         mut problems: watch::Receiver<Vec<NodeProblem>>,
     ) {
         let Some(voter) = &self.voter else { return };
-        let others = Arc::new(OtherVoters {
+        let other_voters = Arc::new(OtherVoters {
             client: RemoteClient::new(Arc::new(any_voter(&self.cluster))),
             name: self.name.clone(),
             report_timeout: REPORT_TIMEOUT.saturating_mul(self.config.timings.factor.max(1)),
         });
         let store = Arc::clone(&voter.store);
-        let others_at_exit = Arc::clone(&others);
+        let other_voters_at_exit = Arc::clone(&other_voters);
         // Only set here, so this cannot fail.
         let _ = self.cluster.shutdown_hook.set(Box::new(move || {
-            let others = Arc::clone(&others_at_exit);
+            let other_voters = Arc::clone(&other_voters_at_exit);
             let problem = store.disk_failure();
-            let is_alone = store.status().membership.members.len() < 2;
+            let is_only_member = store.status().membership.members.len() < 2;
             Box::pin(async move {
                 let Some(problem) = problem.as_deref().map(failing_disk::of_error) else { return };
                 let now = Instant::now();
+                // Record the failure for the next process.
                 DiskFailureState::open(failing_disk::STATE_FILE.into(), now)
                     .observe(Some(problem.clone()), now);
-                if !is_alone {
-                    others.report(&problem).await;
+                if !is_only_member {
+                    other_voters.report(&problem).await;
                 }
             })
         }));
@@ -83,10 +84,11 @@ impl NodeContext {
                 let is_disk_failure =
                     |problem: &&NodeProblem| problem.condition == failing_disk::CONDITION;
                 let problem = problems.borrow().iter().find(is_disk_failure).cloned();
-                let is_new = !std::mem::replace(&mut was_failing, problem.is_some());
+                let is_new = !was_failing;
+                was_failing = problem.is_some();
                 if is_new && let Some(problem) = problem {
                     hand_over(&store).await;
-                    others.report(&problem).await;
+                    other_voters.report(&problem).await;
                 }
             }
         });

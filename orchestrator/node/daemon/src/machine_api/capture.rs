@@ -21,7 +21,8 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(500);
 const BATCH_BYTES: usize = 16 << 10;
 const QUEUED_BATCHES: usize = 64;
 
-/// Builds a capture filter from the request's parameters. Traffic that carries the capture is ignored or truncated.
+/// Builds a capture filter from the request's parameters. The API and peer ports carry the capture itself, so they are
+/// ignored, or truncated if `port` selects one of them.
 pub(super) fn build_filter(
     link: Option<&str>,
     host: Option<&str>,

@@ -249,6 +249,7 @@ fn list_routes() -> Rows {
     Ok(rows.collect())
 }
 
+/// Lists the TCP and UDP sockets, each with the process that owns it.
 fn list_sockets() -> Rows {
     let mut owners = BTreeMap::new();
     for process in all_processes()?.flatten() {
@@ -276,6 +277,7 @@ fn list_sockets() -> Rows {
     Ok(tcp.chain(udp).collect())
 }
 
+/// Lists the messages in the kernel's ring buffer.
 fn list_kernel_messages() -> Rows {
     anyhow::ensure!(
         !native::is_native(),
@@ -296,6 +298,7 @@ fn list_kernel_messages() -> Rows {
                 boot_time,
             )),
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(rows),
+            // The kernel has overwritten records that were not read yet.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => {
                 rows.push(json!([null, "warning", "messages were lost"]));
             }

@@ -130,6 +130,7 @@ impl MachineStreams for ThisMachine {
         })
     }
 
+    /// Executes a machine command. Those that the node process does not handle itself go to PID 1.
     fn order<'a>(
         &'a self,
         _: &'a str,
@@ -234,6 +235,7 @@ impl LogPage {
         } else {
             flight_recorder::boots(&recorder.join(COPIES).join(machine))
         };
+        // `options.boot` is 0 for the current boot, -1 for the previous one, and so on.
         let boots_ago = usize::try_from(i64::from(options.boot).saturating_neg())
             .map_err(|_| BootLogError::Positive)?;
         let boot = boots.get(boots_ago).ok_or_else(|| BootLogError::NotKept {
@@ -241,9 +243,9 @@ impl LogPage {
             kept: boots.len(),
         })?;
         // A peer's shutdown cause is only known if the peer reported it after rebooting.
-        let end =
+        let shutdown_cause =
             if is_own_log { (boots_ago > 0).then(|| boot.cause()) } else { boot.evidence().end };
-        Ok(Self::new(boot, end, options.tail_lines))
+        Ok(Self::new(boot, shutdown_cause, options.tail_lines))
     }
 
     /// Renders a boot's lines, or only the last `tail_lines`, followed by the cause of its `end`.

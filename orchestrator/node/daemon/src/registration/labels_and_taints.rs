@@ -25,11 +25,12 @@ impl LabelsAndTaints {
         Self { labels, taints: machine.taints.clone() }
     }
 
-    /// Applies the labels and taints. Returns whether the Node changed.
+    /// Applies the labels and taints. Returns whether the Node changed. The [`OWN`] annotation lists the labels that
+    /// were set last time, so that those dropped from the config are removed.
     pub(super) fn apply(&self, node: &mut Value) -> bool {
-        let before = node.clone();
+        let original = node.clone();
         let previous_names =
-            object::str_at(&before, &["metadata", "annotations", OWN]).unwrap_or_default();
+            object::str_at(&original, &["metadata", "annotations", OWN]).unwrap_or_default();
         let labels = object::map_of(&mut node["metadata"]["labels"]);
         labels.retain(|name, _| !previous_names.split(',').any(|previous| previous == name));
         labels.extend(self.labels.iter().map(|(name, value)| (name.clone(), json!(value))));
@@ -42,7 +43,7 @@ impl LabelsAndTaints {
                 node["spec"]["taints"] = json!(taints);
             }
         }
-        *node != before
+        *node != original
     }
 }
 

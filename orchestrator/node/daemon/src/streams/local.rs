@@ -36,6 +36,7 @@ impl PodStreams for Streams {
                 }),
             };
             let (namespace, name) = (object::namespace(pod), object::name(pod));
+            // A pod without a UID stands for a deleted pod of this name.
             let opened = if object::uid(pod).is_empty() {
                 self.0.deleted_logs(namespace, name, &options.container, agent_options).await
             } else {

@@ -348,10 +348,11 @@ struct StreamPipes {
 
 /// Exposes the session as stdio streams. A task relays data until either side closes.
 fn exec_session(session: impl Session, request: &ExecRequest) -> ExecSession {
-    let pipe = |wanted: bool| wanted.then(|| duplex(CHUNK_BYTES)).unzip();
-    let (stdin, input) = pipe(request.stdin);
-    let (stdout, output) = pipe(request.stdout);
-    let (stderr, errors) = pipe(request.stderr && !request.tty);
+    // Each pipe has the client's end and the relay's end. Both are `None` for a stream that is not requested.
+    let open_pipe = |is_requested: bool| is_requested.then(|| duplex(CHUNK_BYTES)).unzip();
+    let (stdin, input) = open_pipe(request.stdin);
+    let (stdout, output) = open_pipe(request.stdout);
+    let (stderr, errors) = open_pipe(request.stderr && !request.tty);
     let (resize, sizes) = mpsc::unbounded_channel();
     let (exit, exited) = oneshot::channel();
     podium_tasks::spawn(relay(session, StreamPipes { input, output, errors, sizes, exit }));

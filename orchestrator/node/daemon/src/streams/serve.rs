@@ -33,7 +33,7 @@ pub(crate) async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    let opened = match frame::receive(&mut stream, FRAME_BYTES, FRAME_TIMEOUT).await? {
+    let exec_session = match frame::receive(&mut stream, FRAME_BYTES, FRAME_TIMEOUT).await? {
         StreamRequest::Logs { pod, options } => {
             let log = streams.logs(&to_pod_object(&pod), options.into()).await;
             return respond_with_stream(stream, log).await;
@@ -106,7 +106,7 @@ where
             streams.attach(&to_pod_object(&pod), program.into()).await
         }
     };
-    match opened {
+    match exec_session {
         Ok(session) => {
             frame::send(&mut stream, &StreamResponse::Open, FRAME_TIMEOUT).await?;
             serve_exec(stream, session).await
@@ -220,9 +220,9 @@ where
     });
     let receive_body = async {
         if upload_started.await.is_ok() {
-            let invited = frame::send(&mut outgoing, &StreamResponse::Open, FRAME_TIMEOUT).await;
+            let open_sent = frame::send(&mut outgoing, &StreamResponse::Open, FRAME_TIMEOUT).await;
             // Expect no bytes if the session has failed.
-            receive(&mut incoming, invited.map_or(0, |()| bytes), chunks).await;
+            receive(&mut incoming, open_sent.map_or(0, |()| bytes), chunks).await;
         }
         std::future::pending::<Infallible>().await
     };
