@@ -303,10 +303,11 @@ impl Cache {
         namespace: &str,
         labels: &Labels,
     ) -> impl Iterator<Item = (&'a Arc<ObjectKey>, &'a Arc<T>)> + use<'a, T> {
-        let place = (T::RESOURCE, namespace.to_owned());
+        let scope = (T::RESOURCE, namespace.to_owned());
         let pairs = labels.iter().map(|(key, value)| Some((key.clone(), value.clone())));
-        let places: Vec<_> = pairs.chain([None]).map(|pair| (place.clone(), pair)).collect();
-        let keys = places.into_iter().filter_map(|place| self.index.selecting.get(&place));
+        let index_keys: Vec<_> = pairs.chain([None]).map(|pair| (scope.clone(), pair)).collect();
+        let keys =
+            index_keys.into_iter().filter_map(|index_key| self.index.selecting.get(&index_key));
         let objects = keys.flatten().filter_map(|key| self.objects.get(key));
         objects.filter_map(|object| Some((&object.key, T::of(&object.view)?)))
     }
@@ -349,9 +350,9 @@ impl Cache {
         namespace: &str,
         labels: Option<&Labels>,
     ) -> impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a> {
-        let marked = labels.and_then(|labels| self.index.tallies.marked(namespace, labels));
-        let all = marked.is_none().then(|| self.tallies(namespace));
-        marked.into_iter().flatten().chain(all.into_iter().flatten())
+        let by_label = labels.and_then(|labels| self.index.tallies.by_label(namespace, labels));
+        let all = by_label.is_none().then(|| self.tallies(namespace));
+        by_label.into_iter().flatten().chain(all.into_iter().flatten())
     }
 
     /// The pod counts, grouped by labels, of the controller with this UID. An empty UID selects the pods without a
@@ -369,7 +370,7 @@ impl Cache {
 
     /// The pending pods, in queues of equivalent pods.
     pub fn waiting(&self) -> impl Iterator<Item = (&Arc<PodClass>, &Arc<Spec>, &PodQueue)> {
-        self.index.waiting.lines().filter(|(pod_class, spec, _)| {
+        self.index.waiting.queues().filter(|(pod_class, spec, _)| {
             !self
                 .quarantined_pods
                 .iter()
@@ -379,12 +380,16 @@ impl Cache {
 
     /// Pending pod counts as `(scheduler, queue, count)`. The queue is active (0), gated (1) or unschedulable (2).
     pub(crate) fn waiting_counts(&self) -> impl Iterator<Item = (&str, usize, usize)> {
-        self.index.waiting.counts.iter().map(|((name, queue), pods)| (name.as_str(), *queue, *pods))
+        self.index
+            .waiting
+            .pods_by_metric_labels
+            .iter()
+            .map(|((name, queue), pods)| (name.as_str(), *queue, *pods))
     }
 
     /// The creation time of the oldest pod that the scheduler has not tried yet.
     pub(crate) fn oldest_untried(&self) -> Option<Timestamp> {
-        self.index.waiting.untried.keys().next().copied()
+        self.index.waiting.untried_by_creation_time.keys().next().copied()
     }
 
     /// Pods that have finished (`Succeeded`, `Failed`), oldest first.

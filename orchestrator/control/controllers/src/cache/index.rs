@@ -63,8 +63,12 @@ impl Index {
         };
         // Most changes touch only the status and leave the identity indexes unchanged.
         if before.map(identity) != after.map(identity) {
-            before.into_iter().for_each(|object| self.remove_identity(object));
-            after.into_iter().for_each(|object| self.insert_identity(object));
+            if let Some(object) = before {
+                self.remove_identity(object);
+            }
+            if let Some(object) = after {
+                self.insert_identity(object);
+            }
         }
         match (before.map(|object| &object.view), after.map(|object| &object.view)) {
             (_, Some(TypedView::Node(node))) => {
@@ -77,15 +81,19 @@ impl Index {
             }
             _ => {}
         }
-        before.into_iter().for_each(|object| self.remove(object));
-        after.into_iter().for_each(|object| self.insert(object));
-        if let Some(TypedView::Pod(pod)) = before.map(|object| &object.view) {
-            self.tallies.tidy(&pod.pod_class);
+        if let Some(object) = before {
+            self.remove(object);
         }
-        self.relink(before, after);
+        if let Some(object) = after {
+            self.insert(object);
+        }
+        if let Some(TypedView::Pod(pod)) = before.map(|object| &object.view) {
+            self.tallies.remove_if_empty(&pod.pod_class);
+        }
+        self.update_links(before, after);
     }
 
-    fn relink(&mut self, before: Option<&Object>, after: Option<&Object>) {
+    fn update_links(&mut self, before: Option<&Object>, after: Option<&Object>) {
         let [old, new] = [before, after].map(|object| object.map(links).unwrap_or_default());
         if old == new {
             return;
@@ -171,7 +179,7 @@ impl Index {
     }
 
     fn insert_pod(&mut self, pod: &Arc<Pod>) {
-        let node = self.nodes.enter(pod);
+        let node = self.nodes.add_pod(pod);
         self.tallies.insert(pod, node);
         self.waiting.insert(pod);
         if pod.finished() {
@@ -181,7 +189,7 @@ impl Index {
 
     fn remove_pod(&mut self, pod: &Pod) {
         self.tallies.remove(pod, self.nodes.id(&pod.node));
-        self.nodes.leave(pod);
+        self.nodes.remove_pod(pod);
         self.waiting.remove(pod);
         if pod.finished() {
             self.finished_pods.remove(&(pod.metadata.created, Arc::clone(&pod.key)));

@@ -79,15 +79,15 @@ pub struct Nodes {
     ids: BTreeMap<Arc<str>, NodeId>,
     free: Vec<NodeId>,
     /// The entries that have a Node, sorted by name.
-    order: Vec<NodeId>,
+    by_name: Vec<NodeId>,
     /// The nodes that accept any pod, ordered by unfinished pod count.
-    loads: BTreeSet<(usize, NodeId)>,
+    by_pod_count: BTreeSet<(usize, NodeId)>,
     /// The topology domains (distinct values) of the labels [`HOSTNAME`] and [`ZONE`].
     places: [Domains; 2],
     /// The number of bound, unfinished pods at each priority.
-    priorities: BTreeMap<i32, usize>,
+    pods_by_priority: BTreeMap<i32, usize>,
     /// The requests of each namespace's active bound pods.
-    held: BTreeMap<Arc<str>, Usage>,
+    usage_by_namespace: BTreeMap<Arc<str>, Usage>,
     /// Bound, unfinished pods with required anti-affinity, by group and spec.
     anti_affine_pods: BTreeMap<(Arc<PodClass>, Arc<Spec>), Pods>,
 }
@@ -124,18 +124,18 @@ impl Nodes {
 
     /// The entries that have a Node, sorted by name.
     pub fn all(&self) -> impl Iterator<Item = (NodeId, &NodeInfo)> {
-        self.order.iter().map(|id| (*id, self.node_info(*id)))
+        self.by_name.iter().map(|id| (*id, self.node_info(*id)))
     }
 
     /// The number of entries that have a Node.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.order.len()
+        self.by_name.len()
     }
 
     /// The nodes that accept any pod, fewest pods first.
     pub(crate) fn emptiest(&self) -> impl Iterator<Item = NodeId> {
-        self.loads.iter().map(|(_, id)| *id)
+        self.by_pod_count.iter().map(|(_, id)| *id)
     }
 
     /// A node's zone, if it is labelled.
@@ -153,12 +153,12 @@ impl Nodes {
 
     /// The lowest priority of any pod on a node.
     pub(crate) fn lowest_priority(&self) -> Option<i32> {
-        self.priorities.keys().next().copied()
+        self.pods_by_priority.keys().next().copied()
     }
 
     /// A namespace's total requests on all nodes, excluding terminating pods.
     pub(crate) fn usage_of(&self, namespace: &str) -> Option<&Usage> {
-        self.held.get(namespace)
+        self.usage_by_namespace.get(namespace)
     }
 
     /// The bound pods with required anti-affinity, grouped by namespace, controller, labels and spec.
@@ -172,91 +172,101 @@ impl Nodes {
 
     /// Records an added, changed or deleted (`None`) Node.
     pub(super) fn set(&mut self, name: &str, node: Option<&Arc<Node>>) {
-        let id = self.open(name);
-        match (self.order.binary_search_by(|id| (*self.node_info(*id).name).cmp(name)), node) {
-            (Err(place), Some(_)) => self.order.insert(place, id),
-            (Ok(place), None) => drop(self.order.remove(place)),
+        let id = self.find_or_add_entry(name);
+        match (self.by_name.binary_search_by(|id| (*self.node_info(*id).name).cmp(name)), node) {
+            (Err(position), Some(_)) => self.by_name.insert(position, id),
+            (Ok(position), None) => drop(self.by_name.remove(position)),
             (Ok(_), Some(_)) | (Err(_), None) => {}
         }
         let node_info = &mut self.entries[id.index()];
-        self.loads.remove(&(node_info.usage.pods, id));
-        for (key, (domains, place)) in
+        self.by_pod_count.remove(&(node_info.usage.pods, id));
+        // Move the node to its current hostname and zone domains.
+        for (key, (domains, node_domain)) in
             [HOSTNAME, ZONE].into_iter().zip(self.places.iter_mut().zip(&mut node_info.places))
         {
             // Release the old value last, so that an unchanged value keeps its number.
-            let after =
+            let new_domain =
                 node.and_then(|node| label(node, name, key)).map(|value| domains.enter(value));
-            if let Some(before) = node_info.node.as_ref().and_then(|node| label(node, name, key)) {
-                domains.leave(before);
+            if let Some(old_value) = node_info.node.as_ref().and_then(|node| label(node, name, key))
+            {
+                domains.leave(old_value);
             }
-            *place = after;
+            *node_domain = new_domain;
         }
         node_info.open = node.is_some_and(|node| is_open(node));
         node_info.allocatable = node.map(|node| allocatable(node)).unwrap_or_default();
         node_info.images = node.map(|node| images(node)).unwrap_or_default();
         node_info.node = node.cloned();
-        self.loads.extend(node_info.open.then_some((node_info.usage.pods, id)));
-        self.close(id);
+        if node_info.open {
+            self.by_pod_count.insert((node_info.usage.pods, id));
+        }
+        self.free_if_unused(id);
     }
 
-    /// Adds a pod. Returns its node if it is bound.
-    pub(super) fn enter(&mut self, pod: &Arc<Pod>) -> Option<NodeId> {
+    /// Adds a bound pod to its node and to the totals, and returns the node's ID. Ignores an unbound pod.
+    pub(super) fn add_pod(&mut self, pod: &Arc<Pod>) -> Option<NodeId> {
         if !pod.bound() {
             return None;
         }
-        let id = self.open(&pod.node);
+        let id = self.find_or_add_entry(&pod.node);
         let node_info = &mut self.entries[id.index()];
         node_info.pods.insert(Arc::clone(&pod.key), Arc::clone(pod));
         if pod.active() {
-            self.held
+            self.usage_by_namespace
                 .entry(Arc::clone(&pod.pod_class.namespace))
                 .or_default()
                 .take(&pod.spec.needs);
         }
         if !pod.finished() {
-            self.loads.remove(&(node_info.usage.pods, id));
+            self.by_pod_count.remove(&(node_info.usage.pods, id));
             node_info.usage.take(&pod.spec.needs);
-            self.loads.extend(node_info.open.then_some((node_info.usage.pods, id)));
-            *self.priorities.entry(pod.spec.priority).or_default() += 1;
+            if node_info.open {
+                self.by_pod_count.insert((node_info.usage.pods, id));
+            }
+            *self.pods_by_priority.entry(pod.spec.priority).or_default() += 1;
             if !pod.spec.required_anti_affinity().is_empty() {
-                let alike = self.anti_affine_pods.entry(kind_of(pod)).or_default();
-                alike.insert(Arc::clone(&pod.key), Arc::clone(pod));
+                let group = self.anti_affine_pods.entry(group_key(pod)).or_default();
+                group.insert(Arc::clone(&pod.key), Arc::clone(pod));
             }
         }
         Some(id)
     }
 
     /// Removes a previously added pod that was deleted or changed.
-    pub(super) fn leave(&mut self, pod: &Pod) {
+    pub(super) fn remove_pod(&mut self, pod: &Pod) {
         let Some(id) = self.id(&pod.node) else { return };
         let node_info = &mut self.entries[id.index()];
         node_info.pods.remove(&pod.key);
         if pod.active()
-            && let Some(held) = self.held.get_mut(&pod.pod_class.namespace)
+            && let Some(usage_by_namespace) =
+                self.usage_by_namespace.get_mut(&pod.pod_class.namespace)
         {
-            held.release(&pod.spec.needs);
-            if held.pods == 0 {
-                self.held.remove(&pod.pod_class.namespace);
+            usage_by_namespace.release(&pod.spec.needs);
+            if usage_by_namespace.pods == 0 {
+                self.usage_by_namespace.remove(&pod.pod_class.namespace);
             }
         }
         if !pod.finished() {
-            self.loads.remove(&(node_info.usage.pods, id));
+            self.by_pod_count.remove(&(node_info.usage.pods, id));
             node_info.usage.release(&pod.spec.needs);
-            self.loads.extend(node_info.open.then_some((node_info.usage.pods, id)));
-            decrement(&mut self.priorities, &pod.spec.priority);
+            if node_info.open {
+                self.by_pod_count.insert((node_info.usage.pods, id));
+            }
+            decrement(&mut self.pods_by_priority, &pod.spec.priority);
             if !pod.spec.required_anti_affinity().is_empty()
-                && let Entry::Occupied(mut alike) = self.anti_affine_pods.entry(kind_of(pod))
+                && let Entry::Occupied(mut group) = self.anti_affine_pods.entry(group_key(pod))
             {
-                alike.get_mut().remove(&pod.key);
-                if alike.get().is_empty() {
-                    alike.remove();
+                group.get_mut().remove(&pod.key);
+                if group.get().is_empty() {
+                    group.remove();
                 }
             }
         }
-        self.close(id);
+        self.free_if_unused(id);
     }
 
-    fn open(&mut self, name: &str) -> NodeId {
+    /// Returns the ID of the entry with this name. A new entry reuses a freed ID if there is one.
+    fn find_or_add_entry(&mut self, name: &str) -> NodeId {
         if let Some(id) = self.id(name) {
             return id;
         }
@@ -271,7 +281,7 @@ impl Nodes {
     }
 
     /// Frees an entry that has neither a Node nor pods.
-    fn close(&mut self, id: NodeId) {
+    fn free_if_unused(&mut self, id: NodeId) {
         let node_info = &mut self.entries[id.index()];
         if node_info.node.is_none() && node_info.pods.is_empty() {
             self.ids.remove(&node_info.name);
@@ -281,7 +291,7 @@ impl Nodes {
     }
 }
 
-fn kind_of(pod: &Pod) -> (Arc<PodClass>, Arc<Spec>) {
+fn group_key(pod: &Pod) -> (Arc<PodClass>, Arc<Spec>) {
     (Arc::clone(&pod.pod_class), Arc::clone(&pod.spec))
 }
 

@@ -21,7 +21,7 @@ pub type QueuedPod<'a> = btree_map::Iter<'a, (Timestamp, Arc<ObjectKey>), Arc<Po
 pub struct PodQueue {
     pods: BTreeMap<(Timestamp, Arc<ObjectKey>), Arc<Pod>>,
     /// The number of pods with each reported scheduling failure.
-    reported: BTreeMap<Option<Arc<Unschedulable>>, usize>,
+    pods_by_failure: BTreeMap<Option<Arc<Unschedulable>>, usize>,
 }
 
 impl PodQueue {
@@ -44,65 +44,76 @@ impl PodQueue {
     /// Whether every pod already reports exactly this scheduling failure.
     #[must_use]
     pub fn all_report(&self, refusal: &Unschedulable) -> bool {
-        let mut reported = self.reported.keys();
-        reported.next().is_some_and(|reported| reported.as_deref() == Some(refusal))
-            && reported.next().is_none()
+        let mut failures = self.pods_by_failure.keys();
+        failures.next().is_some_and(|failure| failure.as_deref() == Some(refusal))
+            && failures.next().is_none()
     }
 }
 
 /// All scheduling queues.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct PendingPods {
-    lines: BTreeMap<(Arc<PodClass>, Arc<Spec>), PodQueue>,
-    /// Pending pod counts by scheduler name and [`queue`].
-    pub(super) counts: BTreeMap<(String, usize), usize>,
+    queues: BTreeMap<(Arc<PodClass>, Arc<Spec>), PodQueue>,
+    /// Pending pod counts by [`metric_labels`].
+    pub(super) pods_by_metric_labels: BTreeMap<(String, usize), usize>,
     /// Counts, by creation time, of the pods that are only waiting for the default scheduler to try them.
-    pub(super) untried: BTreeMap<Timestamp, usize>,
+    pub(super) untried_by_creation_time: BTreeMap<Timestamp, usize>,
 }
 
 impl PendingPods {
+    /// Adds a pod to its queue and to the counts, if it is pending.
     pub(super) fn insert(&mut self, pod: &Arc<Pod>) {
-        if !waits(pod) {
+        if !is_pending(pod) {
             return;
         }
-        let line =
-            self.lines.entry((Arc::clone(&pod.pod_class), Arc::clone(&pod.spec))).or_default();
-        line.pods.insert((pod.metadata.created, Arc::clone(&pod.key)), Arc::clone(pod));
-        *line.reported.entry(pod.refusal.clone()).or_default() += 1;
-        *self.counts.entry(queue(pod)).or_default() += 1;
+        let queue = self.queues.entry(queue_key(pod)).or_default();
+        queue.pods.insert(position_in_queue(pod), Arc::clone(pod));
+        *queue.pods_by_failure.entry(pod.refusal.clone()).or_default() += 1;
+        *self.pods_by_metric_labels.entry(metric_labels(pod)).or_default() += 1;
         if is_untried(pod) {
-            *self.untried.entry(pod.metadata.created).or_default() += 1;
+            *self.untried_by_creation_time.entry(pod.metadata.created).or_default() += 1;
         }
     }
 
+    /// Undoes [`Self::insert`], and drops the queue if it becomes empty.
     pub(super) fn remove(&mut self, pod: &Pod) {
-        if !waits(pod) {
+        if !is_pending(pod) {
             return;
         }
-        let place = (Arc::clone(&pod.pod_class), Arc::clone(&pod.spec));
-        let Some(line) = self.lines.get_mut(&place) else { return };
-        line.pods.remove(&(pod.metadata.created, Arc::clone(&pod.key)));
-        decrement(&mut line.reported, &pod.refusal);
-        decrement(&mut self.counts, &queue(pod));
+        let key = queue_key(pod);
+        let Some(queue) = self.queues.get_mut(&key) else { return };
+        queue.pods.remove(&position_in_queue(pod));
+        decrement(&mut queue.pods_by_failure, &pod.refusal);
+        decrement(&mut self.pods_by_metric_labels, &metric_labels(pod));
         if is_untried(pod) {
-            decrement(&mut self.untried, &pod.metadata.created);
+            decrement(&mut self.untried_by_creation_time, &pod.metadata.created);
         }
-        if line.is_empty() {
-            self.lines.remove(&place);
+        if queue.is_empty() {
+            self.queues.remove(&key);
         }
     }
 
-    pub(super) fn lines(&self) -> impl Iterator<Item = (&Arc<PodClass>, &Arc<Spec>, &PodQueue)> {
-        self.lines.iter().map(|((pod_class, spec), line)| (pod_class, spec, line))
+    pub(super) fn queues(&self) -> impl Iterator<Item = (&Arc<PodClass>, &Arc<Spec>, &PodQueue)> {
+        self.queues.iter().map(|((pod_class, spec), queue)| (pod_class, spec, queue))
     }
 }
 
-fn waits(pod: &Pod) -> bool {
+/// The key of a pod's queue.
+fn queue_key(pod: &Pod) -> (Arc<PodClass>, Arc<Spec>) {
+    (Arc::clone(&pod.pod_class), Arc::clone(&pod.spec))
+}
+
+/// The key that sorts a pod within its queue, oldest first.
+fn position_in_queue(pod: &Pod) -> (Timestamp, Arc<ObjectKey>) {
+    (pod.metadata.created, Arc::clone(&pod.key))
+}
+
+fn is_pending(pod: &Pod) -> bool {
     pod.active() && !pod.bound()
 }
 
 /// A pod's scheduler name and queue: active (0), gated (1) or unschedulable (2).
-fn queue(pod: &Pod) -> (String, usize) {
+fn metric_labels(pod: &Pod) -> (String, usize) {
     let fits_nowhere =
         pod.refusal.as_ref().is_some_and(|refusal| refusal.reason == "Unschedulable");
     (pod.spec.scheduler.clone(), if pod.spec.gated { 1 } else { 2 * usize::from(fits_nowhere) })

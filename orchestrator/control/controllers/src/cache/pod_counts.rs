@@ -56,17 +56,19 @@ impl PodCounts {
     /// The number of pods ready for at least `min_ready`, and the time until the next one qualifies.
     #[must_use]
     pub fn available(&self, min_ready: Duration, now: Now) -> (usize, Option<Duration>) {
-        let long_ago = SignedDuration::try_from(min_ready).ok();
-        let long_ago = long_ago.and_then(|span| now.wall.checked_sub(span).ok());
-        let long_ago = long_ago.unwrap_or(Timestamp::MIN);
+        let cutoff = SignedDuration::try_from(min_ready).ok();
+        let cutoff = cutoff.and_then(|span| now.wall.checked_sub(span).ok());
+        let cutoff = cutoff.unwrap_or(Timestamp::MIN);
         if min_ready.is_zero() {
             return (self.ready, None);
         }
-        let mut lately = self.ready_since.range((Excluded(long_ago), Unbounded)).peekable();
-        let next = lately.peek().map(|(since, _)| min_ready.saturating_sub(elapsed(**since, now)));
-        (self.ready - lately.map(|(_, count)| count).sum::<usize>(), next)
+        let mut recently_ready = self.ready_since.range((Excluded(cutoff), Unbounded)).peekable();
+        let next =
+            recently_ready.peek().map(|(since, _)| min_ready.saturating_sub(elapsed(**since, now)));
+        (self.ready - recently_ready.map(|(_, count)| count).sum::<usize>(), next)
     }
 
+    /// Adds a pod to the counts. `node` is its node, if it is bound.
     pub(crate) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
         self.fingerprint = self.fingerprint.wrapping_add(hash(&pod.metadata.uid));
         self.pods.insert(DeletionRank::of(pod, node), Arc::clone(pod));
@@ -84,6 +86,7 @@ impl PodCounts {
         }
     }
 
+    /// Undoes [`Self::insert`].
     fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
         self.fingerprint = self.fingerprint.wrapping_sub(hash(&pod.metadata.uid));
         self.pods.remove(&DeletionRank::of(pod, node));
@@ -125,23 +128,23 @@ type LabelKey = (Arc<str>, String, String);
 pub(super) struct PodCountIndex {
     all: BTreeMap<Arc<PodClass>, PodCounts>,
     /// The groups, indexed by label.
-    marked: BTreeMap<LabelKey, BTreeSet<Arc<PodClass>>>,
+    by_label: BTreeMap<LabelKey, BTreeSet<Arc<PodClass>>>,
 }
 
 impl PodCountIndex {
     pub(super) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
         let pod_class = &pod.pod_class;
         let tally = self.all.entry(Arc::clone(pod_class)).or_insert_with(|| {
-            for mark in marks(&pod_class.namespace, &pod_class.labels) {
-                self.marked.entry(mark).or_default().insert(Arc::clone(pod_class));
+            for label_key in label_keys(&pod_class.namespace, &pod_class.labels) {
+                self.by_label.entry(label_key).or_default().insert(Arc::clone(pod_class));
             }
             PodCounts::default()
         });
         tally.insert(pod, node);
     }
 
-    /// Removes a pod. An empty group is kept until [`PodCountIndex::tidy`], because most removals are updates that
-    /// reinsert the pod.
+    /// Removes a pod. An empty group is kept until [`PodCountIndex::remove_if_empty`], because most removals are
+    /// updates that reinsert the pod.
     pub(super) fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
         if let Some(tally) = self.all.get_mut(&pod.pod_class) {
             tally.remove(pod, node);
@@ -149,29 +152,29 @@ impl PodCountIndex {
     }
 
     /// Drops a group if it is empty.
-    pub(super) fn tidy(&mut self, pod_class: &PodClass) {
+    pub(super) fn remove_if_empty(&mut self, pod_class: &PodClass) {
         if self.all.get(pod_class).is_none_or(|tally| !tally.pods.is_empty()) {
             return;
         }
         self.all.remove(pod_class);
-        for mark in marks(&pod_class.namespace, &pod_class.labels) {
-            let Entry::Occupied(mut marked) = self.marked.entry(mark) else { continue };
-            marked.get_mut().remove(pod_class);
-            if marked.get().is_empty() {
-                marked.remove();
+        for label_key in label_keys(&pod_class.namespace, &pod_class.labels) {
+            let Entry::Occupied(mut by_label) = self.by_label.entry(label_key) else { continue };
+            by_label.get_mut().remove(pod_class);
+            if by_label.get().is_empty() {
+                by_label.remove();
             }
         }
     }
 
     /// The namespace's pod groups that have the least common of these labels, a superset of those that have all. `None`
     /// if `labels` is empty.
-    pub(super) fn marked<'a>(
+    pub(super) fn by_label<'a>(
         &'a self,
         namespace: &str,
         labels: &Labels,
     ) -> Option<impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a>> {
         let namespace = namespace.into();
-        let sets = marks(&namespace, labels).map(|mark| self.marked.get(&mark));
+        let sets = label_keys(&namespace, labels).map(|label_key| self.by_label.get(&label_key));
         let rarest = sets.min_by_key(|set| set.map_or(0, BTreeSet::len))?;
         Some(rarest.into_iter().flatten().filter_map(|pod_class| self.all.get_key_value(pod_class)))
     }
@@ -187,6 +190,6 @@ impl PodCountIndex {
     }
 }
 
-fn marks(namespace: &Arc<str>, labels: &Labels) -> impl Iterator<Item = LabelKey> {
+fn label_keys(namespace: &Arc<str>, labels: &Labels) -> impl Iterator<Item = LabelKey> {
     labels.iter().map(|(key, value)| (Arc::clone(namespace), key.clone(), value.clone()))
 }

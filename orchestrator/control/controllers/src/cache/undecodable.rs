@@ -24,7 +24,8 @@ fn keep_last_view(object: Object, before: Option<&Object>) -> Object {
 }
 
 impl Cache {
-    /// Stores and indexes the object of an event, and returns it as cached.
+    /// Stores and indexes the object of an event, and returns it as cached. `None` for a deletion. If decoding or
+    /// indexing panics, only its metadata is cached.
     pub(super) fn replace(
         &mut self,
         key: &Arc<ObjectKey>,

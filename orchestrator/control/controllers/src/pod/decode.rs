@@ -49,12 +49,13 @@ impl Pod {
             labels: Arc::clone(&metadata.labels),
         };
         let conditions = pick(status_text, ["conditions"])[0];
-        let parsed: Vec<Condition<'_>> = serde_json::from_str(conditions.unwrap_or("[]"))?;
-        let is_infeasible = parsed.iter().any(|condition| {
+        let parsed_conditions: Vec<Condition<'_>> =
+            serde_json::from_str(conditions.unwrap_or("[]"))?;
+        let is_resize_infeasible = parsed_conditions.iter().any(|condition| {
             condition.kind == RESIZE_PENDING && condition.reason.as_deref() == Some(INFEASIBLE)
         });
-        let needs = spec.needs(&status, is_infeasible);
-        let (ready_since, refusal) = read_conditions(parsed, metadata.created);
+        let needs = spec.needs(&status, is_resize_infeasible);
+        let (ready_since, refusal) = read_conditions(parsed_conditions, metadata.created);
         Ok(Self {
             key: Arc::clone(key),
             revision,
@@ -316,9 +317,8 @@ impl StoredSpec {
         })
     }
 
-    /// Computes the resources and host ports that the pod takes on its node. `is_infeasible` is about its pending
-    /// in-place resize.
-    fn needs(&self, status: &StoredStatus, is_infeasible: bool) -> PodRequests {
+    /// Computes the resources and host ports that the pod takes on its node, allowing for a pending in-place resize.
+    fn needs(&self, status: &StoredStatus, is_resize_infeasible: bool) -> PodRequests {
         let init = self.init_containers.iter().flatten().enumerate().map(|(index, container)| {
             let role =
                 if container.is_sidecar() { ContainerRole::Sidecar } else { ContainerRole::Init };
@@ -326,7 +326,7 @@ impl StoredSpec {
                 role,
                 container.effective_requests(
                     status_at(status.init_container_statuses.as_deref(), index),
-                    is_infeasible,
+                    is_resize_infeasible,
                 ),
             )
         });
@@ -336,16 +336,17 @@ impl StoredSpec {
                 ContainerRole::Main,
                 container.effective_requests(
                     status_at(status.container_statuses.as_deref(), index),
-                    is_infeasible,
+                    is_resize_infeasible,
                 ),
             )
         });
         let overhead = self.overhead.as_ref().map(Resources::from).unwrap_or_default();
         let requests = reserved(init.chain(main), &requests(self.resources.as_ref()), &overhead);
-        let on_host = self.host_network == Some(true);
+        let uses_host_network = self.host_network == Some(true);
         let containers = self.init_containers.iter().chain(&self.containers).flatten();
-        let host_ports =
-            containers.flat_map(Container::ports).filter_map(|port| host_port(port, on_host));
+        let host_ports = containers
+            .flat_map(Container::ports)
+            .filter_map(|port| host_port(port, uses_host_network));
         PodRequests { requests, host_ports: host_ports.collect() }
     }
 
@@ -394,7 +395,7 @@ impl Container {
     fn effective_requests(
         &self,
         status: Option<&ContainerStatus>,
-        is_infeasible: bool,
+        is_resize_infeasible: bool,
     ) -> Resources {
         let Some(status) = status.filter(|status| status.resources.is_some()) else {
             return self.requests();
@@ -402,7 +403,7 @@ impl Container {
         let mut maximum = requests(status.resources.as_ref());
         maximum
             .raise(&status.allocated_resources.as_ref().map(Resources::from).unwrap_or_default());
-        if !is_infeasible {
+        if !is_resize_infeasible {
             maximum.raise(&self.requests());
         }
         maximum

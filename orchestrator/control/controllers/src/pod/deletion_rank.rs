@@ -19,7 +19,7 @@ use crate::cache::{NodeId, PodCounts};
 /// A pod's deletion order, lowest first. Inactive pods sort last, since they are not candidates.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeletionRank {
-    standing: StateRank,
+    state: StateRank,
     ready_since: Reverse<Option<Timestamp>>,
     restarts: Reverse<i64>,
     created: Reverse<Timestamp>,
@@ -30,8 +30,8 @@ pub struct DeletionRank {
 /// The criteria that take precedence over the per-node pod count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct StateRank {
-    gone: bool,
-    placed: bool,
+    is_inactive: bool,
+    is_bound: bool,
     phase: Phase,
     ready: bool,
     cost: i64,
@@ -41,15 +41,15 @@ impl DeletionRank {
     /// The rank of a pod on this node.
     #[must_use]
     pub fn of(pod: &Pod, node: Option<NodeId>) -> Self {
-        let standing = StateRank {
-            gone: !pod.active(),
-            placed: pod.bound(),
+        let state = StateRank {
+            is_inactive: !pod.active(),
+            is_bound: pod.bound(),
             phase: pod.phase,
             ready: pod.ready(),
             cost: pod.record.cost,
         };
         Self {
-            standing,
+            state,
             ready_since: Reverse(pod.ready_since),
             restarts: Reverse(pod.record.restarts),
             created: Reverse(pod.metadata.created),
@@ -65,37 +65,41 @@ impl DeletionRank {
     }
 }
 
-/// The `count` pods to delete first. `crowd` returns the workload's pod count on a node.
+/// A pod that a scale-down may delete.
+struct DeletionCandidate<'a> {
+    pod: &'a Arc<Pod>,
+    rank: &'a DeletionRank,
+    pods_on_node: usize,
+}
+
+/// The `count` pods to delete first. `count_on` returns the workload's pod count on a node.
 ///
 /// In each group, examines the first `count` pods and all that tie with the last of them. If all pods are healthy, that
 /// is the whole group.
 pub(crate) fn first_to_go<'a>(
     tallies: impl Iterator<Item = &'a PodCounts>,
     count: usize,
-    crowd: impl Fn(NodeId) -> usize,
+    count_on: impl Fn(NodeId) -> usize,
 ) -> Vec<&'a Arc<Pod>> {
-    let mut candidates: Vec<(StateRank, Reverse<usize>, &DeletionRank, &Arc<Pod>)> = Vec::new();
+    let mut candidates: Vec<DeletionCandidate<'a>> = Vec::new();
     for tally in tallies {
-        let mut last = None;
+        let mut last_state = None;
         for (index, (rank, pod)) in tally.ranked().enumerate() {
-            if rank.standing.gone || (index >= count && last != Some(rank.standing)) {
+            if rank.state.is_inactive || (index >= count && last_state != Some(rank.state)) {
                 break;
             }
-            last = Some(rank.standing);
-            let crowd = rank.node.map_or(0, &crowd);
-            candidates.push((rank.standing, Reverse(crowd), rank, pod));
+            last_state = Some(rank.state);
+            let pods_on_node = rank.node.map_or(0, &count_on);
+            candidates.push(DeletionCandidate { pod, rank, pods_on_node });
         }
     }
-    let order = |(standing, crowd, rank, _): &(
-        StateRank,
-        Reverse<usize>,
-        &'a DeletionRank,
-        &'a Arc<Pod>,
-    )| { (*standing, *crowd, *rank) };
+    let order = |candidate: &DeletionCandidate<'a>| {
+        (candidate.rank.state, Reverse(candidate.pods_on_node), candidate.rank)
+    };
     if count < candidates.len() {
         candidates.select_nth_unstable_by_key(count, order);
         candidates.truncate(count);
     }
     candidates.sort_unstable_by_key(order);
-    candidates.into_iter().map(|(_, _, _, pod)| pod).collect()
+    candidates.into_iter().map(|candidate| candidate.pod).collect()
 }

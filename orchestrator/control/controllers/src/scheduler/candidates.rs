@@ -36,10 +36,11 @@ impl Candidate<'_> {
 
     /// Whether a pod with these requirements fits on the node.
     pub(super) fn fits(&self, needs: &PodRequests) -> bool {
-        let (usage, offered) = (self.usage(), &self.node_info.allocatable);
+        let usage = self.usage();
+        let allocatable = &self.node_info.allocatable;
         let pods = i64::try_from(usage.pods).unwrap_or(i64::MAX);
-        pods < offered.pods()
-            && offered.fits(&usage.requests, &needs.requests)
+        pods < allocatable.pods()
+            && allocatable.fits(&usage.requests, &needs.requests)
             && !self.port_taken(needs)
     }
 
@@ -59,7 +60,7 @@ pub(super) struct Candidates<'a> {
     /// The number of pods placed in this cycle, by pod group and node index.
     placed: BTreeMap<Arc<PodClass>, BTreeMap<usize, usize>>,
     /// Each pod placed in this cycle, with its node index.
-    pub(super) arrivals: Vec<(&'a Pod, usize)>,
+    pub(super) placements: Vec<(&'a Pod, usize)>,
     pub(super) shares: FairShares<'a>,
     pub(super) bindings: AssumedBindings<'a>,
     pub(super) devices: AssumedClaims<'a>,
@@ -68,16 +69,18 @@ pub(super) struct Candidates<'a> {
 }
 
 impl<'a> Candidates<'a> {
+    /// Takes a snapshot of the cached nodes, sorted by name, with no placements yet.
     pub(super) fn new(cache: &'a Cache) -> Self {
         let mut nodes = Vec::with_capacity(cache.nodes().len());
         let mut indexes = vec![None; cache.nodes().len()];
-        let forgets = planted_bugs::active(Bug::ForgetTerminatingPods);
+        let ignores_terminating = planted_bugs::active(Bug::ForgetTerminatingPods);
         for (id, node_info) in cache.nodes().all() {
             indexes[id.index()] = u32::try_from(nodes.len()).ok();
             let mut candidate = Candidate { node_info, usage: None };
-            if forgets {
-                let going = node_info.pods().filter(|pod| pod.terminating() && !pod.finished());
-                going.for_each(|pod| candidate.usage_mut().release(&pod.spec.needs));
+            if ignores_terminating {
+                let terminating =
+                    node_info.pods().filter(|pod| pod.terminating() && !pod.finished());
+                terminating.for_each(|pod| candidate.usage_mut().release(&pod.spec.needs));
             }
             nodes.push(candidate);
         }
@@ -86,7 +89,7 @@ impl<'a> Candidates<'a> {
             nodes,
             indexes,
             placed: BTreeMap::new(),
-            arrivals: Vec::new(),
+            placements: Vec::new(),
             shares: FairShares::new(cache),
             bindings: AssumedBindings::default(),
             devices: AssumedClaims::default(),
@@ -97,9 +100,9 @@ impl<'a> Candidates<'a> {
     /// Records a placement.
     pub(super) fn place(&mut self, pod: &'a Pod, node: usize) {
         self.nodes[node].usage_mut().take(&pod.spec.needs);
-        self.shares.give(pod);
+        self.shares.add_pod(pod);
         self.bindings.record_placement(self.cache, pod, node);
-        self.arrivals.push((pod, node));
+        self.placements.push((pod, node));
         let placed = self.placed.entry(Arc::clone(&pod.pod_class)).or_default();
         *placed.entry(node).or_default() += 1;
     }
@@ -111,11 +114,11 @@ impl<'a> Candidates<'a> {
 
     /// The index of the node with this ID.
     pub(super) fn index_of(&self, id: NodeId) -> Option<usize> {
-        self.indexes[id.index()].map(|place| place as usize)
+        self.indexes[id.index()].map(|index| index as usize)
     }
 
     /// Adds to the number of nodes and pods examined in this cycle.
-    pub(super) fn count(&self, examined: usize) {
+    pub(super) fn add_examined(&self, examined: usize) {
         self.examined.set(self.examined.get() + examined);
     }
 
@@ -136,9 +139,9 @@ impl<'a> Candidates<'a> {
     /// Yields `(node index, pod count)` for matching pods placed in this cycle.
     pub(super) fn placed(
         &self,
-        like: impl Fn(&PodClass) -> bool,
+        is_selected: impl Fn(&PodClass) -> bool,
     ) -> impl Iterator<Item = (usize, usize)> {
-        let placed = self.placed.iter().filter(move |(pod_class, _)| like(pod_class));
+        let placed = self.placed.iter().filter(move |(pod_class, _)| is_selected(pod_class));
         placed.flat_map(|(_, nodes)| nodes.iter().map(|(node, pods)| (*node, *pods)))
     }
 }

@@ -43,17 +43,18 @@ const MAX_EXAMINED: usize = 100_000;
 /// The queue sort key: highest priority, then the tenant with the smallest share, then the oldest pod.
 type QueueOrder<'a> = (Reverse<i32>, Option<i128>, &'a (Timestamp, Arc<ObjectKey>));
 
-/// Runs one scheduling cycle over all pending pods.
+/// Runs one scheduling cycle. It takes the next pod from the queue that sorts first, until all queues are done or the
+/// cycle has reached its batch or work limit.
 pub(super) fn plan(cache: &Cache, now: Now) -> Plan {
     let mut cycle = SchedulingCycle {
         candidates: Candidates::new(cache),
         now,
         groups: BTreeMap::new(),
-        refusals: BTreeMap::new(),
+        unschedulable_specs: BTreeMap::new(),
         preemption: Preemption::default(),
         extender_state: ExtenderState::default(),
         placed: Vec::new(),
-        reported: 0,
+        failure_reports: 0,
         plan: Plan::nothing(),
     };
     cycle.advance_extender_pods();
@@ -65,12 +66,13 @@ pub(super) fn plan(cache: &Cache, now: Now) -> Plan {
         .filter_map(|(index, queue)| Some(Reverse((queue.order(&cycle.candidates.shares)?, index))))
         .collect();
     // The nodes and pods that were examined for queues that made no progress.
-    let mut wasted = 0;
+    let mut examined_in_vain = 0;
     while let Some(Reverse((order, index))) = next_queues.pop() {
         let decisions = cycle.count_decisions();
         let examined = cycle.candidates.examined();
-        let is_over_budget = examined - wasted >= MAX_EXAMINED.max(wasted);
-        if decisions - cycle.reported >= BATCH
+        let is_over_budget = examined - examined_in_vain >= MAX_EXAMINED.max(examined_in_vain);
+        let is_batch_full = decisions - cycle.failure_reports >= BATCH;
+        if is_batch_full
             || (decisions > 0 && (is_over_budget || cycle.preemption.has_reached_limit()))
         {
             break;
@@ -80,14 +82,13 @@ pub(super) fn plan(cache: &Cache, now: Now) -> Plan {
         let _blame = blame(next_pod);
         // The tenant's share may have grown through another of its queues.
         let must_requeue = queue.order(&cycle.candidates.shares) > Some(order);
-        if (must_requeue || cycle.schedule_next(index, queue))
-            && let Some(order) = queue.order(&cycle.candidates.shares)
-        {
+        let may_continue = must_requeue || cycle.schedule_next(index, queue);
+        if may_continue && let Some(order) = queue.order(&cycle.candidates.shares) {
             next_queues.push(Reverse((order, index)));
         } else {
             cycle.groups.remove(&index);
             if cycle.count_decisions() == decisions {
-                wasted += cycle.candidates.examined() - examined;
+                examined_in_vain += cycle.candidates.examined() - examined;
             }
         }
     }
@@ -105,7 +106,7 @@ struct Queue<'a> {
     pending: &'a PodQueue,
     /// The scheduler extenders that the pods need, if any.
     extender_chain: Option<ExtenderChain>,
-    left: usize,
+    pods_left: usize,
     pods: Peekable<QueuedPod<'a>>,
 }
 
@@ -122,7 +123,7 @@ impl<'a> Queue<'a> {
             spec,
             pending,
             extender_chain,
-            left: pending.len(),
+            pods_left: pending.len(),
             pods: pending.pods().peekable(),
         })
     }
@@ -139,13 +140,13 @@ struct SchedulingCycle<'a> {
     /// The scheduling state of each group that still has pending pods, by queue index.
     groups: BTreeMap<usize, PodGroup<'a>>,
     /// Specs known to be unschedulable in any namespace.
-    refusals: BTreeMap<&'a Arc<Spec>, Unschedulable>,
+    unschedulable_specs: BTreeMap<&'a Arc<Spec>, Unschedulable>,
     preemption: Preemption<'a>,
     extender_state: ExtenderState<'a>,
     /// Each placed pod with its node index.
     placed: Vec<(&'a Arc<Pod>, usize)>,
     /// The number of steps that only report a failure. They do not count against the placement limit.
-    reported: usize,
+    failure_reports: usize,
     plan: Plan,
 }
 
@@ -155,8 +156,8 @@ impl<'a> SchedulingCycle<'a> {
         self.placed.len() + self.plan.steps.len() + self.candidates.devices.count()
     }
 
-    /// Places the queue's next pod or preempts for it. Otherwise marks all remaining pods unschedulable and returns
-    /// `false`.
+    /// Places the next pod of the queue with this index, or preempts for it, and returns `true`. Returns `false` if the
+    /// queue is done for this cycle: its remaining pods are marked unschedulable, or must wait.
     fn schedule_next(&mut self, index: usize, queue: &mut Queue<'a>) -> bool {
         if queue.spec.gated {
             let message = "Scheduling is blocked due to non-empty scheduling gates".to_owned();
@@ -174,7 +175,7 @@ impl<'a> SchedulingCycle<'a> {
             }
         }
         let is_tenant = self.candidates.shares.of(&queue.pod_class.namespace).is_some();
-        if !is_tenant && let Some(refusal) = self.refusals.get(queue.spec).cloned() {
+        if !is_tenant && let Some(refusal) = self.unschedulable_specs.get(queue.spec).cloned() {
             self.mark_unschedulable(queue, &refusal);
             return false;
         }
@@ -184,30 +185,31 @@ impl<'a> SchedulingCycle<'a> {
             .entry(index)
             .or_insert_with(|| PodGroup::new(candidates, queue.pod_class, queue.spec));
         if queue.extender_chain.is_none()
-            && let Some(node) = group.choose(candidates, queue.left)
+            && let Some(node) = group.choose(candidates, queue.pods_left)
         {
-            queue.left -= 1;
+            queue.pods_left -= 1;
             if let Some((_, pod)) = queue.pods.next() {
                 self.place(pod, node);
             }
             return true;
         }
-        if group.devices.is_undecided.get() {
+        // A claim or a selector result is about to arrive, so there is no failure to report yet.
+        if group.devices.is_awaiting_input.get() {
             return false;
         }
         let next_pod = queue.pods.peek().map(|(_, pod)| *pod);
         let preemption = next_pod.and_then(|pod| self.preemption.preempt(candidates, group, pod));
         if let Some((pod, preemption)) = next_pod.zip(preemption) {
-            queue.left -= 1;
+            queue.pods_left -= 1;
             queue.pods.next();
             self.nominate(pod, &preemption);
             return true;
         }
-        let message = group.refusal(candidates);
+        let message = group.failure_message(candidates);
         let refusal =
             Unschedulable { reason: "Unschedulable".to_owned(), message, nominated: None };
         if group.depends_only_on_spec() {
-            self.refusals.insert(queue.spec, refusal.clone());
+            self.unschedulable_specs.insert(queue.spec, refusal.clone());
         }
         if !queue.spec.resource_claims.is_empty() {
             for (_, pod) in queue.pods.clone() {
@@ -229,10 +231,8 @@ impl<'a> SchedulingCycle<'a> {
                 "A ResourceClaim of the pod is in use by the maximum number of pods.".to_owned();
             let refusal =
                 Unschedulable { reason: "Unschedulable".to_owned(), message, nominated: None };
-            return self
-                .plan
-                .steps
-                .extend(unschedulable::set_unschedulable(pod, &refusal, self.now));
+            self.plan.steps.extend(unschedulable::set_unschedulable(pod, &refusal, self.now));
+            return;
         }
         if !volumes.are_ready() {
             self.prepare(pod, &volumes, node);
@@ -276,7 +276,7 @@ impl<'a> SchedulingCycle<'a> {
                 victim_message
                     .push_str(": this namespace uses more than its fair share of the cluster");
             }
-            self.candidates.shares.take_from(victim);
+            self.candidates.shares.remove_pod(victim);
             self.plan.steps.extend(victim.mark_disrupted(
                 "PreemptionByScheduler",
                 &victim_message,
@@ -284,6 +284,7 @@ impl<'a> SchedulingCycle<'a> {
             ));
             let evict =
                 Step::Evict { pod: (*victim.key).clone(), uid: victim.metadata.uid.to_string() };
+            // Both Events are recorded only if the eviction succeeds.
             let eviction = Some(StepRef { step: self.plan.push(evict), place: 0 });
             let victim_name = if victim.key.namespace == pod.key.namespace {
                 &*victim.key.name
@@ -294,10 +295,10 @@ impl<'a> SchedulingCycle<'a> {
                 "Evicted pod {victim_name} of priority {} from node {node}",
                 victim.spec.priority
             );
-            for (reported, reason, message) in
+            for (subject, reason, message) in
                 [(*victim, "Preempted", victim_message), (pod, "Preempting", preemptor_message)]
             {
-                let Some(object) = cache.object(&reported.key) else { continue };
+                let Some(object) = cache.object(&subject.key) else { continue };
                 let notice = object.notice(NAME, Severity::Normal, reason, message);
                 self.plan.reports.push(Report { notice, of: eviction });
             }
@@ -313,7 +314,7 @@ impl<'a> SchedulingCycle<'a> {
     /// Reports the failure on each remaining pod, once per new message. Pods beyond the batch limit follow in the next
     /// cycle.
     fn mark_unschedulable(&mut self, queue: &mut Queue<'a>, refusal: &Unschedulable) {
-        if self.reported >= BATCH || queue.pending.all_report(refusal) {
+        if self.failure_reports >= BATCH || queue.pending.all_report(refusal) {
             return;
         }
         for (_, pod) in queue.pods.by_ref() {
@@ -328,8 +329,8 @@ impl<'a> SchedulingCycle<'a> {
                 }
                 Some(_) | None => drop(self.plan.push(step)),
             }
-            self.reported += 1;
-            if self.reported >= BATCH {
+            self.failure_reports += 1;
+            if self.failure_reports >= BATCH {
                 return;
             }
         }
@@ -353,11 +354,13 @@ impl<'a> SchedulingCycle<'a> {
         }
         let step = self.plan.steps.len();
         let mut pods = Vec::with_capacity(self.placed.len());
-        for (place, (pod, node)) in self.placed.into_iter().enumerate() {
+        for (position, (pod, node)) in self.placed.into_iter().enumerate() {
             let node = (*self.candidates.nodes[node].node_info.name).to_owned();
             if let Some(object) = self.candidates.cache.object(&pod.key) {
                 let notice = scheduled(object, &node);
-                self.plan.reports.push(Report { notice, of: Some(StepRef { step, place }) });
+                self.plan
+                    .reports
+                    .push(Report { notice, of: Some(StepRef { step, place: position }) });
             }
             let uid = (*pod.metadata.uid).to_owned();
             pods.push(Binding { pod: (*pod.key).clone(), uid, node });

@@ -77,7 +77,8 @@ impl<'a> AssumedClaims<'a> {
         self.updates.len()
     }
 
-    /// Adds the claim writes and the selectors in use to the cycle's plan.
+    /// Adds the claim writes and the selectors in use to the cycle's plan. A claim gets its finalizer first, and its
+    /// allocation in a later cycle.
     pub(super) fn finish(self, cache: &Cache, plan: &mut Plan) {
         for ClaimUpdate { claim, allocation, reserved } in self.updates.into_values() {
             let Claim { object, view } = claim;
@@ -146,10 +147,10 @@ pub(super) struct Claims<'a> {
     /// The requests of the claims that are not allocated.
     requests: Vec<Request<'a>>,
     /// The reason why the pods can run on no node, if there is one.
-    pub(super) obstacle: Option<String>,
+    pub(super) blocking_error: Option<String>,
     /// Whether a ResourceClaim or a selector result is about to arrive, so that a scheduling failure is not worth
     /// reporting.
-    pub(super) is_undecided: Cell<bool>,
+    pub(super) is_awaiting_input: Cell<bool>,
 }
 
 impl<'a> Claims<'a> {
@@ -159,7 +160,7 @@ impl<'a> Claims<'a> {
             .resource_claims
             .iter()
             .try_for_each(|entry| claims.add(candidates, namespace, entry));
-        claims.obstacle = added.err().map(|error| error.to_string());
+        claims.blocking_error = added.err().map(|error| error.to_string());
         claims
     }
 
@@ -177,7 +178,8 @@ impl<'a> Claims<'a> {
         let Some(name) = &entry.claim else {
             let template = entry.template.as_deref().unwrap_or_default();
             let key = ObjectKey::new(RESOURCE_CLAIM_TEMPLATES, namespace, template);
-            self.is_undecided.set(cache.object(&key).is_some());
+            // If the template exists, the claim is about to be created, and the error is not reported.
+            self.is_awaiting_input.set(cache.object(&key).is_some());
             return Err(ClaimError::TemplateNotFound(template));
         };
         let key = ObjectKey::new(RESOURCE_CLAIMS, namespace, name);
@@ -201,14 +203,18 @@ impl<'a> Claims<'a> {
     }
 
     /// Returns the reason why the claims cannot be satisfied on a node, if there is one.
-    pub(super) fn objection(&self, candidates: &Candidates<'_>, node: usize) -> Option<Reason> {
-        if self.claims.is_empty() && self.obstacle.is_none() {
+    pub(super) fn rejection_reason(
+        &self,
+        candidates: &Candidates<'_>,
+        node: usize,
+    ) -> Option<Reason> {
+        if self.claims.is_empty() && self.blocking_error.is_none() {
             return None;
         }
         Some(match self.allocate(candidates, node).err()? {
             Failure::Rejected(reason) => reason,
             Failure::SelectorsPending => {
-                self.is_undecided.set(true);
+                self.is_awaiting_input.set(true);
                 "node(s) have devices that are still being evaluated".into()
             }
         })
@@ -216,7 +222,7 @@ impl<'a> Claims<'a> {
 
     /// Returns true if the pod can be bound.
     pub(super) fn are_reserved_for(&self, pod: &Pod) -> bool {
-        self.obstacle.is_none() && self.claims.iter().all(|claim| claim.is_reserved_for(pod))
+        self.blocking_error.is_none() && self.claims.iter().all(|claim| claim.is_reserved_for(pod))
     }
 
     /// Allocates the claims for a node and reserves them for the pod. Returns false if a claim has no room for another
@@ -246,7 +252,7 @@ impl<'a> Claims<'a> {
         node: usize,
     ) -> Result<Vec<(Claim<'a>, AllocationResult)>, Failure> {
         let unavailable = || Failure::Rejected("resourceclaim not available on the node".into());
-        if self.obstacle.is_some() {
+        if self.blocking_error.is_some() {
             return Err(unavailable());
         }
         let node = candidates.nodes[node].node_info.node.as_ref().ok_or_else(unavailable)?;
@@ -262,7 +268,8 @@ impl<'a> Claims<'a> {
         let requests: Vec<_> =
             self.requests.iter().filter(|request| is_pending(request.claim)).collect();
         let inventory = assumed.inventory.get_or_init(|| Inventory::new(candidates.cache));
-        let picks = allocator::search(inventory, &requests, node, &|work| candidates.count(work))?;
+        let picks =
+            allocator::search(inventory, &requests, node, &|work| candidates.add_examined(work))?;
         let pending = self.claims.iter().filter(|claim| is_pending(**claim));
         Ok(pending
             .map(|claim| (*claim, allocator::build_allocation(*claim, &picks, node)))

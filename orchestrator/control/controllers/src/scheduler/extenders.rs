@@ -2,10 +2,10 @@
 //! kube-scheduler. Defines the requests, the responses and the state of each pod.
 //!
 //! ```text
-//!   fits somewhere ──► Asking ──► Advised ──┬─► Placed ─────────────┬─► on its node: forgotten
-//!        ▲               │           │      └─► Binding ──► Bound ──┘
-//!        │               ▼           ▼ no node     │          │ it is not
-//!        └─────────── Resting ◄── told why ◄── Failed ◄───────┘
+//!   has a feasible node ──► AwaitingScores ──► Advised ──┬─► Placed ────────────┬─► bound: state dropped
+//!           ▲                     │               │      └─► Binding ──► Bound ─┘
+//!           │                     ▼               ▼ no node     │          │ still unbound
+//!           └─── BackingOff ◄── failure reported on the pod ◄───┴──────────┘
 //! ```
 //!
 //! A scheduling cycle emits requests ([`ExtenderWork`]), `podium_leader` sends them, and the [`ExtenderResponse`] is
@@ -117,17 +117,17 @@ pub(crate) struct ExtenderPod {
 /// A pod's progress through the extenders.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Stage {
-    Asking,
+    AwaitingScores,
     Advised(ExtenderScores),
     Placed,
     Binding,
     /// An ignorable extender failed to bind the pod, so the scheduler binds it.
-    Returned,
+    BindFallback,
     Bound {
         until: Duration,
     },
     Failed(String),
-    Resting {
+    BackingOff {
         until: Duration,
     },
 }
@@ -136,8 +136,8 @@ pub(super) enum Stage {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExtenderWork {
     /// State updates by pod UID; `None` removes the entry.
-    pub(super) cases: Vec<(Arc<str>, Option<ExtenderPod>)>,
-    pub(super) questions: Vec<ExtenderRequest>,
+    pub(super) updates: Vec<(Arc<str>, Option<ExtenderPod>)>,
+    pub(super) requests: Vec<ExtenderRequest>,
 }
 
 /// The extender state of all pods, by UID.
@@ -146,30 +146,30 @@ pub(crate) struct ExtenderPods(pub(super) BTreeMap<Arc<str>, ExtenderPod>);
 
 impl ExtenderPods {
     /// Applies a plan's state updates and returns the requests to send.
-    pub(crate) fn apply(&mut self, errands: ExtenderWork) -> Vec<ExtenderRequest> {
-        for (uid, case) in errands.cases {
-            match case {
-                Some(case) => self.0.insert(uid, case),
+    pub(crate) fn apply(&mut self, work: ExtenderWork) -> Vec<ExtenderRequest> {
+        for (uid, progress) in work.updates {
+            match progress {
+                Some(progress) => self.0.insert(uid, progress),
                 None => self.0.remove(&uid),
             };
         }
-        errands.questions
+        work.requests
     }
 
     /// Records a response, unless the pod now needs different extenders.
     pub(crate) fn record_response(&mut self, answer: ExtenderResponse, now: Duration) {
-        let Some(case) = self
+        let Some(progress) = self
             .0
             .get_mut(&answer.uid)
             .filter(|entry| entry.extender_chain == answer.extender_chain)
         else {
             return;
         };
-        case.stage = match answer.outcome {
+        progress.stage = match answer.outcome {
             Outcome::Advised(advice) => Stage::Advised(advice),
             Outcome::Bound => Stage::Bound { until: now.saturating_add(BINDING_TIME) },
-            Outcome::Ignored => Stage::Returned,
-            Outcome::Failed(why) => Stage::Failed(why),
+            Outcome::Ignored => Stage::BindFallback,
+            Outcome::Failed(message) => Stage::Failed(message),
         };
     }
 }

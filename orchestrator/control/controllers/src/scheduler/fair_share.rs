@@ -23,13 +23,13 @@ const WHOLE: i128 = 1 << 60;
 /// The resource usage of each tenant (a namespace with a fair-share weight), including the current cycle's decisions.
 #[derive(Default)]
 pub(super) struct FairShares<'a> {
-    offered: Resources,
+    allocatable: Resources,
     tenants: BTreeMap<&'a str, Tenant>,
 }
 
 struct Tenant {
     weight: i128,
-    held: Usage,
+    usage: Usage,
 }
 
 impl<'a> FairShares<'a> {
@@ -45,14 +45,14 @@ impl<'a> FairShares<'a> {
         }
         for (key, namespace) in cache.all::<Namespace>() {
             let Some(weight) = read_weight(namespace) else { continue };
-            let held = cache.nodes().usage_of(&key.name).cloned().unwrap_or_default();
-            shares.tenants.insert(&key.name, Tenant { weight, held });
+            let usage = cache.nodes().usage_of(&key.name).cloned().unwrap_or_default();
+            shares.tenants.insert(&key.name, Tenant { weight, usage });
         }
         let ready = cache
             .nodes()
             .all()
             .filter(|(_, node_info)| node_info.node.as_deref().is_some_and(filter::ready));
-        ready.for_each(|(_, node_info)| shares.offered.add(&node_info.allocatable));
+        ready.for_each(|(_, node_info)| shares.allocatable.add(&node_info.allocatable));
         shares
     }
 
@@ -62,32 +62,32 @@ impl<'a> FairShares<'a> {
     }
 
     /// Adds a placed pod to its tenant's usage.
-    pub(super) fn give(&mut self, pod: &Pod) {
+    pub(super) fn add_pod(&mut self, pod: &Pod) {
         if let Some(tenant) = self.tenants.get_mut(&*pod.key.namespace) {
-            tenant.held.take(&pod.spec.needs);
+            tenant.usage.take(&pod.spec.needs);
         }
     }
 
     /// Subtracts a preempted pod from its tenant's usage.
-    pub(super) fn take_from(&mut self, pod: &Pod) {
+    pub(super) fn remove_pod(&mut self, pod: &Pod) {
         if let Some(tenant) = self.tenants.get_mut(&*pod.key.namespace) {
-            tenant.held.release(&pod.spec.needs);
+            tenant.usage.release(&pod.spec.needs);
         }
     }
 
     /// Whether `pod` may preempt `holder`, in addition to the victims in `others`, without its tenant's share exceeding
     /// that of the holder's tenant.
-    pub(super) fn yields(&self, holder: &Pod, others: &[&Pod], pod: &Pod) -> bool {
+    pub(super) fn allows_preemption(&self, holder: &Pod, others: &[&Pod], pod: &Pod) -> bool {
         let holder_namespace = &holder.key.namespace;
         let victims = others
             .iter()
             .chain([&holder])
             .filter(|victim| victim.key.namespace == *holder_namespace);
-        let holder_share_after = self.share_after(holder_namespace, |held| {
-            victims.for_each(|victim| held.release(&victim.spec.needs));
+        let holder_share_after = self.share_after(holder_namespace, |usage| {
+            victims.for_each(|victim| usage.release(&victim.spec.needs));
         });
         let pod_share_after =
-            self.share_after(&pod.key.namespace, |held| held.take(&pod.spec.needs));
+            self.share_after(&pod.key.namespace, |usage| usage.take(&pod.spec.needs));
         pod_share_after.is_some()
             && pod_share_after <= holder_share_after
             && pod_share_after < self.of(holder_namespace)
@@ -96,11 +96,11 @@ impl<'a> FairShares<'a> {
     /// A tenant's share after a `change` to its usage.
     fn share_after(&self, namespace: &str, change: impl FnOnce(&mut Usage)) -> Option<i128> {
         let tenant = self.tenants.get(namespace)?;
-        let mut held = tenant.held.clone();
-        change(&mut held);
-        let amounts = held.requests.iter().chain([("pods", held.pods.try_into().ok()?)]);
+        let mut usage = tenant.usage.clone();
+        change(&mut usage);
+        let amounts = usage.requests.iter().chain([("pods", usage.pods.try_into().ok()?)]);
         let part = |(name, amount)| {
-            i128::from(amount).saturating_mul(WHOLE).checked_div(self.offered.get(name).into())
+            i128::from(amount).saturating_mul(WHOLE).checked_div(self.allocatable.get(name).into())
         };
         amounts.filter_map(part).max().unwrap_or_default().checked_div(tenant.weight)
     }

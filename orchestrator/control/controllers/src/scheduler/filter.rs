@@ -40,6 +40,7 @@ pub(crate) fn admits(spec: &Spec, node_info: &NodeInfo) -> bool {
     by_node(spec, node_info).is_none()
 }
 
+/// The reason why a node's cordon, taints or readiness rule out a pod with these tolerations, if they do.
 fn by_state(tolerations: &[Toleration], node: &Node) -> Option<Reason> {
     let cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
     if cordoned && !tolerated(tolerations, &no_schedule(UNSCHEDULABLE)) {
@@ -81,7 +82,9 @@ impl<'a> PodRequirements<'a> {
         let by_resources = by_resources.chain(insufficient.map(|(.., reason)| reason.as_str()));
         let lacks_port = node.port_taken(self.needs);
         let by_port = lacks_port.then_some(NodeRejection::HostPorts.template());
-        by_port.into_iter().chain(by_resources.filter(move |_| !lacks_port))
+        // A port conflict is reported alone.
+        let by_resources = if lacks_port { None } else { Some(by_resources) };
+        by_port.into_iter().chain(by_resources.into_iter().flatten())
     }
 }
 

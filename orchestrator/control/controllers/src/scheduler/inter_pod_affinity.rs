@@ -62,14 +62,14 @@ impl<'a> InterPodAffinity<'a> {
                 .any(|term| term_matches(cache, other_class, term, pod_class))
             {
                 for pod in pods {
-                    candidates.count(1);
+                    candidates.add_examined(1);
                     if let Some(node_info) = node_of(cache, pod) {
                         state.apply_anti_affinity(pod, node_info);
                     }
                 }
             }
         }
-        for (pod, node) in &candidates.arrivals {
+        for (pod, node) in &candidates.placements {
             state.record_placement(pod, candidates.nodes[*node].node_info);
         }
         state
@@ -83,7 +83,7 @@ impl<'a> InterPodAffinity<'a> {
         self.apply_anti_affinity(pod, node_info);
         for affinity in &mut self.terms {
             if term_matches(self.cache, self.pod_class, affinity.term, &pod.pod_class) {
-                affinity.count(node_info);
+                affinity.add_pod_on(node_info);
             }
         }
     }
@@ -104,15 +104,15 @@ impl<'a> InterPodAffinity<'a> {
     }
 
     /// Whether placing a pod can improve a node's feasibility or score.
-    pub(super) fn attracts(&self) -> bool {
+    pub(super) fn placement_can_raise_score(&self) -> bool {
         self.terms.iter().any(|affinity| {
             matches!(affinity.kind, AffinityKind::Required | AffinityKind::Preferred(1..))
         })
     }
 
     /// The reason why a node is infeasible, if it is.
-    pub(super) fn objection(&self, node_info: &NodeInfo) -> Option<&'static str> {
-        let own_objection = self.terms.iter().find_map(|affinity| {
+    pub(super) fn rejection_reason(&self, node_info: &NodeInfo) -> Option<&'static str> {
+        let own_rejection = self.terms.iter().find_map(|affinity| {
             match (affinity.kind, affinity.count_in_domain(node_info)) {
                 // The first of a set of mutually affine pods must be allowed anywhere.
                 (AffinityKind::Required, Some(0))
@@ -137,7 +137,7 @@ impl<'a> InterPodAffinity<'a> {
         let mut forbidden = self.forbidden_domains.iter();
         let is_forbidden = forbidden
             .any(|(key, values)| node_info.label(key).is_some_and(|value| values.contains(value)));
-        own_objection.or(is_forbidden.then_some(NodeRejection::ExistingAntiAffinity.template()))
+        own_rejection.or(is_forbidden.then_some(NodeRejection::ExistingAntiAffinity.template()))
     }
 
     /// The preference score in thousandths: 1000 for one matching pod per term, and up to 2000 for more.
@@ -175,16 +175,16 @@ impl<'a> AffinityTerm<'a> {
             term.label_selector.as_ref().and_then(|selector| selector.match_labels.as_ref());
         let tallies = namespaces.flat_map(|name| cache.tallies_with(name, labels));
         for (_, tally) in tallies.filter(|(other, _)| term_matches(cache, owner, term, other)) {
-            candidates.count(tally.active);
+            candidates.add_examined(tally.active);
             tally
                 .pods()
                 .filter_map(|pod| node_of(cache, pod))
-                .for_each(|node_info| affinity.count(node_info));
+                .for_each(|node_info| affinity.add_pod_on(node_info));
         }
         affinity
     }
 
-    fn count(&mut self, node_info: &'a NodeInfo) {
+    fn add_pod_on(&mut self, node_info: &'a NodeInfo) {
         if let Some(value) = node_info.label(&self.term.topology_key) {
             let pods = self.pods.entry(value).or_default();
             *pods = pods.saturating_add(1);

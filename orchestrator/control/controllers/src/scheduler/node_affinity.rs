@@ -47,12 +47,15 @@ pub(crate) fn matches(term: &NodeSelectorTerm, node: &Node) -> bool {
             requirement(labels, key, operator, values.map(Vec::as_slice).unwrap_or_default())
         };
     let labels = node.metadata.labels.as_ref();
-    let of_labels =
-        expressions.iter().all(|r| meets(labels, &r.key, &r.operator, r.values.as_ref()));
-    of_labels
+    let labels_match = expressions
+        .iter()
+        .all(|entry| meets(labels, &entry.key, &entry.operator, entry.values.as_ref()));
+    labels_match
         && (fields.is_empty() || {
             let name = node.metadata.name.clone().unwrap_or_default();
             let name = Labels::from([("metadata.name".to_owned(), name)]);
-            fields.iter().all(|r| meets(Some(&name), &r.key, &r.operator, r.values.as_ref()))
+            fields
+                .iter()
+                .all(|entry| meets(Some(&name), &entry.key, &entry.operator, entry.values.as_ref()))
         })
 }

@@ -23,21 +23,21 @@ type Entry = (i64, Reverse<usize>);
 pub(super) struct NodeRanking(BTreeMap<Vec<NodeDomain>, BinaryHeap<Entry>>);
 
 impl NodeRanking {
-    /// Ranks the first `most` feasible nodes among `nodes`.
+    /// Ranks the first `limit` feasible nodes among `nodes`.
     pub(super) fn new(
         group: &PodGroup<'_>,
         candidates: &Candidates<'_>,
         nodes: impl Iterator<Item = usize>,
-        most: usize,
+        limit: usize,
     ) -> Self {
-        let mut shortlist = Self(BTreeMap::new());
+        let mut ranking = Self(BTreeMap::new());
         let mut domains = Vec::new();
         let fitting = nodes.filter_map(|node| Some((node, group.base_score(candidates, node)?)));
-        for (node, score) in fitting.take(most) {
+        for (node, score) in fitting.take(limit) {
             group.locate(candidates, node, &mut domains);
-            shortlist.insert(&domains, (score, Reverse(node)));
+            ranking.insert(&domains, (score, Reverse(node)));
         }
-        shortlist
+        ranking
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -51,7 +51,8 @@ impl NodeRanking {
         }
     }
 
-    /// The best candidate for one more pod.
+    /// Returns the best node for one more pod. Stored scores are upper bounds, so the top entry is rescored, and
+    /// reinserted if it has changed, until one is current.
     pub(super) fn best(
         &mut self,
         group: &PodGroup<'_>,

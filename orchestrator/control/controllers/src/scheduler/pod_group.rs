@@ -38,12 +38,13 @@ pub(super) struct PodGroup<'a> {
     pub(super) devices: Claims<'a>,
     /// The indexes of the candidate nodes to consider: a single node or all nodes.
     pub(super) node_range: Range<usize>,
-    shortlist: Option<NodeRanking>,
+    ranking: Option<NodeRanking>,
     /// Whether the node ranking was built from a sample of the nodes.
     is_sampled: bool,
 }
 
 impl<'a> PodGroup<'a> {
+    /// Prepares the filters and scores for the pods with this class and spec.
     pub(super) fn new(
         candidates: &Candidates<'a>,
         pod_class: &'a Arc<PodClass>,
@@ -51,12 +52,8 @@ impl<'a> PodGroup<'a> {
     ) -> Self {
         let profile = Profile::of(candidates.cache, spec).unwrap_or_default();
         let pinned_node = node_sampling::pinned_node(candidates, spec);
-        let spreads = topology_spread::build(
-            candidates,
-            pod_class,
-            spec,
-            !profile.packs && pinned_node.is_none(),
-        );
+        let use_default_spread = !profile.packs && pinned_node.is_none();
+        let spreads = topology_spread::build(candidates, pod_class, spec, use_default_spread);
         let pod_affinity = InterPodAffinity::new(candidates, pod_class, spec);
         let volumes = Volumes::new(candidates.cache, &pod_class.namespace, spec);
         Self {
@@ -68,70 +65,78 @@ impl<'a> PodGroup<'a> {
             volumes,
             devices: Claims::new(candidates, &pod_class.namespace, spec),
             node_range: pinned_node.map_or(0..candidates.nodes.len(), |node| node..node + 1),
-            shortlist: None,
+            ranking: None,
             is_sampled: false,
         }
     }
 
-    /// The best node for the next pod, or `None` if it is unschedulable. `left` counts the group's remaining pods,
+    /// The best node for the next pod, or `None` if it is unschedulable. `pods_left` counts the group's remaining pods,
     /// including this one.
-    pub(super) fn choose(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
-        let best = self.choose_by_score(candidates, left)?;
+    pub(super) fn choose(
+        &mut self,
+        candidates: &Candidates<'_>,
+        pods_left: usize,
+    ) -> Option<usize> {
+        let best = self.choose_by_score(candidates, pods_left)?;
         if self.volumes.are_ready() {
             return Some(best);
         }
         // A volume in the trash is erased only if no other node will do.
-        self.volumes.spares_trash = true;
-        let other = self.volumes.objection(candidates, best).and_then(|_| self.scan(candidates));
-        self.volumes.spares_trash = false;
+        self.volumes.preserves_trash = true;
+        let needs_trash_space = self.volumes.rejection_reason(candidates, best).is_some();
+        let other = if needs_trash_space { self.scan(candidates) } else { None };
+        self.volumes.preserves_trash = false;
         Some(other.unwrap_or(best))
     }
 
     /// Picks the best node in the cheapest way that is correct for the group: by a full scan, from a sample of a large
     /// cluster, or from a ranking that the group's later pods reuse.
-    fn choose_by_score(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
+    fn choose_by_score(&mut self, candidates: &Candidates<'_>, pods_left: usize) -> Option<usize> {
         // After a provisioner has rejected a node, the others are tried in turn.
         if let Some(last) = self.volumes.rejected_node().and_then(|node| candidates.find(node)) {
             let mut in_turn = (last + 1..candidates.nodes.len()).chain(0..=last);
             return in_turn.find(|node| self.score(candidates, *node).is_some());
         }
-        // A shortlist requires that no node's score can increase.
-        if self.pod_affinity.attracts() || self.profile.packs || self.node_range.len() == 1 {
+        // A ranking requires that no node's score can increase.
+        if self.pod_affinity.placement_can_raise_score()
+            || self.profile.packs
+            || self.node_range.len() == 1
+        {
             return self.scan(candidates);
         }
-        if self.shortlist.is_none()
+        if self.ranking.is_none()
             && !self.has_node_preferences()
-            && let Some(size) = node_sampling::size(candidates, left)
+            && let Some(size) = node_sampling::size(candidates, pods_left)
         {
             let sample = NodeRanking::new(self, candidates, node_sampling::order(candidates), size);
             // An empty sample means that every node was checked.
             if sample.is_empty() {
                 return None;
             }
-            self.shortlist = Some(sample);
+            self.ranking = Some(sample);
             self.is_sampled = true;
         }
         if self.is_sampled {
-            if let Some(best) = self.best_listed(candidates) {
+            if let Some(best) = self.best_ranked(candidates) {
                 return Some(best);
             }
-            self.shortlist = None;
+            self.ranking = None;
             self.is_sampled = false;
         }
-        if self.shortlist.is_none() {
-            if left < MIN_SHORTLIST_PODS {
+        if self.ranking.is_none() {
+            if pods_left < MIN_SHORTLIST_PODS {
                 return self.scan(candidates);
             }
-            self.shortlist =
+            self.ranking =
                 Some(NodeRanking::new(self, candidates, self.node_range.clone(), usize::MAX));
         }
-        self.best_listed(candidates)
+        self.best_ranked(candidates)
     }
 
-    fn best_listed(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
-        let mut shortlist = self.shortlist.take()?;
-        let best = shortlist.best(self, candidates);
-        self.shortlist = Some(shortlist);
+    fn best_ranked(&mut self, candidates: &Candidates<'_>) -> Option<usize> {
+        let mut ranking = self.ranking.take()?;
+        let best = ranking.best(self, candidates);
+        self.ranking = Some(ranking);
         best
     }
 
@@ -145,23 +150,25 @@ impl<'a> PodGroup<'a> {
 
     /// Finds the best node by a full scan.
     pub(super) fn scan(&self, candidates: &Candidates<'_>) -> Option<usize> {
-        let mut best: Option<(i64, usize)> = None;
+        let mut best_node = None;
+        let mut best_score = i64::MIN;
         let mut domains = Vec::new();
         for node in self.node_range.clone() {
             let Some(base_score) = self.base_score(candidates, node) else { continue };
             // The first node wins ties, so skip nodes that cannot win even with the best spread score.
-            let at_least = best.map_or(i64::MIN, |(highest, _)| highest);
-            if base_score.saturating_add(score::max_spread_score(&self.profile)) <= at_least {
+
+            if base_score.saturating_add(score::max_spread_score(&self.profile)) <= best_score {
                 continue;
             }
             self.locate(candidates, node, &mut domains);
             if let Some(spread_score) = self.spread_score(&domains)
-                && base_score.saturating_add(spread_score) > at_least
+                && base_score.saturating_add(spread_score) > best_score
             {
-                best = Some((base_score.saturating_add(spread_score), node));
+                best_score = base_score.saturating_add(spread_score);
+                best_node = Some(node);
             }
         }
-        best.map(|(_, node)| node)
+        best_node
     }
 
     /// A node's total score; `None` if it is infeasible.
@@ -174,13 +181,13 @@ impl<'a> PodGroup<'a> {
 
     /// A node's score without topology spread; `None` if it is infeasible.
     pub(super) fn base_score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
-        candidates.count(1);
+        candidates.add_examined(1);
         let candidate = &candidates.nodes[node];
         let fits = candidate.fits(&self.needs)
             && filter::by_node(self.spec, candidate.node_info).is_none()
-            && self.pod_affinity.objection(candidate.node_info).is_none()
-            && self.volumes.objection(candidates, node).is_none()
-            && self.devices.objection(candidates, node).is_none();
+            && self.pod_affinity.rejection_reason(candidate.node_info).is_none()
+            && self.volumes.rejection_reason(candidates, node).is_none()
+            && self.devices.rejection_reason(candidates, node).is_none();
         fits.then(|| {
             score::of_node(&self.profile, self.spec, candidate).saturating_add(
                 score::of_pod_affinity(
@@ -194,9 +201,9 @@ impl<'a> PodGroup<'a> {
     /// Whether a node would be feasible if it had capacity.
     pub(super) fn is_feasible_if_empty(&self, candidates: &Candidates<'_>, node: usize) -> bool {
         filter::by_node(self.spec, candidates.nodes[node].node_info).is_none()
-            && self.volumes.objection(candidates, node).is_none()
-            && self.pod_affinity.objection(candidates.nodes[node].node_info).is_none()
-            && self.devices.objection(candidates, node).is_none()
+            && self.volumes.rejection_reason(candidates, node).is_none()
+            && self.pod_affinity.rejection_reason(candidates.nodes[node].node_info).is_none()
+            && self.devices.rejection_reason(candidates, node).is_none()
     }
 
     /// Returns whether all topology spread constraints would allow `node` once the `removed` pods have left it.
@@ -211,11 +218,12 @@ impl<'a> PodGroup<'a> {
 
     /// The topology spread or inter-pod affinity failure for a node, if any.
     fn check_other_pods(&self, candidates: &Candidates<'_>, node: usize) -> Option<&'static str> {
-        let objection = |spread: &TopologySpread| spread.objection(spread.locate(candidates, node));
+        let rejection_reason =
+            |spread: &TopologySpread| spread.rejection_reason(spread.locate(candidates, node));
         self.spreads
             .iter()
-            .find_map(objection)
-            .or_else(|| self.pod_affinity.objection(candidates.nodes[node].node_info))
+            .find_map(rejection_reason)
+            .or_else(|| self.pod_affinity.rejection_reason(candidates.nodes[node].node_info))
     }
 
     /// Whether the filter results hold for all pods with this spec, whatever their labels and namespace.
@@ -240,7 +248,7 @@ impl<'a> PodGroup<'a> {
     /// The topology spread score; `None` if a hard constraint is violated.
     pub(super) fn spread_score(&self, domains: &[NodeDomain]) -> Option<i64> {
         let spreads = || self.spreads.iter().zip(domains);
-        if spreads().any(|(spread, domain)| spread.objection(*domain).is_some()) {
+        if spreads().any(|(spread, domain)| spread.rejection_reason(*domain).is_some()) {
             return None;
         }
         Some(score::of_spread(
@@ -256,14 +264,14 @@ impl<'a> PodGroup<'a> {
     }
 
     /// The FailedScheduling message, with node counts per reason.
-    pub(super) fn refusal(&self, candidates: &Candidates<'_>) -> String {
-        match self.volumes.obstacle.as_ref().or(self.devices.obstacle.as_ref()) {
-            Some(obstacle) => {
+    pub(super) fn failure_message(&self, candidates: &Candidates<'_>) -> String {
+        match self.volumes.blocking_error.as_ref().or(self.devices.blocking_error.as_ref()) {
+            Some(blocking_error) => {
                 format!(
                     "{}.",
                     Unscheduled::Rejected {
                         nodes: &candidates.nodes.len().to_string(),
-                        rejections: obstacle
+                        rejections: blocking_error
                     }
                 )
             }
@@ -274,7 +282,7 @@ impl<'a> PodGroup<'a> {
     /// Counts the infeasible nodes by reason.
     pub(super) fn reasons(&self, candidates: &Candidates<'_>) -> BTreeMap<Reason, usize> {
         let mut reasons: BTreeMap<Reason, usize> = BTreeMap::new();
-        candidates.count(self.node_range.len());
+        candidates.add_examined(self.node_range.len());
         let out_of_range = candidates.nodes.len() - self.node_range.len();
         if out_of_range > 0 {
             reasons.insert(filter::UNWANTED.into(), out_of_range);
@@ -287,7 +295,7 @@ impl<'a> PodGroup<'a> {
         for node in self.node_range.clone() {
             let candidate = &candidates.nodes[node];
             let by_node = filter::by_node(self.spec, candidate.node_info);
-            let by_volumes = || self.volumes.objection(candidates, node).map(Reason::from);
+            let by_volumes = || self.volumes.rejection_reason(candidates, node).map(Reason::from);
             if let Some(reason) = by_node.or_else(by_volumes) {
                 count(&reason);
                 continue;
@@ -297,7 +305,7 @@ impl<'a> PodGroup<'a> {
                 by_resources.for_each(&mut count);
             } else if let Some(reason) = self.check_other_pods(candidates, node) {
                 count(reason);
-            } else if let Some(reason) = self.devices.objection(candidates, node) {
+            } else if let Some(reason) = self.devices.rejection_reason(candidates, node) {
                 count(&reason);
             }
         }

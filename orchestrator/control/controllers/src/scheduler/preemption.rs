@@ -45,7 +45,8 @@ impl<'a> Preemption<'a> {
         self.searches >= MAX_SEARCHES
     }
 
-    /// Selects a node and victims, and records the victims as evicted.
+    /// Selects a node and victims, and records the victims as evicted. Returns `None` if the pod may not preempt, or if
+    /// no evictions would make it fit.
     pub(super) fn preempt(
         &mut self,
         candidates: &Candidates<'a>,
@@ -58,9 +59,11 @@ impl<'a> Preemption<'a> {
             return None;
         }
         let try_node = |node| {
-            group
-                .is_feasible_if_empty(candidates, node)
-                .then(|| self.victims_on(candidates, node, pod, group))?
+            if group.is_feasible_if_empty(candidates, node) {
+                self.victims_on(candidates, node, pod, group)
+            } else {
+                None
+            }
         };
         // An earlier cycle may have evicted enough pods already.
         let nominated =
@@ -81,7 +84,7 @@ impl<'a> Preemption<'a> {
         } else {
             0..0
         };
-        candidates.count(nodes.len());
+        candidates.add_examined(nodes.len());
         let Some(mut choice) = nodes.filter_map(try_node).min_by_key(cost) else {
             self.failed_searches += 1;
             return None;
@@ -115,7 +118,7 @@ impl<'a> Preemption<'a> {
         let mut victims = Vec::new();
         for other in running {
             let may_preempt = outranks(pod, other.spec.priority)
-                || candidates.shares.yields(other, &victims, pod);
+                || candidates.shares.allows_preemption(other, &victims, pod);
             if may_preempt && budget.take(candidates.cache, other).is_ok() {
                 victims.push(other);
             }

@@ -79,7 +79,7 @@ pub(super) struct TopologySpread {
     selector: SpreadSelector,
     topology: Topology,
     /// Marks the excluded candidates; empty if there are none.
-    uncounted: Vec<bool>,
+    excluded_nodes: Vec<bool>,
     /// The number of included nodes in each domain; empty if the cache's counts apply.
     nodes: Vec<u32>,
     /// Matching pods per domain.
@@ -93,16 +93,16 @@ pub(super) struct TopologySpread {
     counts_itself: bool,
 }
 
-/// Builds a pod's explicit spread constraints. If it has none and `spread_anyway` is set, builds the default
+/// Builds a pod's explicit spread constraints. If it has none and `use_default_spread` is set, builds the default
 /// constraints that spread a workload's pods.
 pub(super) fn build(
     candidates: &Candidates<'_>,
     pod_class: &Arc<PodClass>,
     spec: &Spec,
-    spread_anyway: bool,
+    use_default_spread: bool,
 ) -> Vec<TopologySpread> {
     if spec.spread.is_empty() {
-        if pod_class.controller().is_none() || !spread_anyway {
+        if pod_class.controller().is_none() || !use_default_spread {
             return Vec::new();
         }
         let spread_over = |label_index| TopologySpread {
@@ -144,7 +144,7 @@ fn build_constraint(
     let min_domains = constraint.min_domains.and_then(|n| usize::try_from(n).ok());
     let is_hard = constraint.when_unsatisfiable == "DoNotSchedule";
     let spread = TopologySpread {
-        uncounted: uncounted(candidates, spec, constraint),
+        excluded_nodes: mark_excluded_nodes(candidates, spec, constraint),
         counts_itself: selector.includes(pod_class),
         min_domains: min_domains.unwrap_or_default(),
         max_skew: is_hard.then(|| i64::from(constraint.max_skew)),
@@ -168,8 +168,9 @@ fn with_label_keys(constraint: &TopologySpreadConstraint, pod_class: &PodClass) 
     selector
 }
 
-/// Marks the nodes that `nodeAffinityPolicy` and `nodeTaintsPolicy` exclude.
-fn uncounted(
+/// Marks the nodes that `nodeAffinityPolicy` and `nodeTaintsPolicy` exclude. The result has one flag per node, or is
+/// empty if neither policy applies.
+fn mark_excluded_nodes(
     candidates: &Candidates<'_>,
     spec: &Spec,
     constraint: &TopologySpreadConstraint,
@@ -194,7 +195,7 @@ impl TopologySpread {
         Self {
             selector,
             topology,
-            uncounted: Vec::new(),
+            excluded_nodes: Vec::new(),
             nodes: Vec::new(),
             pods: Vec::new(),
             histogram: BTreeMap::new(),
@@ -211,24 +212,24 @@ impl TopologySpread {
             Topology::Label(domains) => domains.len(),
         };
         self.pods = vec![0; domain_slots];
-        let domains = self.count_nodes(candidates);
+        let domain_count = self.count_nodes(candidates);
         let is_counted = |pod_class: &PodClass| self.selector.includes(pod_class);
         let cache = candidates.cache;
-        let mut pods: Vec<(usize, usize)> = candidates.placed(is_counted).collect();
+        let mut pods_by_node: Vec<(usize, usize)> = candidates.placed(is_counted).collect();
         match &self.selector {
             SpreadSelector::Owned(pod_class) => {
                 let tallies = cache.tallies_of(&pod_class.namespace, &pod_class.controller);
-                pods.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
+                pods_by_node.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
             }
             SpreadSelector::Selected { namespace, selector } => {
                 let tallies = cache.tallies_with(namespace, selector.match_labels.as_ref());
                 let tallies = tallies.filter(|(pod_class, _)| is_counted(pod_class));
-                pods.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
+                pods_by_node.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
             }
         }
-        candidates.count(pods.len());
+        candidates.add_examined(pods_by_node.len());
         let mut occupied = Vec::new();
-        for (node, pods) in pods {
+        for (node, pods) in pods_by_node {
             let Some(domain) = self.domain(candidates, node) else { continue };
             let count = &mut self.pods[domain.index()];
             if *count == 0 {
@@ -236,7 +237,8 @@ impl TopologySpread {
             }
             *count = count.saturating_add(pods as u32);
         }
-        let empty_domains = domains - occupied.len();
+        // The histogram maps a pod count to the number of domains that have it.
+        let empty_domains = domain_count - occupied.len();
         if empty_domains > 0 {
             self.histogram.insert(0, empty_domains);
         }
@@ -249,11 +251,11 @@ impl TopologySpread {
     /// Counts the nodes per domain, unless the cache has the counts. Returns the number of non-empty domains.
     fn count_nodes(&mut self, candidates: &Candidates<'_>) -> usize {
         if let Topology::Known(label_index) = self.topology
-            && self.uncounted.is_empty()
+            && self.excluded_nodes.is_empty()
         {
             return candidates.cache.nodes().places()[label_index].count();
         }
-        candidates.count(candidates.nodes.len());
+        candidates.add_examined(candidates.nodes.len());
         let mut nodes = vec![0_u32; self.pods.len()];
         for domain in (0..candidates.nodes.len()).filter_map(|node| self.domain(candidates, node)) {
             nodes[domain.index()] = nodes[domain.index()].saturating_add(1);
@@ -279,7 +281,7 @@ impl TopologySpread {
     }
 
     fn domain(&self, candidates: &Candidates<'_>, node: usize) -> Option<Domain> {
-        let is_excluded = self.uncounted.get(node) == Some(&true);
+        let is_excluded = self.excluded_nodes.get(node) == Some(&true);
         if is_excluded { None } else { self.label(candidates, node) }
     }
 
@@ -326,17 +328,18 @@ impl TopologySpread {
     }
 
     /// The reason why the constraint rejects a node in this topology domain, if it does.
-    pub(super) fn objection(&self, location: NodeDomain) -> Option<&'static str> {
+    pub(super) fn rejection_reason(&self, location: NodeDomain) -> Option<&'static str> {
         let max_skew = self.max_skew?;
         if location == NodeDomain::Unlabelled {
             return Some(NodeRejection::SpreadLabel.template());
         }
         let domains: usize = self.histogram.values().sum();
-        let emptiest = if domains < self.min_domains { None } else { self.histogram.keys().next() };
+        let global_minimum =
+            if domains < self.min_domains { None } else { self.histogram.keys().next() };
         let number = |pods: usize| i64::try_from(pods).unwrap_or(i64::MAX);
-        let after =
+        let pods_with_new =
             number(self.matching_pods(location)).saturating_add(i64::from(self.counts_itself));
-        (after.saturating_sub(emptiest.map_or(0, |pods| number(*pods))) > max_skew)
+        (pods_with_new.saturating_sub(global_minimum.map_or(0, |pods| number(*pods))) > max_skew)
             .then_some(NodeRejection::Spread.template())
     }
 
@@ -348,7 +351,7 @@ impl TopologySpread {
         removed: &[&Pod],
     ) -> bool {
         let location = self.locate(candidates, node);
-        if self.objection(location).is_none() {
+        if self.rejection_reason(location).is_none() {
             return true;
         }
         let leaving = removed
@@ -356,7 +359,8 @@ impl TopologySpread {
             .filter(|pod| !pod.terminating() && self.selector.includes(&pod.pod_class))
             .count();
         let remaining = self.matching_pods(location).saturating_sub(leaving);
-        location != NodeDomain::Unlabelled && self.objection(NodeDomain::With(remaining)).is_none()
+        location != NodeDomain::Unlabelled
+            && self.rejection_reason(NodeDomain::With(remaining)).is_none()
     }
 
     /// The score: highest for the emptiest domain, and zero for the fullest or for a node without a domain.

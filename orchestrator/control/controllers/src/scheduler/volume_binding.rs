@@ -54,10 +54,10 @@ impl<'a> AssumedBindings<'a> {
 /// The volume requirements of a pod.
 pub(super) struct Volumes<'a> {
     /// A reason why the pod is unschedulable on every node.
-    pub(super) obstacle: Option<String>,
+    pub(super) blocking_error: Option<String>,
     requirements: Vec<ClaimRequirement<'a>>,
     /// Whether the space of volumes in the trash counts as used.
-    pub(super) spares_trash: bool,
+    pub(super) preserves_trash: bool,
 }
 
 struct ClaimRequirement<'a> {
@@ -149,11 +149,11 @@ impl<'a> Volumes<'a> {
             .map(|claim_use| resolve_claim(cache, namespace, claim_use))
             .collect()
         {
-            Ok(requirements) => Self { obstacle: None, requirements, spares_trash: false },
+            Ok(requirements) => Self { blocking_error: None, requirements, preserves_trash: false },
             Err(error) => Self {
-                obstacle: Some(error.to_string()),
+                blocking_error: Some(error.to_string()),
                 requirements: Vec::new(),
-                spares_trash: false,
+                preserves_trash: false,
             },
         }
     }
@@ -170,7 +170,7 @@ impl<'a> Volumes<'a> {
         let is_ready = |requirement: &ClaimRequirement<'_>| {
             matches!(requirement.state, State::Bound(_)) && requirement.claim.phase == "Bound"
         };
-        self.obstacle.is_none() && self.requirements.iter().all(is_ready)
+        self.blocking_error.is_none() && self.requirements.iter().all(is_ready)
     }
 
     /// The node that a provisioner last rejected.
@@ -185,14 +185,14 @@ impl<'a> Volumes<'a> {
     }
 
     /// The reason why the pod's volumes make a node infeasible, if they do.
-    pub(super) fn objection(
+    pub(super) fn rejection_reason(
         &self,
         candidates: &Candidates<'_>,
         node: usize,
     ) -> Option<&'static str> {
         if self.requirements.is_empty() {
             return self
-                .obstacle
+                .blocking_error
                 .is_some()
                 .then_some("node(s) could not use the pod's PersistentVolumeClaims");
         }
@@ -224,7 +224,7 @@ impl<'a> Volumes<'a> {
             }
             let is_used_elsewhere = assumed_nodes.is_some_and(|nodes| !nodes.contains(&node_index))
                 || (!user_nodes.is_empty() && !is_used_here);
-            let is_decided = || assumed.decided_claims.contains(&*claim.head.key);
+            let is_decided_in_cycle = || assumed.decided_claims.contains(&*claim.head.key);
             match state {
                 State::Bound(volume) if !volume.reaches(node) => {
                     return Err(NodeRejection::VolumeAffinity.into());
@@ -238,14 +238,14 @@ impl<'a> Volumes<'a> {
                 }
                 State::Bound(_) => {}
                 State::Provisioning(selected) if *selected == &*node_info.name => {}
-                State::Unbound(_) if is_decided() && !is_used_elsewhere => {}
-                State::Unbound(storage) if !is_decided() => {
-                    let withheld = if self.spares_trash {
+                State::Unbound(_) if is_decided_in_cycle() && !is_used_elsewhere => {}
+                State::Unbound(storage) if !is_decided_in_cycle() => {
+                    let trash_size = if self.preserves_trash {
                         measure_trash(candidates.cache, &node_info.name, storage.class)
                     } else {
                         Quantity::from_value(0)
                     };
-                    let volume = storage.choose(claim, node, assumed, &chosen, withheld)?;
+                    let volume = storage.choose(claim, node, assumed, &chosen, trash_size)?;
                     chosen.push(BindingChoice { claim, volume });
                 }
                 State::Provisioning(_) | State::Unbound(_) => {
@@ -271,27 +271,24 @@ impl<'a> Volumes<'a> {
             .unwrap_or_default();
         let pod_claims = self.requirements.iter().map(|requirement| requirement.claim);
         for (driver, _) in pod_claims.clone().filter_map(|claim| driver_and_id(cache, claim)) {
-            let limit = match installed.iter().find(|(name, _)| name == driver) {
-                None if cache
-                    .named::<Driver>("", driver)
-                    .is_some_and(|driver| driver.required_on_node) =>
-                {
+            let Some((_, volume_limit)) = installed.iter().find(|(name, _)| name == driver) else {
+                if cache.named::<Driver>("", driver).is_some_and(|driver| driver.required_on_node) {
                     return Err(NodeRejection::NoDriver.into());
                 }
-                None | Some((_, None)) => continue,
-                Some((_, Some(limit))) => *limit,
+                continue;
             };
+            let Some(limit) = *volume_limit else { continue };
             let find_volume_id = |claim| {
                 let (claim_driver, id) = driver_and_id(cache, claim)?;
                 (claim_driver == driver).then_some(id)
             };
-            let arrivals = candidates
-                .arrivals
+            let placements = candidates
+                .placements
                 .iter()
                 .filter(|(_, index)| *index == node_index)
                 .map(|(pod, _)| *pod);
             let pods =
-                node_info.pods().map(|pod| &**pod).filter(|pod| !pod.finished()).chain(arrivals);
+                node_info.pods().map(|pod| &**pod).filter(|pod| !pod.finished()).chain(placements);
             let node_claims = pods.flat_map(|pod| storage::claims_of(cache, pod));
             let mut volumes: BTreeSet<&str> = node_claims.filter_map(find_volume_id).collect();
             // Volumes of departed pods count until they are detached.
@@ -307,7 +304,7 @@ impl<'a> Volumes<'a> {
         Ok(())
     }
 
-    /// Binds or provisions the pending PVCs on a candidate that has no [objection](Self::objection).
+    /// Binds or provisions the pending PVCs on a candidate that has no [rejection reason](Self::rejection_reason).
     pub(super) fn prepare(
         &self,
         candidates: &mut Candidates<'a>,

@@ -94,6 +94,9 @@ pub(crate) fn available(
         return false;
     }
     let Some(since) = pod.ready_since else { return false };
-    let rest = remaining_delay(seconds(min_ready_seconds.unwrap_or_default()), since, now);
-    rest.inspect(|rest| plan.wake(*rest)).is_none()
+    let remaining = remaining_delay(seconds(min_ready_seconds.unwrap_or_default()), since, now);
+    if let Some(remaining) = remaining {
+        plan.wake(remaining);
+    }
+    remaining.is_none()
 }

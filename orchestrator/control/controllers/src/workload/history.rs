@@ -98,15 +98,15 @@ impl<'a> History<'a> {
     pub(crate) fn prune(
         &self,
         keep: Option<i32>,
-        needed: impl Fn(Revision<'_>) -> bool,
+        is_in_use: impl Fn(Revision<'_>) -> bool,
         plan: &mut Plan,
     ) {
-        let idle = self
+        let unused = self
             .earlier
             .iter()
             .rev()
-            .filter(|revision| !revision.object.terminating() && !needed(**revision));
-        for revision in idle.skip(size(keep)) {
+            .filter(|revision| !revision.object.terminating() && !is_in_use(**revision));
+        for revision in unused.skip(size(keep)) {
             plan.push(revision.object.delete(Propagation::Background));
         }
     }
@@ -117,6 +117,8 @@ fn renumber(revision: &Object, number: i64) -> Step {
     Step::Patch { key: (*revision.key).clone(), subresource: None, patch }
 }
 
+/// Returns the step that stores `data` as revision `number`. Its name is a hash of the data, rehashed until it is
+/// unused.
 fn create(cache: &Cache, owner: &Object, metadata: &ObjectMeta, data: &Value, number: i64) -> Step {
     let ObjectKey { namespace, name: base, .. } = &*owner.key;
     let mut digest = derived::digest(&[&data.to_string()]);

@@ -31,7 +31,7 @@ enum Relation {
     /// An orphan that matches the selector.
     Adoptable,
     /// Owned, but no longer matching the selector.
-    Strayed,
+    Releasable,
     /// Unrelated to the workload.
     Foreign,
 }
@@ -102,9 +102,9 @@ impl<'a> Owner<'a> {
     pub(crate) fn each_pod<'w>(
         &self,
         cache: &'w Cache,
-        suits: impl Fn(&Pod) -> bool,
+        may_adopt: impl Fn(&Pod) -> bool,
     ) -> Result<Vec<&'w Pod>, Plan> {
-        let OwnedPods { steps, .. } = self.pods(cache, suits);
+        let OwnedPods { steps, .. } = self.pods(cache, may_adopt);
         if !steps.is_empty() {
             return Err(Plan::of(steps));
         }
@@ -113,8 +113,12 @@ impl<'a> Owner<'a> {
     }
 
     /// Classifies the namespace's pods, at a cost proportional to the number of groups. A matching orphan is adopted if
-    /// `suits` accepts it.
-    pub(crate) fn pods<'w>(&self, cache: &'w Cache, suits: impl Fn(&Pod) -> bool) -> OwnedPods<'w> {
+    /// `may_adopt` accepts it.
+    pub(crate) fn pods<'w>(
+        &self,
+        cache: &'w Cache,
+        may_adopt: impl Fn(&Pod) -> bool,
+    ) -> OwnedPods<'w> {
         let namespace = &self.object.key.namespace;
         let uid = self.object.uid();
         let candidates: Vec<_> = if planted_bugs::active(Bug::AdoptForeignPod) {
@@ -128,17 +132,17 @@ impl<'a> Owner<'a> {
                 Relation::Owned => owned.tallies.push((pod_class, Cow::Borrowed(tally))),
                 Relation::Adoptable => {
                     let mut adopted = PodCounts::default();
-                    for pod in tally.pods().filter(|pod| !pod.terminating() && suits(pod)) {
+                    for pod in tally.pods().filter(|pod| !pod.terminating() && may_adopt(pod)) {
                         owned.steps.push(self.adopt(&pod.key, pod.revision, &pod.metadata));
                         adopted.insert(pod, cache.nodes().id(&pod.node));
                     }
                     owned.tallies.push((pod_class, Cow::Owned(adopted)));
                 }
-                Relation::Strayed => {
-                    let staying = tally.pods().filter(|pod| !pod.terminating());
+                Relation::Releasable => {
+                    let live_pods = tally.pods().filter(|pod| !pod.terminating());
                     let release =
                         |pod: &Arc<Pod>| self.release(&pod.key, pod.revision, &pod.metadata);
-                    owned.steps.extend(staying.map(release));
+                    owned.steps.extend(live_pods.map(release));
                 }
                 Relation::Foreign => {}
             }
@@ -167,16 +171,17 @@ impl<'a> Owner<'a> {
                     owned.objects.push((&object.key, typed));
                     owned.steps.push(self.adopt(&object.key, object.revision, metadata));
                 }
-                Relation::Strayed if !object.terminating() => {
+                Relation::Releasable if !object.terminating() => {
                     owned.steps.push(self.release(&object.key, object.revision, metadata));
                 }
-                Relation::Adoptable | Relation::Strayed | Relation::Foreign => {}
+                Relation::Adoptable | Relation::Releasable | Relation::Foreign => {}
             }
         }
         owned.objects.sort_by_key(|(key, _)| *key);
         owned
     }
 
+    /// Classifies an object by its controller's UID and its labels.
     fn relation(&self, controller: Option<&str>, labels: &Labels) -> Relation {
         let selected = selector::selects(self.selector, Some(labels));
         let is_terminating = self.object.terminating();
@@ -185,12 +190,13 @@ impl<'a> Owner<'a> {
                 if selected || is_terminating {
                     Relation::Owned
                 } else {
-                    Relation::Strayed
+                    Relation::Releasable
                 }
             }
-            foreign => {
-                let free = foreign.is_none() || planted_bugs::active(Bug::AdoptForeignPod);
-                if selected && free && !is_terminating {
+            other_controller => {
+                let is_orphan =
+                    other_controller.is_none() || planted_bugs::active(Bug::AdoptForeignPod);
+                if selected && is_orphan && !is_terminating {
                     Relation::Adoptable
                 } else {
                     Relation::Foreign

@@ -43,14 +43,15 @@ impl Workload<'_> {
         base: &str,
         pods: u64,
     ) -> impl Iterator<Item = String> {
-        let (revision, pods) = (self.object.revision.to_string(), pods.to_string());
-        let shortage = derived::digest(&[self.object.uid(), &revision, &pods]);
+        let revision = self.object.revision.to_string();
+        let pods = pods.to_string();
+        let seed = derived::digest(&[self.object.uid(), &revision, &pods]);
         let is_free = move |name: &String| {
             cache
                 .object(&ObjectKey::new(resources::PODS, &self.object.key.namespace, name))
                 .is_none()
         };
-        let names = (0_usize..).map(move |index| derived::digest(&[&shortage, &index.to_string()]));
+        let names = (0_usize..).map(move |index| derived::digest(&[&seed, &index.to_string()]));
         names.map(move |digest| derived::join(base, '-', &digest, 5)).filter(is_free)
     }
 

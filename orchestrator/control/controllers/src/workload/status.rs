@@ -32,31 +32,31 @@ pub(crate) fn write_with_annotations(
     object: &Object,
     before: &Value,
     after: Value,
-    notes: Option<Value>,
+    annotations: Option<Value>,
 ) -> Step {
     let mut metadata = json!({"uid": object.uid(), "resourceVersion": object.revision.to_string()});
-    if let Some(notes) = notes {
-        metadata["annotations"] = notes;
+    if let Some(annotations) = annotations {
+        metadata["annotations"] = annotations;
     }
-    let patch = json!({"metadata": metadata, "status": replacing(before, after)});
+    let patch = json!({"metadata": metadata, "status": merge_patch(before, after)});
     Step::Patch { key: (*object.key).clone(), subresource: Some("status"), patch }
 }
 
-/// Adds a status update to a plan. If it is the only step, it may be deferred by [`PATIENCE`], unless `news` indicates
-/// that clients are waiting for it.
-pub(crate) fn add(plan: &mut Plan, step: Step, news: bool) {
-    let alone = plan.steps.is_empty();
+/// Adds a status update to a plan. If it is the only step, it may be deferred by [`PATIENCE`], unless it is urgent
+/// because clients are waiting for it.
+pub(crate) fn add(plan: &mut Plan, step: Step, is_urgent: bool) {
+    let is_only_step = plan.steps.is_empty();
     plan.push(step);
-    plan.may_wait = (alone && !news).then_some(PATIENCE);
+    plan.may_wait = (is_only_step && !is_urgent).then_some(PATIENCE);
 }
 
 /// The merge patch (RFC 7386) that turns `before` into `after`.
-fn replacing(before: &Value, after: Value) -> Value {
+fn merge_patch(before: &Value, after: Value) -> Value {
     let Value::Object(before) = before else { return after };
     let Value::Object(mut after) = after else { return after };
     for (key, value) in before {
         match after.get_mut(key) {
-            Some(present) => *present = replacing(value, present.take()),
+            Some(present) => *present = merge_patch(value, present.take()),
             None => drop(after.insert(key.clone(), Value::Null)),
         }
     }
@@ -67,13 +67,13 @@ fn replacing(before: &Value, after: Value) -> Value {
 mod tests {
     use serde_json::json;
 
-    use super::replacing;
+    use super::merge_patch;
 
     #[test]
     fn merge_patch_nulls_removed_fields() {
         let before = json!({"a": 1, "b": {"c": 1, "d": 2}, "e": [1, 2]});
         let after = json!({"b": {"d": 3}, "e": [2], "f": 4});
         let patch = json!({"a": null, "b": {"c": null, "d": 3}, "e": [2], "f": 4});
-        assert_eq!(replacing(&before, after), patch);
+        assert_eq!(merge_patch(&before, after), patch);
     }
 }

@@ -84,11 +84,11 @@ fn plan(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
         return None;
     }
     let mut plan = Plan::nothing();
-    let before = json!(autoscaler.status);
+    let stored_status = json!(autoscaler.status);
     let target = Workload::of(cache, autoscaler, recommendation.scale.as_ref());
-    let mut after = recommendation.status(&before, target.is_some(), now);
+    let mut new_status = recommendation.status(&stored_status, target.is_some(), now);
     if let Some(target) = target.filter(|workload| {
-        recommendation.from != recommendation.to && workload.wants(recommendation.from)
+        recommendation.from != recommendation.to && workload.still_has_replicas(recommendation.from)
     }) {
         let message =
             format!("New size: {}; previous size: {}", recommendation.to, recommendation.from);
@@ -96,15 +96,15 @@ fn plan(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
             target.scale_to(recommendation.to),
             object.notice(COMPONENT, Severity::Normal, "SuccessfulRescale", message),
         );
-        after["lastScaleTime"] = now.time().into();
+        new_status["lastScaleTime"] = now.time().into();
     }
-    plan.steps.extend(status::write(object, &before, &after));
+    plan.steps.extend(status::write(object, &stored_status, &new_status));
     Some(plan)
 }
 
 impl Recommendation {
-    /// Builds the HPA's status. Unchanged conditions keep their transition times from `before`.
-    fn status(&self, before: &Value, has_workload: bool, now: Now) -> Value {
+    /// Builds the HPA's status. Unchanged conditions keep their transition times from `stored_status`.
+    fn status(&self, stored_status: &Value, has_workload: bool, now: Now) -> Value {
         let scale_failure = if has_workload { None } else { self.failure.as_ref() };
         // Each condition's type, its normal status and reason, and the exception that inverts it.
         let conditions = [
@@ -114,7 +114,7 @@ impl Recommendation {
         ];
         let conditions = conditions.map(|(kind, is_normally_true, reason, exception)| {
             let is_true = if exception.is_some() { !is_normally_true } else { is_normally_true };
-            let mut condition = build_condition(before, kind, is_true, now);
+            let mut condition = build_condition(stored_status, kind, is_true, now);
             condition["reason"] = json!(reason);
             if let Some((reason, message)) = exception {
                 condition["reason"] = json!(reason);
@@ -126,17 +126,17 @@ impl Recommendation {
             "observedGeneration": self.generation, "currentReplicas": self.from, "desiredReplicas": self.to,
             "currentMetrics": self.metrics, "conditions": conditions,
         });
-        if let Some(time) = before.get("lastScaleTime") {
+        if let Some(time) = stored_status.get("lastScaleTime") {
             status["lastScaleTime"] = time.clone();
         }
         status
     }
 }
 
-/// Builds a condition without a reason. It keeps the transition time of an equal one in the status `before`.
-fn build_condition(before: &Value, kind: &str, is_true: bool, now: Now) -> Value {
+/// Builds a condition without a reason. It keeps the transition time of an equal one in the status `stored_status`.
+fn build_condition(stored_status: &Value, kind: &str, is_true: bool, now: Now) -> Value {
     let status = if is_true { "True" } else { "False" };
-    let mut stored = list_at(before, &["conditions"]).iter();
+    let mut stored = list_at(stored_status, &["conditions"]).iter();
     let since =
         match stored.find(|condition| condition["type"] == kind && condition["status"] == status) {
             Some(unchanged) => unchanged["lastTransitionTime"].clone(),

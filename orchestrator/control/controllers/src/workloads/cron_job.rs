@@ -79,10 +79,10 @@ impl Controller for CronJobController {
 pub(crate) fn may_begin(cache: &Cache, object: &Object, job: &Job) -> bool {
     let owner = object.metadata.controller().and_then(|owner| cache.by_uid(&owner.uid));
     let cron = owner.and_then(|owner| CronJob::of(&owner.view));
-    cron.zip(time_of(job)).is_none_or(|(cron, time)| ScheduleHistory::of(cron).has_run(time))
+    cron.zip(scheduled_time(job)).is_none_or(|(cron, time)| ScheduleHistory::of(cron).has_run(time))
 }
 
-fn time_of(job: &Job) -> Option<Timestamp> {
+fn scheduled_time(job: &Job) -> Option<Timestamp> {
     let time = parse_time(job.metadata.annotations.as_ref()?.get(DUE)?)?;
     Timestamp::from_second(time.as_second()).ok()
 }
@@ -94,32 +94,44 @@ struct CronJobRuns<'a> {
     jobs: Vec<(&'a Object, &'a Job)>,
 }
 
+/// Lists the Jobs of a CronJob, oldest first.
+fn list_jobs<'a>(cache: &'a Cache, cron_job: &Object) -> Vec<(&'a Object, &'a Job)> {
+    let mut jobs: Vec<(&Object, &Job)> = Vec::new();
+    for dependent in cache.dependents(cron_job.uid()) {
+        if dependent.key.namespace == cron_job.key.namespace
+            && let Some(job) = Job::of(&dependent.view)
+        {
+            jobs.push((dependent, job));
+        }
+    }
+    jobs.sort_by_key(|(object, _)| object.metadata.created);
+    jobs
+}
+
 /// Starts the Job that is due, unless its deadline has passed, and updates the status and the schedule history.
 fn plan(cache: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan> {
     let spec = &cron.spec;
     let schedule = Schedule::parse(&spec.schedule, spec.time_zone.as_deref()).ok()?;
-    let dependents = cache
-        .dependents(object.uid())
-        .filter(|dependent| dependent.key.namespace == object.key.namespace);
-    let mut jobs: Vec<_> =
-        dependents.filter_map(|job| Some((job, &**Job::of(&job.view)?))).collect();
-    jobs.sort_by_key(|(job, _)| job.metadata.created);
+    let jobs = list_jobs(cache, object);
     let runs = CronJobRuns { workload: Workload { object, component: COMPONENT }, spec, jobs };
     let mut plan = Plan::nothing();
     let mut history = ScheduleHistory::of(cron);
     if planted_bugs::active(Bug::ForgetLastRun) {
         history = ScheduleHistory::of(&CronJob { status: None, ..cron.clone() });
     }
-    for time in runs.jobs.iter().filter_map(|(_, job)| time_of(job)) {
+    for time in runs.jobs.iter().filter_map(|(_, job)| scheduled_time(job)) {
         history.record_run(time, &schedule);
     }
-    history.reach_back(&schedule, now.wall);
+    history.handle_future_creation_time(&schedule, now.wall);
     let mut missed = None;
     if spec.suspend != Some(true) {
         let deadline = spec.starting_deadline_seconds.map_or(Duration::MAX, seconds);
         match history.due(&schedule, now.wall) {
             Some(time) if elapsed(time, now).as_secs() > deadline.as_secs() => {
-                missed = history.miss(time).then_some(time);
+                if !history.is_recorded_as_missed(time) {
+                    missed = Some(time);
+                }
+                history.record_missed(time);
             }
             Some(time) => runs.start(time, &mut plan),
             None => {}
@@ -130,9 +142,11 @@ fn plan(cache: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan
     }
     let status_step = history.write(object, cron, runs.status(cron));
     if status_step.is_some() {
-        let of = Some(StepRef { step: plan.steps.len(), place: 0 });
-        plan.reports
-            .extend(runs.describe_ended_jobs(cron).into_iter().map(|notice| Report { notice, of }));
+        // These Events are recorded only if the status update, which is the next step, succeeds.
+        let status_update = StepRef { step: plan.steps.len(), place: 0 };
+        for notice in runs.describe_ended_jobs(cron) {
+            plan.reports.push(Report { notice, of: Some(status_update) });
+        }
     }
     match (status_step, missed) {
         (Some(step), Some(time)) => {
@@ -154,7 +168,7 @@ impl CronJobRuns<'_> {
     fn active(&self) -> impl Iterator<Item = &Object> {
         self.jobs
             .iter()
-            .filter(|(_, job)| terminal_condition(job).is_none() && time_of(job).is_some())
+            .filter(|(_, job)| terminal_condition(job).is_none() && scheduled_time(job).is_some())
             .map(|(object, _)| *object)
     }
 
@@ -164,7 +178,10 @@ impl CronJobRuns<'_> {
         match self.spec.concurrency_policy.as_deref() {
             Some("Forbid") if self.active().next().is_some() => return,
             Some("Replace") if running.peek().is_some() => {
-                return running.for_each(|job| self.delete(job, plan));
+                for job in running {
+                    self.delete(job, plan);
+                }
+                return;
             }
             _ => {}
         }
@@ -214,17 +231,20 @@ impl CronJobRuns<'_> {
         let listed = cron.status.iter().flat_map(|status| status.active.iter().flatten());
         let names = listed.filter_map(|job| job.name.as_deref());
         let ended = names.filter(|name| self.active().all(|job| job.key.name != *name));
-        let describe = |name| match self
-            .jobs
-            .iter()
-            .any(|(job, _)| job.key.name == name && !job.terminating())
-        {
-            true => self.workload.notice("SawCompletedJob", format!("Saw completed job: {name}")),
-            false => self.workload.notice("MissingJob", format!("Active job went missing: {name}")),
-        };
-        ended.map(describe).collect()
+        let mut events = Vec::new();
+        for name in ended {
+            let exists =
+                self.jobs.iter().any(|(job, _)| job.key.name == name && !job.terminating());
+            events.push(if exists {
+                self.workload.notice("SawCompletedJob", format!("Saw completed job: {name}"))
+            } else {
+                self.workload.notice("MissingJob", format!("Active job went missing: {name}"))
+            });
+        }
+        events
     }
 
+    /// Builds the status with the active Jobs and the time of the last success.
     fn status(&self, cron: &CronJob) -> CronJobStatus {
         let reference = |job: &Object| ObjectReference {
             api_version: Some("batch/v1".to_owned()),
@@ -236,11 +256,11 @@ impl CronJobRuns<'_> {
         };
         let active: Vec<_> = self.active().map(reference).collect();
         let before = cron.status.clone().unwrap_or_default();
-        let ends =
+        let completion_times =
             self.jobs.iter().filter_map(|(_, job)| job.status.as_ref()?.completion_time.clone());
         CronJobStatus {
             active: Some(active).filter(|active| !active.is_empty()),
-            last_successful_time: ends.chain(before.last_successful_time).max(),
+            last_successful_time: completion_times.chain(before.last_successful_time).max(),
             ..before
         }
     }

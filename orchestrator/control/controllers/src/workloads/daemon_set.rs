@@ -107,7 +107,7 @@ struct PodChanges<'a> {
 }
 
 impl NodeDaemons<'_> {
-    fn has(&self, predicate: impl Fn(&DaemonPod<'_>) -> bool) -> bool {
+    fn has_pod(&self, predicate: impl Fn(&DaemonPod<'_>) -> bool) -> bool {
         self.new.iter().chain(&self.old).any(predicate)
     }
 }
@@ -143,24 +143,27 @@ fn plan(cache: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
             *slot = Some(DaemonPod { pod, available });
         }
     }
-    advance(set, &nodes, &mut changes);
+    plan_rollout(set, &nodes, &mut changes);
     let names = workload.fresh_names(cache, &object.key.name, workload.fingerprint(cache));
     for (node, name) in changes.create.into_iter().zip(names).take(burst_of(&placement.template)) {
         let mut template = placement.template_for(node);
         template["metadata"]["labels"][REVISION] = json!(history.latest.hash());
         workload.create(&template, &name, &mut plan);
     }
-    changes.delete.into_iter().take(BURST).for_each(|pod| workload.delete(pod, &mut plan));
+    for pod in changes.delete.into_iter().take(BURST) {
+        workload.delete(pod, &mut plan);
+    }
     let is_in_use = |revision: Revision<'_>| {
         pods.iter().any(|pod| pod.label(REVISION) == Some(revision.hash()))
     };
     history.prune(set.spec.revision_history_limit, is_in_use, &mut plan);
-    report(object, set, &nodes, &mut plan);
+    update_status(object, set, &nodes, &mut plan);
     Ok(plan)
 }
 
-/// Moves each node one step towards running exactly one up-to-date pod.
-fn advance<'a>(set: &DaemonSet, nodes: &DaemonsByNode<'a>, changes: &mut PodChanges<'a>) {
+/// Adds to `changes` the step that moves each node towards running exactly one up-to-date pod. The `budget` of a
+/// rolling update is the number of available old pods that `maxSurge`, or else `maxUnavailable`, lets it replace now.
+fn plan_rollout<'a>(set: &DaemonSet, nodes: &DaemonsByNode<'a>, changes: &mut PodChanges<'a>) {
     let eligible =
         || nodes.iter().filter(|(_, daemons)| daemons.eligibility == NodeEligibility::Wanted);
     let strategy = set.spec.update_strategy.as_ref();
@@ -173,7 +176,7 @@ fn advance<'a>(set: &DaemonSet, nodes: &DaemonsByNode<'a>, changes: &mut PodChan
         surge.saturating_sub(eligible().filter(|(_, daemons)| is_surging(daemons)).count())
     } else {
         let unavailable =
-            eligible().filter(|(_, daemons)| !daemons.has(|daemon| daemon.available)).count();
+            eligible().filter(|(_, daemons)| !daemons.has_pod(|daemon| daemon.available)).count();
         resolve(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()))
             .saturating_sub(unavailable)
     };
@@ -194,11 +197,11 @@ fn advance<'a>(set: &DaemonSet, nodes: &DaemonsByNode<'a>, changes: &mut PodChan
 }
 
 /// Updates the status. The write is urgent for a new generation, and when the rollout is complete.
-fn report(object: &Object, set: &DaemonSet, nodes: &DaemonsByNode<'_>, plan: &mut Plan) {
+fn update_status(object: &Object, set: &DaemonSet, nodes: &DaemonsByNode<'_>, plan: &mut Plan) {
     let (eligible, others): (Vec<&NodeDaemons<'_>>, Vec<_>) =
         nodes.values().partition(|daemons| daemons.eligibility == NodeEligibility::Wanted);
     let count_nodes_with = |predicate: fn(&DaemonPod<'_>) -> bool| {
-        eligible.iter().filter(|daemons| daemons.has(predicate)).count()
+        eligible.iter().filter(|daemons| daemons.has_pod(predicate)).count()
     };
     let available = count_nodes_with(|daemon| daemon.available);
     let updated =
@@ -208,7 +211,9 @@ fn report(object: &Object, set: &DaemonSet, nodes: &DaemonsByNode<'_>, plan: &mu
         observed_generation: object.metadata.generation,
         desired_number_scheduled: number(eligible.len()),
         current_number_scheduled: number(count_nodes_with(|_| true)),
-        number_misscheduled: number(others.iter().filter(|daemons| daemons.has(|_| true)).count()),
+        number_misscheduled: number(
+            others.iter().filter(|daemons| daemons.has_pod(|_| true)).count(),
+        ),
         number_ready: number(count_nodes_with(|daemon| daemon.pod.ready())),
         number_available: nonzero(available),
         number_unavailable: nonzero(eligible.len() - available),
@@ -216,7 +221,7 @@ fn report(object: &Object, set: &DaemonSet, nodes: &DaemonsByNode<'_>, plan: &mu
         ..before.clone()
     };
     if let Some(step) = status::write(object, &before, &after) {
-        let is_complete = [available, updated] == [eligible.len(); 2];
+        let is_complete = available == eligible.len() && updated == eligible.len();
         status::add(
             plan,
             step,

@@ -60,7 +60,8 @@ impl Controller for DeploymentController {
         if Pod::RESOURCE == change.key.resource && !change.counts() {
             return Vec::new();
         }
-        let keys_of = |object: &Object| {
+        // The Deployments that own or may adopt a ReplicaSet, or a pod's ReplicaSet.
+        let find_deployments = |object: &Object| {
             if ReplicaSet::of(&object.view).is_some() {
                 return claimants::<Deployment>(cache, object);
             }
@@ -71,7 +72,7 @@ impl Controller for DeploymentController {
             });
             set.map(|set| claimants::<Deployment>(cache, set)).unwrap_or_default()
         };
-        let mut keys: Vec<ObjectKey> = change.sides().flat_map(keys_of).collect();
+        let mut keys: Vec<ObjectKey> = change.sides().flat_map(find_deployments).collect();
         keys.dedup();
         keys
     }
@@ -84,6 +85,7 @@ impl Controller for DeploymentController {
     }
 }
 
+/// Reconciles a Deployment: advances its rollout, deletes ReplicaSets beyond the history limit, and updates its status.
 fn plan(cache: &Cache, object: &Object, deployment: &Deployment, now: Now) -> Plan {
     if selector::is_empty(&deployment.spec.selector) {
         return Plan::nothing();
@@ -91,20 +93,20 @@ fn plan(cache: &Cache, object: &Object, deployment: &Deployment, now: Now) -> Pl
     let owned = Owner { object, selector: &deployment.spec.selector }.objects::<ReplicaSet>(cache);
     let mut plan = Plan::of(owned.steps);
     let mut sets = ReplicaSets::new(cache, deployment, &owned.objects, now);
-    let mut collisions = None;
-    let mut cleanup = Vec::new();
+    let mut new_collision_count = None;
+    let mut expired_sets = Vec::new();
     if !object.terminating() {
-        collisions = advance(cache, deployment, &mut sets);
-        if deployment.spec.paused == Some(true) || status::complete(deployment, &sets) {
-            cleanup = revision::surplus(deployment, &sets);
+        new_collision_count = advance_rollout(cache, deployment, &mut sets);
+        if deployment.spec.paused == Some(true) || status::is_complete(deployment, &sets) {
+            expired_sets = revision::list_expired(deployment, &sets);
         }
     }
-    emit(object, deployment, &sets, &mut plan);
-    for (key, uid) in cleanup {
+    push_replica_set_steps(object, deployment, &sets, &mut plan);
+    for (key, uid) in expired_sets {
         let propagation = Propagation::Background;
         plan.push(Step::Delete { key, uid, grace_seconds: None, propagation });
     }
-    status::report(object, deployment, &sets, collisions, now, &mut plan);
+    status::report(object, deployment, &sets, new_collision_count, now, &mut plan);
     if let Some(step) = build_revision_patch(object, deployment, &sets)
         && !object.terminating()
     {
@@ -117,28 +119,33 @@ fn plan(cache: &Cache, object: &Object, deployment: &Deployment, now: Now) -> Pl
 }
 
 /// Computes each ReplicaSet's desired replicas. Returns the new collision count if it changed.
-fn advance(cache: &Cache, deployment: &Deployment, sets: &mut ReplicaSets) -> Option<i32> {
+fn advance_rollout(cache: &Cache, deployment: &Deployment, sets: &mut ReplicaSets) -> Option<i32> {
     revision::sync(deployment, sets);
     let limits = rollout::Limits::of(deployment);
-    if deployment.spec.paused == Some(true) || rollout::scaled(sets, &limits) {
+    if deployment.spec.paused == Some(true) || rollout::was_resized(sets, &limits) {
         rollout::scale_in_proportion(sets, &limits);
         return None;
     }
-    let mut collisions = None;
+    let mut new_collision_count = None;
     let may_start = !limits.recreate || sets.old_pods() == 0;
     if sets.new.is_none() && may_start {
-        collisions = revision::create(cache, deployment, sets);
+        new_collision_count = revision::create(cache, deployment, sets);
     }
     if limits.recreate {
         rollout::recreate(sets, &limits);
     } else {
         rollout::roll(sets, &limits);
     }
-    collisions
+    new_collision_count
 }
 
 /// Adds a step for each changed ReplicaSet, with an Event if its replica count changes.
-fn emit(object: &Object, deployment: &Deployment, sets: &ReplicaSets, plan: &mut Plan) {
+fn push_replica_set_steps(
+    object: &Object,
+    deployment: &Deployment,
+    sets: &ReplicaSets,
+    plan: &mut Plan,
+) {
     let limits = rollout::Limits::of(deployment);
     for set in sets.all() {
         let from = set.before.as_ref().map_or(0, |before| before.spec.replicas.unwrap_or(1));
@@ -166,8 +173,8 @@ fn build_revision_patch(
     sets: &ReplicaSets,
 ) -> Option<Step> {
     let revision = sets.new.as_ref()?.annotations.get(revision::REVISION)?;
-    let notes = deployment.metadata.annotations.as_ref();
-    if notes.and_then(|notes| notes.get(revision::REVISION)) == Some(revision) {
+    let annotations = deployment.metadata.annotations.as_ref();
+    if annotations.and_then(|annotations| annotations.get(revision::REVISION)) == Some(revision) {
         return None;
     }
     let patch = json!({"metadata": {

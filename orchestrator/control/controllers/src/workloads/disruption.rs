@@ -95,6 +95,7 @@ struct NoScalableController<'a> {
     pod: &'a str,
 }
 
+/// Updates a PDB's status: its healthy and required pods, and the disruptions that it allows.
 fn plan(cache: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) -> Plan {
     let mut plan = Plan::nothing();
     let Some(spec) = &budget.spec else { return plan };
@@ -121,14 +122,16 @@ fn plan(cache: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) 
                 pod.is_some_and(|pod| pod.active() && pod.ready() && is_selected(&pod.pod_class))
             });
             let healthy = number(ready.saturating_sub(evicted.count()));
-            let spare = i64::from(healthy).saturating_sub(requirement.healthy);
-            let spare = if requirement.expected > 0 { spare.max(0) } else { 0 };
+            let allowed_disruptions = i64::from(healthy).saturating_sub(requirement.healthy);
+            let allowed_disruptions =
+                if requirement.expected > 0 { allowed_disruptions.max(0) } else { 0 };
             after.current_healthy = Some(healthy);
             after.desired_healthy = to_status_count(requirement.healthy);
             after.expected_pods = to_status_count(requirement.expected);
-            after.disruptions_allowed = to_status_count(spare);
-            let reason = if spare > 0 { "SufficientPods" } else { "InsufficientPods" };
-            set_allowed(&mut after, spare > 0, reason, String::new(), now);
+            after.disruptions_allowed = to_status_count(allowed_disruptions);
+            let reason =
+                if allowed_disruptions > 0 { "SufficientPods" } else { "InsufficientPods" };
+            set_allowed(&mut after, allowed_disruptions > 0, reason, String::new(), now);
         }
         // If the pods cannot be counted, allow no disruption and keep the last known counts.
         Err(error) => {
@@ -145,7 +148,8 @@ fn plan(cache: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) 
     plan
 }
 
-/// Recently evicted pods that are not yet terminating.
+/// Returns the entries of `status.disruptedPods` whose pods are not yet terminating, and requeues the plan for their
+/// timeout.
 fn prune_disrupted_pods(
     cache: &Cache,
     object: &Object,
@@ -166,6 +170,8 @@ fn prune_disrupted_pods(
     disrupted
 }
 
+/// Computes the expected and the required healthy pods. Only an integer `minAvailable` works without the replica counts
+/// of the pods' controllers.
 fn compute_requirement<'a>(
     cache: &Cache,
     spec: &PodDisruptionBudgetSpec,
@@ -225,6 +231,7 @@ fn find_workload_scale<'a>(cache: &'a Cache, object: &'a Object) -> Option<(&'a 
     Some((workload.uid(), workload.view.replicas()?))
 }
 
+/// Sets the `DisruptionAllowed` condition. Its transition time changes only when its status does.
 fn set_allowed(
     status: &mut PodDisruptionBudgetStatus,
     allowed: bool,

@@ -96,12 +96,12 @@ impl Controller for JobController {
         }
         let pods = match (Owner { object, selector }).each_pod(cache, Pod::active) {
             Ok(pods) => pods,
-            Err(first) => return first,
+            Err(prerequisite) => return prerequisite,
         };
-        let workers = pods.into_iter().map(|pod| JobPod::of(pod, spec)).collect();
+        let job_pods = pods.into_iter().map(|pod| JobPod::of(pod, spec)).collect();
         let workload = Workload { object, component: COMPONENT };
         let stored = job.status.clone().unwrap_or_default();
-        JobSync { cache, workload, spec, stored, workers, now }.plan()
+        JobSync { cache, workload, spec, stored, job_pods, now }.plan()
     }
 
     fn refused(
@@ -128,6 +128,7 @@ fn true_condition<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondit
         .find(|condition| condition.type_ == kind && condition.status == "True")
 }
 
+/// Deletes a finished Job once `ttlSecondsAfterFinished` has passed since its terminal `condition`.
 fn expire(object: &Object, spec: &JobSpec, condition: &JobCondition, now: Now) -> Plan {
     let Some(ttl) = spec.ttl_seconds_after_finished else { return Plan::nothing() };
     let ended =
@@ -146,7 +147,7 @@ struct JobSync<'a> {
     workload: Workload<'a>,
     spec: &'a JobSpec,
     stored: JobStatus,
-    workers: Vec<JobPod<'a>>,
+    job_pods: Vec<JobPod<'a>>,
     now: Now,
 }
 
@@ -160,19 +161,23 @@ impl JobSync<'_> {
         let tracker = PodTracker::of(self, decided.is_some(), &mut plan);
         tracker.write(self.spec, &mut status);
         status.active = nonzero(self.active().count());
-        status.ready = Some(number(self.active().filter(|worker| worker.pod.ready()).count()));
+        status.ready = Some(number(self.active().filter(|job_pod| job_pod.pod.ready()).count()));
         status.terminating =
-            Some(number(self.workers.iter().filter(|worker| worker.is_terminating()).count()));
+            Some(number(self.job_pods.iter().filter(|job_pod| job_pod.is_terminating()).count()));
         let notice = if let Some(result) = decided {
             self.terminate_remaining(result.success, &mut plan);
-            (tracker.is_settled() && self.has_no_running_pods())
-                .then(|| self.close(&result, &mut status))
+            if tracker.is_settled() && self.has_no_running_pods() {
+                Some(self.mark_finished(&result, &mut status))
+            } else {
+                None
+            }
         } else {
             let notice = self.update_start_time(&mut status);
             match JobResult::of(self, &tracker, &mut plan) {
                 Some(result) => self.set_condition(
                     &mut status,
-                    (result.target(), true),
+                    result.target(),
+                    true,
                     &result.reason,
                     &result.message,
                 ),
@@ -182,14 +187,17 @@ impl JobSync<'_> {
         };
         match (status::write(self.workload.object, &self.stored, &status), notice) {
             (Some(step), Some(notice)) => plan.push_with_event(step, notice),
-            (Some(step), None) => status::add(&mut plan, step, status.active.is_none()),
+            (Some(step), None) => {
+                let is_urgent = status.active.is_none();
+                status::add(&mut plan, step, is_urgent);
+            }
             (None, _) => {}
         }
         plan
     }
 
     fn active(&self) -> impl Iterator<Item = &JobPod<'_>> {
-        self.workers.iter().filter(|worker| worker.pod.active())
+        self.job_pods.iter().filter(|job_pod| job_pod.pod.active())
     }
 
     fn is_suspended(&self) -> bool {
@@ -200,9 +208,9 @@ impl JobSync<'_> {
     fn has_no_running_pods(&self) -> bool {
         let is_lost =
             |pod: &Pod| self.cache.node(&pod.node).is_some_and(|node| taint::is_dead(node));
-        let mut terminating = self.workers.iter().filter(|worker| worker.is_terminating());
+        let mut terminating = self.job_pods.iter().filter(|job_pod| job_pod.is_terminating());
         self.active().next().is_none()
-            && terminating.all(|worker| worker.outcome.is_some() && is_lost(worker.pod))
+            && terminating.all(|job_pod| job_pod.outcome.is_some() && is_lost(job_pod.pod))
     }
 
     /// Maintains `startTime`, which resets on resume, and the `Suspended` condition.
@@ -215,18 +223,14 @@ impl JobSync<'_> {
         }
         let reason = if suspended { SUSPENDED } else { "Resumed" };
         let message = format!("Job {}", reason.to_lowercase());
-        self.set_condition(status, (SUSPENDED, suspended), &format!("Job{reason}"), &message);
+        self.set_condition(status, SUSPENDED, suspended, &format!("Job{reason}"), &message);
         Some(self.workload.notice(reason, message))
     }
 
-    fn close(&self, result: &JobResult, status: &mut JobStatus) -> EventRecord {
+    /// Sets the Job's terminal condition, and returns the Event that announces it.
+    fn mark_finished(&self, result: &JobResult, status: &mut JobStatus) -> EventRecord {
         let JobResult { success, reason, message } = result;
-        self.set_condition(
-            status,
-            (if *success { COMPLETE } else { FAILED }, true),
-            reason,
-            message,
-        );
+        self.set_condition(status, if *success { COMPLETE } else { FAILED }, true, reason, message);
         status.terminating = Some(0);
         if *success {
             status.completion_time = Some(Time(self.now.wall));
@@ -235,10 +239,12 @@ impl JobSync<'_> {
         self.workload.object.notice(COMPONENT, Severity::Warning, reason, message.clone())
     }
 
+    /// Replaces the condition of this type.
     fn set_condition(
         &self,
         status: &mut JobStatus,
-        (kind, holds): (&str, bool),
+        kind: &str,
+        is_true: bool,
         reason: &str,
         message: &str,
     ) {
@@ -246,7 +252,7 @@ impl JobSync<'_> {
         conditions.retain(|condition| condition.type_ != kind);
         conditions.push(JobCondition {
             type_: kind.to_owned(),
-            status: if holds { "True" } else { "False" }.to_owned(),
+            status: if is_true { "True" } else { "False" }.to_owned(),
             reason: Some(reason.to_owned()),
             message: Some(message.to_owned()),
             last_probe_time: Some(Time(self.now.wall)),

@@ -54,8 +54,9 @@ impl Controller for Rebalancer {
     }
 
     fn plan(&self, cache: &Cache, _: &ObjectKey, now: Now) -> Plan {
-        let returns = cache.all::<Node>().filter_map(|(_, node)| ready_since(node));
-        let ages = returns.map(|since| elapsed(since, now)).filter(|age| *age < NEW_NODE_PERIOD);
+        let ready_times = cache.all::<Node>().filter_map(|(_, node)| ready_since(node));
+        let ages =
+            ready_times.map(|since| elapsed(since, now)).filter(|age| *age < NEW_NODE_PERIOD);
         match ages.max() {
             None => Plan::nothing(),
             Some(age) if age < PROBATION => Plan::wait(PROBATION.saturating_sub(age)),
@@ -71,11 +72,11 @@ fn rebalance(cache: &Cache, now: Now) -> Plan {
     let movable = cache
         .all::<Deployment>()
         .filter_map(|(_, deployment)| find_movable_pods(cache, deployment, now));
-    let crowded: Vec<&PodCounts> =
+    let with_colocated_pods: Vec<&PodCounts> =
         movable.filter(|tally| tally.nodes().any(|(_, pods)| pods > 1)).collect();
-    let batches = crowded.len().div_ceil(BATCH_SIZE).max(1);
+    let batches = with_colocated_pods.len().div_ceil(BATCH_SIZE).max(1);
     let batch = now.monotonic.div_duration_f64(INTERVAL) as usize % batches;
-    for tally in crowded.into_iter().skip(batch * BATCH_SIZE).take(BATCH_SIZE) {
+    for tally in with_colocated_pods.into_iter().skip(batch * BATCH_SIZE).take(BATCH_SIZE) {
         let Some((pod, target)) = find_move(cache, tally, now) else { continue };
         let (Some(object), Ok(())) = (cache.object(&pod.key), budget.take(cache, pod)) else {
             continue;
@@ -100,10 +101,12 @@ fn find_movable_pods<'a>(
     let spec = &deployment.spec;
     let pod = spec.template.spec.as_ref().filter(|pod| pod.node_name.is_none())?;
     let mut volumes = pod.volumes.iter().flatten();
-    let keeps_files = volumes.any(|volume| {
+    let has_local_storage = volumes.any(|volume| {
         volume.empty_dir.is_some() || volume.host_path.is_some() || volume.ephemeral.is_some()
     });
-    if keeps_files || spec.paused == Some(true) || annotation(metadata, REBALANCE) == Some("false")
+    if has_local_storage
+        || spec.paused == Some(true)
+        || annotation(metadata, REBALANCE) == Some("false")
     {
         return None;
     }
@@ -131,6 +134,7 @@ fn find_move<'a>(
     tally: &'a PodCounts,
     now: Now,
 ) -> Option<(&'a Pod, &'a NodeInfo)> {
+    // Each node as `(pod count, name)`. Of equally loaded nodes, the first by name is the maximum.
     let counts =
         || tally.nodes().map(|(id, pods)| (pods, Reverse(&cache.nodes().node_info(id).name)));
     let (source_pods, Reverse(source)) = counts().max()?;

@@ -41,9 +41,10 @@ impl Controller for Reloader {
         if !References::may_include(&change.key.resource) {
             return change.after.iter().filter_map(key).collect();
         }
-        let here = &change.key.namespace;
-        let all = cache.rolling::<Deployment>(here).chain(cache.rolling::<StatefulSet>(here));
-        all.chain(cache.rolling::<DaemonSet>(here)).filter_map(key).collect()
+        let namespace = &change.key.namespace;
+        let all =
+            cache.rolling::<Deployment>(namespace).chain(cache.rolling::<StatefulSet>(namespace));
+        all.chain(cache.rolling::<DaemonSet>(namespace)).filter_map(key).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
@@ -59,41 +60,51 @@ pub(crate) fn opted_in(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec
         TypedView::DaemonSet(set) => (&set.metadata, &set.spec.template),
         _ => return None,
     };
-    let asks = annotation(metadata, ROLL_ON_CHANGE) == Some("true") && !object.terminating();
-    asks.then_some((metadata, template))
+    let is_enabled = annotation(metadata, ROLL_ON_CHANGE) == Some("true") && !object.terminating();
+    is_enabled.then_some((metadata, template))
 }
 
+/// Records the hashes of a workload's ConfigMaps and Secrets, and restarts its pods if one has changed. `None` if there
+/// is nothing to write.
 fn plan(cache: &Cache, workload: &Object) -> Option<Plan> {
     let (metadata, template) = opted_in(workload)?;
-    let seen = annotation(metadata, SEEN).and_then(|text| serde_json::from_str(text).ok());
-    let seen: BTreeMap<String, String> = seen.unwrap_or_default();
+    let recorded_hashes =
+        annotation(metadata, SEEN).and_then(|text| serde_json::from_str(text).ok());
+    let recorded_hashes: BTreeMap<String, String> = recorded_hashes.unwrap_or_default();
     let mut spec = json!(template.spec);
     // Containers do not read image pull secrets.
     spec.as_object_mut()?.remove("imagePullSecrets");
-    let (mut present, mut changed) = (BTreeMap::new(), None);
+    let mut current_hashes = BTreeMap::new();
+    // The revision and name of the changed object that was written last.
+    let mut latest_change = None;
     for (resource, name) in References::of(&spec).each() {
-        let called = format!("{resource}/{name}");
+        let qualified_name = format!("{resource}/{name}");
         let used = cache.object(&ObjectKey::new(resource, &workload.key.namespace, name));
-        let Some(print) = used.and_then(fingerprint).or_else(|| seen.get(&called).cloned()) else {
+        let Some(hash) =
+            used.and_then(fingerprint).or_else(|| recorded_hashes.get(&qualified_name).cloned())
+        else {
             continue;
         };
-        if seen.get(&called).is_some_and(|before| *before != print) {
-            changed = changed.max(used.map(|used| (used.revision, called.clone())));
+        if recorded_hashes.get(&qualified_name).is_some_and(|before| *before != hash) {
+            latest_change =
+                latest_change.max(used.map(|used| (used.revision, qualified_name.clone())));
         }
-        present.insert(called, print);
+        current_hashes.insert(qualified_name, hash);
     }
-    if present == seen {
+    if current_hashes == recorded_hashes {
         return None;
     }
     let mut patch = json!({"metadata": {
         "uid": workload.uid(), "resourceVersion": workload.revision.to_string(),
-        "annotations": {SEEN: json!(present).to_string()},
+        "annotations": {SEEN: json!(current_hashes).to_string()},
     }});
     let step = |patch| Step::Patch { key: (*workload.key).clone(), subresource: None, patch };
-    let Some((revision, called)) = changed else { return Some(Plan::of(vec![step(patch)])) };
+    let Some((revision, qualified_name)) = latest_change else {
+        return Some(Plan::of(vec![step(patch)]));
+    };
     patch["spec"]["template"]["metadata"]["annotations"][ROLLED] = revision.to_string().into();
-    let (mut plan, message) =
-        (Plan::nothing(), format!("Replacing the pods: {called} has changed"));
+    let message = format!("Replacing the pods: {qualified_name} has changed");
+    let mut plan = Plan::nothing();
     plan.push_with_event(
         step(patch),
         workload.notice(COMPONENT, Severity::Normal, "ConfigurationChanged", message),
@@ -104,7 +115,7 @@ fn plan(cache: &Cache, workload: &Object) -> Option<Plan> {
 fn fingerprint(object: &Object) -> Option<String> {
     // Salt with the Secret's UID, so that a user who can read only the workload cannot brute-force the contents.
     let salt = if object.key.resource == resources::SECRETS { object.uid() } else { "" };
-    let mut print = derived::digest(&[salt, object.view.values()?.digest()]);
-    print.truncate(12);
-    Some(print)
+    let mut hash = derived::digest(&[salt, object.view.values()?.digest()]);
+    hash.truncate(12);
+    Some(hash)
 }

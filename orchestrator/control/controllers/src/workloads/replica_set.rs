@@ -72,6 +72,7 @@ impl Controller for ReplicaSetController {
         workload(cache.object(key)?).refused(verb, message)
     }
 
+    /// Sets the `ReplicaFailure` condition when the API server has rejected a pod creation, unless it is set already.
     fn record_rejection(&self, cache: &Cache, refusal: &EventRecord, now: Now) -> Option<Step> {
         let object = cache.object(&refusal.regarding.key)?;
         let before = object.view.replica_set()?.status.clone().unwrap_or_default();
@@ -109,7 +110,7 @@ fn plan(cache: &Cache, object: &Object, set: &ReplicaSet, now: Now) -> Plan {
     if !object.terminating() {
         scale(cache, object, set, &tallies, &mut plan);
     }
-    report(object, set, &tallies, now, &mut plan);
+    update_status(object, set, &tallies, now, &mut plan);
     plan
 }
 
@@ -161,7 +162,13 @@ fn pods_per_node(cache: &Cache, set: &Object) -> Vec<usize> {
 }
 
 /// Updates the status. The write is urgent for a new generation, and when the set becomes complete.
-fn report(object: &Object, set: &ReplicaSet, tallies: &PodGroups<'_>, now: Now, plan: &mut Plan) {
+fn update_status(
+    object: &Object,
+    set: &ReplicaSet,
+    tallies: &PodGroups<'_>,
+    now: Now,
+    plan: &mut Plan,
+) {
     let all_tallies = tallies.iter().map(|(_, tally)| &**tally);
     let counts = Counts::of(all_tallies, set.spec.min_ready_seconds, now);
     if let Some(next) = counts.next {

@@ -141,7 +141,7 @@ fn plan(cache: &Cache, object: &Object, set: &StatefulSet, now: Now) -> Result<P
             || sync.count(|member| member.has_revision(revision)) > 0
     };
     history.prune(spec.revision_history_limit, is_in_use, &mut plan);
-    sync.report(&before, &mut plan);
+    sync.update_status(&before, &mut plan);
     Ok(plan)
 }
 
@@ -169,10 +169,11 @@ impl StatefulSetSync<'_> {
                 Some(member) => {
                     // A PVC may have been deleted before its pod was scheduled.
                     if member.pod.phase == Phase::Pending {
-                        self.claims.provide(ordinal, plan);
+                        self.claims.ensure_claims(ordinal, plan);
                     }
                     let is_outdated =
                         self.update_range().contains(&ordinal) && !member.has_revision(self.latest);
+                    // A started pod of the current revision may become ready again, so an ordered rollout waits.
                     let may_recover = self.ordered
                         && member.has_revision(self.current)
                         && member.pod.phase != Phase::Pending;
@@ -196,9 +197,9 @@ impl StatefulSetSync<'_> {
             // Of several unavailable pods, the highest may be the one that the others are waiting for.
             let others_unavailable =
                 || self.members.range(..*ordinal).any(|(_, other)| !other.available);
-            let waits =
+            let must_wait =
                 self.ordered && member.pod.bound() && !member.available && others_unavailable();
-            if !member.pod.terminating() && (!waits || member.pod.finished()) {
+            if !member.pod.terminating() && (!must_wait || member.pod.finished()) {
                 self.workload.delete(member.pod, plan);
             }
             if self.ordered {
@@ -224,9 +225,8 @@ impl StatefulSetSync<'_> {
         let outdated = available_in(self.update_range())
             .rev()
             .filter(|member| !member.has_revision(self.latest));
-        for member in
-            outdated.take(max_unavailable.unwrap_or(1).saturating_sub(unavailable).min(BURST))
-        {
+        let budget = max_unavailable.unwrap_or(1).saturating_sub(unavailable);
+        for member in outdated.take(budget.min(BURST)) {
             self.workload.delete(member.pod, plan);
         }
     }
@@ -252,7 +252,7 @@ impl StatefulSetSync<'_> {
 
     /// Creates the pod of an ordinal, from the revision on its side of the partition, once its PVCs exist.
     fn create(&self, ordinal: usize, plan: &mut Plan) {
-        if !self.claims.provide(ordinal, plan) {
+        if !self.claims.ensure_claims(ordinal, plan) {
             return;
         }
         let revision = if ordinal < self.partition() { self.current } else { self.latest };
@@ -275,12 +275,13 @@ impl StatefulSetSync<'_> {
     }
 
     /// Updates the status. The latest revision becomes the current one once all pods have it and are ready.
-    fn report(&self, before: &StatefulSetStatus, plan: &mut Plan) {
+    fn update_status(&self, before: &StatefulSetStatus, plan: &mut Plan) {
         let count_with =
             |revision| self.count(|member| member.pod.active() && member.has_revision(revision));
         let ready = self.count(|member| member.pod.active() && member.pod.ready());
-        let is_complete =
-            [self.members.len(), ready, count_with(self.latest)] == [self.desired.len(); 3];
+        let is_complete = [self.members.len(), ready, count_with(self.latest)]
+            .iter()
+            .all(|count| *count == self.desired.len());
         let current = if is_complete { self.latest } else { self.current };
         let after = StatefulSetStatus {
             observed_generation: self.workload.object.metadata.generation,

@@ -34,7 +34,7 @@ pub(super) struct ExtenderState<'a> {
     /// The UIDs of pods with extender state.
     pods: BTreeSet<&'a str>,
     /// Pods whose backoff has expired, with the expiry time.
-    due: Vec<(Duration, &'a Arc<Pod>, &'a ExtenderPod)>,
+    due_retries: Vec<(Duration, &'a Arc<Pod>, &'a ExtenderPod)>,
 }
 
 /// How the scheduling of a queue continues after its next pod was offered to the extenders.
@@ -44,6 +44,14 @@ pub(super) enum Submission {
     QueueWaits,
     /// The pod fits on no node, so it needs preemption or is unschedulable.
     NoFeasibleNode,
+}
+
+/// The component that binds a pod to the chosen node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Binder {
+    /// The first extender that has a `bindVerb`, or else the scheduler.
+    ExtenderIfAny,
+    Scheduler,
 }
 
 impl<'a> SchedulingCycle<'a> {
@@ -58,7 +66,7 @@ impl<'a> SchedulingCycle<'a> {
                     self.advance(pod, progress);
                 }
                 // Keep at most one call in flight per extender set, even if its pod is gone.
-                None if matches!(progress.stage, Stage::Asking | Stage::Binding) => {
+                None if matches!(progress.stage, Stage::AwaitingScores | Stage::Binding) => {
                     self.extender_state.busy.insert(progress.extender_chain.clone());
                 }
                 None => {
@@ -71,7 +79,7 @@ impl<'a> SchedulingCycle<'a> {
                             .reports
                             .push(Report { notice: scheduled(object, &pod.node), of: None });
                     }
-                    self.extender_work().cases.push((Arc::clone(uid), None));
+                    self.extender_work().updates.push((Arc::clone(uid), None));
                 }
             }
         }
@@ -81,7 +89,7 @@ impl<'a> SchedulingCycle<'a> {
     fn advance(&mut self, pod: &'a Arc<Pod>, progress: &'a ExtenderPod) {
         let now = self.now.monotonic;
         match &progress.stage {
-            Stage::Asking | Stage::Binding => self.hold(pod, progress),
+            Stage::AwaitingScores | Stage::Binding => self.reserve_while_waiting(pod, progress),
             Stage::Advised(advice) if advice.nodes.is_empty() => {
                 let mut reasons = self.group_of(pod).reasons(&self.candidates);
                 for (reason, count) in &advice.reasons {
@@ -90,20 +98,22 @@ impl<'a> SchedulingCycle<'a> {
                 let message = unschedulable::message(self.candidates.nodes.len(), &reasons);
                 self.fail_attempt(pod, progress, "Unschedulable", message);
             }
-            Stage::Advised(advice) => self.decide(pod, progress, advice, true),
-            Stage::Returned => {
+            Stage::Advised(advice) => {
+                self.place_or_delegate(pod, progress, advice, Binder::ExtenderIfAny);
+            }
+            Stage::BindFallback => {
                 let nodes = [(Arc::clone(&progress.node), 0)].into();
-                self.decide(
+                self.place_or_delegate(
                     pod,
                     progress,
                     &ExtenderScores { nodes, ..ExtenderScores::default() },
-                    false,
+                    Binder::Scheduler,
                 );
             }
             // This cycle sees the previous one's writes, so the pod was not bound.
             Stage::Placed => self.back_off(pod, progress),
             Stage::Bound { until } if now < *until => {
-                self.hold(pod, progress);
+                self.reserve_while_waiting(pod, progress);
                 self.plan.wake(until.saturating_sub(now));
             }
             Stage::Bound { .. } => {
@@ -115,8 +125,12 @@ impl<'a> SchedulingCycle<'a> {
             Stage::Failed(message) => {
                 self.fail_attempt(pod, progress, "SchedulerError", message.clone());
             }
-            Stage::Resting { until } if now < *until => self.plan.wake(until.saturating_sub(now)),
-            Stage::Resting { until } => self.extender_state.due.push((*until, pod, progress)),
+            Stage::BackingOff { until } if now < *until => {
+                self.plan.wake(until.saturating_sub(now));
+            }
+            Stage::BackingOff { until } => {
+                self.extender_state.due_retries.push((*until, pod, progress));
+            }
         }
     }
 
@@ -148,21 +162,22 @@ impl<'a> SchedulingCycle<'a> {
 
     /// Retries the longest-waiting pods whose extenders are idle.
     pub(super) fn retry_extender_pods(&mut self) {
-        let mut due = std::mem::take(&mut self.extender_state.due);
-        due.sort_by_key(|(until, ..)| *until);
-        for (_, pod, progress) in due {
+        let mut due_retries = std::mem::take(&mut self.extender_state.due_retries);
+        due_retries.sort_by_key(|(until, ..)| *until);
+        for (_, pod, progress) in due_retries {
             if self.candidates.examined() >= super::MAX_EXAMINED {
                 return self.plan.wake(INITIAL_BACKOFF);
             }
             if !self.extender_state.busy.contains(&progress.extender_chain)
                 && !self.start_request(pod, &progress.extender_chain, progress.failures)
             {
-                self.forget(pod);
+                self.reset_progress(pod);
             }
         }
     }
 
-    /// Starts an extender request if the pod has a feasible node.
+    /// Asks a pod's extenders to filter and score its feasible nodes. Returns `false`, and sends nothing, if it has
+    /// none. `failures` counts its earlier attempts.
     fn start_request(
         &mut self,
         pod: &'a Arc<Pod>,
@@ -183,7 +198,7 @@ impl<'a> SchedulingCycle<'a> {
             extender_chain: extender_chain.clone(),
             node: name(best),
             failures,
-            stage: Stage::Asking,
+            stage: Stage::AwaitingScores,
         };
         self.send_request(pod, progress, task);
         true
@@ -191,12 +206,12 @@ impl<'a> SchedulingCycle<'a> {
 
     /// Places a pod on the best node that the extenders allow and that is still feasible, or delegates the binding to
     /// an extender.
-    fn decide(
+    fn place_or_delegate(
         &mut self,
         pod: &'a Arc<Pod>,
         progress: &ExtenderPod,
         advice: &ExtenderScores,
-        may_delegate: bool,
+        bind_with: Binder,
     ) {
         let group = self.group_of(pod);
         let candidates = &self.candidates;
@@ -208,9 +223,10 @@ impl<'a> SchedulingCycle<'a> {
                 name,
             ))
         });
-        let Some((_, Reverse(node), name)) = scores.max() else { return self.forget(pod) };
-        let may_delegate =
-            may_delegate && group.volumes.are_ready() && group.devices.are_reserved_for(pod);
+        let Some((_, Reverse(node), name)) = scores.max() else { return self.reset_progress(pod) };
+        let may_delegate = bind_with == Binder::ExtenderIfAny
+            && group.volumes.are_ready()
+            && group.devices.are_reserved_for(pod);
         let mut binders = group.profile.extenders(&pod.spec).map(|(_, extender)| extender);
         if let Some(binder) =
             binders.find(|extender| may_delegate && !extender.bind_verb.is_empty())
@@ -234,18 +250,18 @@ impl<'a> SchedulingCycle<'a> {
     fn send_request(&mut self, pod: &'a Pod, progress: ExtenderPod, task: ExtenderVerb) {
         let uid = Arc::clone(&pod.metadata.uid);
         let extender_chain = progress.extender_chain.clone();
-        self.extender_work().questions.push(ExtenderRequest {
+        self.extender_work().requests.push(ExtenderRequest {
             pod: (*pod.key).clone(),
             uid,
             extender_chain,
             task,
         });
-        self.hold(pod, &progress);
+        self.reserve_while_waiting(pod, &progress);
         self.save_progress(pod, progress);
     }
 
     /// Marks the pod's extenders as busy and reserves node capacity for the pod.
-    fn hold(&mut self, pod: &'a Pod, progress: &ExtenderPod) {
+    fn reserve_while_waiting(&mut self, pod: &'a Pod, progress: &ExtenderPod) {
         self.extender_state.busy.insert(progress.extender_chain.clone());
         if let Some(node) = self.candidates.find(&progress.node) {
             self.reserve(pod, node);
@@ -262,11 +278,12 @@ impl<'a> SchedulingCycle<'a> {
         self.back_off(pod, progress);
     }
 
+    /// Counts a failed attempt, and delays the next one by an exponential backoff.
     fn back_off(&mut self, pod: &Pod, progress: &ExtenderPod) {
         let backoff = INITIAL_BACKOFF
             .saturating_mul(2_u32.saturating_pow(progress.failures))
             .min(MAX_BACKOFF);
-        let stage = Stage::Resting { until: self.now.monotonic.saturating_add(backoff) };
+        let stage = Stage::BackingOff { until: self.now.monotonic.saturating_add(backoff) };
         self.save_progress(
             pod,
             ExtenderPod {
@@ -283,12 +300,12 @@ impl<'a> SchedulingCycle<'a> {
     }
 
     fn save_progress(&mut self, pod: &Pod, progress: ExtenderPod) {
-        self.extender_work().cases.push((Arc::clone(&pod.metadata.uid), Some(progress)));
+        self.extender_work().updates.push((Arc::clone(&pod.metadata.uid), Some(progress)));
     }
 
     /// Drops the pod's extender state, so that the next cycle starts over.
-    fn forget(&mut self, pod: &Pod) {
-        self.extender_work().cases.push((Arc::clone(&pod.metadata.uid), None));
+    fn reset_progress(&mut self, pod: &Pod) {
+        self.extender_work().updates.push((Arc::clone(&pod.metadata.uid), None));
         self.plan.wake(Duration::ZERO);
     }
 }

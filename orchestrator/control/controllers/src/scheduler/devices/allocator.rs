@@ -132,14 +132,19 @@ impl<'a> Search<'a> {
     }
 
     fn satisfy(&mut self, requests: &[Vec<Choice<'a>>]) -> bool {
-        let Some((alternatives, later)) = requests.split_first() else { return true };
-        alternatives.iter().any(|choice| self.take(&choice.devices, choice.count, later))
+        let Some((alternatives, later_requests)) = requests.split_first() else { return true };
+        alternatives.iter().any(|choice| self.take(&choice.devices, choice.count, later_requests))
     }
 
     /// Takes `count` of the devices such that the later requests can be satisfied too. On failure the picks are
     /// unchanged.
-    fn take(&mut self, mut devices: &[Pick<'a>], count: usize, later: &[Vec<Choice<'a>>]) -> bool {
-        let Some(remaining) = count.checked_sub(1) else { return self.satisfy(later) };
+    fn take(
+        &mut self,
+        mut devices: &[Pick<'a>],
+        count: usize,
+        later_requests: &[Vec<Choice<'a>>],
+    ) -> bool {
+        let Some(remaining) = count.checked_sub(1) else { return self.satisfy(later_requests) };
         while let Some((pick, rest)) = devices.split_first()
             && rest.len() >= remaining
             && self.attempts < ATTEMPTS_MAX
@@ -147,7 +152,7 @@ impl<'a> Search<'a> {
             self.attempts = self.attempts.saturating_add(1);
             if self.is_available(pick) && self.meets_constraints(pick) {
                 self.picks.push(pick.clone());
-                if self.take(rest, remaining, later) {
+                if self.take(rest, remaining, later_requests) {
                     return true;
                 }
                 self.picks.pop();
@@ -157,7 +162,8 @@ impl<'a> Search<'a> {
         false
     }
 
-    /// Returns true if the device has room for the pick, given the existing allocations and the earlier picks.
+    /// Returns true if the device has room for the pick, given the existing allocations and the earlier picks. A
+    /// `share` of `None` is an exclusive use.
     fn is_available(&self, pick: &Pick<'_>) -> bool {
         let is_same_device = |other: &&Pick<'_>| other.device.id == pick.device.id;
         // Admin access consumes nothing, but a claim cannot list a device twice.
@@ -178,12 +184,12 @@ impl<'a> Search<'a> {
             .chain([&pick.share])
             .collect();
         let shares: Option<Vec<_>> = uses.iter().map(|share| share.as_ref()).collect();
-        let has_room = match shares {
+        let has_capacity = match shares {
             Some(shares) => capacity::shares_fit(&pick.device, &shares),
             // An exclusive use must be the only one.
             None => uses.len() == 1,
         };
-        has_room
+        has_capacity
             && capacity::counters_fit(&pick.device, |device| {
                 !self.inventory.uses(device).is_empty()
                     || consuming_picks.clone().any(|other| other.device.id == device.id)

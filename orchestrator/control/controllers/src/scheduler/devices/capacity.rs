@@ -54,8 +54,10 @@ fn round_up(requested: Quantity, policy: &CapacityRequestPolicy) -> Option<Quant
     let max = range.max.as_ref().map(parse_amount);
     let mut rounded = requested.max(min);
     if let Some(step) = range.step.as_ref().map(parse_amount) {
-        let below = min.milli_value().checked_sub(rounded.milli_value())?;
-        let to_next_step = Quantity::from_milli(below.checked_rem_euclid(step.milli_value())?);
+        // Valid amounts are `min + n * step`.
+        let negative_offset = min.milli_value().checked_sub(rounded.milli_value())?;
+        let to_next_step =
+            Quantity::from_milli(negative_offset.checked_rem_euclid(step.milli_value())?);
         rounded = [rounded, to_next_step].into_iter().sum();
     }
     max.is_none_or(|max| rounded <= max).then_some(rounded)

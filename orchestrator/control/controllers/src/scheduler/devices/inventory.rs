@@ -56,6 +56,7 @@ pub(super) struct Device<'a> {
 }
 
 impl<'a> Inventory<'a> {
+    /// Indexes the newest generation of each pool's ResourceSlices, and records the devices that claims have allocated.
     pub(super) fn new(cache: &'a Cache) -> Self {
         let mut inventory = Self::default();
         for object in cache.of(&RESOURCE_SLICES) {

@@ -23,6 +23,8 @@ pub(super) struct AvailableStorage<'a> {
 }
 
 impl<'a> AvailableStorage<'a> {
+    /// Collects the PVs that suit a PVC and, if its driver publishes capacity, the CSIStorageCapacities and the PVCs
+    /// being provisioned from them.
     pub(super) fn new(cache: &'a Cache, claim: &Claim, class: &'a Class) -> Self {
         let driver = class.provisioner.as_ref().and_then(|name| cache.named::<Driver>("", name));
         let capacities = driver.is_some_and(|driver| driver.publishes_capacity).then(|| {
@@ -76,12 +78,12 @@ impl<'a> AvailableStorage<'a> {
         let size = claim.shape.size + withheld;
         let mut node_capacities =
             capacities.list_candidates(node).filter(|capacity| capacity.is_for(node));
-        let has_room = node_capacities.any(|capacity| {
+        let has_capacity = node_capacities.any(|capacity| {
             let total = self.sum_pending(capacity, assumed, chosen) + size;
             capacity.largest.or(capacity.free).is_some_and(|largest| size <= largest)
                 && capacity.free.is_none_or(|free| total <= free)
         });
-        if has_room { Ok(None) } else { Err(NodeRejection::NoStorage.into()) }
+        if has_capacity { Ok(None) } else { Err(NodeRejection::NoStorage.into()) }
     }
 
     /// Returns the total size of the volumes that will be provisioned from a capacity, which still reports their space

@@ -52,13 +52,14 @@ impl History {
             policy_limit(Direction::Up).max(current),
         );
         let bounded = rate_limited.max(spec.min_replicas.unwrap_or(1)).min(spec.max_replicas);
+        // Whether each limit applies, its condition reason, and the field that sets it.
         let limits = [
             (bounded < rate_limited, "TooManyReplicas", "maxReplicas"),
             (bounded > rate_limited, "TooFewReplicas", "minReplicas"),
             (rate_limited < stabilized, "ScaleUpLimit", "behavior.scaleUp"),
             (rate_limited > stabilized, "ScaleDownLimit", "behavior.scaleDown"),
         ];
-        let limit = limits.into_iter().find(|(holds, ..)| *holds).map(|(_, reason, field)| {
+        let limit = limits.into_iter().find(|(applies, ..)| *applies).map(|(_, reason, field)| {
             (
                 reason,
                 format!("the metrics call for {stabilized} replicas, but {field} allows {bounded}"),

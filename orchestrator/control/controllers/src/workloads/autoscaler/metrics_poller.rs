@@ -38,7 +38,7 @@ pub type Summaries = BTreeMap<Arc<str>, Summary>;
 pub(crate) struct MetricsPoller {
     /// Whether node queries are in flight.
     is_polling: bool,
-    due: Duration,
+    next_round_at: Duration,
     /// The recommendation history of each HPA, by UID.
     histories: BTreeMap<Arc<str>, History>,
     /// HPAs with API queries in flight.
@@ -50,7 +50,7 @@ pub(crate) struct MetricsPoller {
     /// The last `scale` subresource read by each HPA that targets a custom resource.
     scales: BTreeMap<ObjectKey, (ObjectRef, Scale)>,
     /// The UIDs of workloads that more than one HPA targets.
-    contested: BTreeSet<Arc<str>>,
+    ambiguous_targets: BTreeSet<Arc<str>>,
     /// Autoscalers whose last evaluation panicked. Each round retries them.
     pub(crate) panics: BTreeMap<ObjectKey, Panic>,
 }
@@ -59,7 +59,7 @@ impl MetricsPoller {
     /// When the next round begins, on the monotonic clock.
     pub(crate) fn next_round(&self, cache: &Cache) -> Option<Duration> {
         let is_needed = cache.all::<HorizontalPodAutoscaler>().next().is_some();
-        (is_needed && !self.is_polling).then_some(self.due)
+        (is_needed && !self.is_polling).then_some(self.next_round_at)
     }
 
     /// Starts a round if one is due. Returns the nodes to poll and the API queries to send.
@@ -72,11 +72,11 @@ impl MetricsPoller {
             return None;
         }
         self.is_polling = true;
-        self.due = now.monotonic.saturating_add(POLL_INTERVAL);
+        self.next_round_at = now.monotonic.saturating_add(POLL_INTERVAL);
         let mut nodes = BTreeSet::new();
         let mut requests = Vec::new();
         for (key, autoscaler) in cache.all::<HorizontalPodAutoscaler>() {
-            // `advise` repeats both look-ups, and reports their panic.
+            // `evaluate_catching_panic` repeats both look-ups, and reports their panic.
             let request = contain(COMPONENT, || {
                 let mut metrics = autoscaler.spec.metrics.iter().flatten();
                 if metrics
@@ -110,16 +110,17 @@ impl MetricsPoller {
         self.panics.retain(|key, _| cache.object(key).is_some());
         self.scales.retain(|key, _| cache.object(key).is_some());
         let autoscalers = || cache.all::<HorizontalPodAutoscaler>();
-        // A workload is contested if it is seen a second time.
+        // A workload that is seen a second time is the target of several HPAs.
         let mut seen = BTreeSet::new();
         let workloads = autoscalers().filter_map(|(key, autoscaler)| {
             contain(COMPONENT, || self.workload(cache, key, autoscaler)).ok()?
         });
         let uids = workloads.map(|workload| Arc::clone(&workload.object.metadata.uid));
-        self.contested = uids.filter(|uid| !seen.insert(Arc::clone(uid))).collect();
+        self.ambiguous_targets = uids.filter(|uid| !seen.insert(Arc::clone(uid))).collect();
         let early_responses = mem::take(&mut self.early_responses);
-        let recommendations = autoscalers()
-            .filter_map(|(key, _)| self.advise(cache, key, early_responses.get(&**key), now));
+        let recommendations = autoscalers().filter_map(|(key, _)| {
+            self.evaluate_catching_panic(cache, key, early_responses.get(&**key), now)
+        });
         let recommendations = recommendations.collect();
         self.drop_unneeded_summaries();
         recommendations
@@ -138,7 +139,7 @@ impl MetricsPoller {
             self.early_responses.insert(key, response);
             return None;
         }
-        let recommendation = self.advise(cache, &key, Some(&response), now);
+        let recommendation = self.evaluate_catching_panic(cache, &key, Some(&response), now);
         self.drop_unneeded_summaries();
         recommendation
     }
@@ -150,7 +151,7 @@ impl MetricsPoller {
     }
 
     /// Runs [`MetricsPoller::evaluate`], and catches and records a panic.
-    fn advise(
+    fn evaluate_catching_panic(
         &mut self,
         cache: &Cache,
         key: &ObjectKey,
@@ -158,7 +159,12 @@ impl MetricsPoller {
         now: Now,
     ) -> Option<(Arc<str>, Recommendation)> {
         match contain(COMPONENT, || self.evaluate(cache, key, response, now)) {
-            Ok(recommendation) => recommendation.inspect(|_| drop(self.panics.remove(key))),
+            Ok(recommendation) => {
+                if recommendation.is_some() {
+                    self.panics.remove(key);
+                }
+                recommendation
+            }
             Err(panic) => {
                 self.panics.insert(key.clone(), panic);
                 self.histories.remove(cache.object(key)?.uid());
@@ -167,8 +173,8 @@ impl MetricsPoller {
         }
     }
 
-    /// Computes an HPA's recommendation. Returns `None` if the results belong to an outdated query; the next round
-    /// retries.
+    /// Computes an HPA's recommendation, and returns it with the HPA's UID. Returns `None` if `response` belongs to an
+    /// outdated query; the next round retries.
     fn evaluate(
         &mut self,
         cache: &Cache,
@@ -177,19 +183,26 @@ impl MetricsPoller {
         now: Now,
     ) -> Option<(Arc<str>, Recommendation)> {
         let (object, autoscaler) = cache.get_with_object::<HorizontalPodAutoscaler>(key)?;
-        if response.is_some_and(|response| self.record_scale(response))
-            || response.map(|response| &response.inquiry)
-                != self.build_request(cache, key, autoscaler).as_ref()
-        {
+        let has_new_selector = response.is_some_and(|response| self.record_scale(response));
+        if has_new_selector {
+            return None;
+        }
+        let answered_request = response.map(|response| &response.inquiry);
+        if answered_request != self.build_request(cache, key, autoscaler).as_ref() {
             return None;
         }
         let uid = Arc::clone(&object.metadata.uid);
         let generation = autoscaler.metadata.generation;
         let workload = self.workload(cache, key, autoscaler);
-        let from = workload.as_ref().map_or(0, |workload| workload.replicas);
+        let current = workload.as_ref().map_or(0, |workload| workload.replicas);
         let scale = workload.as_ref().and_then(|workload| workload.scale.cloned());
-        let mut recommendation =
-            Recommendation { generation, from, to: from, scale, ..Recommendation::default() };
+        let mut recommendation = Recommendation {
+            generation,
+            from: current,
+            to: current,
+            scale,
+            ..Recommendation::default()
+        };
         let target = match response.and_then(|response| response.scale.as_ref()) {
             Some(Err(cause)) => Err(("FailedGetScale", cause.clone())),
             Some(Ok(_)) | None => self.validate_target(autoscaler, workload),
@@ -202,7 +215,7 @@ impl MetricsPoller {
                 let desired = target_pods.compute_replicas(&autoscaler.spec, &mut recommendation);
                 let history = self.histories.entry(Arc::clone(&uid)).or_default();
                 (recommendation.to, recommendation.limit) =
-                    history.apply_behavior(&autoscaler.spec, from, desired, now.monotonic);
+                    history.apply_behavior(&autoscaler.spec, current, desired, now.monotonic);
             }
             Err(cause) => {
                 self.histories.remove(&uid);
@@ -273,7 +286,7 @@ impl MetricsPoller {
                 format!("scaling is disabled because {target_name} has been scaled to zero");
             return Err(("ScalingDisabled", cause));
         }
-        if self.contested.contains(workload.object.uid()) {
+        if self.ambiguous_targets.contains(workload.object.uid()) {
             return Err((
                 "AmbiguousSelector",
                 format!("{target_name} is also targeted by another autoscaler"),

@@ -121,6 +121,8 @@ impl<'a> TargetPods<'a> {
         highest.unwrap_or(current_replicas)
     }
 
+    /// Sums a resource metric's usage and target over the pods. Fails if a pod lacks the container or its request, or
+    /// if no pod is measured.
     fn sum_usage(&self, metric: &Metric<'a>) -> Result<Usage, MetricError<'a>> {
         let mut usage = Usage::default();
         for &pod in &self.pods {
@@ -144,6 +146,8 @@ impl<'a> TargetPods<'a> {
         Ok(usage)
     }
 
+    /// Returns a container's usage in millicores or bytes. `None` if it has no stats, or its pod is unready or warming
+    /// up.
     fn read_usage(
         &self,
         pod: &Pod,

@@ -39,7 +39,7 @@ impl<'a> Workload<'a> {
     }
 
     /// Whether the workload's desired replica count is still `replicas`.
-    pub(super) fn wants(&self, replicas: i32) -> bool {
+    pub(super) fn still_has_replicas(&self, replicas: i32) -> bool {
         let is_fresh = |scale: &Scale| scale.generation == self.object.metadata.generation;
         self.replicas == replicas && self.scale.is_none_or(is_fresh)
     }

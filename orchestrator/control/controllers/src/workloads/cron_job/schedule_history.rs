@@ -35,6 +35,8 @@ pub(super) struct ScheduleHistory {
 }
 
 impl ScheduleHistory {
+    /// Reads the history from a CronJob's status and annotations. A malformed gap is dropped, so its times count as
+    /// run.
     pub(super) fn of(cron: &CronJob) -> Self {
         let annotation = |key| cron.metadata.annotations.as_ref()?.get(key);
         let gaps =
@@ -82,26 +84,31 @@ impl ScheduleHistory {
             self.last = Some(time);
         }
         new_gaps.retain(|(from, to)| schedule.next(*from).is_some_and(|next| next < *to));
-        self.open(new_gaps);
+        self.add_gaps(new_gaps);
     }
 
     /// Extends the history backwards, so that a CronJob with a creation time in the future does not wait until that
     /// time.
-    pub(super) fn reach_back(&mut self, schedule: &Schedule, now: Timestamp) {
+    pub(super) fn handle_future_creation_time(&mut self, schedule: &Schedule, now: Timestamp) {
         let since = self.since.unwrap_or(self.created);
         let Some(first) = schedule.next(now).filter(|first| *first <= since) else { return };
         self.since = Some(add_seconds(first, -1));
-        self.open(vec![(add_seconds(first, -1), add_seconds(since, 1))]);
+        self.add_gaps(vec![(add_seconds(first, -1), add_seconds(since, 1))]);
     }
 
-    fn open(&mut self, gaps: Vec<(Timestamp, Timestamp)>) {
+    fn add_gaps(&mut self, gaps: Vec<(Timestamp, Timestamp)>) {
         self.gaps.extend(gaps);
         self.gaps.drain(..self.gaps.len().saturating_sub(MAX_GAPS));
     }
 
-    /// Records a missed time. Returns whether it was not already recorded.
-    pub(super) fn miss(&mut self, time: Timestamp) -> bool {
-        self.missed.replace(time) != Some(time)
+    /// Records a missed time, so that it is reported only once.
+    pub(super) fn record_missed(&mut self, time: Timestamp) {
+        self.missed = Some(time);
+    }
+
+    /// Whether this time is already recorded as missed.
+    pub(super) fn is_recorded_as_missed(&self, time: Timestamp) -> bool {
+        self.missed == Some(time)
     }
 
     /// Returns a single step that writes the history and this status, if either has changed.

@@ -54,19 +54,22 @@ impl<'a> Placement<'a> {
         Some(Self { spec: Spec::of_template(&template)?, template, node_name })
     }
 
+    /// Returns a node's eligibility. An untolerated `NoSchedule` taint blocks only new pods.
     pub(super) fn on(&self, node: &Node) -> NodeEligibility {
         let tolerates = |effect: &str| {
             let mut taints = taint::all(node).filter(|taint| taint.effect == effect);
             taints.all(|taint| tolerated(&self.spec.tolerations, taint))
         };
-        let is_meant = self.node_name.is_none() || self.node_name == node.metadata.name.as_ref();
-        match (
-            is_meant && node_affinity::wants(&self.spec, node) && tolerates(NO_EXECUTE),
-            tolerates(NO_SCHEDULE),
-        ) {
-            (false, _) => NodeEligibility::None,
-            (true, false) => NodeEligibility::Tolerated,
-            (true, true) => NodeEligibility::Wanted,
+        let matches_node_name =
+            self.node_name.is_none() || self.node_name == node.metadata.name.as_ref();
+        let may_run =
+            matches_node_name && node_affinity::wants(&self.spec, node) && tolerates(NO_EXECUTE);
+        if !may_run {
+            NodeEligibility::None
+        } else if tolerates(NO_SCHEDULE) {
+            NodeEligibility::Wanted
+        } else {
+            NodeEligibility::Tolerated
         }
     }
 

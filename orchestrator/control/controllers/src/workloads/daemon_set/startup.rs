@@ -37,40 +37,45 @@ impl Controller for NodeStartup {
             Some(pod) if pod.ready() && !pod.is_movable() => vec![&pod.node],
             None if change.key.resource == Node::RESOURCE => vec![&change.key.name],
             None if change.key.resource == DaemonSet::RESOURCE => {
-                let closed = cache.nodes().all().filter(|(_, node_info)| !node_info.open);
-                closed.map(|(_, node_info)| &*node_info.name).collect()
+                let restricted = cache.nodes().all().filter(|(_, node_info)| !node_info.open);
+                restricted.map(|(_, node_info)| &*node_info.name).collect()
             }
             Some(_) | None => Vec::new(),
         };
-        let starts = |name: &&str| cache.node(name).is_some_and(|node| has(node, STARTING));
+        let is_starting =
+            |name: &&str| cache.node(name).is_some_and(|node| has_taint(node, STARTING));
         let key = |name| ObjectKey::new(Node::RESOURCE, "", name);
-        nodes.into_iter().filter(starts).map(key).collect()
+        nodes.into_iter().filter(is_starting).map(key).collect()
     }
 
+    /// Removes the startup taint once all of the node's DaemonSet pods are ready, or after the timeout.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some((object, node)) = cache.get_with_object::<Node>(key) else {
             return Plan::nothing();
         };
         // The node's set of DaemonSet pods is unknown while it accepts none.
-        if !has(node, STARTING) || has(node, taint::NOT_READY) || has(node, taint::UNREACHABLE) {
+        if !has_taint(node, STARTING)
+            || has_taint(node, taint::NOT_READY)
+            || has_taint(node, taint::UNREACHABLE)
+        {
             return Plan::nothing();
         }
-        let others: Vec<_> = taint::all(node).filter(|taint| taint.key != STARTING).collect();
-        let others = Some(others).filter(|others| !others.is_empty());
-        let open = patch(key, node, None, ("spec", &json!({"taints": others})));
+        let other_taints: Vec<_> = taint::all(node).filter(|taint| taint.key != STARTING).collect();
+        let other_taints = Some(other_taints).filter(|other_taints| !other_taints.is_empty());
+        let remove_taint = patch(key, node, None, ("spec", &json!({"taints": other_taints})));
         let mut plan = Plan::nothing();
         match (
-            awaited(cache, &key.name, node),
+            find_unready_daemon_set(cache, &key.name, node),
             remaining_delay(STARTUP_TIMEOUT, object.metadata.created, now),
         ) {
-            (None, _) => plan.steps.push(open),
-            (Some(_), Some(rest)) => plan.wake(rest),
+            (None, _) => plan.steps.push(remove_taint),
+            (Some(_), Some(remaining)) => plan.wake(remaining),
             (Some(ObjectKey { namespace, name, .. }), None) => {
                 let message = format!(
                     "Removed the startup taint after a timeout: the pod of DaemonSet {namespace}/{name} is not ready"
                 );
                 plan.push_with_event(
-                    open,
+                    remove_taint,
                     object.notice(COMPONENT, Severity::Warning, "DaemonsLate", message),
                 );
             }
@@ -79,17 +84,17 @@ impl Controller for NodeStartup {
     }
 }
 
-fn has(node: &Node, key: &str) -> bool {
+fn has_taint(node: &Node, key: &str) -> bool {
     taint::all(node).any(|taint| taint.key == key)
 }
 
 /// Returns a DaemonSet that should have a ready pod on the node but does not.
-fn awaited<'a>(cache: &'a Cache, name: &str, node: &Node) -> Option<&'a ObjectKey> {
-    let is_late = |set: &DaemonSet| {
-        let serves =
+fn find_unready_daemon_set<'a>(cache: &'a Cache, name: &str, node: &Node) -> Option<&'a ObjectKey> {
+    let lacks_ready_pod = |set: &DaemonSet| {
+        let is_its_ready_pod =
             |pod: &Pod| pod.ready() && pod.pod_class.controller() == set.metadata.uid.as_deref();
         Placement::of(set).is_some_and(|placement| placement.on(node) == NodeEligibility::Wanted)
-            && !cache.pods_on(name).any(|pod| serves(pod))
+            && !cache.pods_on(name).any(|pod| is_its_ready_pod(pod))
     };
-    cache.all::<DaemonSet>().find(|(_, set)| is_late(set)).map(|(key, _)| &**key)
+    cache.all::<DaemonSet>().find(|(_, set)| lacks_ready_pod(set)).map(|(key, _)| &**key)
 }

@@ -75,15 +75,15 @@ impl PlannedReplicaSet {
         if is_new && before.spec.min_ready_seconds.unwrap_or_default() != min_ready {
             spec.insert("minReadySeconds".to_owned(), json!(min_ready));
         }
-        let changed = changes(before.metadata.annotations.as_ref(), &annotations);
-        if spec.is_empty() && changed.is_empty() {
+        let annotation_patch = diff_labels(before.metadata.annotations.as_ref(), &annotations);
+        if spec.is_empty() && annotation_patch.is_empty() {
             return None;
         }
         let mut patch = json!({"metadata": {
             "uid": before.metadata.uid, "resourceVersion": before.metadata.resource_version,
         }});
-        if !changed.is_empty() {
-            patch["metadata"]["annotations"] = Value::Object(changed);
+        if !annotation_patch.is_empty() {
+            patch["metadata"]["annotations"] = Value::Object(annotation_patch);
         }
         if !spec.is_empty() {
             patch["spec"] = Value::Object(spec);
@@ -93,7 +93,7 @@ impl PlannedReplicaSet {
 }
 
 /// The merge patch from one map of strings to another.
-fn changes(before: Option<&Labels>, after: &Labels) -> Map<String, Value> {
+fn diff_labels(before: Option<&Labels>, after: &Labels) -> Map<String, Value> {
     let empty = BTreeMap::new();
     let before = before.unwrap_or(&empty);
     let gone = before.keys().filter(|key| !after.contains_key(*key));
@@ -103,6 +103,8 @@ fn changes(before: Option<&Labels>, after: &Labels) -> Map<String, Value> {
 }
 
 impl ReplicaSets {
+    /// Splits the owned ReplicaSets into the new one (the oldest that matches the template) and the old ones, and
+    /// counts their pods.
     pub(super) fn new(
         cache: &Cache,
         deployment: &Deployment,

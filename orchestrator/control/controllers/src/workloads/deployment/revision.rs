@@ -25,7 +25,7 @@ const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 const HASH: &str = "pod-template-hash";
 /// Deployment annotations that are not copied to ReplicaSets.
 const NOT_COPIED: [&str; 7] = [
-    super::rollback::SERVED,
+    super::rollback::KNOWN_GOOD,
     crate::workloads::reloader::SEEN,
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -52,7 +52,7 @@ pub(super) fn bare_metadata(template: &PodTemplateSpec) -> ObjectMeta {
         labels.remove(HASH);
     }
     metadata.labels = metadata.labels.filter(|labels| !labels.is_empty());
-    metadata.annotations = metadata.annotations.filter(|notes| !notes.is_empty());
+    metadata.annotations = metadata.annotations.filter(|annotations| !annotations.is_empty());
     metadata
 }
 
@@ -131,17 +131,20 @@ pub(super) fn object(
 
 /// Old ReplicaSets beyond `revisionHistoryLimit`, lowest revision first, with their UIDs. Excludes those with actual or
 /// desired pods, and the target of an automatic rollback.
-pub(super) fn surplus(deployment: &Deployment, sets: &ReplicaSets) -> Vec<(ObjectKey, String)> {
+pub(super) fn list_expired(
+    deployment: &Deployment,
+    sets: &ReplicaSets,
+) -> Vec<(ObjectKey, String)> {
     let keep = deployment.spec.revision_history_limit.unwrap_or(10);
     let keep = usize::try_from(keep).unwrap_or_default();
     let mut old: Vec<&PlannedReplicaSet> =
         sets.old.iter().filter(|set| !terminating(set)).collect();
     old.sort_by_key(|set| (number(&set.annotations), set.key.clone()));
-    let too_many = old.len().saturating_sub(keep);
-    let target = super::rollback::find_target(deployment, sets);
+    let excess = old.len().saturating_sub(keep);
+    let rollback_target = super::rollback::find_target(deployment, sets);
     old.into_iter()
-        .take(too_many)
-        .filter(|set| Some(&set.key) != target)
+        .take(excess)
+        .filter(|set| Some(&set.key) != rollback_target)
         .filter(|set| set.replicas == 0 && set.pods.active == 0)
         .filter_map(|set| Some((set.key.clone(), set.before.as_ref()?.metadata.uid.clone()?)))
         .collect()

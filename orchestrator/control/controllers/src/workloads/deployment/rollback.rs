@@ -34,7 +34,7 @@ use monitor::{Failure, Verdict};
 
 const COMPONENT: &str = "deployment-fallback";
 /// The ReplicaSet annotation that marks a known-good release. It holds [`LastGoodRevision`] as JSON.
-pub(super) const SERVED: &str = "podium.dev/served";
+pub(super) const KNOWN_GOOD: &str = "podium.dev/served";
 /// The label on the ConfigMap copies that are kept for a rollback.
 const COPY: &str = "podium.dev/copy-for-fallback";
 
@@ -52,7 +52,7 @@ struct LastGoodRevision {
 
 impl LastGoodRevision {
     fn of(set: &PlannedReplicaSet) -> Option<Self> {
-        serde_json::from_str(set.annotations.get(SERVED)?).ok()
+        serde_json::from_str(set.annotations.get(KNOWN_GOOD)?).ok()
     }
 }
 
@@ -202,7 +202,7 @@ impl RollbackSync<'_> {
         }
         if plan.is_empty() {
             let uid = &set.before.as_ref()?.metadata.uid;
-            let patch = json!({"metadata": {"uid": uid, "annotations": {SERVED: json!(last_good).to_string()}}});
+            let patch = json!({"metadata": {"uid": uid, "annotations": {KNOWN_GOOD: json!(last_good).to_string()}}});
             plan.push(Step::Patch { key: set.key.clone(), subresource: None, patch });
         }
         Some(plan)

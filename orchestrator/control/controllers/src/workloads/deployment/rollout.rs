@@ -64,22 +64,26 @@ impl Limits {
     }
 }
 
-fn scaled_value(value: &IntOrString, of: i32, hundredth: impl Fn(i64) -> i64) -> i32 {
+/// Resolves a number or a percentage of `total`. `divide_by_100` chooses the rounding.
+fn scaled_value(value: &IntOrString, total: i32, divide_by_100: impl Fn(i64) -> i64) -> i32 {
     let number = match value {
         IntOrString::Int(number) => i64::from(*number),
         IntOrString::String(text) => {
             let percent = text.strip_suffix('%').and_then(|text| text.parse::<i64>().ok());
-            hundredth(percent.unwrap_or_default().saturating_mul(i64::from(of)))
+            divide_by_100(percent.unwrap_or_default().saturating_mul(i64::from(total)))
         }
     };
     i32::try_from(number.max(0)).unwrap_or(i32::MAX)
 }
 
 /// Whether the Deployment was resized since its ReplicaSets were last scaled.
-pub(super) fn scaled(sets: &ReplicaSets, limits: &Limits) -> bool {
-    let noted = |set: &PlannedReplicaSet| set.annotations.get(DESIRED)?.parse::<i32>().ok();
+pub(super) fn was_resized(sets: &ReplicaSets, limits: &Limits) -> bool {
+    let recorded_desired =
+        |set: &PlannedReplicaSet| set.annotations.get(DESIRED)?.parse::<i32>().ok();
     let mut running = sets.all().filter(|set| set.replicas > 0);
-    running.any(|set| noted(set).is_some_and(|noted| noted != limits.desired))
+    running.any(|set| {
+        recorded_desired(set).is_some_and(|recorded_desired| recorded_desired != limits.desired)
+    })
 }
 
 /// Applies the Deployment's size without advancing the rollout: entirely to a single active ReplicaSet, otherwise
@@ -90,7 +94,7 @@ pub(super) fn scale_in_proportion(sets: &mut ReplicaSets, limits: &Limits) {
         scale_only_one(sets, limits);
         return;
     }
-    if saturated(sets, limits) {
+    if is_saturated(sets, limits) {
         sets.old.iter_mut().for_each(|set| set.replicas = 0);
         return;
     }
@@ -101,28 +105,30 @@ pub(super) fn scale_in_proportion(sets: &mut ReplicaSets, limits: &Limits) {
 
 /// Scales the active ReplicaSet or, if there is none, the new or newest one.
 fn scale_only_one(sets: &mut ReplicaSets, limits: &Limits) {
-    let others = sets.sum(PlannedReplicaSet::surge_usage);
+    let total_pods = sets.sum(PlannedReplicaSet::surge_usage);
     let newest_old = sets.old.last().map(|set| set.key.clone());
     let has_new = sets.new.is_some();
-    let none_runs = sets.all().all(|set| set.replicas == 0);
+    let none_is_active = sets.all().all(|set| set.replicas == 0);
     let chosen = sets.all_mut().find(|set| {
-        set.replicas > 0 || (none_runs && (has_new || Some(&set.key) == newest_old.as_ref()))
+        set.replicas > 0 || (none_is_active && (has_new || Some(&set.key) == newest_old.as_ref()))
     });
     if let Some(set) = chosen {
-        let room = limits
-            .max_pods()
-            .saturating_sub(others.saturating_sub(set.surge_usage()))
-            .max(set.replicas);
-        set.replicas = limits.desired.min(room);
+        let other_pods = total_pods.saturating_sub(set.surge_usage());
+        // The surge limit restricts growth, but never shrinks the ReplicaSet.
+        let max_replicas = limits.max_pods().saturating_sub(other_pods).max(set.replicas);
+        set.replicas = limits.desired.min(max_replicas);
     }
 }
 
 /// Whether the new ReplicaSet alone satisfies the Deployment.
-fn saturated(sets: &ReplicaSets, limits: &Limits) -> bool {
+fn is_saturated(sets: &ReplicaSets, limits: &Limits) -> bool {
     sets.new.as_ref().is_some_and(|new| {
-        let noted = new.annotations.get(DESIRED).and_then(|noted| noted.parse::<i32>().ok());
+        let recorded_desired = new
+            .annotations
+            .get(DESIRED)
+            .and_then(|recorded_desired| recorded_desired.parse::<i32>().ok());
         new.replicas == limits.desired
-            && noted == Some(limits.desired)
+            && recorded_desired == Some(limits.desired)
             && new.pods.available == limits.desired
     })
 }
@@ -150,7 +156,7 @@ fn distribute(sets: &mut ReplicaSets, limits: &Limits) {
     running.sort_by_key(|set| std::cmp::Reverse(set.replicas));
     let mut added = 0_i32;
     for set in &mut running {
-        let share = share(set, limits);
+        let share = proportional_change(set, limits);
         let left = to_add.saturating_sub(added);
         let share = if to_add > 0 { share.clamp(0, left) } else { share.clamp(left, 0) };
         added = added.saturating_add(share);
@@ -161,7 +167,8 @@ fn distribute(sets: &mut ReplicaSets, limits: &Limits) {
     }
 }
 
-fn share(set: &PlannedReplicaSet, limits: &Limits) -> i32 {
+/// Returns the change in replicas that keeps a ReplicaSet's proportion of the Deployment's maximum size.
+fn proportional_change(set: &PlannedReplicaSet, limits: &Limits) -> i32 {
     if limits.desired == 0 {
         return set.replicas.saturating_neg();
     }
@@ -188,21 +195,24 @@ pub(super) fn recreate(sets: &mut ReplicaSets, limits: &Limits) {
 
 /// Rolling update: one scale-up and one scale-down, each safe on its own.
 pub(super) fn roll(sets: &mut ReplicaSets, limits: &Limits) {
-    let room = limits.max_pods().saturating_sub(sets.sum(PlannedReplicaSet::surge_usage));
+    let surge_budget = limits.max_pods().saturating_sub(sets.sum(PlannedReplicaSet::surge_usage));
     let Some(new) = &mut sets.new else { return };
     if new.replicas >= limits.desired || planted_bugs::active(Bug::ExceedSurge) {
         new.replicas = limits.desired;
     } else {
         // Scaling up to the existing pod count uses no surge budget.
-        let free = new.pods.active.saturating_sub(new.replicas).max(0);
-        let grow =
-            room.max(0).saturating_add(free).min(limits.desired.saturating_sub(new.replicas));
-        new.replicas = new.replicas.saturating_add(grow);
+        let excess_pods = new.pods.active.saturating_sub(new.replicas).max(0);
+        let increase = surge_budget
+            .max(0)
+            .saturating_add(excess_pods)
+            .min(limits.desired.saturating_sub(new.replicas));
+        new.replicas = new.replicas.saturating_add(increase);
     }
     // The old replicas are added last: subtracting from a saturated sum would remove only a few of them with each
     // write.
-    let spare = new.available().saturating_sub(limits.min_available());
-    let removable = sets.old.iter().map(|set| set.replicas).fold(spare, i32::saturating_add);
+    let new_above_minimum = new.available().saturating_sub(limits.min_available());
+    let removable =
+        sets.old.iter().map(|set| set.replicas).fold(new_above_minimum, i32::saturating_add);
     drop_unavailable(&mut sets.old, removable);
     drop_available(sets, limits);
 }

@@ -21,7 +21,7 @@ const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const PAUSED: &str = "DeploymentPaused";
 
 /// Whether all pods are up to date and available.
-pub(super) fn complete(deployment: &Deployment, sets: &ReplicaSets) -> bool {
+pub(super) fn is_complete(deployment: &Deployment, sets: &ReplicaSets) -> bool {
     let desired = deployment.spec.replicas.unwrap_or(1);
     let updated = sets.new.as_ref().map_or(0, |new| new.pods.active);
     let all = sets.sum(|set| set.pods.active);
@@ -50,7 +50,8 @@ fn find_progress<'a>(
     (names_set && progress.reason.as_deref() == Some(reason)).then_some(progress)
 }
 
-/// Adds the status update to the plan, and requeues the Deployment for its progress deadline.
+/// Adds the status update to the plan, and requeues the Deployment for its progress deadline. `collisions` is the new
+/// collision count, if it changed.
 pub(super) fn report(
     object: &Object,
     deployment: &Deployment,
@@ -60,14 +61,14 @@ pub(super) fn report(
     plan: &mut Plan,
 ) {
     let before = deployment.status.clone().unwrap_or_default();
-    let mut status = counts(deployment, sets, &before);
+    let mut status = build_counts(deployment, sets, &before);
     status.collision_count = collisions.or(before.collision_count);
     set_available(deployment, &mut status, now);
     if !object.terminating()
         && let Some(deadline) = deadline(deployment)
     {
         if deployment.spec.paused == Some(true) {
-            pause(&mut status, now);
+            mark_paused(&mut status, now);
         } else {
             let progress = Progress { deployment, sets, before: &before, deadline, now };
             if let Some(wake) = progress.evaluate(&mut status) {
@@ -87,7 +88,7 @@ fn is_significant(
     after: &DeploymentStatus,
 ) -> bool {
     let desired = Some(deployment.spec.replicas.unwrap_or(1)).filter(|desired| *desired > 0);
-    let complete = |status: &DeploymentStatus| {
+    let all_available = |status: &DeploymentStatus| {
         [status.replicas, status.updated_replicas, status.available_replicas] == [desired; 3]
     };
     let reasons = |status: &DeploymentStatus| -> Vec<_> {
@@ -100,22 +101,23 @@ fn is_significant(
     };
     before.observed_generation != after.observed_generation
         || reasons(before) != reasons(after)
-        || complete(after) && (!complete(before) || after.terminating_replicas == Some(0))
+        || all_available(after) && (!all_available(before) || after.terminating_replicas == Some(0))
 }
 
-fn counts(
+/// Builds a status with the current replica counts, and the conditions of the stored status `before`.
+fn build_counts(
     deployment: &Deployment,
     sets: &ReplicaSets,
     before: &DeploymentStatus,
 ) -> DeploymentStatus {
-    let some = |count: i32| Some(count).filter(|count| *count > 0);
+    let nonzero = |count: i32| Some(count).filter(|count| *count > 0);
     let available = sets.sum(|set| set.pods.available);
     DeploymentStatus {
-        replicas: some(sets.sum(|set| set.pods.active)),
-        updated_replicas: some(sets.new.as_ref().map_or(0, |new| new.pods.active)),
-        ready_replicas: some(sets.sum(|set| set.pods.ready)),
-        available_replicas: some(available),
-        unavailable_replicas: some(sets.sum(|set| set.replicas).saturating_sub(available)),
+        replicas: nonzero(sets.sum(|set| set.pods.active)),
+        updated_replicas: nonzero(sets.new.as_ref().map_or(0, |new| new.pods.active)),
+        ready_replicas: nonzero(sets.sum(|set| set.pods.ready)),
+        available_replicas: nonzero(available),
+        unavailable_replicas: nonzero(sets.sum(|set| set.replicas).saturating_sub(available)),
         terminating_replicas: Some(sets.sum(|set| set.pods.terminating)),
         observed_generation: deployment.metadata.generation,
         collision_count: None,
@@ -123,9 +125,10 @@ fn counts(
     }
 }
 
+/// Sets the `Available` condition by comparing the available replicas with the minimum that the strategy allows.
 fn set_available(deployment: &Deployment, status: &mut DeploymentStatus, now: Now) {
-    let least = Limits::of(deployment).min_available();
-    let condition = if status.available_replicas.unwrap_or_default() >= least {
+    let min_available = Limits::of(deployment).min_available();
+    let condition = if status.available_replicas.unwrap_or_default() >= min_available {
         condition(
             AVAILABLE,
             "True",
@@ -142,14 +145,14 @@ fn set_available(deployment: &Deployment, status: &mut DeploymentStatus, now: No
             now,
         )
     };
-    set(status, condition);
+    set_if_changed(status, condition);
 }
 
-fn pause(status: &mut DeploymentStatus, now: Now) {
+fn mark_paused(status: &mut DeploymentStatus, now: Now) {
     let reason = find(status, PROGRESSING).and_then(|condition| condition.reason.as_deref());
     if reason != Some(TIMED_OUT) && reason != Some(PAUSED) {
         let message = "Deployment is paused".to_owned();
-        set(status, condition(PROGRESSING, "Unknown", PAUSED, message, now));
+        set_if_changed(status, condition(PROGRESSING, "Unknown", PAUSED, message, now));
     }
 }
 
@@ -170,45 +173,53 @@ struct Progress<'a> {
 impl Progress<'_> {
     /// Sets the `Progressing` condition. Returns the time until the deadline if the rollout is in progress.
     fn evaluate(&self, status: &mut DeploymentStatus) -> Option<Duration> {
-        self.begin(status);
+        self.start_deadline(status);
         let current = find(status, PROGRESSING).cloned();
         let reason = current.as_ref().and_then(|condition| condition.reason.as_deref());
         if status.replicas == status.updated_replicas && reason == Some(COMPLETE) {
             return None;
         }
-        if complete(self.deployment, self.sets) {
+        if is_complete(self.deployment, self.sets) {
             let message = format!("{} has successfully progressed.", self.subject());
-            set(status, condition(PROGRESSING, "True", COMPLETE, message, self.now));
+            set_if_changed(status, condition(PROGRESSING, "True", COMPLETE, message, self.now));
             return None;
         }
         if self.has_progressed(status) {
             let message = format!("{} is progressing.", self.subject());
-            let mut has_progressed =
+            let mut progressing =
                 condition(PROGRESSING, "True", "ReplicaSetUpdated", message, self.now);
-            if let Some(current) = current.filter(|current| current.status == has_progressed.status)
-            {
-                has_progressed.last_transition_time = current.last_transition_time;
+            if let Some(current) = current.filter(|current| current.status == progressing.status) {
+                progressing.last_transition_time = current.last_transition_time;
             }
-            put(status, has_progressed);
+            replace_condition(status, progressing);
             return Some(self.deadline);
         }
-        self.expire(status)
+        self.check_deadline(status)
     }
 
     /// Starts the deadline timer when a rollout is created, discovered or resumed.
-    fn begin(&self, status: &mut DeploymentStatus) {
+    fn start_deadline(&self, status: &mut DeploymentStatus) {
         let Some(new) = &self.sets.new else { return };
         let name = &new.key.name;
         let current = find(status, PROGRESSING).and_then(|condition| condition.reason.as_deref());
         if new.before.is_none() {
             let message = format!("Created new replica set \"{name}\"");
-            put(status, condition(PROGRESSING, "True", "NewReplicaSetCreated", message, self.now));
+            replace_condition(
+                status,
+                condition(PROGRESSING, "True", "NewReplicaSetCreated", message, self.now),
+            );
         } else if current.is_none() {
             let message = format!("Found new replica set \"{name}\"");
-            put(status, condition(PROGRESSING, "True", "FoundNewReplicaSet", message, self.now));
+            replace_condition(
+                status,
+                condition(PROGRESSING, "True", "FoundNewReplicaSet", message, self.now),
+            );
         } else if current == Some(PAUSED) {
             let message = "Deployment is resumed".to_owned();
-            put(status, condition(PROGRESSING, "Unknown", "DeploymentResumed", message, self.now));
+            replace_condition(
+                status,
+                condition(PROGRESSING, "Unknown", "DeploymentResumed", message, self.now),
+            );
         }
     }
 
@@ -224,7 +235,9 @@ impl Progress<'_> {
             || number(status.available_replicas) > number(before.available_replicas)
     }
 
-    fn expire(&self, status: &mut DeploymentStatus) -> Option<Duration> {
+    /// Marks the rollout as timed out if its deadline has passed. Returns the time until the deadline if it is still
+    /// running.
+    fn check_deadline(&self, status: &mut DeploymentStatus) -> Option<Duration> {
         let current = find(status, PROGRESSING)?;
         if matches!(current.reason.as_deref(), Some(TIMED_OUT | COMPLETE)) {
             return None;
@@ -235,7 +248,7 @@ impl Progress<'_> {
             return Some(left);
         }
         let message = format!("{} has timed out progressing.", self.subject());
-        set(status, condition(PROGRESSING, "False", TIMED_OUT, message, self.now));
+        set_if_changed(status, condition(PROGRESSING, "False", TIMED_OUT, message, self.now));
         None
     }
 
@@ -249,6 +262,7 @@ impl Progress<'_> {
     }
 }
 
+/// Builds a condition whose update and transition times are now.
 fn condition(
     kind: &str,
     status: &str,
@@ -272,7 +286,7 @@ fn find<'a>(status: &'a DeploymentStatus, kind: &str) -> Option<&'a DeploymentCo
 }
 
 /// Sets a condition, unless its status and reason are unchanged. The transition time changes only when the status does.
-fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
+fn set_if_changed(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
     let kind = condition.type_.as_deref().unwrap_or_default();
     if let Some(current) = find(status, kind) {
         if current.status == condition.status && current.reason == condition.reason {
@@ -282,10 +296,10 @@ fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
             condition.last_transition_time = current.last_transition_time.clone();
         }
     }
-    put(status, condition);
+    replace_condition(status, condition);
 }
 
-fn put(status: &mut DeploymentStatus, condition: DeploymentCondition) {
+fn replace_condition(status: &mut DeploymentStatus, condition: DeploymentCondition) {
     let conditions = status.conditions.get_or_insert_default();
     match conditions.iter_mut().find(|present| present.type_ == condition.type_) {
         Some(present) => *present = condition,

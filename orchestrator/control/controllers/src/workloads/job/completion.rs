@@ -53,8 +53,8 @@ fn check_failure(
     tracker: &PodTracker<'_>,
     plan: &mut Plan,
 ) -> Option<ConditionReason> {
-    for worker in &job.workers {
-        if let Some(Outcome::FailsJob(message)) = &worker.outcome {
+    for job_pod in &job.job_pods {
+        if let Some(Outcome::FailsJob(message)) = &job_pod.outcome {
             return Some(("PodFailurePolicy", message.clone()));
         }
     }
@@ -83,7 +83,7 @@ fn exceeds_backoff_limit(job: &JobSync<'_>, tracker: &PodTracker<'_>) -> bool {
     let limit = job.spec.backoff_limit;
     let pod = job.spec.template.spec.as_ref();
     let restarts_in_place = pod.and_then(|pod| pod.restart_policy.as_deref()) == Some("OnFailure");
-    let restarts: i64 = job.active().map(|worker| worker.pod.record.restarts).sum();
+    let restarts: i64 = job.active().map(|job_pod| job_pod.pod.record.restarts).sum();
     tracker.failed() > size(limit)
         || restarts_in_place && restarts >= limit.unwrap_or_default().max(1).into()
 }
@@ -113,10 +113,12 @@ fn check_success(job: &JobSync<'_>, tracker: &PodTracker<'_>) -> Option<Conditio
         .then(|| ("CompletionsReached", "Reached expected number of succeeded pods".to_owned()))
 }
 
+/// Whether the completed indexes satisfy a `successPolicy` rule.
 fn is_met(rule: &SuccessPolicyRule, completed: &Indexes) -> bool {
     let Some(named) = rule.succeeded_indexes.as_deref().and_then(Indexes::parse) else {
         return completed.count() >= size(rule.succeeded_count).max(1);
     };
-    let both = named.count() + completed.count() - named.union(completed).count();
-    both >= rule.succeeded_count.map_or(named.count(), |count| size(Some(count))).max(1)
+    let completed_among_named = named.count() + completed.count() - named.union(completed).count();
+    completed_among_named
+        >= rule.succeeded_count.map_or(named.count(), |count| size(Some(count))).max(1)
 }

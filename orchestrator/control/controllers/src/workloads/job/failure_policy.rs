@@ -42,16 +42,16 @@ impl<'a> JobPod<'a> {
     pub(super) fn of(pod: &'a Pod, spec: &JobSpec) -> Self {
         let index = pod.label(INDEX).and_then(|index| index.parse().ok());
         let index = index.filter(|index| indexes(spec).is_some_and(|end| *index < end));
-        let mut worker = Self { pod, index, outcome: None };
+        let mut job_pod = Self { pod, index, outcome: None };
         let is_awaited = spec.pod_replacement_policy.as_deref() == Some("Failed");
-        worker.outcome = match pod.phase {
+        job_pod.outcome = match pod.phase {
             Phase::Succeeded => Some(Outcome::Success),
-            _ if pod.active() || (worker.is_terminating() && is_awaited) => None,
+            _ if pod.active() || (job_pod.is_terminating() && is_awaited) => None,
             // The controller deleted the pod, or has already counted it.
             _ if pod.terminating() && !is_tracked(pod) => Some(Outcome::Ignored),
             _ => Some(apply_failure_policy(pod, spec)),
         };
-        worker
+        job_pod
     }
 
     /// Whether the pod is terminating and may still be running.

@@ -23,16 +23,19 @@ impl Controller for JobPodRelease {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let has_stopped = |job: &&Object| counts(job) && !change.after.as_ref().is_some_and(counts);
-        let left = change.before.iter().filter(has_stopped);
-        let left = left.flat_map(|job| cache.dependents_of::<Pod>(job.uid())).map(|(_, pod)| pod);
-        let pods = left.chain(change.after::<Pod>()).filter(|pod| is_orphaned(cache, pod));
+        let has_stopped = |job: &&Object| {
+            is_counting_job(job) && !change.after.as_ref().is_some_and(is_counting_job)
+        };
+        let stopped_job = change.before.iter().filter(has_stopped);
+        let released =
+            stopped_job.flat_map(|job| cache.dependents_of::<Pod>(job.uid())).map(|(_, pod)| pod);
+        let pods = released.chain(change.after::<Pod>()).filter(|pod| is_orphaned(cache, pod));
         pods.map(|pod| (*pod.key).clone()).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let pod = cache.get::<Pod>(key).filter(|pod| is_orphaned(cache, pod));
-        Plan::of(pod.map(|pod| track(pod, false)).into_iter().collect())
+        Plan::of(pod.map(|pod| set_tracking_finalizer(pod, false)).into_iter().collect())
     }
 }
 
@@ -41,7 +44,7 @@ pub(super) fn is_tracked(pod: &Pod) -> bool {
 }
 
 /// The step that adds or removes the tracking finalizer, conditional on the pod's resourceVersion.
-pub(super) fn track(pod: &Pod, tracked: bool) -> Step {
+pub(super) fn set_tracking_finalizer(pod: &Pod, tracked: bool) -> Step {
     let others = pod
         .metadata
         .finalizers
@@ -57,12 +60,12 @@ pub(super) fn track(pod: &Pod, tracked: bool) -> Step {
 }
 
 /// Whether an object is a Job that still counts its finished pods in its status.
-fn counts(object: &Object) -> bool {
+fn is_counting_job(object: &Object) -> bool {
     !object.terminating()
         && Job::of(&object.view).is_some_and(|job| terminal_condition(job).is_none())
 }
 
 fn is_orphaned(cache: &Cache, pod: &Pod) -> bool {
-    let is_its = |job: &Object| job.key.namespace == pod.key.namespace && counts(job);
-    is_tracked(pod) && !cache.by_uid(&pod.pod_class.controller).is_some_and(is_its)
+    let tracks_pod = |job: &Object| job.key.namespace == pod.key.namespace && is_counting_job(job);
+    is_tracked(pod) && !cache.by_uid(&pod.pod_class.controller).is_some_and(tracks_pod)
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::JobSync;
 use super::failure_policy::{INDEX, JobPod, Outcome, indexes};
-use super::finalizer::{TRACKING, is_tracked, track};
+use super::finalizer::{TRACKING, is_tracked, set_tracking_finalizer};
 use super::pod_tracking::PodTracker;
 use crate::plan::Plan;
 use crate::pod::{DeletionRank, Pod, remaining_delay};
@@ -37,7 +37,7 @@ impl JobSync<'_> {
     pub(super) fn manage_pods(&self, tracker: &PodTracker<'_>, plan: &mut Plan) {
         let desired = self.count_desired(tracker);
         let mut active: Vec<&JobPod<'_>> = self.active().collect();
-        active.sort_by_cached_key(|worker| Reverse(DeletionRank::of(worker.pod, None)));
+        active.sort_by_cached_key(|job_pod| Reverse(DeletionRank::of(job_pod.pod, None)));
         let mut kept = 0;
         let mut seen_indexes = BTreeSet::new();
         for JobPod { pod, index, .. } in active {
@@ -47,13 +47,13 @@ impl JobSync<'_> {
             if has_work && kept < desired {
                 kept += 1;
                 if !is_tracked(pod) {
-                    plan.steps.push(track(pod, true));
+                    plan.steps.push(set_tracking_finalizer(pod, true));
                 }
             } else if plan.steps.len() < BURST {
                 self.delete_uncounted(pod, plan);
             }
         }
-        let unfinished = self.workers.iter().filter(|worker| worker.outcome.is_none()).count();
+        let unfinished = self.job_pods.iter().filter(|job_pod| job_pod.outcome.is_none()).count();
         if unfinished < desired {
             self.create_pods(desired - unfinished, tracker, plan);
         }
@@ -81,7 +81,7 @@ impl JobSync<'_> {
     /// Deletes a pod without counting it as succeeded or failed.
     fn delete_uncounted(&self, pod: &Pod, plan: &mut Plan) {
         if is_tracked(pod) {
-            plan.steps.push(track(pod, false));
+            plan.steps.push(set_tracking_finalizer(pod, false));
         }
         self.workload.delete(pod, plan);
     }
@@ -92,7 +92,7 @@ impl JobSync<'_> {
         if !backs_off_per_index && self.is_backing_off(self.find_consecutive_failures(), plan) {
             return;
         }
-        if self.workers.iter().any(|worker| self.delays_replacement(worker, tracker, plan)) {
+        if self.job_pods.iter().any(|job_pod| self.delays_replacement(job_pod, tracker, plan)) {
             return;
         }
         let mut template = json!(self.spec.template);
@@ -107,13 +107,16 @@ impl JobSync<'_> {
             }
             return;
         };
-        let mut taken = tracker.completed.union(&tracker.failed_indexes);
-        let unfinished = self.workers.iter().filter(|worker| worker.outcome.is_none());
-        unfinished.filter_map(|worker| worker.index).for_each(|index| taken.insert(index));
-        let due = taken
+        // An Indexed Job starts the indexes that are not finished, running or backing off.
+        let mut occupied_indexes = tracker.completed.union(&tracker.failed_indexes);
+        let unfinished = self.job_pods.iter().filter(|job_pod| job_pod.outcome.is_none());
+        unfinished
+            .filter_map(|job_pod| job_pod.index)
+            .for_each(|index| occupied_indexes.insert(index));
+        let startable_indexes = occupied_indexes
             .missing(index_count)
             .filter(|index| !self.is_backing_off(find_failures(tracker, *index), plan));
-        for index in due.take(count).collect::<Vec<_>>() {
+        for index in startable_indexes.take(count).collect::<Vec<_>>() {
             let hostname = format!("{job_name}-{index}");
             let mut template = json!(add_index(self.spec.template.clone(), index, &hostname));
             add_finalizer(&mut template, TRACKING);
@@ -133,27 +136,30 @@ impl JobSync<'_> {
     /// would be evicted too, must still wait. The pod is kept during the delay as the only record of the eviction time.
     pub(super) fn delays_replacement(
         &self,
-        worker: &JobPod<'_>,
+        job_pod: &JobPod<'_>,
         tracker: &PodTracker<'_>,
         plan: &mut Plan,
     ) -> bool {
         let node = self.spec.template.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
-        let pod = worker.pod;
+        let pod = job_pod.pod;
         let count = u32::try_from(tracker.failed()).unwrap_or(u32::MAX);
         node.is_some_and(|node| !node.is_empty())
             && self.spec.backoff_limit_per_index.is_none()
             && pod.terminating()
             && is_tracked(pod)
-            && worker.outcome.as_ref().is_some_and(|outcome| *outcome != Outcome::Success)
+            && job_pod.outcome.as_ref().is_some_and(|outcome| *outcome != Outcome::Success)
             && pod.conditions().iter().any(|condition| condition.type_ == DISRUPTED)
-            && self.is_backing_off(Some(Failures { count, latest: worker.ended() }), plan)
+            && self.is_backing_off(Some(Failures { count, latest: job_pod.ended() }), plan)
     }
 
     /// Returns the failures since the last success. Deleted pods are excluded.
     fn find_consecutive_failures(&self) -> Option<Failures> {
-        let finished =
-            self.workers.iter().filter(|worker| worker.pod.finished() && !worker.pod.terminating());
-        let succeeded = finished.clone().filter(|worker| worker.outcome == Some(Outcome::Success));
+        let finished = self
+            .job_pods
+            .iter()
+            .filter(|job_pod| job_pod.pod.finished() && !job_pod.pod.terminating());
+        let succeeded =
+            finished.clone().filter(|job_pod| job_pod.outcome == Some(Outcome::Success));
         let last_success = succeeded.map(JobPod::ended).max();
         let failure_times = finished.map(JobPod::ended).filter(|ended| Some(*ended) > last_success);
         let count = u32::try_from(failure_times.clone().count()).unwrap_or(u32::MAX);
@@ -174,8 +180,8 @@ impl JobSync<'_> {
 
 /// Returns the failures of one completion index, as recorded on its latest pod.
 fn find_failures(tracker: &PodTracker<'_>, index: u32) -> Option<Failures> {
-    let worker = tracker.latest.get(&index)?;
-    Some(Failures { count: worker.failures(), latest: worker.ended() })
+    let job_pod = tracker.latest.get(&index)?;
+    Some(Failures { count: job_pod.failures(), latest: job_pod.ended() })
 }
 
 /// Exposes the completion index in the pod's hostname, a label, an annotation and the environment.

@@ -18,7 +18,7 @@ use podium_types::kinds::batch::job::Indexes;
 
 use super::JobSync;
 use super::failure_policy::{JobPod, Outcome, indexes};
-use super::finalizer::{is_tracked, track};
+use super::finalizer::{is_tracked, set_tracking_finalizer};
 use crate::plan::Plan;
 use crate::planted_bugs::{self, Bug};
 use crate::workload::counts::{nonzero, size};
@@ -50,7 +50,8 @@ impl<'a> TerminatedPods<'a> {
         Self { counted: size(counted) + released.len(), listed, waiting: 0 }
     }
 
-    fn enter(&mut self, uid: &'a str) {
+    /// Lists a pod as uncounted, or counts it as waiting if the list is full.
+    fn add(&mut self, uid: &'a str) {
         if self.listed.len() < BURST {
             self.listed.insert(uid);
         } else {
@@ -69,27 +70,28 @@ impl<'a> TerminatedPods<'a> {
 }
 
 impl<'a> PodTracker<'a> {
-    /// Records finished pods, and plans finalizer removal for those already persisted. `decided` means that no more
-    /// pods will be created.
-    pub(super) fn of(job: &'a JobSync<'a>, decided: bool, plan: &mut Plan) -> Self {
+    /// Records finished pods, and plans finalizer removal for those already persisted. `is_job_decided` means that no
+    /// more pods will be created.
+    pub(super) fn of(job: &'a JobSync<'a>, is_job_decided: bool, plan: &mut Plan) -> Self {
         let mut tracker = Self::stored(job);
         let finished_indexes = tracker.completed.union(&tracker.failed_indexes);
-        let ended = job.workers.iter().filter(|pod| is_tracked(pod.pod) && pod.outcome.is_some());
-        for worker in ended {
-            let uid = &*worker.pod.metadata.uid;
+        let ended = job.job_pods.iter().filter(|pod| is_tracked(pod.pod) && pod.outcome.is_some());
+        for job_pod in ended {
+            let uid = &*job_pod.pod.metadata.uid;
             let is_listed =
                 tracker.successes.listed.contains(uid) || tracker.failures.listed.contains(uid);
-            let open_index = worker.index.filter(|index| !finished_indexes.contains(*index));
+            let open_index = job_pod.index.filter(|index| !finished_indexes.contains(*index));
             let latest = open_index.and_then(|index| tracker.latest.get(&index));
+            // An unfinished index keeps its failure count only on its latest pod, which must therefore stay.
             let holds_index_failures =
-                !decided && latest.is_some_and(|pod| pod.pod.key == worker.pod.key);
-            let is_unrecorded = !is_listed && worker.outcome != Some(Outcome::Ignored);
+                !is_job_decided && latest.is_some_and(|pod| pod.pod.key == job_pod.pod.key);
+            let is_unrecorded = !is_listed && job_pod.outcome != Some(Outcome::Ignored);
             if is_unrecorded && !planted_bugs::active(Bug::ReleaseUncounted) {
-                tracker.enter(worker, job.spec);
+                tracker.record_finished_pod(job_pod, job.spec);
             } else if !holds_index_failures
-                && (decided || !job.delays_replacement(worker, &tracker, plan))
+                && (is_job_decided || !job.delays_replacement(job_pod, &tracker, plan))
             {
-                plan.push(track(worker.pod, false));
+                plan.push(set_tracking_finalizer(job_pod.pod, false));
             }
         }
         tracker
@@ -102,16 +104,16 @@ impl<'a> PodTracker<'a> {
         let read_indexes = |text: &Option<String>| {
             text.as_deref().and_then(Indexes::parse).unwrap_or_default().below(index_count)
         };
-        let tracked = job.workers.iter().filter(|worker| is_tracked(worker.pod));
-        let tracked = tracked.map(|worker| &*worker.pod.metadata.uid).collect();
+        let tracked = job.job_pods.iter().filter(|job_pod| is_tracked(job_pod.pod));
+        let tracked = tracked.map(|job_pod| &*job_pod.pod.metadata.uid).collect();
         let lists = status.uncounted_terminated_pods.as_ref();
-        let mut workers = Vec::new();
+        let mut job_pods = Vec::new();
         if job.spec.backoff_limit_per_index.is_some() {
-            workers.extend(&job.workers);
+            job_pods.extend(&job.job_pods);
         }
         // The last pod of each index wins.
-        workers.sort_by_key(|worker| {
-            (worker.failures(), worker.outcome.is_none(), worker.pod.metadata.created)
+        job_pods.sort_by_key(|job_pod| {
+            (job_pod.failures(), job_pod.outcome.is_none(), job_pod.pod.metadata.created)
         });
         Self {
             successes: TerminatedPods::of(
@@ -126,27 +128,31 @@ impl<'a> PodTracker<'a> {
             ),
             completed: read_indexes(&status.completed_indexes),
             failed_indexes: read_indexes(&status.failed_indexes),
-            latest: workers
+            latest: job_pods
                 .into_iter()
-                .filter_map(|worker| Some((worker.index?, worker)))
+                .filter_map(|job_pod| Some((job_pod.index?, job_pod)))
                 .collect(),
         }
     }
 
     /// Counts a finished pod, and marks its index as completed, or as failed once it may not be retried.
-    fn enter(&mut self, worker: &JobPod<'a>, spec: &JobSpec) {
+    fn record_finished_pod(&mut self, job_pod: &JobPod<'a>, spec: &JobSpec) {
         let is_open =
             |index: &u32| !self.completed.contains(*index) && !self.failed_indexes.contains(*index);
-        let index = worker.index.filter(is_open);
-        if worker.outcome == Some(Outcome::Success) {
-            self.successes.enter(&worker.pod.metadata.uid);
-            index.into_iter().for_each(|index| self.completed.insert(index));
+        let index = job_pod.index.filter(is_open);
+        if job_pod.outcome == Some(Outcome::Success) {
+            self.successes.add(&job_pod.pod.metadata.uid);
+            if let Some(index) = index {
+                self.completed.insert(index);
+            }
             return;
         }
-        self.failures.enter(&worker.pod.metadata.uid);
+        self.failures.add(&job_pod.pod.metadata.uid);
         let limit = spec.backoff_limit_per_index.map_or(i64::MAX, i64::from);
-        if worker.outcome == Some(Outcome::FailsIndex) || i64::from(worker.failures()) > limit {
-            index.into_iter().for_each(|index| self.failed_indexes.insert(index));
+        let fails_index =
+            job_pod.outcome == Some(Outcome::FailsIndex) || i64::from(job_pod.failures()) > limit;
+        if fails_index && let Some(index) = index {
+            self.failed_indexes.insert(index);
         }
     }
 

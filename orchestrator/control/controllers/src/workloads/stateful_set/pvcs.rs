@@ -56,7 +56,7 @@ impl<'a> Claims<'a> {
     }
 
     /// Creates an ordinal's missing PVCs. Returns whether all are usable; a PVC pending deletion is waited for.
-    pub(super) fn provide(&self, ordinal: usize, plan: &mut Plan) -> bool {
+    pub(super) fn ensure_claims(&self, ordinal: usize, plan: &mut Plan) -> bool {
         let mut are_usable = true;
         for (template, key) in self.list_claims(ordinal) {
             if let Some(claim) = self.cache.object(&key) {
@@ -106,11 +106,11 @@ impl<'a> Claims<'a> {
             return Vec::new();
         }
         let updates = pods.flat_map(|(ordinal, pod)| {
-            let leaving =
+            let scaled_down_pod =
                 if desired.contains(&ordinal) { None } else { self.cache.object(&pod.key) };
             let claims = self.list_claims(ordinal).filter_map(|(_, key)| self.cache.object(&key));
             claims.filter_map(move |claim| {
-                self.set_owner(claim, &pod.metadata.uid, self.owner(leaving))
+                self.set_owner(claim, &pod.metadata.uid, self.owner(scaled_down_pod))
             })
         });
         let steps: Vec<Step> = updates.take(BURST).collect();

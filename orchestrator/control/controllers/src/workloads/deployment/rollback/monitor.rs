@@ -56,7 +56,7 @@ pub(super) fn judge(
     now: Now,
 ) -> Option<Verdict> {
     let set = sets.new.as_ref()?;
-    let is_complete = status::complete(deployment, sets);
+    let is_complete = status::is_complete(deployment, sets);
     if !is_complete && status::has_timed_out(deployment, &set.key.name) {
         return Some(Verdict::Failed(Failure::TimedOut));
     }
@@ -93,6 +93,8 @@ struct Monitor {
 }
 
 impl Monitor {
+    /// Judges one pod: good once it has been ready without a restart for the monitor period, and failed if it crashes
+    /// before.
     fn judge_pod(&self, pod: &Pod) -> Verdict {
         if pod.finished() {
             return self.judge_finished_pod(pod);
@@ -100,15 +102,16 @@ impl Monitor {
         // A quick restart may never show in the Ready condition.
         let healthy_since =
             pod.ready_since.map(|ready| ready.max(pod.record.restarted_at.unwrap_or(ready)));
-        let remaining = healthy_since.map(|since| remaining_delay(self.period, since, self.now));
-        match remaining {
-            Some(None) => Verdict::Good,
-            _ if self.has_crashed(pod) => Verdict::Failed(Failure::Restarted {
-                pod: pod.key.name.clone(),
-                period: self.period,
-            }),
-            Some(delay) => Verdict::Pending(delay),
-            None => self.judge_unready_pod(pod),
+        let until_stable =
+            healthy_since.and_then(|since| remaining_delay(self.period, since, self.now));
+        if healthy_since.is_some() && until_stable.is_none() {
+            Verdict::Good
+        } else if self.has_crashed(pod) {
+            Verdict::Failed(Failure::Restarted { pod: pod.key.name.clone(), period: self.period })
+        } else if healthy_since.is_some() {
+            Verdict::Pending(until_stable)
+        } else {
+            self.judge_unready_pod(pod)
         }
     }
 
