@@ -67,7 +67,7 @@ use crate::cache::{Cache, Change, ObjectEvent};
 use crate::controller::Controller;
 use crate::machines::node_health::{Heartbeat, NodeHealth, eviction_delays};
 use crate::object::{Event, Typed};
-use crate::plan::{Report, StepRef, Verb};
+use crate::plan::{Plan, Report, StepRef, Verb};
 use crate::scheduler::device_selectors::{self, SelectorRequest, SelectorResponse};
 use crate::scheduler::extenders::{ExtenderRequest, ExtenderResponse};
 use crate::workloads::autoscaler::{MetricsPoller, Summaries};
@@ -374,8 +374,8 @@ impl Driver {
                 }
             }
             Input::Fenced { run, revision } => self.fenced(now, run, revision),
-            Input::Consulted(answer) => {
-                self.cache.cases.record_response(answer, now.monotonic);
+            Input::Consulted(response) => {
+                self.cache.cases.record_response(response, now.monotonic);
                 enqueue_keys(&self.controllers, &mut self.queue, |controller| {
                     controller.keys_for_answer()
                 });
@@ -386,14 +386,14 @@ impl Driver {
                     controller.keys_for_answer()
                 });
             }
-            Input::Heartbeat(beat) => {
+            Input::Heartbeat(heartbeat) => {
                 if let Some(health) = &mut self.health {
-                    health.record_heartbeat(beat, now.monotonic);
+                    health.record_heartbeat(heartbeat, now.monotonic);
                 }
                 return actions;
             }
-            Input::Measured(summaries) => self.measured(summaries, now),
-            Input::Found(response) => self.found(*response, now),
+            Input::Measured(summaries) => self.record_usage(summaries, now),
+            Input::Found(response) => self.record_metrics(*response, now),
             Input::Woken => {}
         }
         if let Some((nodes, inquiries)) = self.metrics_poller.begin(&self.cache, now) {
@@ -439,7 +439,7 @@ impl Driver {
         });
     }
 
-    fn measured(&mut self, summaries: Summaries, now: Now) {
+    fn record_usage(&mut self, summaries: Summaries, now: Now) {
         self.cache.advice = self.metrics_poller.measured(&self.cache, summaries, now);
         for (key, _) in self.cache.all::<HorizontalPodAutoscaler>() {
             enqueue_keys(&self.controllers, &mut self.queue, |controller| {
@@ -448,7 +448,7 @@ impl Driver {
         }
     }
 
-    fn found(&mut self, response: MetricsResponse, now: Now) {
+    fn record_metrics(&mut self, response: MetricsResponse, now: Now) {
         let key = response.inquiry.autoscaler.clone();
         if let Some((uid, advice)) = self.metrics_poller.found(&self.cache, response, now) {
             self.cache.advice.insert(uid, advice);
@@ -489,35 +489,36 @@ impl Driver {
     /// Reconciles queued keys until the queue is empty, or the limit of concurrent runs or of plans per step is
     /// reached.
     fn start_runs(&mut self, now: Now, actions: &mut Vec<Action>) {
-        let mut planned = 0;
+        let mut work_done = 0;
         self.interrupted = false;
         while self.runs.len() < MAX_RUNS + self.waiting.len().min(MAX_WAITING) {
-            if planned >= MAX_PLANS {
+            if work_done >= MAX_PLANS {
                 self.interrupted = self.queue.has_queued();
                 return;
             }
             let controllers = &self.controllers;
             let cache = &self.cache;
-            let family = |task: &TaskKey| {
+            let family_of = |task: &TaskKey| {
                 let controller = &controllers[task.controller];
                 contain(controller.name(), || controller.family(cache, &task.key))
                     .unwrap_or_else(|_| task.key.clone())
             };
-            let Some(task) = self.queue.start(family) else { return };
+            let Some(task) = self.queue.start(family_of) else { return };
             let (mut plan, scan_size) = self.plan(&task, now).unwrap_or_default();
+            // `cases` holds the state of the scheduler extender queries.
             if let Some(requests) = plan.extender_requests.take() {
                 actions.extend(self.cache.cases.apply(*requests).into_iter().map(Action::Consult));
             }
             let requests =
                 device_selectors::requests(&mut self.cache, &plan.device_selectors, now.monotonic);
             actions.extend(requests.into_iter().map(Action::SelectDevices));
-            planned += 1 + plan.steps.len();
+            work_done += 1 + plan.steps.len();
             if scan_size >= LARGE_SCAN {
                 self.queue.cool_down(
                     &task,
                     COOLDOWN_PER_ITEM.saturating_mul(scan_size.try_into().unwrap_or(u32::MAX)),
                 );
-                planned = MAX_PLANS;
+                work_done = MAX_PLANS;
             }
             if plan.steps.is_empty() {
                 actions.extend(self.refusals.end(&self.cache, &task, now));
@@ -531,23 +532,28 @@ impl Driver {
             {
                 continue;
             }
-            let name = self.controllers[task.controller].name();
-            let (unconditional, reports): (Vec<_>, Vec<_>) =
-                plan.reports.into_iter().partition(|report| report.of.is_none());
-            self.emit_events(unconditional.iter().map(|report| &report.notice), now, actions);
-            let writes = plan.steps.iter().map(Write::from).collect();
-            let calls = in_order(plan.steps);
-            let wake_after = plan.wake_after;
-            if calls.is_empty() {
-                self.queue.done(now.monotonic, &task, 0, wake_after);
-                continue;
-            }
-            self.last_run = self.last_run.saturating_add(1);
-            let run = RunId(self.last_run);
-            actions.push(Action::Run { run, controller: name, key: task.key.clone(), calls });
-            let outcome = Outcome::Done;
-            self.runs.insert(run, Run { task, writes, reports, revision: 0, outcome, wake_after });
+            self.start_run(task, plan, now, actions);
         }
+    }
+
+    /// Emits a plan's unconditional Events, and starts its API calls as one run. Without calls, the task is done.
+    fn start_run(&mut self, task: TaskKey, plan: Plan, now: Now, actions: &mut Vec<Action>) {
+        let controller = self.controllers[task.controller].name();
+        let (unconditional, reports): (Vec<_>, Vec<_>) =
+            plan.reports.into_iter().partition(|report| report.of.is_none());
+        self.emit_events(unconditional.iter().map(|report| &report.notice), now, actions);
+        let writes = plan.steps.iter().map(Write::from).collect();
+        let calls = link_prerequisites(plan.steps);
+        let wake_after = plan.wake_after;
+        if calls.is_empty() {
+            self.queue.done(now.monotonic, &task, 0, wake_after);
+            return;
+        }
+        self.last_run = self.last_run.saturating_add(1);
+        let run = RunId(self.last_run);
+        actions.push(Action::Run { run, controller, key: task.key.clone(), calls });
+        let outcome = Outcome::Done;
+        self.runs.insert(run, Run { task, writes, reports, revision: 0, outcome, wake_after });
     }
 
     fn scale_deferral(&self, usual: Duration, now: Now) -> Duration {
@@ -613,9 +619,9 @@ impl Driver {
         let task = run.task.clone();
         panics.dedup();
         for panic in panics {
-            self.panicked(&task, panic);
+            self.quarantine_culprit(&task, panic);
         }
-        self.survived(&task);
+        self.release_retried(&task);
         self.emit_events(events.iter(), now, actions);
         if needs_fence {
             actions.push(Action::Fence { run: id });
@@ -705,7 +711,7 @@ fn record(cache: &Cache, notice: &EventRecord, now: Now) -> Step {
 }
 
 /// Orders each call after the previous call on the same object.
-fn in_order(steps: Vec<Step>) -> Vec<Call> {
+fn link_prerequisites(steps: Vec<Step>) -> Vec<Call> {
     let mut last: BTreeMap<ObjectKey, usize> = BTreeMap::new();
     let call = |(index, step): (usize, Step)| {
         let after = match &step {

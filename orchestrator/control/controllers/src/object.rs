@@ -299,7 +299,7 @@ impl Object {
         key: &Arc<ObjectKey>,
         revision: u64,
         json: &Bytes,
-        shared: &mut Interner,
+        interner: &mut Interner,
     ) -> Self {
         let object = |metadata, view, decode_error: Option<serde_json::Error>| Self {
             key: Arc::clone(key),
@@ -309,15 +309,16 @@ impl Object {
             decode_error: decode_error.map(|error| error.to_string().into()),
         };
         let mut decode_error = None;
-        let view = if key.resource == Pod::RESOURCE {
-            match Pod::decode(key, revision, json, shared) {
+        // `None` if the kind has no typed view.
+        let decoded = if key.resource == Pod::RESOURCE {
+            match Pod::decode(key, revision, json, interner) {
                 Ok(pod) => {
                     return object(Arc::clone(&pod.metadata), TypedView::Pod(Arc::new(pod)), None);
                 }
                 Err(error) => Some(Err(error)),
             }
         } else if key.resource == Event::RESOURCE {
-            match Event::decode(json, shared) {
+            match Event::decode(json, interner) {
                 Ok((event, metadata)) => {
                     return object(Arc::new(metadata), TypedView::Event(Arc::new(event)), None);
                 }
@@ -332,7 +333,7 @@ impl Object {
             let view = crate::workloads::resource_claim::DeviceObject::decode(&key.resource, json);
             Some(view.map(|object| TypedView::Devices(Arc::new(object))))
         } else if key.resource == CrdSummary::RESOURCE {
-            Some(read(json).map(|outline| TypedView::Outline(Arc::new(outline))))
+            Some(read(json).map(|summary| TypedView::Outline(Arc::new(summary))))
         } else if key.resource == resources::SECRETS
             || (key.resource == ConfigMap::RESOURCE && key.name != ROOT_CA)
         {
@@ -340,15 +341,22 @@ impl Object {
         } else {
             storage::read(key, revision, json).or_else(|| read_whole(key, revision, json))
         };
-        let view = view.and_then(|view| view.map_err(|error| decode_error = Some(error)).ok());
-        let head: ObjectHeader = read(json).unwrap_or_else(|error| {
+        let view = match decoded {
+            Some(Ok(view)) => Some(view),
+            Some(Err(error)) => {
+                decode_error = Some(error);
+                None
+            }
+            None => None,
+        };
+        let header: ObjectHeader = read(json).unwrap_or_else(|error| {
             decode_error.get_or_insert(error);
             ObjectHeader::default()
         });
-        let ObjectHeader { api_version, kind, metadata } = head;
+        let ObjectHeader { api_version, kind, metadata } = header;
         let view =
             view.unwrap_or_else(|| TypedView::Bare(Arc::new(TypeMeta { api_version, kind })));
-        object(Arc::new(Metadata::new(metadata, shared)), view, decode_error)
+        object(Arc::new(Metadata::new(metadata, interner)), view, decode_error)
     }
 
     /// Builds an object with only its metadata, for use when decoding or indexing the rest has panicked.

@@ -46,6 +46,8 @@ impl Controller for CrdController {
         if cache.object(&key).is_some_and(Object::terminating) { vec![key] } else { Vec::new() }
     }
 
+    /// Updates the CRD's status. For a deleted CRD, deletes a batch of its custom objects, or removes the finalizer
+    /// once none is left.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some((definition, summary)) = cache.get_with_object::<CrdSummary>(key) else {
             return Plan::nothing();
@@ -58,8 +60,8 @@ impl Controller for CrdController {
             let resource = summary.resource();
             // A CRD whose resource became built-in in a later Podium version owns no objects.
             let is_custom = podium_types::kinds::stored(&resource).is_none();
-            let first = if is_custom { cache.of(&resource).next() } else { None };
-            let Some(first) = first else {
+            let first_object = if is_custom { cache.of(&resource).next() } else { None };
+            let Some(first_object) = first_object else {
                 return Plan::of(vec![remove_finalizer(definition, FINALIZER)]);
             };
             let undeleted =
@@ -68,8 +70,8 @@ impl Controller for CrdController {
             let message = match plan.steps.is_empty() {
                 true => format!(
                     "deletion of {} is waiting for the finalizers {}",
-                    first.key,
-                    first.metadata.finalizers.join(", ")
+                    first_object.key,
+                    first_object.metadata.finalizers.join(", ")
                 ),
                 false => "CustomResource deletion is in progress".to_owned(),
             };

@@ -61,9 +61,10 @@ fn update_condition(cache: &Cache, object: &Object, schema: &FlowSchema, now: No
         None => ("True", "NotFound", "is not"),
     };
     let conditions = schema.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let (before, others): (Vec<_>, Vec<_>) =
+    let (stored_dangling, others): (Vec<_>, Vec<_>) =
         conditions.partition(|condition| condition.type_ == DANGLING);
-    let unchanged = before.first().filter(|condition| condition.status.as_deref() == Some(status));
+    let unchanged =
+        stored_dangling.first().filter(|condition| condition.status.as_deref() == Some(status));
     let since = unchanged.and_then(|condition| condition.last_transition_time.clone());
     let dangling = FlowSchemaCondition {
         type_: DANGLING.to_owned(),
@@ -75,7 +76,7 @@ fn update_condition(cache: &Cache, object: &Object, schema: &FlowSchema, now: No
         )),
         last_transition_time: Some(since.unwrap_or(Time(now.wall))),
     };
-    if before == [&dangling] {
+    if stored_dangling == [&dangling] {
         return None;
     }
     let conditions: Vec<_> = others.into_iter().chain([&dangling]).collect();

@@ -48,8 +48,8 @@ impl Controller for NamespaceController {
             return vec![(*change.key).clone()];
         }
         let key = ObjectKey::of_namespace(change.key.namespace.clone());
-        let ends = cache.object(&key).is_some_and(Object::terminating);
-        if ends || is_standard(&change.key) { vec![key] } else { Vec::new() }
+        let is_terminating = cache.object(&key).is_some_and(Object::terminating);
+        if is_terminating || is_default_object(&change.key) { vec![key] } else { Vec::new() }
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
@@ -95,12 +95,13 @@ impl Controller for NamespaceController {
     }
 }
 
-fn is_standard(key: &ObjectKey) -> bool {
+fn is_default_object(key: &ObjectKey) -> bool {
     (key.resource == resources::SERVICE_ACCOUNTS && key.name == SERVICE_ACCOUNT)
         || (key.resource == resources::CONFIG_MAPS && key.name == ROOT_CA)
 }
 
 impl NamespaceController {
+    /// Creates the namespace's default ServiceAccount and root CA ConfigMap if they are missing.
     fn ensure_defaults(&self, cache: &Cache, namespace: &str) -> Plan {
         let mut plan = Plan::nothing();
         let account = ObjectKey::new(resources::SERVICE_ACCOUNTS, namespace, SERVICE_ACCOUNT);
@@ -114,15 +115,17 @@ impl NamespaceController {
             });
         }
         if !self.root_ca_pem.is_empty() {
-            plan.steps.extend(self.root_ca(cache, namespace));
+            plan.steps.extend(self.publish_root_ca(cache, namespace));
         }
         plan
     }
 
-    fn root_ca(&self, cache: &Cache, namespace: &str) -> Option<Step> {
+    /// Returns the step that creates the namespace's `kube-root-ca.crt` ConfigMap or restores its data, if one is
+    /// needed.
+    fn publish_root_ca(&self, cache: &Cache, namespace: &str) -> Option<Step> {
         let data = json!({"ca.crt": self.root_ca_pem});
         let key = ObjectKey::new(ConfigMap::RESOURCE, namespace, ROOT_CA);
-        let Some(present) = cache.get::<ConfigMap>(&key) else {
+        let Some(config_map) = cache.get::<ConfigMap>(&key) else {
             return Some(Step::Create {
                 resource: ConfigMap::RESOURCE,
                 object: json!({
@@ -135,15 +138,15 @@ impl NamespaceController {
                 }),
             });
         };
-        let right = present
+        let is_up_to_date = config_map
             .data
             .as_ref()
             .is_some_and(|data| data.len() == 1 && data.get("ca.crt") == Some(&self.root_ca_pem));
-        let going = present.metadata.deletion_timestamp.is_some();
-        if right || going || present.immutable == Some(true) {
+        let is_terminating = config_map.metadata.deletion_timestamp.is_some();
+        if is_up_to_date || is_terminating || config_map.immutable == Some(true) {
             return None;
         }
-        let mut object = (**present).clone();
+        let mut object = (**config_map).clone();
         object.data = podium_types::from_value(&data).ok();
         let object = podium_types::to_value(&object).ok()?;
         Some(Step::Update { key, subresource: None, object })
@@ -162,12 +165,14 @@ fn remaining_delay(namespace: &Namespace, now: Now) -> Option<Duration> {
     (!remaining.is_zero() && remaining <= DELETION_DELAY.saturating_mul(2)).then_some(remaining)
 }
 
+/// Deletes a terminating namespace's pods, or its other objects once no pod is left. Removes the finalizer when the
+/// namespace is empty, and reports the remaining content until then.
 fn terminate(cache: &Cache, object: &Object, namespace: &Namespace, now: Now) -> Plan {
     let mut plan = Plan::nothing();
     let content: Vec<&Object> = cache.content(&object.key.name).collect();
     let is_pod = |object: &&Object| object.key.resource == resources::PODS;
-    let pods = content.iter().any(is_pod);
-    for object in content.iter().filter(|object| is_pod(object) || !pods) {
+    let has_pods = content.iter().any(is_pod);
+    for object in content.iter().filter(|object| is_pod(object) || !has_pods) {
         if !object.terminating() {
             plan.push(Step::Delete {
                 key: (*object.key).clone(),
@@ -177,12 +182,13 @@ fn terminate(cache: &Cache, object: &Object, namespace: &Namespace, now: Now) ->
             });
         }
     }
-    let waits = namespace.spec.as_ref().and_then(|spec| spec.finalizers.as_deref());
-    let ours = waits.unwrap_or_default().iter().any(|finalizer| finalizer == FINALIZER);
-    if content.is_empty() && ours {
+    let finalizers = namespace.spec.as_ref().and_then(|spec| spec.finalizers.as_deref());
+    let has_finalizer =
+        finalizers.unwrap_or_default().iter().any(|finalizer| finalizer == FINALIZER);
+    if content.is_empty() && has_finalizer {
         plan.steps.extend(finalize(object, namespace));
     } else {
-        plan.steps.extend(report(object, namespace, &content, now));
+        plan.steps.extend(update_status(object, namespace, &content, now));
     }
     plan
 }
@@ -197,7 +203,12 @@ fn finalize(object: &Object, namespace: &Namespace) -> Option<Step> {
     Some(Step::Update { key, subresource: Some("finalize"), object: value })
 }
 
-fn report(object: &Object, namespace: &Namespace, content: &[&Object], now: Now) -> Option<Step> {
+fn update_status(
+    object: &Object,
+    namespace: &Namespace,
+    content: &[&Object],
+    now: Now,
+) -> Option<Step> {
     let before = namespace.status.clone().unwrap_or_default();
     let conditions = remaining_content::conditions(before.conditions.as_deref(), content, now);
     let status =

@@ -36,6 +36,7 @@ impl Controller for CertificateCollector {
         if concerns { vec![(*change.key).clone()] } else { Vec::new() }
     }
 
+    /// Deletes a request whose retention has ended, and otherwise requeues it for that time.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
         let Some(object) = cache.object(key).filter(|object| !object.terminating()) else {

@@ -19,7 +19,7 @@ use crate::plan::Plan;
 use crate::pod::elapsed;
 
 /// Maximum deletions per plan, so that an hour of a busy cluster's Events cannot monopolize the store.
-const BURST: usize = 500;
+const MAX_DELETIONS: usize = 500;
 
 #[derive(Debug, Clone, Copy)]
 pub struct EventCollector {
@@ -39,19 +39,21 @@ impl Controller for EventCollector {
         if is_next { vec![ObjectKey::new(Event::RESOURCE, "", "")] } else { Vec::new() }
     }
 
+    /// Deletes the Events that are dated too far in the future, then the expired ones, oldest first. Requeues for the
+    /// next Event to expire.
     fn plan(&self, cache: &Cache, _: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
-        let known = |key: &Arc<ObjectKey>| Some((cache.object(key)?, cache.get::<Event>(key)?));
-        let newest = cache.events().rev().filter_map(known);
-        let ahead = newest.take_while(|(_, event)| self.is_ahead(event, now));
-        plan.steps.extend(ahead.take(BURST).map(|(object, _)| removal(object)));
-        for (object, event) in cache.events().filter_map(known) {
-            let left = self.ttl.saturating_sub(elapsed(event.last, now));
-            if !left.is_zero() || plan.steps.len() == BURST {
-                plan.wake(left);
+        let look_up = |key: &Arc<ObjectKey>| Some((cache.object(key)?, cache.get::<Event>(key)?));
+        let newest_first = cache.events().rev().filter_map(look_up);
+        let from_future = newest_first.take_while(|(_, event)| self.is_ahead(event, now));
+        plan.steps.extend(from_future.take(MAX_DELETIONS).map(|(object, _)| delete_event(object)));
+        for (object, event) in cache.events().filter_map(look_up) {
+            let remaining_ttl = self.ttl.saturating_sub(elapsed(event.last, now));
+            if !remaining_ttl.is_zero() || plan.steps.len() == MAX_DELETIONS {
+                plan.wake(remaining_ttl);
                 break;
             }
-            plan.push(removal(object));
+            plan.push(delete_event(object));
         }
         plan
     }
@@ -64,7 +66,7 @@ impl EventCollector {
     }
 }
 
-fn removal(event: &Object) -> Step {
+fn delete_event(event: &Object) -> Step {
     Step::Delete {
         key: (*event.key).clone(),
         uid: event.uid().to_owned(),

@@ -45,6 +45,8 @@ impl Controller for GarbageCollector {
         "generic-garbage-collector"
     }
 
+    /// Enqueues the changed object if it may need collection, its dependents if it is gone or being deleted, and those
+    /// of its owners that are being deleted.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.before.as_ref().map(gc_fields) == change.after.as_ref().map(gc_fields) {
             return Vec::new();
@@ -130,38 +132,43 @@ fn is_aggregated(cache: &Cache, reference: &OwnerReference) -> bool {
         .is_some_and(|spec| spec.service.is_some())
 }
 
-/// Deletes an object that has no solid owner (see the module's documentation). If it has one, removes only the
+/// Deletes an object whose owners are all gone or in foreground deletion. If it has a live owner, removes only the
 /// references to its other owners.
 fn collect(cache: &Cache, object: &Object) -> Vec<Step> {
     let references = &object.metadata.owners;
     if references.is_empty() {
         return Vec::new();
     }
-    let mut solid = Vec::new();
-    let mut waiting = 0_usize;
+    let mut live_owners = Vec::new();
+    let mut waiting_owners = 0_usize;
     for reference in references.iter() {
         match owner(cache, object, reference) {
-            Some(owner) if is_in_foreground_deletion(owner) => waiting += 1,
-            Some(_) => solid.push(reference.clone()),
-            None if is_aggregated(cache, reference) => solid.push(reference.clone()),
+            Some(owner) if is_in_foreground_deletion(owner) => waiting_owners += 1,
+            Some(_) => live_owners.push(reference.clone()),
+            None if is_aggregated(cache, reference) => live_owners.push(reference.clone()),
             None => {}
         }
     }
-    if solid.len() == references.len() {
+    if live_owners.len() == references.len() {
         return Vec::new();
     }
-    if !solid.is_empty() {
-        return vec![replace_references(&object.key, object.revision, &object.metadata, solid)];
+    if !live_owners.is_empty() {
+        return vec![replace_references(
+            &object.key,
+            object.revision,
+            &object.metadata,
+            live_owners,
+        )];
     }
     let has_dependents = cache.dependents(object.uid()).next().is_some();
-    let propagation = if waiting > 0 && has_dependents || object.metadata.has_finalizer(FOREGROUND)
-    {
-        Propagation::Foreground
-    } else if object.metadata.has_finalizer(ORPHAN) {
-        Propagation::Orphan
-    } else {
-        Propagation::Background
-    };
+    let propagation =
+        if waiting_owners > 0 && has_dependents || object.metadata.has_finalizer(FOREGROUND) {
+            Propagation::Foreground
+        } else if object.metadata.has_finalizer(ORPHAN) {
+            Propagation::Orphan
+        } else {
+            Propagation::Background
+        };
     vec![Step::Delete {
         key: (*object.key).clone(),
         uid: object.uid().to_owned(),

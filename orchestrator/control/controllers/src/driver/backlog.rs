@@ -61,38 +61,39 @@ impl Backlog {
 #[derive(Debug, Default)]
 pub(super) struct BacklogPublisher {
     /// The earliest time of the next write.
-    next: Duration,
+    next_write_at: Duration,
     /// Whether the Lease had the overload annotation at the last check.
-    is_noted: bool,
+    is_annotated: bool,
 }
 
 impl BacklogPublisher {
     /// The time of the next check. The annotation must be cleared even if the cluster goes idle.
     pub(super) fn next_check(&self) -> Option<Duration> {
-        self.is_noted.then_some(self.next)
+        self.is_annotated.then_some(self.next_write_at)
     }
 
-    /// Returns the writes that are due.
+    /// Returns the writes that set, refresh or clear the overload annotation on the leader's Lease, at most once per
+    /// [`REPORT_LAG`]. The start of an overload also records a Warning Event.
     pub(super) fn check(&mut self, cache: &Cache, backlog: &Backlog, now: Now) -> Vec<Step> {
         let key = leader_lease::key();
         let lease = cache.get_with_object::<Lease>(&key);
-        self.is_noted =
+        self.is_annotated =
             lease.is_some_and(|(_, lease)| annotation(&lease.metadata, BEHIND).is_some());
         let Some((object, _)) = lease else { return Vec::new() };
         let is_behind = backlog.is_behind_by(REPORT_LAG);
-        if now.monotonic < self.next || !(is_behind || self.is_noted) {
+        if now.monotonic < self.next_write_at || !(is_behind || self.is_annotated) {
             return Vec::new();
         }
-        self.next = now.monotonic.saturating_add(REPORT_LAG);
-        let note = is_behind.then(|| {
-            let (seconds, keys, pods) = (backlog.behind.as_secs(), backlog.keys, backlog.pods[0]);
+        self.next_write_at = now.monotonic.saturating_add(REPORT_LAG);
+        let description = is_behind.then(|| {
+            let seconds = backlog.behind.as_secs(); let keys = backlog.keys; let [pods, ..] = backlog.pods;
             format!(
                 "by {seconds} s; {keys} objects are waiting to be reconciled, and {pods} pods to be scheduled"
             )
         });
-        let patch = json!({"metadata": {"annotations": {BEHIND: note}}});
+        let patch = json!({"metadata": {"annotations": {BEHIND: description}}});
         let mut steps = vec![Step::Patch { key, subresource: None, patch }];
-        if is_behind && !self.is_noted {
+        if is_behind && !self.is_annotated {
             let message =
                 "The controllers are overloaded; run `podium why controllers` to see the backlog";
             let notice =

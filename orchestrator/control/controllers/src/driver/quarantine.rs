@@ -153,15 +153,16 @@ impl Driver {
             (controller.plan(cache, &task.key, now), controller.scan_size(cache, &task.key))
         });
         match &planned {
-            Ok((plan, _)) if plan.steps.is_empty() => self.survived(task),
+            Ok((plan, _)) if plan.steps.is_empty() => self.release_retried(task),
             Ok(_) => {}
-            Err(panic) => self.panicked(task, panic),
+            Err(panic) => self.quarantine_culprit(task, panic),
         }
         planned.ok()
     }
 
-    /// Quarantines the object for which a task's plan or call panicked.
-    pub(super) fn panicked(&mut self, task: &TaskKey, panic: &Panic) {
+    /// Quarantines the object for which a task's plan or call panicked. The scheduler skips a pending pod and
+    /// continues; any other task is suspended.
+    pub(super) fn quarantine_culprit(&mut self, task: &TaskKey, panic: &Panic) {
         let object = panic.culprit.as_deref().unwrap_or(&task.key).clone();
         let can_skip = self.controllers[task.controller].name() == scheduler::NAME
             && self.cache.get::<Pod>(&object).is_some_and(|pod| !pod.bound())
@@ -177,7 +178,7 @@ impl Driver {
     }
 
     /// Ends the quarantine of the objects that this task has retried without a panic.
-    pub(super) fn survived(&mut self, task: &TaskKey) {
+    pub(super) fn release_retried(&mut self, task: &TaskKey) {
         let tried = |stage: &Stage, entry: &Entry| {
             entry.state == State::Trying && stage.task() == Some(task)
         };
@@ -192,17 +193,21 @@ impl Driver {
         let now = self.quarantine.now;
         let mut due =
             self.quarantine.select(|_, entry| entry.retry_at().is_some_and(|at| at <= now));
-        let in_cache = self.cache.opaque.keys().map(|key| (key.clone(), Stage::Cache));
-        let in_metrics = self.metrics_poller.panics.keys().map(|key| (key.clone(), Stage::Metrics));
+        let cache_panics = self.cache.opaque.keys().map(|key| (key.clone(), Stage::Cache));
+        let metrics_panics =
+            self.metrics_poller.panics.keys().map(|key| (key.clone(), Stage::Metrics));
         due.extend(
-            in_cache.chain(in_metrics).filter(|id| !self.quarantine.entries.contains_key(id)),
+            cache_panics
+                .chain(metrics_panics)
+                .filter(|id| !self.quarantine.entries.contains_key(id)),
         );
         for (object, stage) in due {
             let current = self.cache.object(&object).cloned();
             let panic = match &stage {
                 Stage::Cache => self.cache.opaque.get(&object).cloned(),
                 Stage::Metrics if current.is_none() => {
-                    self.metrics_poller.panics.remove(&object).and(None)
+                    self.metrics_poller.panics.remove(&object);
+                    None
                 }
                 Stage::Metrics => self.metrics_poller.panics.get(&object).cloned(),
                 Stage::Keys(controller) => current.and_then(|current| {

@@ -65,7 +65,8 @@ struct Refusal {
 }
 
 impl Refusals {
-    /// Notes the results of a run, and returns the action that records an Event if one is due.
+    /// Tracks for how long a key's writes have been refused. Returns the action that records a Warning Event once that
+    /// has lasted [`REPORT_AFTER`], or a Normal Event when it ends.
     pub(super) fn observe(
         &mut self,
         cache: &Cache,
@@ -79,19 +80,20 @@ impl Refusals {
             _ => None,
         });
         let Some((write, cause)) = refused else { return self.end(cache, &run.task, now) };
-        let first = Refusal { since: now.monotonic, reported: None };
-        let refusal = self.0.entry(run.task.clone()).or_insert(first);
+        let new_refusal = Refusal { since: now.monotonic, reported: None };
+        let refusal = self.0.entry(run.task.clone()).or_insert(new_refusal);
         if now.monotonic.saturating_sub(refusal.since) < REPORT_AFTER {
             return None;
         }
         // The key may name an object that is yet to be created, or a whole kind. An Event about an Event could be
         // refused in turn.
         let key = &run.task.key;
-        let own = cache.object(key).filter(|_| key.resource != resources::EVENTS);
-        let object = own.or_else(|| cache.object(&leader_lease::key()))?;
+        let reconciled_object =
+            if key.resource == resources::EVENTS { None } else { cache.object(key) };
+        let object = reconciled_object.or_else(|| cache.object(&leader_lease::key()))?;
         let message = format!("Cannot {write}: {cause}");
         let mut event = object.notice(controller, Severity::Warning, WRITE_REFUSED, message);
-        if own.is_none() {
+        if reconciled_object.is_none() {
             key.to_string().trim_end().clone_into(&mut event.regarding.field_path);
         }
         let step = record(cache, &event, now);

@@ -31,7 +31,7 @@ const FIRST_DELAY: Duration = Duration::from_millis(5);
 const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// The queue length at which urgent keys go first: more than the driver reconciles in one step.
-const LONG: usize = 512;
+const LONG_QUEUE_LEN: usize = 512;
 /// An offset added to the queue position of every non-urgent key, so that it sorts after the urgent ones.
 const BEHIND_URGENT: u64 = 1 << 63;
 
@@ -49,12 +49,12 @@ enum State {
     #[default]
     Idle,
     /// In `queued` at this position.
-    Queued { place: u64 },
+    Queued { position: u64 },
     /// Waiting until a related key has finished or the cache shows its writes. The key then returns to this queue
     /// position.
-    Parked { place: u64 },
-    /// Being planned and applied. `asked` is set if the key was enqueued again meanwhile.
-    Running { family: ObjectKey, asked: bool },
+    Parked { position: u64 },
+    /// Being planned and applied. `dirty` is set if the key was enqueued again meanwhile.
+    Running { family: ObjectKey, dirty: bool },
     /// In backoff or cooldown until its timer fires.
     Delayed,
     /// Has deferred work; requeued by its timer or by a change.
@@ -73,7 +73,7 @@ struct Task {
 }
 
 #[derive(Debug, Clone, Default)]
-struct ControllerTasks {
+struct Family {
     running: bool,
     /// The revision that the cache must reach before the next plan.
     barrier: u64,
@@ -88,7 +88,7 @@ pub struct WorkQueue {
     timers: BTreeSet<(Duration, TaskKey)>,
     /// The families (groups of keys that run one at a time) that are running, or waiting for the cache to show their
     /// last write.
-    families: BTreeMap<ObjectKey, ControllerTasks>,
+    families: BTreeMap<ObjectKey, Family>,
     /// The groups of related keys that wait for the cache, ordered by the revision that it must reach.
     barriers: BTreeSet<(u64, ObjectKey)>,
     last_position: u64,
@@ -144,7 +144,7 @@ impl WorkQueue {
         let entry = self.tasks.entry(task.clone()).or_default();
         match &mut entry.state {
             State::Idle | State::Deferred => self.enqueue(task),
-            State::Running { asked: dirty, .. } => *dirty = true,
+            State::Running { dirty, .. } => *dirty = true,
             State::Queued { .. } | State::Parked { .. } | State::Delayed => {}
         }
     }
@@ -157,7 +157,7 @@ impl WorkQueue {
             entry.timer = None;
             match &mut entry.state {
                 State::Idle | State::Delayed | State::Deferred => self.enqueue(task),
-                State::Running { asked: dirty, .. } => *dirty = true,
+                State::Running { dirty, .. } => *dirty = true,
                 State::Queued { .. } | State::Parked { .. } => {}
             }
         }
@@ -186,24 +186,25 @@ impl WorkQueue {
         }
     }
 
-    /// Takes the next key to reconcile. It counts as running until [`WorkQueue::done`], [`WorkQueue::failed`] or
-    /// [`WorkQueue::defer`] is called.
+    /// Takes the next key to reconcile, skipping those in a cooldown and parking those whose family (group of related
+    /// keys) is busy or not yet visible in the cache. The key counts as running until [`WorkQueue::done`],
+    /// [`WorkQueue::failed`] or [`WorkQueue::defer`] is called.
     pub fn start(&mut self, family_of: impl Fn(&TaskKey) -> ObjectKey) -> Option<TaskKey> {
         while let Some((position, task)) = self.queued.pop_first() {
             if let Some(&until) = self.cooldowns.get(&task) {
-                self.enter(&task, State::Delayed);
+                self.set_state(&task, State::Delayed);
                 self.set_timer(&task, until);
                 continue;
             }
-            let name = family_of(&task);
-            let family = self.families.entry(name.clone()).or_default();
+            let family_key = family_of(&task);
+            let family = self.families.entry(family_key.clone()).or_default();
             if family.running || family.barrier > self.revision {
                 family.parked.insert(task.clone());
-                self.enter(&task, State::Parked { place: position });
+                self.set_state(&task, State::Parked { position });
                 continue;
             }
             family.running = true;
-            self.enter(&task, State::Running { family: name, asked: false });
+            self.set_state(&task, State::Running { family: family_key, dirty: false });
             return Some(task);
         }
         None
@@ -223,7 +224,7 @@ impl WorkQueue {
         revision: u64,
         wake_after: Option<Duration>,
     ) {
-        let Some(dirty) = self.leave(task, revision) else { return };
+        let Some(dirty) = self.end_run(task, revision) else { return };
         if let Some(entry) = self.tasks.get_mut(task) {
             entry.failures = 0;
             entry.deferred_at = None;
@@ -248,51 +249,53 @@ impl WorkQueue {
 
     /// Backs off a key with failed steps. `revision` is that of its last write, or 0 for none.
     pub fn failed(&mut self, now: Duration, task: &TaskKey, revision: u64) {
-        if self.leave(task, revision).is_none() {
+        if self.end_run(task, revision).is_none() {
             return;
         }
         let Some(entry) = self.tasks.get_mut(task) else { return };
         let delay = FIRST_DELAY.saturating_mul(1 << entry.failures.min(20)).min(MAX_DELAY);
         entry.failures = entry.failures.saturating_add(1);
-        self.enter(task, State::Delayed);
+        self.set_state(task, State::Delayed);
         self.set_timer(task, now.saturating_add(delay));
     }
 
-    /// Postpones a key's work, for at most `patience` since it was first postponed. Returns `false` if that time has
-    /// already passed. Otherwise the key stops running, and is requeued on a change, after `wake_after`, or when
-    /// `patience` runs out.
+    /// Postpones a key's work, for at most `max_deferral` since it was first postponed. Returns `false` if that time
+    /// has already passed. Otherwise the key stops running, and is requeued on a change, after `wake_after`, or when
+    /// `max_deferral` runs out.
     pub fn defer(
         &mut self,
         now: Duration,
         task: &TaskKey,
-        patience: Duration,
+        max_deferral: Duration,
         wake_after: Option<Duration>,
     ) -> bool {
         let Some(entry) = self.tasks.get_mut(task) else { return false };
-        let until = entry.deferred_at.get_or_insert(now).saturating_add(patience);
-        if now >= until || self.leave(task, 0).is_none() {
+        let until = entry.deferred_at.get_or_insert(now).saturating_add(max_deferral);
+        if now >= until || self.end_run(task, 0).is_none() {
             return false;
         }
-        self.enter(task, State::Deferred);
+        self.set_state(task, State::Deferred);
         let wake = wake_after.map(|after| now.saturating_add(after));
         self.set_timer(task, wake.map_or(until, |wake| wake.min(until)));
         true
     }
 
-    /// Ends a run. Returns whether the key was enqueued meanwhile, or `None` if it was not running.
-    fn leave(&mut self, task: &TaskKey, revision: u64) -> Option<bool> {
-        let State::Running { family: name, asked: dirty } = &self.tasks.get(task)?.state else {
+    /// Marks a running key as idle. Its family stays blocked until the cache reaches `revision`, that of the run's last
+    /// write. Returns whether the key was enqueued again meanwhile, or `None` if it was not running.
+    fn end_run(&mut self, task: &TaskKey, revision: u64) -> Option<bool> {
+        let State::Running { family: family_key, dirty } = &self.tasks.get(task)?.state else {
             return None;
         };
-        let (name, dirty) = (name.clone(), *dirty);
-        self.enter(task, State::Idle);
-        let family = self.families.entry(name.clone()).or_default();
+        let family_key = family_key.clone();
+        let dirty = *dirty;
+        self.set_state(task, State::Idle);
+        let family = self.families.entry(family_key.clone()).or_default();
         family.running = false;
         family.barrier = family.barrier.max(revision);
         if family.barrier > self.revision {
-            self.barriers.insert((family.barrier, name));
+            self.barriers.insert((family.barrier, family_key));
         } else {
-            self.release(&name);
+            self.release(&family_key);
         }
         Some(dirty)
     }
@@ -303,9 +306,9 @@ impl WorkQueue {
         let parked = self.families.remove(name).map(|family| family.parked).unwrap_or_default();
         for task in parked {
             let state = self.tasks.get(&task).map(|entry| &entry.state);
-            if let Some(State::Parked { place: position }) = state {
+            if let Some(State::Parked { position }) = state {
                 let position = *position;
-                self.enter(&task, State::Queued { place: position });
+                self.set_state(&task, State::Queued { position });
                 self.queued.insert(position, task);
             }
         }
@@ -313,18 +316,19 @@ impl WorkQueue {
 
     fn enqueue(&mut self, task: TaskKey) {
         self.last_position = self.last_position.saturating_add(1);
-        let goes_first = self.queued.len() >= LONG && self.urgent.contains(&task.controller);
+        let goes_first =
+            self.queued.len() >= LONG_QUEUE_LEN && self.urgent.contains(&task.controller);
         let position =
             self.last_position.saturating_add(if goes_first { 0 } else { BEHIND_URGENT });
         if let Some(entry) = self.tasks.get_mut(&task) {
             entry.queued_at = self.now;
         }
-        self.enter(&task, State::Queued { place: position });
+        self.set_state(&task, State::Queued { position });
         self.queued.insert(position, task);
     }
 
     /// Moves a task to a new state. Every state transition goes through here.
-    fn enter(&mut self, task: &TaskKey, state: State) {
+    fn set_state(&mut self, task: &TaskKey, state: State) {
         let Some(entry) = self.tasks.get_mut(task) else { return };
         self.non_idle += usize::from(state != State::Idle);
         self.non_idle -= usize::from(entry.state != State::Idle);

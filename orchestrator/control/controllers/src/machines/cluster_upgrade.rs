@@ -44,7 +44,7 @@ mod tests;
 
 pub use quorum::can_spare;
 
-use fleet::{CORDONED_BY, Cordon, cordon, observe, serves};
+use fleet::{CORDONED_BY, Cordon, cordon, is_healthy, observe};
 use planner::Decision;
 
 /// Whether a node is cordoned for an upgrade: it is about to reboot or to return.
@@ -79,14 +79,15 @@ impl Controller for UpgradeController {
         cache.nodes().count()
     }
 
+    /// Plans the upgrade, then the reboots, shutdowns and config patches, which wait while a machine is upgrading.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let members = observe(cache, &self.leader);
         let operations = operations::Planner::new(cache, &members, now);
-        let (mut plan, taken) = plan_upgrade(cache, key, &members, operations.holder(), now);
+        let (mut plan, disrupted) = plan_upgrade(cache, key, &members, operations.holder(), now);
         let is_upgrading = |member: &&fleet::Member<'_>| {
-            member.boots()
-                || (member.cordon == Cordon::Ours && member.serves)
-                || taken.iter().any(|name| name == member.name)
+            member.is_booting()
+                || (member.cordon == Cordon::Ours && member.is_healthy)
+                || disrupted.iter().any(|name| name == member.name)
         };
         if operations.has_work() {
             plan.wake_after = Some(operations::RECHECK_INTERVAL);
@@ -127,13 +128,13 @@ fn affects_plan(cache: &Cache, change: &Change) -> bool {
     may_affect_drain && is_in_progress(cache)
 }
 
-/// Plans the upgrade's next steps. Also returns the machines that the upgrade takes in this pass. It takes none while
-/// `holder` has other work.
+/// Plans the upgrade's next steps. Also returns the names of the machines that it cordons or reboots in this pass. It
+/// disrupts none while `busy_machine` has other disruptive work, nor one that has a volume's last in-sync replica.
 fn plan_upgrade(
     cache: &Cache,
     key: &ObjectKey,
     members: &[fleet::Member<'_>],
-    holder: Option<&str>,
+    busy_machine: Option<&str>,
     now: Now,
 ) -> (Plan, Vec<String>) {
     let Some((object, upgrade)) = cache.get_with_object::<ClusterUpgrade>(key) else {
@@ -156,40 +157,40 @@ fn plan_upgrade(
         .filter(|member| member.cordon == Cordon::Ours)
         .map(|member| member.name.to_owned())
         .collect();
-    let leaving = |node: &str| match holder {
-        Some(name) => drain::DrainState {
-            left: 1,
-            free: Vec::new(),
-            blocked: vec![format!("waiting for other work on {name}")],
-        },
-        None => {
-            let mut state = drain::leaving(cache, node);
-            let others = if cordoned.iter().any(|name| name == node) { &[] } else { &cordoned[..] };
-            if let Some(obstacle) = find_last_replica(node, others) {
-                state.left += 1;
-                state.blocked.push(obstacle);
-            }
-            state
+    let read_drain_state = |node: &str| {
+        if let Some(name) = busy_machine {
+            let blockers = vec![format!("waiting for other work on {name}")];
+            return drain::DrainState { remaining_count: 1, evictable: Vec::new(), blockers };
         }
+        let mut state = drain::compute_state(cache, node);
+        let others = if cordoned.iter().any(|name| name == node) { &[] } else { &cordoned[..] };
+        if let Some(obstacle) = find_last_replica(node, others) {
+            state.remaining_count += 1;
+            state.blockers.push(obstacle);
+        }
+        state
     };
-    let mut decision = planner::next(members, upgrade, now, &leaving);
+    let mut decision = planner::next(members, upgrade, now, &read_drain_state);
     // Machines that are taken in the same pass cannot count on each other's replicas.
-    let mut taken = Vec::new();
+    let mut disrupted = Vec::new();
     decision.orders.retain(|(name, order)| {
-        let may_boot = order.boot && find_last_replica(name, &taken).is_none();
-        if may_boot {
-            taken.push(name.clone());
+        if !order.boot {
+            return true;
         }
-        may_boot || !order.boot
+        let may_boot = find_last_replica(name, &disrupted).is_none();
+        if may_boot {
+            disrupted.push(name.clone());
+        }
+        may_boot
     });
     decision.cordon.retain(|name| {
-        let may_drain = find_last_replica(name, &[&cordoned[..], &taken].concat()).is_none();
+        let may_drain = find_last_replica(name, &[&cordoned[..], &disrupted].concat()).is_none();
         if may_drain {
-            taken.push(name.clone());
+            disrupted.push(name.clone());
         }
         may_drain
     });
-    (apply(cache, object, upgrade, decision), taken)
+    (apply(cache, object, upgrade, decision), disrupted)
 }
 
 fn key() -> ObjectKey {
@@ -226,9 +227,10 @@ fn is_same_machine(before: &Machine, after: &Machine) -> bool {
 }
 
 fn is_same_node(before: &Node, after: &Node) -> bool {
-    serves(before) == serves(after) && cordon(before) == cordon(after)
+    is_healthy(before) == is_healthy(after) && cordon(before) == cordon(after)
 }
 
+/// Converts the planner's decision into API calls: desired OS versions, cordons, evictions and the status.
 fn apply(cache: &Cache, object: &Object, upgrade: &ClusterUpgrade, decision: Decision) -> Plan {
     let Decision { orders, cordon, uncordon, evict, status: after, wake } = decision;
     let orders = orders.iter().filter_map(|(machine, order)| set_order(cache, machine, order));

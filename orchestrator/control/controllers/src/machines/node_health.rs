@@ -35,6 +35,7 @@
 //!   start, and keeps all its pods for longer.
 //! - A previous leader's assessment is read from the Node, and holds until the node is heard from.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -57,10 +58,10 @@ pub use timings::Timings;
 
 use assessment::{AssessmentPass, PeerObserver};
 
-/// The minimum number of late nodes that indicates congestion; at least one node in [`JAM_SHARE`] must also be late.
-/// Fewer late nodes may be independent faults.
+/// The minimum number of late nodes that indicates congestion; at least one node in [`CONGESTION_DIVISOR`] must also be
+/// late. Fewer late nodes may be independent faults.
 const CONGESTION_MIN_NODES: usize = 32;
-const JAM_SHARE: usize = 100;
+const CONGESTION_DIVISOR: usize = 100;
 
 /// Reads the cluster's eviction delays.
 #[must_use]
@@ -190,20 +191,21 @@ impl NodeHealth {
             return self.nodes.remove(name).is_some();
         };
         let is_new = !self.nodes.contains_key(name);
-        let undelayed = self.list_graces().into_iter().rfind(|(_, grace)| grace.is_zero());
+        // The highest class of pods that is evicted as soon as the node is dead.
+        let undelayed = self.list_grace_periods().into_iter().rfind(|(_, grace)| grace.is_zero());
         let evicts =
             if self.late.contains(name) { None } else { undelayed.map(|(class, _)| class) };
-        let new = || NodeEntry { evicts, ..NodeEntry::new(node, now) };
-        let entry = self.nodes.entry(name.to_owned()).or_insert_with(new);
+        let new_entry = || NodeEntry { evicts, ..NodeEntry::new(node, now) };
+        let entry = self.nodes.entry(name.to_owned()).or_insert_with(new_entry);
         let taint_keys = || taint::no_execute(node).map(|taint| taint.key.clone());
         let taints_before = entry.tainted.len();
         entry.tainted.retain(|key, _| taint_keys().any(|present| present == *key));
         let mut changed = is_new || entry.tainted.len() != taints_before;
         for key in taint_keys() {
-            entry.tainted.entry(key).or_insert_with(|| {
+            if let Entry::Vacant(new_taint) = entry.tainted.entry(key) {
+                new_taint.insert(now);
                 changed = true;
-                now
-            });
+            }
         }
         let reports_not_ready = condition::ready(node).is_some_and(|ready| ready.status == "False");
         entry.unready_since = reports_not_ready.then(|| entry.unready_since.unwrap_or(now));
@@ -238,7 +240,9 @@ impl NodeHealth {
         others.then(|| self.last_check.saturating_add(self.timings.look))
     }
 
-    /// Reassesses all nodes. Returns the names of those whose assessment changed.
+    /// Reassesses each node's liveness, which class of its pods is evicted, and whether its volumes may fail over.
+    /// Returns the names of the nodes whose assessment changed. After a pause of the leader itself, the heartbeat times
+    /// are reset first.
     pub fn look(&mut self, now: Duration) -> Vec<String> {
         if now.saturating_sub(self.last_check)
             > self.timings.look.saturating_add(self.timings.stall)
@@ -246,47 +250,55 @@ impl NodeHealth {
             self.reset(now);
         }
         self.last_check = now;
-        let storm = self.is_storm(now);
-        if storm {
+        let is_mass_outage = self.detect_mass_outage(now);
+        if is_mass_outage {
             self.judge_from = now.saturating_add(self.timings.silence);
         }
         self.update_late_nodes(now);
         let timings = self.timings;
-        let graces = self.list_graces();
+        let grace_periods = self.list_grace_periods();
         let others = self.reports.iter().filter(|(name, _)| **name != self.me);
         let witnesses = others.filter_map(|(name, hears)| {
             let entry = self.nodes.get(name).filter(|entry| entry.life != Liveness::Dead)?;
             Some(PeerObserver { name, hears, reports: entry.has_recent_heartbeat(&timings, now) })
         });
         let witnesses = witnesses.collect();
-        let jam = self.is_congested(now);
-        let may_die = now >= self.judge_from;
-        let pass = AssessmentPass { timings, now, storm, jam, may_die, witnesses };
+        let is_congested = self.is_congested(now);
+        let may_declare_dead = now >= self.judge_from;
+        let pass = AssessmentPass {
+            timings,
+            now,
+            is_mass_outage,
+            is_congested,
+            may_declare_dead,
+            witnesses,
+        };
         let mut changed = Vec::new();
         for (name, entry) in &mut self.nodes {
             let life = if *name == self.me { Liveness::Alive } else { pass.judge(name, entry) };
             let long_unready =
                 entry.unready_since.is_some_and(|at| now >= at.saturating_add(timings.unready));
-            let stays_dead = [life, entry.life] == [Liveness::Dead; 2];
-            let is_dead_for = |span| pass.may_die && now.saturating_sub(entry.last_death) >= span;
-            let is_late = self.late.contains(name);
-            let is_due = |(class, grace): &(EvictionClass, Duration)| {
+            let stays_dead = life == Liveness::Dead && entry.life == Liveness::Dead;
+            let is_dead_for =
+                |span| pass.may_declare_dead && now.saturating_sub(entry.last_death) >= span;
+            let may_be_booting = self.late.contains(name);
+            let is_evicted = |(class, grace): &(EvictionClass, Duration)| {
                 grace.is_zero()
                     || (stays_dead && (entry.evicts >= Some(*class) || is_dead_for(*grace)))
             };
-            let evicts = if is_late {
+            let evicts = if may_be_booting {
                 None
             } else {
-                graces.into_iter().rfind(is_due).map(|(class, _)| class)
+                grace_periods.into_iter().rfind(is_evicted).map(|(class, _)| class)
             };
             let failover_delay =
                 timings.eviction_grace(self.delays.stateful).saturating_add(timings.given_up);
             let given_up =
-                stays_dead && !is_late && (entry.given_up || is_dead_for(failover_delay));
+                stays_dead && !may_be_booting && (entry.given_up || is_dead_for(failover_delay));
             let flags = (long_unready, evicts, given_up);
             if life != entry.life || flags != (entry.long_unready, entry.evicts, entry.given_up) {
                 (entry.long_unready, entry.evicts, entry.given_up) = flags;
-                entry.enter(life, &timings, now);
+                entry.set_liveness(life, &timings, now);
                 changed.push(name.clone());
             }
         }
@@ -314,7 +326,7 @@ impl NodeHealth {
     }
 
     /// The times for which a dead node keeps each class of pods.
-    fn list_graces(&self) -> [(EvictionClass, Duration); 3] {
+    fn list_grace_periods(&self) -> [(EvictionClass, Duration); 3] {
         let EvictionDelays { stateless, stateful, unmanaged, .. } = self.delays;
         [
             (EvictionClass::Stateless, stateless),
@@ -324,8 +336,8 @@ impl NodeHealth {
         .map(|(class, delay)| (class, self.timings.eviction_grace(delay)))
     }
 
-    /// A node stops being late when its time is up, when it is back, or when a peer shows that it had been running and
-    /// then failed.
+    /// Updates the set of *late* nodes, which are presumed to be still booting after a cold start. A node leaves it
+    /// when the cold start delay ends, when it is back, or when a peer shows that it had been running and then failed.
     fn update_late_nodes(&mut self, now: Duration) {
         if now.saturating_sub(self.term_start) >= self.delays.cold_start {
             self.late.clear();
@@ -358,7 +370,7 @@ impl NodeHealth {
     }
 
     /// Whether heartbeats are overdue from more than half of the nodes that are not declared dead.
-    fn is_storm(&self, now: Duration) -> bool {
+    fn detect_mass_outage(&self, now: Duration) -> bool {
         let not_dead = self.nodes.iter().filter(|(_, entry)| entry.life != Liveness::Dead);
         let mut total = 0_usize;
         let mut quiet = 0_usize;
@@ -374,7 +386,7 @@ impl NodeHealth {
     fn is_congested(&self, now: Duration) -> bool {
         let late_beats = self.nodes.values().filter_map(|entry| entry.late_beat);
         let late = late_beats.filter(|at| now.saturating_sub(*at) < self.timings.alone).count();
-        late >= CONGESTION_MIN_NODES.max(self.nodes.len() / JAM_SHARE)
+        late >= CONGESTION_MIN_NODES.max(self.nodes.len() / CONGESTION_DIVISOR)
     }
 }
 
@@ -410,7 +422,7 @@ impl NodeEntry {
         self.beat.is_some_and(|at| now.saturating_sub(at) < timings.quiet)
     }
 
-    fn enter(&mut self, life: Liveness, timings: &Timings, now: Duration) {
+    fn set_liveness(&mut self, life: Liveness, timings: &Timings, now: Duration) {
         if life == Liveness::Dead && self.life != Liveness::Dead {
             let recent = now.saturating_sub(self.last_death) < timings.flap_memory;
             self.deaths = if recent { self.deaths.saturating_add(1) } else { 1 };

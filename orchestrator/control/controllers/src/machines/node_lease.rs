@@ -38,9 +38,9 @@ impl Controller for NodeLease {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let node = ObjectKey::new(Node::RESOURCE, "", key.name.clone());
-        let there = |key: &ObjectKey| cache.object(key).filter(|object| !object.terminating());
+        let find_live = |key: &ObjectKey| cache.object(key).filter(|object| !object.terminating());
         let (Some(node), Some(_)) =
-            (there(&node), there(&ObjectKey::of_namespace(namespace::NODE_LEASES)))
+            (find_live(&node), find_live(&ObjectKey::of_namespace(namespace::NODE_LEASES)))
         else {
             return Plan::nothing();
         };
@@ -59,7 +59,7 @@ fn key_of(node: &str) -> ObjectKey {
 fn create(key: &ObjectKey, node: &Object, now: Now) -> Step {
     // The heartbeat timeout, in whole seconds and at least one.
     let seconds = Timings::default().silence.as_secs().max(1);
-    let moment = format!("{:.6}", now.wall);
+    let timestamp = format!("{:.6}", now.wall);
     Step::Create {
         resource: Lease::RESOURCE,
         object: json!({
@@ -72,7 +72,7 @@ fn create(key: &ObjectKey, node: &Object, now: Now) -> Step {
             },
             "spec": {
                 "holderIdentity": key.name, "leaseDurationSeconds": seconds,
-                "acquireTime": moment, "renewTime": moment,
+                "acquireTime": timestamp, "renewTime": timestamp,
             },
         }),
     }

@@ -64,6 +64,8 @@ impl Controller for NodeLifecycle {
         true
     }
 
+    /// Updates the Node's taints, conditions or role label to match its health assessment (`judgement`), and marks a
+    /// dead node's pods not ready.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let (Some(object), Some(node)) = (cache.object(key), cache.get::<Node>(key)) else {
             return Plan::nothing();
@@ -84,8 +86,8 @@ impl Controller for NodeLifecycle {
         }
         plan.steps.extend(condition::machine_unknown(cache, &key.name, judgement, now));
         if judgement.is_some_and(|judgement| judgement.life == Liveness::Dead) {
-            let serving = cache.pods_on(&key.name).filter(|pod| needs_not_ready(pod));
-            plan.steps.extend(serving.filter_map(|pod| mark_not_ready(pod, now)));
+            let ready_pods = cache.pods_on(&key.name).filter(|pod| needs_not_ready(pod));
+            plan.steps.extend(ready_pods.filter_map(|pod| mark_not_ready(pod, now)));
         }
         plan
     }

@@ -39,14 +39,14 @@ impl Controller for TaintEviction {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let expels = |node: &Node| taint::no_execute(node).next().is_some();
+        let has_no_execute_taint = |node: &Node| taint::no_execute(node).next().is_some();
         if let Some(node) = change.after::<Node>() {
-            return expels(node).then(|| (*change.key).clone()).into_iter().collect();
+            return has_no_execute_taint(node).then(|| (*change.key).clone()).into_iter().collect();
         }
         let Some(pod) = change.after::<Pod>().filter(|pod| pod.active() && pod.bound()) else {
             return Vec::new();
         };
-        let expelled = cache.node(&pod.node).is_some_and(|node| expels(node));
+        let expelled = cache.node(&pod.node).is_some_and(|node| has_no_execute_taint(node));
         let key = expelled.then(|| ObjectKey::new(Node::RESOURCE, "", &*pod.node));
         key.into_iter().collect()
     }
@@ -59,6 +59,8 @@ impl Controller for TaintEviction {
         true
     }
 
+    /// Evicts the node's pods whose toleration of its `NoExecute` taints has run out, and requeues for the next one.
+    /// Pods without a controller stay while the node reboots for an upgrade.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
         let Some(node) = cache.get::<Node>(key) else { return plan };
@@ -67,15 +69,17 @@ impl Controller for TaintEviction {
             return plan;
         }
         let assessment = cache.judgement(&key.name);
-        let reboots = is_being_upgraded(node);
-        let leaves = |pod: &Pod| pod.active() && !(reboots && pod.metadata.controller().is_none());
-        for pod in cache.pods_on(&key.name).filter(|pod| leaves(pod)) {
-            let since = |taint: &Taint| since(cache, &key.name, taint, now);
-            let keeps_pod = assessment.is_some_and(|node| node.evicts < Some(classify(pod)));
-            match remaining(pod, &taints, keeps_pod, since, now) {
+        let is_rebooting = is_being_upgraded(node);
+        let is_evictable =
+            |pod: &Pod| pod.active() && !(is_rebooting && pod.metadata.controller().is_none());
+        for pod in cache.pods_on(&key.name).filter(|pod| is_evictable(pod)) {
+            let taint_age = |taint: &Taint| measure_taint_age(cache, &key.name, taint, now);
+            let is_within_eviction_delay =
+                assessment.is_some_and(|node| node.evicts < Some(classify(pod)));
+            match compute_time_left(pod, &taints, is_within_eviction_delay, taint_age, now) {
                 None => {}
                 Some((Duration::ZERO, cause)) => evict(cache, pod, cause, now, &mut plan),
-                Some((left, _)) => plan.wake(left),
+                Some((time_left, _)) => plan.wake(time_left),
             }
         }
         plan
@@ -92,7 +96,7 @@ fn classify(pod: &Pod) -> EvictionClass {
 }
 
 /// The time for which a node has had a taint.
-fn since(cache: &Cache, node: &str, taint: &Taint, now: Now) -> Duration {
+fn measure_taint_age(cache: &Cache, node: &str, taint: &Taint, now: Now) -> Duration {
     match cache.judgement(node) {
         Some(judgement) => {
             let at = judgement.tainted.get(&taint.key).copied();
@@ -103,34 +107,40 @@ fn since(cache: &Cache, node: &str, taint: &Taint, now: Now) -> Duration {
     }
 }
 
-/// The time for which a pod may still stay under these taints, and the taint that ends it; `None` for unlimited.
-fn remaining<'a>(
+/// Returns the time for which a pod may still stay under these taints, and the taint that ends it; `None` for
+/// unlimited. An untolerated taint ends it at once, except for `unreachable` within the cluster's eviction delay.
+fn compute_time_left<'a>(
     pod: &Pod,
     taints: &[&'a Taint],
-    keeps_pod: bool,
-    since: impl Fn(&Taint) -> Duration,
+    is_within_eviction_delay: bool,
+    taint_age: impl Fn(&Taint) -> Duration,
     now: Now,
 ) -> Option<(Duration, &'a Taint)> {
     let tolerations = &pod.spec.tolerations;
-    let age = elapsed(pod.metadata.created, now);
-    let left = |taint: &&Taint| -> Option<Duration> {
-        let covering = tolerations.iter().filter(|toleration| covers(toleration, taint));
-        let Some(limit) = covering.map(seconds).max_by_key(|limit| limit.unwrap_or(Duration::MAX))
+    let pod_age = elapsed(pod.metadata.created, now);
+    let time_left = |taint: &&Taint| -> Option<Duration> {
+        let matching = tolerations.iter().filter(|toleration| covers(toleration, taint));
+        let Some(limit) =
+            matching.map(toleration_period).max_by_key(|limit| limit.unwrap_or(Duration::MAX))
         else {
-            let is_delayed = keeps_pod && taint.key == taint::UNREACHABLE;
+            let is_delayed = is_within_eviction_delay && taint.key == taint::UNREACHABLE;
             return (!is_delayed).then_some(Duration::ZERO);
         };
-        limit.map(|limit| limit.saturating_sub(since(taint).min(age)))
+        limit.map(|limit| limit.saturating_sub(taint_age(taint).min(pod_age)))
     };
-    taints.iter().filter_map(|taint| Some((left(taint)?, *taint))).min_by_key(|(left, _)| *left)
+    taints
+        .iter()
+        .filter_map(|taint| Some((time_left(taint)?, *taint)))
+        .min_by_key(|(time_left, _)| *time_left)
 }
 
 /// `tolerationSeconds`; `None` for unlimited.
-fn seconds(toleration: &Toleration) -> Option<Duration> {
+fn toleration_period(toleration: &Toleration) -> Option<Duration> {
     let seconds = toleration.toleration_seconds?;
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or_default()))
 }
 
+/// Adds the steps that mark a pod as disrupted and delete it, with an Event that names the taint.
 fn evict(cache: &Cache, pod: &Pod, cause: &Taint, now: Now, plan: &mut Plan) {
     let Some(object) = cache.object(&pod.key) else { return };
     let why = "Taint manager: deleting due to NoExecute taint";

@@ -135,12 +135,12 @@ pub struct VoterSelector {
     /// The maximum number of voters.
     max_voters: usize,
     /// Each machine's availability, by identity key.
-    availability: BTreeMap<String, Presence>,
+    availability: BTreeMap<String, Availability>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Presence {
-    here: bool,
+struct Availability {
+    is_available: bool,
     since: Duration,
 }
 
@@ -165,7 +165,7 @@ impl VoterSelector {
         machines: &[VoterCandidate],
         now: Duration,
     ) -> Option<Change> {
-        let participants = self.participants(members, machines, now);
+        let participants = self.build_participants(members, machines, now);
         if members.unsettled {
             return Some(Change::FinishJoint);
         }
@@ -179,7 +179,7 @@ impl VoterSelector {
     }
 
     /// Joins the Raft members with the machines, and notes how long each has been in its current availability state.
-    fn participants(
+    fn build_participants(
         &mut self,
         members: &Members,
         machines: &[VoterCandidate],
@@ -200,16 +200,21 @@ impl VoterSelector {
             };
             participant.member = Some(*id);
             participant.votes = member.votes;
-            participant.follows = member.follows || *id == members.leader;
-            participant.leads = *id == members.leader;
+            participant.is_caught_up = member.follows || *id == members.leader;
+            participant.is_leader = *id == members.leader;
         }
         let before = std::mem::take(&mut self.availability);
         for participant in &mut participants {
-            let here =
-                if participant.member.is_some() { participant.follows } else { participant.fit };
-            let unchanged =
-                before.get(&participant.key).copied().filter(|unchanged| unchanged.here == here);
-            let availability = unchanged.unwrap_or(Presence { here, since: now });
+            let is_available = if participant.member.is_some() {
+                participant.is_caught_up
+            } else {
+                participant.fit
+            };
+            let unchanged = before
+                .get(&participant.key)
+                .copied()
+                .filter(|unchanged| unchanged.is_available == is_available);
+            let availability = unchanged.unwrap_or(Availability { is_available, since: now });
             participant.time_in_state = now.saturating_sub(availability.since);
             self.availability.insert(participant.key.clone(), availability);
         }

@@ -142,12 +142,13 @@ fn plan(cache: &Cache, object: &Object, service: &Service) -> Plan {
     }
     let selected = cache.tallies_with(&object.key.namespace, selector);
     let selected = selected.filter(|(pod_class, _)| selects(service, &pod_class.labels));
-    let pods: Vec<_> = selected.flat_map(|(_, tally)| tally.ranked()).collect();
+    let pods: Vec<_> = selected.flat_map(|(_, class_pods)| class_pods.ranked()).collect();
     let mut desired: BTreeMap<ShapeKey, (SliceShape, Vec<Backend<'_>>)> = BTreeMap::new();
     for family in families(service) {
         let mut backends: Vec<(&Arc<Spec>, Vec<Backend<'_>>)> = Vec::new();
         for (rank, pod) in pods.iter().filter(|(_, pod)| !pod.finished()) {
-            let address = pod.network.addresses.iter().find(|address| is_of(address, &family));
+            let address =
+                pod.network.addresses.iter().find(|address| is_of_family(address, &family));
             let Some(address) = address else { continue };
             let zone = rank.node().and_then(|node| cache.nodes().zone(node));
             let backend = Backend::new(service, pod, address, zone);
@@ -162,7 +163,7 @@ fn plan(cache: &Cache, object: &Object, service: &Service) -> Plan {
             desired.insert(shape_key(&shape), (shape, Vec::new()));
         }
         for (spec, same_spec) in backends {
-            let shape = (family.clone(), ports(service, spec));
+            let shape = (family.clone(), resolve_ports(service, spec));
             let (_, shape_backends) =
                 desired.entry(shape_key(&shape)).or_insert_with(|| (shape, Vec::new()));
             shape_backends.extend(same_spec);
@@ -194,12 +195,12 @@ pub(crate) fn families(service: &Service) -> Vec<String> {
     vec![family.to_owned()]
 }
 
-fn is_of(address: &str, family: &str) -> bool {
+fn is_of_family(address: &str, family: &str) -> bool {
     address.contains(':') == (family == "IPv6")
 }
 
 /// Resolves the Service's ports for a pod, omitting named ports that the pod lacks.
-fn ports(service: &Service, pod: &Spec) -> Vec<EndpointPort> {
+fn resolve_ports(service: &Service, pod: &Spec) -> Vec<EndpointPort> {
     let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
     let mut ports: Vec<EndpointPort> = ports
         .iter()
@@ -207,7 +208,7 @@ fn ports(service: &Service, pod: &Spec) -> Vec<EndpointPort> {
             Some(EndpointPort {
                 name: Some(port.name.clone().unwrap_or_default()),
                 protocol: Some(protocol(port.protocol.as_deref()).to_owned()),
-                port: Some(target(port, pod)?),
+                port: Some(resolve_target_port(port, pod)?),
                 app_protocol: port.app_protocol.clone(),
             })
         })
@@ -216,7 +217,7 @@ fn ports(service: &Service, pod: &Spec) -> Vec<EndpointPort> {
     ports
 }
 
-fn target(port: &ServicePort, pod: &Spec) -> Option<i32> {
+fn resolve_target_port(port: &ServicePort, pod: &Spec) -> Option<i32> {
     let name = match &port.target_port {
         None | Some(IntOrString::Int(0)) => return Some(port.port),
         Some(IntOrString::Int(number)) => return Some(*number),

@@ -65,6 +65,7 @@ impl Controller for EndpointsController {
         listed(cache, key)
     }
 
+    /// Syncs a Service's Endpoints object, or deletes a managed one whose Service is gone.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let endpoints_key =
             ObjectKey::new(Endpoints::RESOURCE, key.namespace.clone(), key.name.clone());
@@ -115,7 +116,7 @@ fn sync_endpoints(
             subsets: None,
         },
     };
-    let addresses: usize = subsets.iter().map(count).sum();
+    let addresses: usize = subsets.iter().map(count_addresses).sum();
     desired.subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
     desired.metadata.labels = Some(labels);
     let annotations = desired.metadata.annotations.get_or_insert_default();
@@ -140,7 +141,7 @@ fn sync_endpoints(
     plan
 }
 
-fn count(subset: &EndpointSubset) -> usize {
+fn count_addresses(subset: &EndpointSubset) -> usize {
     [&subset.addresses, &subset.not_ready_addresses].into_iter().flatten().map(Vec::len).sum()
 }
 
@@ -222,7 +223,7 @@ fn subsets(cache: &Cache, object: &Object, service: &Service) -> Vec<EndpointSub
         not_ready_addresses: group.not_ready.list(),
         ports: Some(group.ports).filter(|ports| !ports.is_empty()),
     };
-    groups.into_values().map(subset).filter(|subset| count(subset) > 0).collect()
+    groups.into_values().map(subset).filter(|subset| count_addresses(subset) > 0).collect()
 }
 
 fn port(port: &podium_types::k8s::api::discovery::v1::EndpointPort) -> Option<EndpointPort> {
@@ -245,7 +246,7 @@ fn address(ip: &str, endpoint: &Endpoint) -> EndpointAddress {
 
 /// Truncates to the address limit, preferring ready addresses. Returns whether any were dropped.
 fn truncate_subsets(subsets: &mut Vec<EndpointSubset>) -> bool {
-    let total: usize = subsets.iter().map(count).sum();
+    let total: usize = subsets.iter().map(count_addresses).sum();
     if total <= MAX_ADDRESSES {
         return false;
     }
@@ -260,7 +261,7 @@ fn truncate_subsets(subsets: &mut Vec<EndpointSubset>) -> bool {
     };
     subsets.iter_mut().for_each(|subset| shorten(&mut subset.addresses));
     subsets.iter_mut().for_each(|subset| shorten(&mut subset.not_ready_addresses));
-    subsets.retain(|subset| count(subset) > 0);
+    subsets.retain(|subset| count_addresses(subset) > 0);
     true
 }
 

@@ -24,6 +24,8 @@ impl Controller for AddressController {
         "service-ip-address-controller"
     }
 
+    /// Enqueues a Service whose cluster IPs changed, with the IPAddresses that it gave up, or a changed IPAddress with
+    /// its Service.
     fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == Service::RESOURCE {
             let cluster_ips = |service: Option<&std::sync::Arc<Service>>| {
@@ -44,6 +46,8 @@ impl Controller for AddressController {
         Vec::new()
     }
 
+    /// For a Service, creates the missing IPAddress objects of its cluster IPs. For an IPAddress of the built-in
+    /// allocator, deletes it if its Service no longer has the address.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         if key.resource == Service::RESOURCE {
             let Some(service) = cache.get::<Service>(key) else { return Plan::nothing() };

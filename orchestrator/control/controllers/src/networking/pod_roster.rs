@@ -28,6 +28,8 @@ impl Controller for RosterController {
         "pod-roster-controller"
     }
 
+    /// Enqueues the PodRosters of all nodes if the NetworkPolicies need other pod data, and otherwise those of the
+    /// nodes whose listed pods or pod CIDRs changed.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let resource = &change.key.resource;
         if *resource == PodRoster::RESOURCE {
@@ -55,8 +57,8 @@ impl Controller for RosterController {
                 before.into_iter().chain(after).map(|pod| &*pod.node).collect()
             }
         } else if *resource == Node::RESOURCE {
-            let [before, after] =
-                [change.before::<Node>(), change.after()].map(|side| side.map(|node| ranges(node)));
+            let [before, after] = [change.before::<Node>(), change.after()]
+                .map(|side| side.map(|node| pod_cidrs(node)));
             if before == after { Vec::new() } else { vec![&change.key.name] }
         } else {
             Vec::new()
@@ -67,6 +69,7 @@ impl Controller for RosterController {
         nodes.into_iter().map(key_of).collect()
     }
 
+    /// Creates or updates a node's PodRoster, or deletes it if the node is gone or the cluster has no NetworkPolicy.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         // The node, if it should have a PodRoster.
         let node = if has_policies(cache) { cache.node(&key.name) } else { None };
@@ -107,11 +110,12 @@ fn is_listed(pod: &Pod) -> bool {
 }
 
 /// A node's pod CIDRs, which the node itself cannot change.
-fn ranges(node: &Node) -> &[String] {
+fn pod_cidrs(node: &Node) -> &[String] {
     let Some(spec) = &node.spec else { return &[] };
     spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice())
 }
 
+/// Groups a node's pods by the labels and named ports that NetworkPolicies refer to.
 fn identities(cache: &Cache, name: &str, node: &Node) -> Vec<IdentityGroup> {
     let referenced =
         ReferencedFields::by(cache.all::<NetworkPolicy>().map(|(_, policy)| &**policy));
@@ -127,5 +131,5 @@ fn identities(cache: &Cache, name: &str, node: &Node) -> Vec<IdentityGroup> {
         let identity = referenced.identity(&pod.key.namespace, &pod.pod_class.labels, ports);
         (identity, RosterPod { uid: (*pod.metadata.uid).to_owned(), addresses })
     });
-    pod_roster::identities(ranges(node), pods)
+    pod_roster::identities(pod_cidrs(node), pods)
 }

@@ -16,21 +16,22 @@ pub struct Event {
 }
 
 impl Event {
+    /// Decodes a stored Event and its metadata. The last occurrence is the latest of its timestamps.
     pub(super) fn decode(
         json: &[u8],
-        shared: &mut Interner,
+        interner: &mut Interner,
     ) -> Result<(Self, Metadata), serde_json::Error> {
-        let text: StoredEvent = serde_json::from_slice(json)?;
-        let metadata = Metadata::new(text.metadata, shared);
+        let stored: StoredEvent = serde_json::from_slice(json)?;
+        let metadata = Metadata::new(stored.metadata, interner);
         let times = [
-            text.series.and_then(|series| series.last_observed_time),
-            text.last_timestamp,
-            text.event_time,
-            text.first_timestamp,
+            stored.series.and_then(|series| series.last_observed_time),
+            stored.last_timestamp,
+            stored.event_time,
+            stored.first_timestamp,
             Some(metadata.created),
         ];
         let last = times.into_iter().flatten().max().unwrap_or_default();
-        Ok((Self { count: text.count.unwrap_or(1), last }, metadata))
+        Ok((Self { count: stored.count.unwrap_or(1), last }, metadata))
     }
 }
 

@@ -103,7 +103,7 @@ fn handle_of(volume: &Volume) -> Option<&str> {
 
 /// The PVs with this handle: one, unless an administrator created more.
 fn volumes_of<'a>(cache: &'a Cache, handle: &'a str) -> impl Iterator<Item = &'a Volume> {
-    unique_names(handle).flat_map(move |name| cache.linked::<Volume>(&IndexKey::Called(name)))
+    unique_names(handle).flat_map(move |name| cache.linked::<Volume>(&IndexKey::UniqueName(name)))
 }
 
 /// The names under which a Node's status may list the volume with this handle.
@@ -157,7 +157,7 @@ fn nfs_provisioning_node(cache: &Cache) -> Option<&str> {
 }
 
 /// The step that requests storage for a built-in volume, by creating an Allotment or a ReplicatedVolume.
-fn order<Kind: Typed>(name: &str, spec: &impl Serialize) -> Step {
+fn request_backing<Kind: Typed>(name: &str, spec: &impl Serialize) -> Step {
     let object = json!({
         "apiVersion": "podium.dev/v1", "kind": Kind::KIND,
         "metadata": {"name": name, "finalizers": [BYTES_PROTECTION]}, "spec": spec,

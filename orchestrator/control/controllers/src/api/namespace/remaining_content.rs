@@ -19,29 +19,47 @@ pub(super) fn conditions(
 ) -> Vec<NamespaceCondition> {
     let mut conditions = before.unwrap_or_default().to_vec();
     let resources = count(content.iter().map(|object| object.key.resource.to_string()));
-    let finalizers = content.iter().filter(|object| object.terminating());
-    let finalizers = finalizers.flat_map(|object| object.metadata.finalizers.iter());
+    let terminating = content.iter().filter(|object| object.terminating());
+    let finalizers = terminating.flat_map(|object| object.metadata.finalizers.iter());
     let finalizers = count(finalizers.cloned());
     let discovered = ("ResourcesDiscovered", "All resources successfully discovered".to_owned());
     let parsed = ("ParsedGroupVersions", "All legacy kube types successfully parsed".to_owned());
     let deleted = ("ContentDeleted", content_deleted(content));
-    put(&mut conditions, "NamespaceDeletionDiscoveryFailure", false, discovered, now);
-    put(&mut conditions, "NamespaceDeletionGroupVersionParsingFailure", false, parsed, now);
+    set_condition(&mut conditions, "NamespaceDeletionDiscoveryFailure", false, discovered, now);
+    set_condition(
+        &mut conditions,
+        "NamespaceDeletionGroupVersionParsingFailure",
+        false,
+        parsed,
+        now,
+    );
     if !has_failure(&conditions) || content.iter().all(|object| object.terminating()) {
-        put(&mut conditions, CONTENT_FAILURE, false, deleted, now);
+        set_condition(&mut conditions, CONTENT_FAILURE, false, deleted, now);
     }
-    let remain = if resources.is_empty() {
+    let content_reason = if resources.is_empty() {
         ("ContentRemoved", "All content successfully removed".to_owned())
     } else {
-        ("SomeResourcesRemain", remaining(&resources))
+        ("SomeResourcesRemain", describe_resources(&resources))
     };
-    put(&mut conditions, "NamespaceContentRemaining", !resources.is_empty(), remain, now);
-    let held = if finalizers.is_empty() {
+    set_condition(
+        &mut conditions,
+        "NamespaceContentRemaining",
+        !resources.is_empty(),
+        content_reason,
+        now,
+    );
+    let finalizers_reason = if finalizers.is_empty() {
         ("ContentHasNoFinalizers", "All content-preserving finalizers finished".to_owned())
     } else {
-        ("SomeFinalizersRemain", held(&finalizers))
+        ("SomeFinalizersRemain", describe_finalizers(&finalizers))
     };
-    put(&mut conditions, "NamespaceFinalizersRemaining", !finalizers.is_empty(), held, now);
+    set_condition(
+        &mut conditions,
+        "NamespaceFinalizersRemaining",
+        !finalizers.is_empty(),
+        finalizers_reason,
+        now,
+    );
     conditions
 }
 
@@ -52,7 +70,7 @@ pub(super) fn record_failure(
     now: Now,
 ) {
     if !has_failure(conditions) {
-        put(
+        set_condition(
             conditions,
             CONTENT_FAILURE,
             true,
@@ -79,7 +97,7 @@ fn count(names: impl Iterator<Item = String>) -> BTreeMap<String, usize> {
     counts
 }
 
-fn remaining(resources: &BTreeMap<String, usize>) -> String {
+fn describe_resources(resources: &BTreeMap<String, usize>) -> String {
     // Kubernetes writes `pods.` for the core group.
     let part = |(name, count): (&String, &usize)| {
         let dot = if name.contains('.') { "" } else { "." };
@@ -89,20 +107,21 @@ fn remaining(resources: &BTreeMap<String, usize>) -> String {
     format!("Some resources are remaining: {}", parts.join(", "))
 }
 
-fn held(finalizers: &BTreeMap<String, usize>) -> String {
+fn describe_finalizers(finalizers: &BTreeMap<String, usize>) -> String {
     let part = |(name, count): (&String, &usize)| format!("{name} in {count} resource instances");
     let parts: Vec<String> = finalizers.iter().map(part).collect();
     format!("Some content in the namespace has finalizers remaining: {}", parts.join(", "))
 }
 
-fn put(
+/// Adds or replaces the condition of type `kind`. Its transition time changes only with its status.
+fn set_condition(
     conditions: &mut Vec<NamespaceCondition>,
     kind: &str,
-    holds: bool,
+    is_true: bool,
     (reason, message): (&str, String),
     now: Now,
 ) {
-    let status = if holds { "True" } else { "False" };
+    let status = if is_true { "True" } else { "False" };
     let mut condition = NamespaceCondition {
         type_: kind.to_owned(),
         status: status.to_owned(),
@@ -110,12 +129,12 @@ fn put(
         message: Some(message),
         last_transition_time: Some(Time(now.wall)),
     };
-    match conditions.iter_mut().find(|present| present.type_ == kind) {
-        Some(present) => {
-            if present.status == condition.status {
-                condition.last_transition_time = present.last_transition_time.clone();
+    match conditions.iter_mut().find(|existing| existing.type_ == kind) {
+        Some(existing) => {
+            if existing.status == condition.status {
+                condition.last_transition_time = existing.last_transition_time.clone();
             }
-            *present = condition;
+            *existing = condition;
         }
         None => conditions.push(condition),
     }

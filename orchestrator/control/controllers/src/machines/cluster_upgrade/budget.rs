@@ -15,7 +15,7 @@ pub(super) fn find_quorum_obstacle(
     leaving: &[&str],
     action: MachineAction,
 ) -> Option<String> {
-    let voters = members.iter().filter(|member| member.votes);
+    let voters = members.iter().filter(|member| member.is_voter);
     let others = voters.clone().filter(|voter| !leaving.contains(&voter.name));
     let (total, remaining) = (voters.count(), others.clone().count());
     let available = others.filter(|voter| voter.is_steady()).count();
@@ -24,8 +24,8 @@ pub(super) fn find_quorum_obstacle(
         .then(|| format!("the cluster has no quorum without {}", leaving.join(", ")))
 }
 
-/// Finds a volume that has no in-sync replica without the machine `name` and those in `leaving`. A volume with a single
-/// replica is back after a reboot, so only a shutdown must keep it.
+/// Describes a volume that has no in-sync replica without the machine `name` and those in `leaving`. A volume with a
+/// single replica is back after a reboot, so only a shutdown must keep it.
 pub(super) fn find_last_replica(
     cache: &Cache,
     members: &[Member<'_>],
@@ -47,6 +47,8 @@ pub(super) fn find_last_replica(
     Some(format!("{name} has the last in-sync replica of {}", volume.spec.claim))
 }
 
+/// Describes a volume that keeps the machine `name` from going down: it needs the machine's replica or, for a shutdown,
+/// is stored only there.
 pub(super) fn find_volume_obstacle(
     cache: &Cache,
     members: &[Member<'_>],
@@ -59,17 +61,19 @@ pub(super) fn find_volume_obstacle(
     if let Some(claim) = replicated::waiting_for(cache, name).next() {
         return Some(format!("the other replicas of PVC {claim} are catching up"));
     }
-    let is_shutdown = action == MachineAction::Shutdown;
-    let mut local = cache
+    if action != MachineAction::Shutdown {
+        return None;
+    }
+    let mut allotments = cache
         .all::<Allotment>()
         .map(|(_, allotment)| allotment)
-        .filter(|allotment| is_shutdown && is_live(&allotment.metadata));
-    let only = local.find(|allotment| {
+        .filter(|allotment| is_live(&allotment.metadata));
+    let local_volume = allotments.find(|allotment| {
         allotment.spec.node_name == name
             && allotment.spec.nfs.is_none()
             && allotment.status.was_created()
     })?;
-    Some(format!("{name} has the only copy of {}", only.spec.claim))
+    Some(format!("{name} has the only copy of {}", local_volume.spec.claim))
 }
 
 fn is_live(metadata: &ObjectMeta) -> bool {

@@ -11,42 +11,42 @@ use crate::workloads::disruption::{EvictionBlocker, EvictionBudget};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct DrainState {
     /// The number of pods to evict that are still on the node.
-    pub(super) left: usize,
+    pub(super) remaining_count: usize,
     /// Pods that may all be evicted now, with their UIDs.
-    pub(super) free: Vec<(ObjectKey, String)>,
+    pub(super) evictable: Vec<(ObjectKey, String)>,
     /// Messages for budgets that allow no eviction and for volumes whose other replicas are catching up.
-    pub(super) blocked: Vec<String>,
+    pub(super) blockers: Vec<String>,
 }
 
-/// Computes the drain state of a node.
-pub(super) fn leaving(cache: &Cache, node: &str) -> DrainState {
-    let mut leaving = DrainState::default();
-    let mut allowance = EvictionBudget::default();
+/// Counts the pods and volumes that a node's drain waits for, and sorts out which pods may be evicted now.
+pub(super) fn compute_state(cache: &Cache, node: &str) -> DrainState {
+    let mut state = DrainState::default();
+    let mut eviction_budget = EvictionBudget::default();
     for pod in cache.pods_on(node).filter(|pod| !pod.finished()) {
         if !pod.is_movable() {
             continue;
         }
-        leaving.left += 1;
+        state.remaining_count += 1;
         if pod.terminating() {
             continue;
         }
         let name = &pod.key.name;
-        match allowance.take(cache, pod) {
-            Ok(()) => leaving.free.push(((*pod.key).clone(), pod.metadata.uid.to_string())),
+        match eviction_budget.take(cache, pod) {
+            Ok(()) => state.evictable.push(((*pod.key).clone(), pod.metadata.uid.to_string())),
             Err(EvictionBlocker::Later) => {}
             Err(EvictionBlocker::By(budget)) => {
-                leaving
-                    .blocked
+                state
+                    .blockers
                     .push(UpgradeWait::Budget { budget: &budget.name, pod: name }.to_string());
             }
             Err(EvictionBlocker::BySeveral) => {
-                leaving.blocked.push(UpgradeWait::Budgets { pod: name }.to_string());
+                state.blockers.push(UpgradeWait::Budgets { pod: name }.to_string());
             }
         }
     }
     for claim in replicated::waiting_for(cache, node) {
-        leaving.left += 1;
-        leaving.blocked.push(format!("the other replicas of PVC {claim} are catching up"));
+        state.remaining_count += 1;
+        state.blockers.push(format!("the other replicas of PVC {claim} are catching up"));
     }
-    leaving
+    state
 }

@@ -18,10 +18,10 @@ pub(super) struct Member<'a> {
     pub(super) name: &'a str,
     /// `None` until the machine has reported its status.
     pub(super) architecture: Option<&'a str>,
-    pub(super) votes: bool,
-    pub(super) leads: bool,
+    pub(super) is_voter: bool,
+    pub(super) is_leader: bool,
     /// Whether the machine is alive and Ready.
-    pub(super) serves: bool,
+    pub(super) is_healthy: bool,
     pub(super) is_shutting_down: bool,
     pub(super) cordon: Cordon,
     /// Its planned reboot, shutdown or config patch.
@@ -81,9 +81,9 @@ fn observe_machine<'a>(
     Member {
         name,
         architecture: status.and_then(|status| status.architecture.as_deref()),
-        votes: status.is_some_and(|status| status.voter == Some(true)),
-        leads: name == leader,
-        serves: is_alive && node.is_some_and(|node| serves(node)),
+        is_voter: status.is_some_and(|status| status.voter == Some(true)),
+        is_leader: name == leader,
+        is_healthy: is_alive && node.is_some_and(|node| is_healthy(node)),
         is_shutting_down: status.is_some_and(|status| status.shutting_down == Some(true)),
         cordon: node.map_or(Cordon::No, |node| cordon(node)),
         disruption: read_disruption(machine),
@@ -97,7 +97,7 @@ pub(super) fn read_disruption(machine: &Machine) -> Option<Disruption> {
 }
 
 /// Whether a node is Ready and has no unreachable taint. While that taint is present, its pods are evicted.
-pub(super) fn serves(node: &Node) -> bool {
+pub(super) fn is_healthy(node: &Node) -> bool {
     let is_away = taint::no_execute(node).any(|taint| taint.key == taint::UNREACHABLE);
     condition::is(node, "Ready", "True") && !is_away
 }
@@ -128,7 +128,7 @@ impl Member<'_> {
     }
 
     /// Whether the machine was instructed to boot a release and has not reported the result.
-    pub(super) fn boots(&self) -> bool {
+    pub(super) fn is_booting(&self) -> bool {
         let Some(order) = self.order.filter(|order| order.boot) else { return false };
         let ends = [OsPhase::Running, OsPhase::FellBack, OsPhase::Refused];
         let ended = |status: &OsStatus| {
@@ -140,9 +140,9 @@ impl Member<'_> {
     /// Whether the machine can be counted on for quorum: it is Ready, and neither rebooting nor just booted.
     pub(super) fn is_steady(&self) -> bool {
         let moves = [OsPhase::Booting, OsPhase::Trying];
-        self.serves
+        self.is_healthy
             && !self.is_shutting_down
-            && !self.boots()
+            && !self.is_booting()
             && self.disruption.as_ref().is_none_or(|work| work.step != DisruptionStep::Granted)
             && !self.status.is_some_and(|status| moves.contains(&status.phase))
     }
@@ -150,7 +150,7 @@ impl Member<'_> {
     /// The machine's progress towards its release, as requested by this ClusterUpgrade generation.
     pub(super) fn compute_phase(&self, targets: &Targets, generation: i64) -> MachinePhase {
         let order = self.order.filter(|order| order.generation == generation);
-        if order.is_some() && self.boots() {
+        if order.is_some() && self.is_booting() {
             return MachinePhase::Booting;
         }
         let Some(release) = targets.of(self) else { return MachinePhase::Idle };

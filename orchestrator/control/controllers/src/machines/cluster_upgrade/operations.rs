@@ -52,6 +52,7 @@ enum Progress {
 }
 
 impl<'a> Planner<'a> {
+    /// Collects the running MachineOperations, oldest first, and finds the machine that is already being disrupted.
     pub(super) fn new(cache: &'a Cache, members: &'a [Member<'a>], now: Now) -> Self {
         let all = cache.all::<MachineOperation>().map(|(_, operation)| &**operation);
         let mut running: Vec<_> = all
@@ -76,18 +77,21 @@ impl<'a> Planner<'a> {
     pub(super) fn has_work(&self) -> bool {
         self.holder.is_some()
             || !self.running.is_empty()
-            || self.members.iter().any(|member| member.serves && member.disruption.is_some())
+            || self.members.iter().any(|member| member.is_healthy && member.disruption.is_some())
     }
 
-    /// `upgrading` is a machine that the upgrade has taken, or takes in this pass.
+    /// Advances the config patches and the running operations, and returns their API calls. `upgrading` is a machine
+    /// that the upgrade is disrupting, for which all other work waits.
     pub(super) fn plan(mut self, upgrading: Option<&'a str>) -> Vec<Step> {
         self.holder = self.holder.or(upgrading);
         for member in self.members {
             match &member.disruption {
-                Some(work) if work.action == MachineAction::Patch => {
-                    self.advance_patch(member, work);
+                Some(disruption) if disruption.action == MachineAction::Patch => {
+                    self.advance_patch(member, disruption);
                 }
-                Some(work) if !self.is_wanted(member, work) => self.release(member, work),
+                Some(disruption) if !self.has_running_operation(member, disruption) => {
+                    self.release(member, disruption);
+                }
                 Some(_) | None => {}
             }
         }
@@ -106,29 +110,35 @@ impl<'a> Planner<'a> {
 
     /// A machine that stays off no longer holds up others. It counts as unavailable.
     fn uses_budget(&self, member: &Member<'_>) -> bool {
-        let started =
-            member.disruption.as_ref().filter(|work| work.step != DisruptionStep::Requested);
-        started.is_some_and(|work| {
-            member.serves || work.action == MachineAction::Patch || self.is_wanted(member, work)
+        let started = member
+            .disruption
+            .as_ref()
+            .filter(|disruption| disruption.step != DisruptionStep::Requested);
+        started.is_some_and(|disruption| {
+            member.is_healthy
+                || disruption.action == MachineAction::Patch
+                || self.has_running_operation(member, disruption)
         })
     }
 
-    fn is_wanted(&self, member: &Member<'_>, work: &Disruption) -> bool {
+    fn has_running_operation(&self, member: &Member<'_>, disruption: &Disruption) -> bool {
         self.running.iter().any(|operation| {
-            operation.metadata.uid.as_ref() == Some(&work.operation)
+            operation.metadata.uid.as_ref() == Some(&disruption.operation)
                 && list_remaining(operation).first() == Some(&member.name)
         })
     }
 
     /// Ends work that is finished or cancelled. A granted action cannot be taken back.
-    fn release(&mut self, member: &Member<'_>, work: &Disruption) {
-        if !work.ends_boot(self.read_boot(member)) && self.uncordon(member) {
-            self.save(member, None);
+    fn release(&mut self, member: &Member<'_>, disruption: &Disruption) {
+        if !disruption.ends_boot(self.read_boot_id(member)) && self.uncordon(member) {
+            self.set_disruption(member, None);
         }
     }
 
-    fn advance_patch(&mut self, member: &Member<'a>, work: &Disruption) {
-        if work.step == DisruptionStep::Granted {
+    /// Grants a machine's requested config patch once the cluster can spare the machine. Clears a grant that has timed
+    /// out, and the request of an unhealthy machine.
+    fn advance_patch(&mut self, member: &Member<'a>, disruption: &Disruption) {
+        if disruption.step == DisruptionStep::Granted {
             let annotation = self
                 .find_machine(member)
                 .and_then(|machine| machine.metadata.annotations.as_ref()?.get(PROGRESS));
@@ -137,23 +147,25 @@ impl<'a> Planner<'a> {
                 .unwrap_or_default();
             let limit =
                 if progress.trial.is_some() { PATCH_TRIAL_TIMEOUT } else { PATCH_START_TIMEOUT };
-            if elapsed(work.since, self.now) > limit {
-                self.save(member, None);
+            if elapsed(disruption.since, self.now) > limit {
+                self.set_disruption(member, None);
             }
-        } else if !member.serves {
-            self.save(member, None);
+        } else if !member.is_healthy {
+            self.set_disruption(member, None);
         } else if let Some(message) =
-            self.describe_holder().or_else(|| self.find_obstacle(member, work.action))
+            self.describe_holder().or_else(|| self.find_obstacle(member, disruption.action))
         {
-            self.save(member, Some(&Disruption { message, ..work.clone() }));
+            self.set_disruption(member, Some(&Disruption { message, ..disruption.clone() }));
         } else {
-            self.begin_step(member, work, DisruptionStep::Granted);
+            self.begin_step(member, disruption, DisruptionStep::Granted);
         }
     }
 
+    /// Advances the reboot or shutdown of an operation's next machine, and returns the operation's new status. Waiting
+    /// for other work on another machine does not count towards the timeout.
     fn advance_operation(&mut self, operation: &MachineOperation) -> MachineOperationStatus {
         let mut status = operation.status.clone();
-        let end = |phase, message| MachineOperationStatus {
+        let final_status = |phase, message| MachineOperationStatus {
             phase,
             message,
             blocked_since: None,
@@ -162,22 +174,22 @@ impl<'a> Planner<'a> {
         let remaining = list_remaining(operation);
         let find_member = |name: &str| self.members.iter().find(|member| member.name == name);
         if let Some(name) = remaining.iter().find(|name| find_member(name).is_none()) {
-            return end(OperationPhase::Failed, format!("there is no machine {name}"));
+            return final_status(OperationPhase::Failed, format!("there is no machine {name}"));
         }
         let Some(member) = remaining.first().and_then(|name| find_member(name)) else {
-            return end(OperationPhase::Succeeded, String::new());
+            return final_status(OperationPhase::Succeeded, String::new());
         };
         let blocked_since = status.blocked_since.take().unwrap_or(self.now.wall);
-        let own = member
+        let own_disruption = member
             .disruption
             .as_ref()
-            .filter(|work| operation.metadata.uid.as_ref() == Some(&work.operation));
-        let (progress, since): (Progress, Timestamp) = if let Some(work) = own {
-            (self.advance_machine(member, work), work.since)
+            .filter(|disruption| operation.metadata.uid.as_ref() == Some(&disruption.operation));
+        let (progress, since): (Progress, Timestamp) = if let Some(disruption) = own_disruption {
+            (self.advance_machine(member, disruption), disruption.since)
         } else if let Some(message) = self.describe_holder() {
             return MachineOperationStatus { message, ..status };
-        } else if let Some(message) = self.refuse_shutdown(operation, &remaining) {
-            return end(OperationPhase::Failed, message);
+        } else if let Some(message) = self.find_shutdown_obstacle(operation, &remaining) {
+            return final_status(OperationPhase::Failed, message);
         } else {
             status.blocked_since = Some(blocked_since);
             (self.start(member, operation), blocked_since)
@@ -187,7 +199,7 @@ impl<'a> Planner<'a> {
         );
         match progress {
             Progress::Waiting(message) if elapsed(since, self.now) > limit => {
-                return end(OperationPhase::TimedOut, message);
+                return final_status(OperationPhase::TimedOut, message);
             }
             Progress::Waiting(message) => status.message = message,
             Progress::Advanced => {}
@@ -196,79 +208,95 @@ impl<'a> Planner<'a> {
         status
     }
 
-    fn refuse_shutdown(&self, operation: &MachineOperation, remaining: &[&str]) -> Option<String> {
-        let action =
-            Some(operation.spec.action).filter(|action| *action == MachineAction::Shutdown)?;
+    fn find_shutdown_obstacle(
+        &self,
+        operation: &MachineOperation,
+        remaining: &[&str],
+    ) -> Option<String> {
+        let action = operation.spec.action;
+        if action != MachineAction::Shutdown {
+            return None;
+        }
         budget::find_quorum_obstacle(self.members, remaining, action)
     }
 
+    /// Starts to drain a machine for an operation, unless the cluster cannot spare it yet.
     fn start(&mut self, member: &Member<'a>, operation: &MachineOperation) -> Progress {
-        let (name, action) = (member.name, operation.spec.action);
+        let name = member.name;
+        let action = operation.spec.action;
         let unready = (!member.is_steady()).then(|| format!("{name} is not Ready"));
         if let Some(obstacle) = unready
             .or_else(|| self.find_obstacle(member, action))
-            .or_else(|| drain::leaving(self.cache, name).blocked.pop())
+            .or_else(|| drain::compute_state(self.cache, name).blockers.pop())
         {
             return Progress::Waiting(format!("waiting until {name} can be spared: {obstacle}"));
         }
-        let work = Disruption {
+        let disruption = Disruption {
             action,
             operation: operation.metadata.uid.clone().unwrap_or_default(),
             serving: pacing::measure(self.cache, name),
             ..Disruption::default()
         };
-        self.begin_step(member, &work, DisruptionStep::Draining)
+        self.begin_step(member, &disruption, DisruptionStep::Draining)
     }
 
-    fn advance_machine(&mut self, member: &Member<'a>, work: &Disruption) -> Progress {
+    /// Moves a machine's reboot or shutdown to its next step (drain, action, recovery of its workloads), or reports
+    /// what the current step waits for.
+    fn advance_machine(&mut self, member: &Member<'a>, disruption: &Disruption) -> Progress {
         let name = member.name;
-        let is_same_boot = work.boot == self.read_boot(member);
-        let obstacle = match (work.step, work.action) {
+        let is_same_boot = disruption.boot == self.read_boot_id(member);
+        let obstacle = match (disruption.step, disruption.action) {
             (DisruptionStep::Requested | DisruptionStep::Draining, _) => {
-                match self.drain(member, work) {
+                match self.drain(member, disruption) {
                     Some(obstacle) => Some(format!("draining {name}: {obstacle}")),
-                    None => return self.begin_step(member, work, DisruptionStep::Granted),
+                    None => return self.begin_step(member, disruption, DisruptionStep::Granted),
                 }
             }
             (DisruptionStep::Granted, MachineAction::Shutdown) => {
-                (member.serves && is_same_boot).then(|| format!("{name} is shutting down"))
+                (member.is_healthy && is_same_boot).then(|| format!("{name} is shutting down"))
             }
             (DisruptionStep::Granted, _)
-                if is_same_boot || !member.serves || !self.uncordon(member) =>
+                if is_same_boot || !member.is_healthy || !self.uncordon(member) =>
             {
                 Some(format!("{name} is rebooting"))
             }
             (DisruptionStep::Granted, _) => {
-                return self.begin_step(member, work, DisruptionStep::Recovering);
+                return self.begin_step(member, disruption, DisruptionStep::Recovering);
             }
             (DisruptionStep::Recovering, _) => {
-                let counts =
+                // While the machine stays cordoned, a pod that fits no other node is not waited for.
+                let is_awaited =
                     if member.cordon == Cordon::No { |_: &_| true } else { pacing::can_start };
-                pacing::find_unready(self.cache, &work.serving, counts)
+                pacing::find_unready(self.cache, &disruption.serving, is_awaited)
                     .map(|pod| format!("waiting for the pods: {pod}"))
             }
         };
         obstacle.map_or(Progress::Done, Progress::Waiting)
     }
 
-    /// Returns what the drain waits for.
-    fn drain(&mut self, member: &Member<'_>, work: &Disruption) -> Option<String> {
-        if !member.serves {
+    /// Cordons a machine and evicts its pods. Returns what the drain still waits for, or `None` once it is complete.
+    fn drain(&mut self, member: &Member<'_>, disruption: &Disruption) -> Option<String> {
+        if !member.is_healthy {
             return Some("it is not Ready".to_owned());
         } else if member.cordon == Cordon::No {
-            let boot = self.read_boot(member);
+            let boot = self.read_boot_id(member);
             self.patch::<Node>(member.name, None, json!({"metadata": {"annotations": {CORDONED_IN_BOOT: boot}}, "spec": {"unschedulable": true}}));
             return Some("it is being cordoned".to_owned());
         }
-        let mut state = drain::leaving(self.cache, member.name);
-        self.steps.extend(pacing::select_evictions(self.cache, &work.serving, state.free));
-        let remaining = (state.left > 0).then(|| format!("{} pods remain", state.left));
+        let mut state = drain::compute_state(self.cache, member.name);
+        self.steps.extend(pacing::select_evictions(
+            self.cache,
+            &disruption.serving,
+            state.evictable,
+        ));
+        let remaining =
+            (state.remaining_count > 0).then(|| format!("{} pods remain", state.remaining_count));
         state
-            .blocked
+            .blockers
             .pop()
-            .or_else(|| pacing::find_unready(self.cache, &work.serving, pacing::can_start))
+            .or_else(|| pacing::find_unready(self.cache, &disruption.serving, pacing::can_start))
             .or(remaining)
-            .or_else(|| self.find_obstacle(member, work.action))
+            .or_else(|| self.find_obstacle(member, disruption.action))
     }
 
     fn describe_holder(&self) -> Option<String> {
@@ -280,21 +308,22 @@ impl<'a> Planner<'a> {
             .or_else(|| budget::find_volume_obstacle(self.cache, self.members, member.name, action))
     }
 
+    /// Records on the Machine that its disruption has reached `step`. Other machines wait from now on.
     fn begin_step(
         &mut self,
         member: &Member<'a>,
-        work: &Disruption,
+        disruption: &Disruption,
         step: DisruptionStep,
     ) -> Progress {
         self.holder = Some(member.name);
         let next = Disruption {
             step,
             since: self.now.wall,
-            boot: self.read_boot(member).to_owned(),
+            boot: self.read_boot_id(member).to_owned(),
             message: String::new(),
-            ..work.clone()
+            ..disruption.clone()
         };
-        self.save(member, Some(&next));
+        self.set_disruption(member, Some(&next));
         Progress::Advanced
     }
 
@@ -310,9 +339,9 @@ impl<'a> Planner<'a> {
         !is_cordoned
     }
 
-    fn save(&mut self, member: &Member<'_>, work: Option<&Disruption>) {
-        if member.disruption.as_ref() != work {
-            self.patch::<Machine>(member.name, None, json!({"metadata": {"annotations": {DISRUPTION: work.map(|work| json!(work).to_string())}}}));
+    fn set_disruption(&mut self, member: &Member<'_>, disruption: Option<&Disruption>) {
+        if member.disruption.as_ref() != disruption {
+            self.patch::<Machine>(member.name, None, json!({"metadata": {"annotations": {DISRUPTION: disruption.map(|disruption| json!(disruption).to_string())}}}));
         }
     }
 
@@ -325,7 +354,7 @@ impl<'a> Planner<'a> {
         self.cache.named::<Machine>("", member.name).map(|machine| &**machine)
     }
 
-    fn read_boot(&self, member: &Member<'_>) -> &'a str {
+    fn read_boot_id(&self, member: &Member<'_>) -> &'a str {
         self.find_machine(member)
             .and_then(|machine| machine.status.as_ref()?.boot_id.as_deref())
             .unwrap_or_default()

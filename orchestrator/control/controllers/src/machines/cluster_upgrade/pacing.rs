@@ -20,22 +20,27 @@ pub(super) fn measure(cache: &Cache, node: &str) -> Baseline {
         .collect()
 }
 
-/// Selects among the pods that their budgets let go.
+/// Chooses which of the `allowed` pods (keys and UIDs) to evict now: at most one ready pod per workload, and none while
+/// that workload waits for a replacement pod.
 pub(super) fn select_evictions(
     cache: &Cache,
     baseline: &Baseline,
     allowed: Vec<(ObjectKey, String)>,
 ) -> Vec<Step> {
     let mut owners = BTreeSet::new();
-    let may_go = |(key, _): &(ObjectKey, String)| {
-        let Some(owner) =
-            cache.get::<Pod>(key).filter(|pod| pod.ready()).and_then(|pod| find_controller(pod))
-        else {
-            return true;
-        };
-        !list_missing(cache, baseline, owner).into_iter().any(can_start) && owners.insert(owner)
-    };
-    allowed.into_iter().filter(may_go).map(|(pod, uid)| Step::Evict { pod, uid }).collect()
+    let mut evictions = Vec::new();
+    for (key, uid) in allowed {
+        let ready_pod = cache.get::<Pod>(&key).filter(|pod| pod.ready());
+        if let Some(owner) = ready_pod.and_then(|pod| find_controller(pod)) {
+            let awaits_replacement =
+                list_missing(cache, baseline, owner).into_iter().any(can_start);
+            if awaits_replacement || !owners.insert(owner) {
+                continue;
+            }
+        }
+        evictions.push(Step::Evict { pod: key, uid });
+    }
+    evictions
 }
 
 /// Names a pod, among those that `counts` accepts, of a workload that has fewer serving pods than before.

@@ -101,7 +101,7 @@ pub(super) fn next(
         true if planted_bugs::active(Bug::ForgetWhatWasBefore) => {
             most_common_release(members, |_| true).map(Targets::All)
         }
-        true => Targets::before(&observed, members),
+        true => Targets::recorded_for_rollback(&observed, members),
     };
     let Some(targets) = targets else {
         let mut status = observed;
@@ -150,7 +150,7 @@ pub(super) struct UpgradingMachine<'a> {
     pub(super) target: Option<&'a OsRelease>,
     pub(super) phase: MachinePhase,
     /// Whether the machine still has to move to the target release.
-    pub(super) is_due: bool,
+    pub(super) is_pending: bool,
 }
 
 impl UpgradingMachine<'_> {
@@ -165,18 +165,18 @@ impl UpgradingMachine<'_> {
 
     /// Whether the machine is healthy and cordoned for the upgrade.
     fn is_serving_cordoned(&self) -> bool {
-        self.member.cordon == Cordon::Ours && self.member.serves
+        self.member.cordon == Cordon::Ours && self.member.is_healthy
     }
 
     /// Whether the machine has staged the target release and still has to boot it.
     fn awaits_reboot(&self) -> bool {
-        self.is_due && self.phase == MachinePhase::Staged
+        self.is_pending && self.phase == MachinePhase::Staged
     }
 
     fn has_started(&self) -> bool {
         match self.phase {
             MachinePhase::Fetching | MachinePhase::Refused | MachinePhase::Staged => {
-                self.member.serves
+                self.member.is_healthy
             }
             MachinePhase::Booting => true,
             MachinePhase::Idle | MachinePhase::FellBack | MachinePhase::UpToDate => false,
@@ -184,7 +184,7 @@ impl UpgradingMachine<'_> {
     }
 
     fn may_start(&self) -> bool {
-        self.member.serves && self.phase == MachinePhase::Idle
+        self.member.is_healthy && self.phase == MachinePhase::Idle
     }
 }
 
@@ -202,13 +202,13 @@ fn sort_for_upgrade<'a>(
         // Only machines that have upgraded roll back.
         let needs_change =
             if is_rollback { requested.is_run_by(member) } else { phase != MachinePhase::UpToDate };
-        let is_due = target.is_some() && (needs_change || phase == MachinePhase::Booting);
-        UpgradingMachine { member, target, phase, is_due }
+        let is_pending = target.is_some() && (needs_change || phase == MachinePhase::Booting);
+        UpgradingMachine { member, target, phase, is_pending }
     });
     let mut machines: Vec<_> = machines.collect();
     machines.sort_by_key(|machine| {
         let member = machine.member;
-        (member.leads, !machine.has_image(), member.votes, member.name)
+        (member.is_leader, !machine.has_image(), member.is_voter, member.name)
     });
     machines
 }
@@ -266,6 +266,8 @@ struct Transfers {
 }
 
 impl Rollout<'_> {
+    /// Decides which machines fetch the image, are drained, rebooted or uncordoned in this pass, and computes the new
+    /// status. `status.first_at` records when the canaries finished, which starts the soak period.
     fn decide(&self, mut status: ClusterUpgradeStatus) -> Decision {
         let mut decision = Decision::default();
         let mut waits = WaitReasons::default();
@@ -311,7 +313,8 @@ impl Rollout<'_> {
         })
     }
 
-    /// Determines which machines may start upgrading.
+    /// Determines which machines may start upgrading: only the canary while an image is untested, none during the soak
+    /// period, and all after it.
     fn choose_next_machines(
         &self,
         status: &ClusterUpgradeStatus,
@@ -384,14 +387,14 @@ impl Rollout<'_> {
 
     /// Instructs machines to fetch the image. Each machine that has it serves one peer at a time.
     fn order_fetches(&self, next: NextMachines<'_>, is_blocked: bool, decision: &mut Decision) {
-        let serving = || self.machines.iter().filter(|machine| machine.member.serves);
+        let serving = || self.machines.iter().filter(|machine| machine.member.is_healthy);
         let mut transfers_by_digest = BTreeMap::<_, Transfers>::new();
         for machine in serving() {
             let transfers = transfers_by_digest.entry(machine.digest()).or_default();
             transfers.sources += usize::from(machine.has_image());
             transfers.fetching += usize::from(machine.phase == MachinePhase::Fetching);
         }
-        for machine in serving().filter(|machine| machine.is_due) {
+        for machine in serving().filter(|machine| machine.is_pending) {
             let transfers = transfers_by_digest.entry(machine.digest()).or_default();
             let starts =
                 machine.phase == MachinePhase::Idle && next.includes(machine.member) && !is_blocked;
@@ -440,7 +443,8 @@ impl Rollout<'_> {
         budget.saturating_sub(awaiting_uncordon)
     }
 
-    /// Cordons up to `budget` further machines.
+    /// Cordons up to `budget` further machines that have staged the release, within the maintenance window. A machine
+    /// is skipped if quorum or a blocked drain forbids it, and the leader goes last.
     fn start_drains(
         &self,
         next: NextMachines<'_>,
@@ -451,7 +455,7 @@ impl Rollout<'_> {
         let mut candidates = self
             .machines
             .iter()
-            .filter(|machine| machine.awaits_reboot() && machine.member.serves)
+            .filter(|machine| machine.awaits_reboot() && machine.member.is_healthy)
             .filter(|machine| {
                 machine.member.cordon != Cordon::Ours && next.includes(machine.member)
             })
@@ -473,7 +477,7 @@ impl Rollout<'_> {
             }
             let name = machine.member.name;
             // A canary that has since become the leader continues, because all others wait for it.
-            if machine.member.leads && next == NextMachines::All && self.others_are_due() {
+            if machine.member.is_leader && next == NextMachines::All && self.others_are_due() {
                 continue;
             }
             if let Err(reason) = self.check_quorum(machine.member, &started) {
@@ -483,9 +487,9 @@ impl Rollout<'_> {
             if machine.member.cordon == Cordon::Theirs {
                 self.drain(machine, decision, waits);
             } else {
-                let DrainState { blocked, .. } = (self.read_drain_state)(name);
-                if !blocked.is_empty() && !planted_bugs::active(Bug::CordonWhileBlocked) {
-                    for reason in blocked {
+                let DrainState { blockers, .. } = (self.read_drain_state)(name);
+                if !blockers.is_empty() && !planted_bugs::active(Bug::CordonWhileBlocked) {
+                    for reason in blockers {
                         waits.add(format!("{name}: {reason}"), Some(DRAIN_RECHECK_INTERVAL));
                     }
                     continue;
@@ -504,10 +508,11 @@ impl Rollout<'_> {
         waits: &mut WaitReasons,
     ) {
         let member = machine.member;
-        let DrainState { left, free, blocked } = (self.read_drain_state)(member.name);
-        if left > 0 {
-            decision.evict.extend(free);
-            for reason in blocked {
+        let DrainState { remaining_count, evictable, blockers } =
+            (self.read_drain_state)(member.name);
+        if remaining_count > 0 {
+            decision.evict.extend(evictable);
+            for reason in blockers {
                 waits.add(format!("{}: {reason}", member.name), Some(DRAIN_RECHECK_INTERVAL));
             }
             return;
@@ -520,9 +525,11 @@ impl Rollout<'_> {
 
     /// Whether any healthy machine other than the leader still has to upgrade.
     fn others_are_due(&self) -> bool {
-        let mut others =
-            self.machines.iter().filter(|machine| machine.member.serves && !machine.member.leads);
-        others.any(|machine| machine.is_due && machine.phase != MachinePhase::FellBack)
+        let mut others = self
+            .machines
+            .iter()
+            .filter(|machine| machine.member.is_healthy && !machine.member.is_leader);
+        others.any(|machine| machine.is_pending && machine.phase != MachinePhase::FellBack)
     }
 
     /// Checks that quorum tolerates a machine's reboot. Machines in `going_down` or cordoned count as unavailable.
@@ -534,7 +541,7 @@ impl Rollout<'_> {
             voter.is_steady() && voter.cordon != Cordon::Ours && !going_down.contains(&voter.name)
         };
         let voters =
-            self.machines.iter().map(|machine| machine.member).filter(|member| member.votes);
+            self.machines.iter().map(|machine| machine.member).filter(|member| member.is_voter);
         let voters: Vec<_> =
             voters.map(|voter| (voter.name.to_owned(), is_available(voter))).collect();
         can_spare(member.name, &voters)

@@ -113,7 +113,7 @@ fn is_unfinished(rollout: &Rollout<'_>, machine: &UpgradingMachine<'_>) -> bool 
     let stays_staged = only_stages && machine.phase == MachinePhase::Staged;
     let is_disrupted =
         machine.phase == MachinePhase::Booting || machine.member.cordon == Cordon::Ours;
-    is_disrupted || (machine.is_due && machine.member.serves && !stays_staged)
+    is_disrupted || (machine.is_pending && machine.member.is_healthy && !stays_staged)
 }
 
 /// Describes a machine's current upgrade step.
@@ -145,6 +145,7 @@ pub(super) fn is_true(status: &ClusterUpgradeStatus, kind: &str) -> bool {
     status.conditions.iter().any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
+/// Replaces the condition of type `kind`. Its transition time changes only with its status.
 fn set_condition(
     status: &mut ClusterUpgradeStatus,
     kind: &str,

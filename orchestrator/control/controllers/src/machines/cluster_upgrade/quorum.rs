@@ -11,7 +11,7 @@ pub fn can_spare(name: &str, voters: &[(String, bool)]) -> Result<(), String> {
     if voters.iter().all(|(voter, _)| voter != name) {
         return Ok(());
     }
-    let missing = voters.iter().filter(|(voter, serves)| voter != name && !serves);
+    let missing = voters.iter().filter(|(voter, is_healthy)| voter != name && !is_healthy);
     let missing: Vec<&str> = missing.map(|(voter, _)| voter.as_str()).collect();
     let detail = &match missing.as_slice() {
         [] => return Ok(()),

@@ -27,7 +27,10 @@ impl Targets {
     }
 
     /// The recorded rollback targets, if any.
-    pub(super) fn before(status: &ClusterUpgradeStatus, members: &[Member<'_>]) -> Option<Self> {
+    pub(super) fn recorded_for_rollback(
+        status: &ClusterUpgradeStatus,
+        members: &[Member<'_>],
+    ) -> Option<Self> {
         match status.before_by_architecture.is_empty() {
             true => status.before.clone().map(|release| Self::single(release, members)),
             false => Some(Self::ByArchitecture(status.before_by_architecture.clone())),
@@ -86,14 +89,19 @@ fn architectures<'a>(members: &[Member<'a>]) -> BTreeSet<&'a str> {
     members.iter().filter_map(|member| member.architecture).collect()
 }
 
-/// Records the rollback targets that the status lacks. Those that it has do not change.
+/// Records the rollback targets that the status lacks: `status.before` for the cluster, and
+/// `status.before_by_architecture` for a mixed one. Each is the most common release among the machines that have not
+/// reached `targets`. A recorded target does not change.
 pub(super) fn add_rollback_targets(
     mut status: ClusterUpgradeStatus,
     members: &[Member<'_>],
     targets: &Targets,
 ) -> ClusterUpgradeStatus {
-    let mut by_architecture = before_by_architecture(members, targets);
-    if let Some(Targets::ByArchitecture(recorded)) = Targets::before(&status, members) {
+    let mut by_architecture = choose_rollback_targets(members, targets);
+    if let Some(Targets::ByArchitecture(recorded)) =
+        Targets::recorded_for_rollback(&status, members)
+    {
+        // A recorded target replaces the newly chosen one.
         by_architecture.extend(recorded);
     }
     status.before_by_architecture = by_architecture;
@@ -104,7 +112,7 @@ pub(super) fn add_rollback_targets(
 }
 
 /// The rollback target of each architecture. Empty unless the cluster is mixed.
-fn before_by_architecture(
+fn choose_rollback_targets(
     members: &[Member<'_>],
     targets: &Targets,
 ) -> BTreeMap<String, OsRelease> {
@@ -137,6 +145,6 @@ pub(super) fn most_common_release(
     // An earlier request for this release has its image source and signer.
     let orders = members.iter().filter_map(|member| member.order);
     let image = orders.map(|order| &order.image).find(|image| image.digest == *digest);
-    let plain = || OsImage { digest: digest.clone(), ..OsImage::default() };
-    Some(OsRelease { version: version.clone(), image: image.cloned().unwrap_or_else(plain) })
+    let digest_only = || OsImage { digest: digest.clone(), ..OsImage::default() };
+    Some(OsRelease { version: version.clone(), image: image.cloned().unwrap_or_else(digest_only) })
 }

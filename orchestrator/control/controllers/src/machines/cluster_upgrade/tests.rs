@@ -27,8 +27,8 @@ enum UpgradeOutcome {
 
 struct Machine {
     architecture: &'static str,
-    votes: bool,
-    serves: bool,
+    is_voter: bool,
+    is_healthy: bool,
     cordon: Cordon,
     order: Option<OsOrder>,
     status: OsStatus,
@@ -56,12 +56,12 @@ fn slot(version: &str) -> OsSlot {
 }
 
 impl Machine {
-    fn new(votes: bool) -> Self {
+    fn new(is_voter: bool) -> Self {
         let running = slot("0.1.0");
         Self {
             architecture: "amd64",
-            votes,
-            serves: true,
+            is_voter,
+            is_healthy: true,
             cordon: Cordon::No,
             order: None,
             status: OsStatus { running, ..OsStatus::default() },
@@ -100,7 +100,7 @@ impl Machine {
             let [check, found, advice] = refusal;
             status.refusals = vec![OsRefusal { check, found, advice }];
         }
-        self.serves = status.phase != OsPhase::Booting;
+        self.is_healthy = status.phase != OsPhase::Booting;
         known != (status.generation, status.phase)
     }
 }
@@ -109,7 +109,7 @@ impl Cluster {
     /// Creates three voters, led by n1, and worker n4. All run 0.1.0, and the target is 0.2.0.
     fn new() -> Self {
         let names = [("n1", true), ("n2", true), ("n3", true), ("n4", false)];
-        let machines = names.into_iter().map(|(name, votes)| (name, Machine::new(votes)));
+        let machines = names.into_iter().map(|(name, is_voter)| (name, Machine::new(is_voter)));
         let wall = "2026-11-21T12:00:00Z".parse().expect("a time");
         let mut cluster = Self {
             machines: machines.collect(),
@@ -141,9 +141,9 @@ impl Cluster {
                 disruption: None,
                 name,
                 architecture: Some(machine.architecture),
-                votes: machine.votes,
-                leads: *name == self.leader,
-                serves: machine.serves,
+                is_voter: machine.is_voter,
+                is_leader: *name == self.leader,
+                is_healthy: machine.is_healthy,
                 cordon: machine.cordon,
                 order: machine.order.as_ref(),
                 status: Some(&machine.status),
@@ -174,8 +174,8 @@ impl Cluster {
         // These tests store a pod's machine name in its namespace.
         for (pod, _) in evict {
             let leaving = &mut self.machine(&pod.namespace).leaving;
-            leaving.free.retain(|(free, _)| *free != pod);
-            leaving.left -= 1;
+            leaving.evictable.retain(|(evictable, _)| *evictable != pod);
+            leaving.remaining_count -= 1;
         }
         self.upgrade.status = Some(status);
         !(idle && is_known)
@@ -194,13 +194,15 @@ impl Cluster {
             let has_decided = self.apply(decision);
             let before = self.down();
             let mut works = false;
-            for machine in self.machines.values_mut().filter(|it| it.serves || it.order.is_some()) {
+            for machine in
+                self.machines.values_mut().filter(|it| it.is_healthy || it.order.is_some())
+            {
                 works |= machine.work();
             }
             let down = self.down();
             self.booted.extend(down.iter().filter(|name| !before.contains(name)));
             assert!(down.len() <= self.upgrade.spec.unavailable_limit(), "{down:?} are down");
-            let voters = down.iter().filter(|name| self.machines[**name].votes);
+            let voters = down.iter().filter(|name| self.machines[**name].is_voter);
             assert!(voters.count() <= 1, "{down:?} are down");
             assert!(down.iter().all(|name| self.machines[name].cordon != Cordon::No), "{down:?}");
             if !has_decided && !works {
@@ -305,11 +307,11 @@ fn returning_canary_waits_while_its_replacement_boots() {
         };
         assert_eq!(advance(&mut cluster, "n4"), OsPhase::Staged);
         cluster.machine("n4").cordon = cordon;
-        cluster.machine("n4").serves = false;
+        cluster.machine("n4").is_healthy = false;
         assert_eq!(advance(&mut cluster, "n5"), OsPhase::Staged);
         assert_eq!(advance(&mut cluster, "n5"), OsPhase::Booting);
 
-        cluster.machine("n4").serves = true;
+        cluster.machine("n4").is_healthy = true;
         assert_eq!(advance(&mut cluster, "n4"), OsPhase::Staged, "{cordon:?}");
         cluster.run();
         assert_eq!(cluster.versions(), ["0.2.0"; 5]);
@@ -344,14 +346,16 @@ fn rejected_image_halts_upgrade() {
 #[test]
 fn blocked_drain_is_reported_before_cordoning() {
     let mut cluster = Cluster::new();
-    let blocked = vec!["disruption budget web keeps web-1".to_owned()];
-    cluster.machine("n4").leaving = DrainState { left: 1, free: Vec::new(), blocked };
+    let blockers = vec!["disruption budget web keeps web-1".to_owned()];
+    cluster.machine("n4").leaving =
+        DrainState { remaining_count: 1, evictable: Vec::new(), blockers };
     cluster.run();
     assert_eq!(cluster.waits(), ["n4: disruption budget web keeps web-1"]);
     assert!(cluster.booted.is_empty() && cluster.nobody_is_cordoned());
     assert!(cluster.decide().wake.is_some(), "the pod may go by itself");
-    let free = vec![(ObjectKey::new(resources::PODS, "n4", "web-1"), String::new())];
-    cluster.machine("n4").leaving = DrainState { left: 1, free, blocked: Vec::new() };
+    let evictable = vec![(ObjectKey::new(resources::PODS, "n4", "web-1"), String::new())];
+    cluster.machine("n4").leaving =
+        DrainState { remaining_count: 1, evictable, blockers: Vec::new() };
     cluster.run();
     assert!(cluster.is_done(), "{:?}", cluster.waits());
 }
@@ -359,11 +363,11 @@ fn blocked_drain_is_reported_before_cordoning() {
 #[test]
 fn voter_does_not_reboot_while_another_is_down() {
     let mut cluster = Cluster::new();
-    cluster.machine("n3").serves = false;
+    cluster.machine("n3").is_healthy = false;
     cluster.run();
     assert_eq!(cluster.booted, ["n4"]);
     assert_eq!(cluster.waits(), ["n2: quorum is at risk, because the voter n3 is unavailable"]);
-    cluster.machine("n3").serves = true;
+    cluster.machine("n3").is_healthy = true;
     cluster.run();
     assert_eq!(cluster.versions(), ["0.2.0"; 4]);
 }

@@ -24,12 +24,12 @@ pub(super) struct AssessmentPass<'a> {
     pub(super) timings: Timings,
     pub(super) now: Duration,
     /// Whether heartbeats are overdue from more than half of the nodes that are not declared dead.
-    pub(super) storm: bool,
+    pub(super) is_mass_outage: bool,
     /// Whether many live nodes' heartbeats are arriving late, which indicates congestion.
-    pub(super) jam: bool,
+    pub(super) is_congested: bool,
     /// Whether nodes may be declared dead: a full timeout has passed since monitoring started and since most nodes were
     /// last overdue.
-    pub(super) may_die: bool,
+    pub(super) may_declare_dead: bool,
     /// The nodes that report on their peers, excluding the leader and dead nodes.
     pub(super) witnesses: Vec<PeerObserver<'a>>,
 }
@@ -52,11 +52,13 @@ impl AssessmentPass<'_> {
     pub(super) fn judge(&self, name: &str, entry: &NodeEntry) -> Liveness {
         match entry.life {
             Liveness::Alive if !self.is_silent(name, entry) => Liveness::Alive,
-            Liveness::Alive if self.storm => Liveness::Doubted,
-            Liveness::Alive if self.may_die => Liveness::Dead,
+            Liveness::Alive if self.is_mass_outage => Liveness::Doubted,
+            Liveness::Alive if self.may_declare_dead => Liveness::Dead,
             Liveness::Alive => Liveness::Alive,
             Liveness::Doubted if self.is_heard(name, entry) => Liveness::Alive,
-            Liveness::Doubted if self.may_die && self.is_silent(name, entry) => Liveness::Dead,
+            Liveness::Doubted if self.may_declare_dead && self.is_silent(name, entry) => {
+                Liveness::Dead
+            }
             Liveness::Doubted => Liveness::Doubted,
             Liveness::Dead if self.is_heard(name, entry) => Liveness::Returning,
             Liveness::Dead => Liveness::Dead,
@@ -84,7 +86,7 @@ impl AssessmentPass<'_> {
     /// Whether the node has timed out for both the leader and a majority of the reporting peers.
     fn is_silent(&self, name: &str, entry: &NodeEntry) -> bool {
         let age = self.now.saturating_sub(entry.heard);
-        let timeout = if self.jam { self.timings.jam } else { self.timings.silence };
+        let timeout = if self.is_congested { self.timings.jam } else { self.timings.silence };
         if age < timeout {
             return false;
         }

@@ -12,14 +12,14 @@ const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The step that adds or removes the label according to the Machine's voter status.
 pub(super) fn reconcile(cache: &Cache, key: &ObjectKey, node: &Node) -> Option<Step> {
-    let votes = cache.named::<Machine>("", &key.name)?.status.as_ref()?.voter?;
+    let is_voter = cache.named::<Machine>("", &key.name)?.status.as_ref()?.voter?;
     let labels = node.metadata.labels.as_ref();
-    if labels.is_some_and(|labels| labels.contains_key(CONTROL_PLANE)) == votes {
+    if labels.is_some_and(|labels| labels.contains_key(CONTROL_PLANE)) == is_voter {
         return None;
     }
-    let of = json!({
+    let metadata = json!({
         "uid": node.metadata.uid, "resourceVersion": node.metadata.resource_version,
-        "labels": {CONTROL_PLANE: votes.then_some("")},
+        "labels": {CONTROL_PLANE: is_voter.then_some("")},
     });
-    Some(Step::Patch { key: key.clone(), subresource: None, patch: json!({"metadata": of}) })
+    Some(Step::Patch { key: key.clone(), subresource: None, patch: json!({"metadata": metadata}) })
 }

@@ -93,10 +93,10 @@ fn list_desired(node: &Node, judgement: Option<&NodeAssessment>) -> Vec<TaintKey
         Some(Liveness::Alive) | None => {
             let is_long_unready = judgement.is_some_and(|judgement| judgement.long_unready);
             // Without a health assessment, keep the previous leader's.
-            let unjudged = judgement.is_none() && condition::is(node, "Ready", "Unknown");
+            let is_unassessed = judgement.is_none() && condition::is(node, "Ready", "Unknown");
             match condition::ready(node).map(|ready| ready.status.as_str()) {
                 Some("True") => {}
-                Some("Unknown") if unjudged => {
+                Some("Unknown") if is_unassessed => {
                     desired.push((UNREACHABLE, NO_SCHEDULE));
                     if is_dead(node) {
                         desired.push((UNREACHABLE, NO_EXECUTE));
@@ -113,7 +113,7 @@ fn list_desired(node: &Node, judgement: Option<&NodeAssessment>) -> Vec<TaintKey
             }
         }
     }
-    let pressed = PRESSURES.iter().filter(|(kind, _)| condition::is(node, kind, "True"));
-    desired.extend(pressed.map(|(_, key)| (*key, NO_SCHEDULE)));
+    let pressures = PRESSURES.iter().filter(|(kind, _)| condition::is(node, kind, "True"));
+    desired.extend(pressures.map(|(_, key)| (*key, NO_SCHEDULE)));
     desired
 }

@@ -32,8 +32,8 @@ pub(super) struct Participant {
     /// The Raft member ID, for a voter or learner.
     pub(super) member: Option<u64>,
     pub(super) votes: bool,
-    pub(super) follows: bool,
-    pub(super) leads: bool,
+    pub(super) is_caught_up: bool,
+    pub(super) is_leader: bool,
     /// The time since a member last started or stopped keeping up with the leader, or since a machine's health last
     /// changed.
     pub(super) time_in_state: Duration,
@@ -57,8 +57,8 @@ impl Participant {
             has_machine: true,
             member: None,
             votes: false,
-            follows: false,
-            leads: false,
+            is_caught_up: false,
+            is_leader: false,
             time_in_state: Duration::ZERO,
         }
     }
@@ -126,9 +126,9 @@ impl<'a> Rank<'a> {
     fn new(preference: Preference, machine: &'a Participant, chosen_in_zone: usize) -> Self {
         Self {
             preference,
-            is_not_leader: !machine.leads,
+            is_not_leader: !machine.is_leader,
             is_preferred_non_voter: preference == Preference::Preferred && !machine.is_voter(),
-            is_unavailable_voter: machine.is_voter() && !machine.follows,
+            is_unavailable_voter: machine.is_voter() && !machine.is_caught_up,
             chosen_in_zone,
             is_not_member: machine.member.is_none(),
             memory_bytes: Reverse(machine.memory_bytes),
@@ -194,7 +194,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Returns how much a machine is preferred as a voter; `None` if it is ineligible or unavailable.
-    fn assess(&self, machine: &Participant) -> Option<Preference> {
+    fn compute_preference(&self, machine: &Participant) -> Option<Preference> {
         let default = if machine.is_voter() {
             if self.has_timed_out(machine) {
                 return None;
@@ -226,14 +226,14 @@ impl<'a> Selection<'a> {
         } else {
             self.timeouts.away
         };
-        !voter.follows && voter.time_in_state >= timeout
+        !voter.is_caught_up && voter.time_in_state >= timeout
     }
 
     /// Whether a non-voter could be promoted. A learner gets time to catch up.
     fn can_promote(&self, machine: &Participant) -> bool {
         match machine.member {
             None => machine.fit,
-            Some(_) if machine.follows => true,
+            Some(_) if machine.is_caught_up => true,
             Some(_) if machine.fit => machine.time_in_state < self.timeouts.away,
             Some(_) => machine.time_in_state < self.timeouts.entering,
         }
@@ -244,7 +244,7 @@ impl<'a> Selection<'a> {
         let mut candidates: Vec<(Preference, &Participant)> = self
             .participants
             .iter()
-            .filter_map(|machine| Some((self.assess(machine)?, machine)))
+            .filter_map(|machine| Some((self.compute_preference(machine)?, machine)))
             .collect();
         let count = self.choose_voter_count(&candidates);
         let mut chosen = Voters::new();
@@ -268,7 +268,7 @@ impl<'a> Selection<'a> {
         let regular =
             || candidates.iter().filter(|(preference, _)| *preference < Preference::Reserve);
         let available =
-            regular().filter(|(_, machine)| !machine.is_voter() || machine.follows).count();
+            regular().filter(|(_, machine)| !machine.is_voter() || machine.is_caught_up).count();
         let current = self.participants.iter().filter(|machine| machine.is_voter()).count();
         let maintained = round_down_to_odd(regular().count(), self.max_voters).min(current);
         // Reserve and demoted machines count only towards this minimum.
@@ -311,13 +311,15 @@ impl<'a> Selection<'a> {
             return None;
         }
         let candidates = self.list_swap_candidates();
-        let replaceable =
-            || current.iter().filter(|voter| self.assess(voter) == Some(Preference::Voter));
+        let replaceable = || {
+            current.iter().filter(|voter| self.compute_preference(voter) == Some(Preference::Voter))
+        };
         let swaps = candidates.iter().flat_map(|joining| {
             replaceable().map(|leaving| {
                 let staying = current.iter().copied().filter(|voter| voter.key != leaving.key);
                 let proposed: Voters = staying.chain([*joining]).collect();
-                let cost = (zone_concentration(&proposed), leaving.leads, joining.member.is_none());
+                let cost =
+                    (zone_concentration(&proposed), leaving.is_leader, joining.member.is_none());
                 ((cost, &joining.name, &leaving.name), proposed)
             })
         });
@@ -332,7 +334,8 @@ impl<'a> Selection<'a> {
             .participants
             .iter()
             .filter(|machine| {
-                !machine.is_voter() && self.assess(machine) == Some(Preference::Eligible)
+                !machine.is_voter()
+                    && self.compute_preference(machine) == Some(Preference::Eligible)
             })
             .filter(|machine| machine.member.is_some() || self.is_steady(machine))
             .collect();
@@ -344,25 +347,28 @@ impl<'a> Selection<'a> {
     }
 
     fn is_stable(&self, voters: &Voters<'_>) -> bool {
-        voters.iter().all(|voter| voter.follows && (voter.leads || self.is_steady(voter)))
+        voters.iter().all(|voter| voter.is_caught_up && (voter.is_leader || self.is_steady(voter)))
     }
 
     fn is_steady(&self, machine: &Participant) -> bool {
         machine.time_in_state >= self.timeouts.steady
     }
 
-    /// One step from the current voters to the desired ones.
+    /// Returns the next change from the current voters to the desired ones: add the missing learners, wait for them to
+    /// catch up (`None`), move leadership off a leader that is leaving, then switch the voters.
     fn step_towards(&self, current: &Voters<'_>, desired: &Voters<'_>) -> Option<Change> {
         if let Some(next) = desired.iter().find(|machine| machine.member.is_none()) {
             return Some(Change::AddLearner { name: next.name.clone(), key: next.key.clone() });
         }
-        let has_lagging_learner = desired.iter().any(|member| !member.votes && !member.follows);
+        let has_lagging_learner =
+            desired.iter().any(|member| !member.votes && !member.is_caught_up);
         if has_lagging_learner && !planted_bugs::active(Bug::ElectWhoLags) {
             return None;
         }
-        let keeps_leader = desired.iter().any(|member| member.leads);
-        let followers =
-            desired.iter().filter(|member| member.is_voter() && member.follows && !member.leads);
+        let keeps_leader = desired.iter().any(|member| member.is_leader);
+        let followers = desired
+            .iter()
+            .filter(|member| member.is_voter() && member.is_caught_up && !member.is_leader);
         if !keeps_leader
             && let Some(successor) = followers.min_by_key(|voter| voter.failing)
             && let Some(to) = successor.member
@@ -383,7 +389,7 @@ impl<'a> Selection<'a> {
             let may_vote = learner.voting.is_some() && !learner.is_denied_or_expelled();
             !may_vote
                 || !self.can_promote(learner)
-                || (is_stable && learner.follows && self.is_steady(learner))
+                || (is_stable && learner.is_caught_up && self.is_steady(learner))
         };
         let mut learners =
             self.participants.iter().filter(|machine| machine.member.is_some() && !machine.votes);
@@ -393,10 +399,10 @@ impl<'a> Selection<'a> {
 
 /// The successor of a leader whose disk is failing. A leadership transfer needs no replacement voter.
 fn failing_leader_successor(voters: &Voters<'_>) -> Option<u64> {
-    if !voters.iter().any(|voter| voter.leads && voter.failing) {
+    if !voters.iter().any(|voter| voter.is_leader && voter.failing) {
         return None;
     }
-    voters.iter().find(|voter| voter.follows && !voter.is_denied_or_expelled())?.member
+    voters.iter().find(|voter| voter.is_caught_up && !voter.is_denied_or_expelled())?.member
 }
 
 /// The largest odd voter count for this many machines. Two machines both vote, since a single voter would hold the only
@@ -412,7 +418,7 @@ fn round_down_to_odd(machines: usize, max_voters: usize) -> usize {
 /// The number of further failures that the quorum tolerates. Future voters count as available, since they are promoted
 /// only once caught up.
 fn fault_tolerance(voters: &Voters<'_>) -> i64 {
-    let available = voters.iter().filter(|voter| voter.follows || !voter.votes).count();
+    let available = voters.iter().filter(|voter| voter.is_caught_up || !voter.votes).count();
     let majority = voters.len() / 2 + 1;
     i64::try_from(available).unwrap_or(i64::MAX).saturating_sub_unsigned(majority as u64)
 }

@@ -18,10 +18,12 @@ pub(super) struct Backend<'a> {
     ready: bool,
     hostname: Option<&'a str>,
     zone: Option<&'a str>,
-    nearness: Option<TrafficDistribution>,
+    traffic_distribution: Option<TrafficDistribution>,
 }
 
 impl<'a> Backend<'a> {
+    /// Describes a pod as an endpoint of `service`. Its hostname is published only if its subdomain is the Service's
+    /// name.
     pub(super) fn new(
         service: &Service,
         pod: &'a Pod,
@@ -30,14 +32,15 @@ impl<'a> Backend<'a> {
     ) -> Self {
         let publish = service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses);
         let network = &pod.network;
-        let is_named = network.subdomain.is_some() && network.subdomain == service.metadata.name;
+        let is_in_subdomain =
+            network.subdomain.is_some() && network.subdomain == service.metadata.name;
         Self {
             pod,
             address,
             ready: publish == Some(true) || (pod.ready() && !pod.terminating()),
-            hostname: network.hostname.as_deref().filter(|_| is_named),
+            hostname: if is_in_subdomain { network.hostname.as_deref() } else { None },
             zone,
-            nearness: TrafficDistribution::of(service),
+            traffic_distribution: TrafficDistribution::of(service),
         }
     }
 
@@ -59,7 +62,7 @@ impl<'a> Backend<'a> {
     }
 
     fn hints(&self) -> Option<EndpointHints> {
-        self.nearness?.hints(self.node(), self.zone)
+        self.traffic_distribution?.hints(self.node(), self.zone)
     }
 
     /// Builds the pod's endpoint.
@@ -138,7 +141,7 @@ mod tests {
             Backend { ready: true, ..backend },
             Backend { hostname: Some("web-0"), ..backend },
             Backend { zone: Some("east"), ..backend },
-            Backend { nearness: Some(TrafficDistribution::Node), ..backend },
+            Backend { traffic_distribution: Some(TrafficDistribution::Node), ..backend },
         ];
         for other in others {
             assert!(!other.matches_endpoint(&endpoint), "{other:?}");

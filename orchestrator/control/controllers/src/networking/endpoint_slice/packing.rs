@@ -27,7 +27,7 @@ pub(crate) const HEADLESS: &str = "service.kubernetes.io/headless";
 
 struct Slice<'a> {
     object: &'a Object,
-    before: &'a EndpointSlice,
+    stored: &'a EndpointSlice,
     backends: Vec<Backend<'a>>,
     changed: bool,
 }
@@ -41,7 +41,7 @@ pub(super) fn pack<'a>(
 ) -> Vec<Step> {
     let labels = labels(typed);
     let mut managed = list_managed(cache, service, &labels);
-    let mut factory = SliceFactory { cache, service, labels, made: 0 };
+    let mut factory = SliceFactory { cache, service, labels, names_generated: 0 };
     let mut steps = Vec::new();
     for (shape, backends) in desired {
         let slices = managed.remove(&shape_key(&shape)).unwrap_or_default();
@@ -79,20 +79,21 @@ fn list_managed<'a>(
 ) -> BTreeMap<ShapeKey, Vec<Slice<'a>>> {
     let mut managed: BTreeMap<_, Vec<Slice<'_>>> = BTreeMap::new();
     for object in cache.slices_of(&service.key.namespace, &service.key.name) {
-        let Some(before) = EndpointSlice::of(&object.view) else { continue };
+        let Some(stored) = EndpointSlice::of(&object.view) else { continue };
         let present = &*object.metadata.labels;
         if !is_managed_for(object, service, CONTROLLER_NAME) {
             continue;
         }
-        let shape = (before.address_type.clone(), before.ports.clone().unwrap_or_default());
+        let shape = (stored.address_type.clone(), stored.ports.clone().unwrap_or_default());
         let changed = present != labels;
-        let slice = Slice { object, before, backends: Vec::new(), changed };
+        let slice = Slice { object, stored, backends: Vec::new(), changed };
         managed.entry(shape_key(&shape)).or_default().push(slice);
     }
     managed
 }
 
-/// Distributes backends with the same address family and ports into their slices.
+/// Distributes backends with the same address family and ports over their slices, and appends the resulting writes to
+/// `steps`. A backend stays in its slice; new ones fill changed slices first, then the others, then new slices.
 fn fill<'a>(
     mut slices: Vec<Slice<'a>>,
     shape: &SliceShape,
@@ -104,8 +105,8 @@ fn fill<'a>(
     let mut unplaced: HashMap<&str, Backend<'_>> =
         backends.into_iter().map(|backend| (backend.uid(), backend)).collect();
     for slice in &mut slices {
-        for endpoint in slice.before.endpoints.iter().flatten() {
-            let backend = unplaced.remove(target(endpoint));
+        for endpoint in slice.stored.endpoints.iter().flatten() {
+            let backend = unplaced.remove(target_uid(endpoint));
             slice.changed |= backend.is_none_or(|backend| !backend.matches_endpoint(endpoint));
             slice.backends.extend(backend);
         }
@@ -130,17 +131,17 @@ fn fill<'a>(
         }
     }
     if slices.is_empty() && unplaced.is_empty() {
-        steps.extend(factory.slice(shape, Vec::new()));
+        steps.extend(factory.create_slice(shape, Vec::new()));
     }
     while !unplaced.is_empty() {
         let batch = unplaced.drain(..MOST.min(unplaced.len()));
         let batch = batch.map(|backend| backend.endpoint()).collect();
-        steps.extend(factory.slice(shape, batch));
+        steps.extend(factory.create_slice(shape, batch));
     }
 }
 
 /// The UID of an endpoint's pod.
-fn target(endpoint: &Endpoint) -> &str {
+fn target_uid(endpoint: &Endpoint) -> &str {
     let target = endpoint.target_ref.as_ref();
     target.and_then(|target| target.uid.as_deref()).unwrap_or_default()
 }
@@ -155,7 +156,7 @@ pub(crate) fn delete(slice: &Object) -> Step {
 }
 
 fn rewrite(slice: &Slice<'_>, labels: &Labels) -> Option<Step> {
-    let mut object = slice.before.clone();
+    let mut object = slice.stored.clone();
     object.endpoints = Some(slice.backends.iter().map(Backend::endpoint).collect());
     object.metadata.labels = Some(labels.clone());
     let object = podium_types::to_value(&object).ok()?;
@@ -180,14 +181,19 @@ struct SliceFactory<'a> {
     cache: &'a Cache,
     service: &'a Object,
     labels: Labels,
-    made: usize,
+    names_generated: usize,
 }
 
 impl SliceFactory<'_> {
-    fn slice(&mut self, (family, ports): &SliceShape, endpoints: Vec<Endpoint>) -> Option<Step> {
+    /// Returns the step that creates an EndpointSlice with these endpoints, owned by the Service.
+    fn create_slice(
+        &mut self,
+        (family, ports): &SliceShape,
+        endpoints: Vec<Endpoint>,
+    ) -> Option<Step> {
         let base = &self.service.key.name;
         let metadata = ObjectMeta {
-            name: Some(self.name()),
+            name: Some(self.next_name()),
             namespace: Some(self.service.key.namespace.clone()),
             generate_name: Some(format!("{base}-")),
             labels: Some(self.labels.clone()),
@@ -211,22 +217,22 @@ impl SliceFactory<'_> {
         Some(Step::Create { resource: EndpointSlice::RESOURCE, object })
     }
 
-    fn name(&mut self) -> String {
-        new_name(self.cache, self.service, &mut self.made)
+    fn next_name(&mut self) -> String {
+        new_name(self.cache, self.service, &mut self.names_generated)
     }
 }
 
 /// Generates an unused EndpointSlice name for a Service or its Endpoints. The name derives from the existing slices and
-/// from `made`, the number of names generated so far.
-pub(crate) fn new_name(cache: &Cache, owner: &Object, made: &mut usize) -> String {
+/// from the number of names generated so far.
+pub(crate) fn new_name(cache: &Cache, owner: &Object, names_generated: &mut usize) -> String {
     let namespace = &owner.key.namespace;
     let base = &owner.key.name;
     let present = cache.slices_of(namespace, base);
     let present: Vec<String> =
         present.map(|slice| format!("{}@{}", slice.key.name, slice.revision)).collect();
     loop {
-        *made += 1;
-        let number = made.to_string();
+        *names_generated += 1;
+        let number = names_generated.to_string();
         let mut parts = vec![owner.uid(), number.as_str()];
         parts.extend(present.iter().map(String::as_str));
         let name = derived::join(base, '-', &derived::digest(&parts), 5);

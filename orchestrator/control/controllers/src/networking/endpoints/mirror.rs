@@ -64,6 +64,8 @@ impl Controller for MirrorController {
         Vec::new()
     }
 
+    /// Mirrors an Endpoints object into slices, and deletes orphaned slices. If it has slices but no Service, the
+    /// Service was deleted, and the Endpoints object is deleted too.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let slices = cache.slices_of(&key.namespace, &key.name).filter(|slice| is_mirror(slice));
         let slices: Vec<&Object> = slices.filter(|slice| !slice.terminating()).collect();

@@ -35,6 +35,8 @@ impl Controller for AddressAllocator {
         "address-pool-controller"
     }
 
+    /// Enqueues the Services that a change concerns directly. A changed pool concerns all LoadBalancer Services, a
+    /// freed or shared address those that lack or share one, and a relabelled namespace its own.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut keys = Vec::new();
         if change.sides_of::<Service>().any(|service| may_hold_address(service)) {
@@ -69,6 +71,8 @@ impl Controller for AddressAllocator {
         api_key()
     }
 
+    /// Takes a Service's next step: create the Announcements of new addresses, then publish the addresses in its
+    /// status, then release those that it no longer needs.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         if *key == api_key() {
             return Plan::of(plan_api_addresses(cache));
@@ -134,7 +138,8 @@ struct DesiredAddresses {
     failure: Option<AllocationFailure>,
 }
 
-/// Chooses a Service's addresses, given those for which it already holds an Announcement.
+/// Chooses a Service's addresses, given those for which it already holds an Announcement: the nodes' own, or one pool
+/// address per IP family. Returns the default (unmanaged) if another load balancer is responsible.
 fn choose_addresses(
     cache: &Cache,
     object: &Object,
@@ -185,7 +190,7 @@ fn choose_addresses(
     }
     // An optional IP family may lack a pool, if the Service has an address of the other.
     let is_reported = |failure: &AllocationFailure| {
-        failure.reason != NO_POOL || request.needs_all || desired.kept.is_empty()
+        failure.reason != NO_POOL || request.needs_all_families || desired.kept.is_empty()
     };
     desired.failure = invalid_request.or(failures.into_iter().find(is_reported));
     desired
@@ -200,37 +205,38 @@ fn publish_status(
     desired: &DesiredAddresses,
     now: Now,
 ) -> Option<Plan> {
-    let before = service.status.clone().unwrap_or_default();
+    let old_status = service.status.clone().unwrap_or_default();
     let old_ingress =
-        before.load_balancer.clone().and_then(|status| status.ingress).unwrap_or_default();
+        old_status.load_balancer.clone().and_then(|status| status.ingress).unwrap_or_default();
     let ingress = update_ingress(old_ingress.clone(), service, held, desired);
     let is_ingress_changed = ingress != old_ingress;
     let reported_failure =
         find_failure_condition(service).map(|condition| (&*condition.reason, &*condition.message));
     let shares_address = desired.kept.iter().any(|address| !held.contains(address));
-    let recorded = annotation(&service.metadata, PUBLISHED);
-    if !is_ingress_changed
-        && (desired.is_managed || recorded.is_none())
-        && shares_address == is_sharing(service)
-        && reported_failure
-            == desired.failure.as_ref().map(|failure| (failure.reason, &*failure.message))
-    {
+    let publication_annotation = annotation(&service.metadata, PUBLISHED);
+    let desired_failure =
+        desired.failure.as_ref().map(|failure| (failure.reason, &*failure.message));
+    let has_stale_annotation = !desired.is_managed && publication_annotation.is_some();
+    let are_conditions_changed =
+        shares_address != is_sharing(service) || reported_failure != desired_failure;
+    if !is_ingress_changed && !has_stale_annotation && !are_conditions_changed {
         return None;
     }
 
-    let last = recorded.and_then(|text| Publication::parse(text, now.wall));
+    let last_publication =
+        publication_annotation.and_then(|text| Publication::parse(text, now.wall));
     // A change of the conditions alone is no rewrite.
-    let rewritten = if is_ingress_changed { last.as_ref() } else { None };
+    let rewritten = if is_ingress_changed { last_publication.as_ref() } else { None };
     let publication =
         desired.is_managed.then(|| Publication::after(rewritten, &desired.kept, now.wall));
     let is_contested = publication.as_ref().is_some_and(Publication::is_contested);
-    if is_contested && let Some(delay) = last.and_then(|last| last.backoff(now.wall)) {
+    if is_contested && let Some(delay) = last_publication.and_then(|last| last.backoff(now.wall)) {
         return Some(Plan::wait(delay));
     }
 
-    let mut conditions = before.conditions.clone().unwrap_or_default();
+    let mut conditions = old_status.conditions.clone().unwrap_or_default();
     update_conditions(&mut conditions, shares_address, desired.failure.as_ref(), now);
-    let after = ServiceStatus {
+    let new_status = ServiceStatus {
         conditions: (!conditions.is_empty()).then_some(conditions),
         load_balancer: Some(LoadBalancerStatus {
             ingress: (!ingress.is_empty()).then_some(ingress),
@@ -239,8 +245,8 @@ fn publish_status(
     let record = publication.and_then(|publication| serde_json::to_string(&publication).ok());
     let step = status::write_with_annotations(
         object,
-        &podium_types::to_value(&before).ok()?,
-        podium_types::to_value(&after).ok()?,
+        &podium_types::to_value(&old_status).ok()?,
+        podium_types::to_value(&new_status).ok()?,
         Some(json!({PUBLISHED: record})),
     );
     let mut plan = Plan::nothing();
@@ -257,9 +263,11 @@ fn update_ingress(
     desired: &DesiredAddresses,
 ) -> Vec<LoadBalancerIngress> {
     let is_held = |ip: &String| ip.parse::<IpAddr>().is_ok_and(|address| held.contains(&address));
-    ingress.retain(|entry| {
-        !desired.is_managed && !is_sharing(service) && !entry.ip.as_ref().is_some_and(is_held)
-    });
+    if desired.is_managed || is_sharing(service) {
+        ingress.clear();
+    } else {
+        ingress.retain(|entry| !entry.ip.as_ref().is_some_and(is_held));
+    }
     ingress.extend(desired.kept.iter().map(|address| LoadBalancerIngress {
         ip: Some(address.to_string()),
         ip_mode: Some("VIP".to_owned()),

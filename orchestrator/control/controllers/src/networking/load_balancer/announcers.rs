@@ -84,11 +84,13 @@ impl Controller for Announcers {
         "announcement-controller"
     }
 
+    /// Enqueues the Announcements whose choice of nodes a change may affect. `None` in place of a Service stands for
+    /// the API server's addresses.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let announcement_keys = |service: Option<&ObjectKey>| {
             allocated_to(cache, service).map(|(key, _)| (**key).clone()).collect::<Vec<_>>()
         };
-        let votes =
+        let is_voter_machine =
             |machine: Option<&Arc<Machine>>| machine.is_some_and(|machine| is_voter(machine));
         let peer_address = |peer: Option<&Arc<BgpPeer>>| peer.and_then(|peer| peer.spec.address);
         if change.key.resource == Announcement::RESOURCE {
@@ -103,7 +105,7 @@ impl Controller for Announcers {
                 .filter(|key| cache.get::<Service>(key).is_some_and(|service| is_local(service)))
                 .flat_map(|key| announcement_keys(Some(&key)))
                 .collect()
-        } else if votes(change.before()) != votes(change.after()) {
+        } else if is_voter_machine(change.before()) != is_voter_machine(change.after()) {
             announcement_keys(None)
         } else if pool_changed(change)
             || node_eligibility_changed(change)
@@ -123,6 +125,7 @@ impl Controller for Announcers {
         cache.nodes().count()
     }
 
+    /// Updates an Announcement with its pool's settings and its announcing nodes, and records an Event if those change.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let mut plan = Plan::nothing();
         let Some((object, announcement)) = cache.get_with_object::<Announcement>(key) else {
@@ -239,13 +242,13 @@ impl Selection<'_> {
 /// Whether a node is able and allowed to announce an address.
 fn can_announce(cache: &Cache, pool: &AddressPool, address: IpAddr, node: &Node) -> bool {
     let labels = node.metadata.labels.as_ref();
-    let reaches = |offer: AnnounceCapabilities| match pool.spec.announce {
-        AnnounceMode::Link => offer
+    let can_route = |capabilities: AnnounceCapabilities| match pool.spec.announce {
+        AnnounceMode::Link => capabilities
             .networks
             .iter()
             .filter_map(|cidr| AddressRange::network(cidr))
             .any(|subnet| subnet.contains(address)),
-        AnnounceMode::Bgp => offer.sessions.iter().any(|(peer, failure)| {
+        AnnounceMode::Bgp => capabilities.sessions.iter().any(|(peer, failure)| {
             let router = cache.named::<BgpPeer>("", peer).and_then(|peer| peer.spec.address);
             failure.is_none() && router.map(Family::of) == Some(Family::of(address))
         }),
@@ -253,7 +256,7 @@ fn can_announce(cache: &Cache, pool: &AddressPool, address: IpAddr, node: &Node)
     !taint::is_dead(node)
         && labels.is_none_or(|labels| !labels.contains_key(EXCLUDED))
         && selects(&pool.spec.node_selector, labels)
-        && AnnounceCapabilities::of(&node.metadata).is_some_and(reaches)
+        && AnnounceCapabilities::of(&node.metadata).is_some_and(can_route)
 }
 
 /// Maps each node that has a serving endpoint of the Service to whether any of them is ready. Returns `None` unless the
@@ -293,6 +296,7 @@ fn rendezvous_hash(address: &str, node: &str) -> u64 {
     hasher.finish()
 }
 
+/// Returns the Event that tells a Service which nodes announce its address; `None` if there is no such Service.
 fn describe_announcers(
     cache: &Cache,
     address: IpAddr,

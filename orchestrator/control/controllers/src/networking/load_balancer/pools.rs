@@ -91,12 +91,15 @@ fn check_requested_address(
 fn find_free_address(cache: &Cache, key: &ObjectKey, ranges: &[AddressRange]) -> Option<IpAddr> {
     // Prefer an address already in the status, as after migrating from another load balancer: clients know it.
     let service = cache.get::<Service>(key);
-    let partners = cache
+    let sharing_partners = cache
         .all::<Service>()
         .map(|(_, other)| other)
         .filter(|other| service.is_some_and(|service| can_share(service, other)));
-    let published =
-        service.into_iter().chain(partners).flat_map(|service| status_addresses(service)).flatten();
+    let published = service
+        .into_iter()
+        .chain(sharing_partners)
+        .flat_map(|service| status_addresses(service))
+        .flatten();
     let previous = service.into_iter().flat_map(|service| list_previous_addresses(service));
     let preferred = published
         .chain(previous)
@@ -105,10 +108,10 @@ fn find_free_address(cache: &Cache, key: &ObjectKey, ranges: &[AddressRange]) ->
     let taken = collect_taken_addresses(cache, key);
     let held_before_restore: BTreeSet<IpAddr> =
         cache.all::<Service>().flat_map(|(_, service)| list_previous_addresses(service)).collect();
-    let list_pooled = || ranges.iter().flat_map(|range| range.addresses());
+    let list_pool_addresses = || ranges.iter().flat_map(|range| range.addresses());
     let mut candidates = preferred
-        .chain(list_pooled().filter(|address| !held_before_restore.contains(address)))
-        .chain(list_pooled());
+        .chain(list_pool_addresses().filter(|address| !held_before_restore.contains(address)))
+        .chain(list_pool_addresses());
     candidates.find(|address| !taken.contains(address))
 }
 

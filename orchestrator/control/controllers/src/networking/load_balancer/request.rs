@@ -41,19 +41,20 @@ pub(super) struct AddressRequest<'a> {
     /// The Service gets one address per family, in this order.
     pub(super) families: Vec<Family>,
     /// Whether every IP family is required.
-    pub(super) needs_all: bool,
+    pub(super) needs_all_families: bool,
     /// The requested pool.
     pub(super) pool: Option<&'a str>,
     /// Whether the Service explicitly requests pools rather than a cloud load balancer.
     pub(super) is_explicit: bool,
     /// The requested addresses, unparsed.
-    named: Vec<&'a str>,
+    requested_addresses: Vec<&'a str>,
     labels: &'a Labels,
     namespace_labels: Option<&'a Labels>,
 }
 
 impl<'a> AddressRequest<'a> {
-    /// Returns `None` unless the Service is a LoadBalancer with no class or Podium's class.
+    /// Reads a Service's address request from its spec and from Podium's, MetalLB's or Cilium's annotations. Returns
+    /// `None` unless the Service is a LoadBalancer with no class or Podium's class.
     pub(super) fn of(cache: &'a Cache, object: &'a Object, service: &'a Service) -> Option<Self> {
         if !is_load_balancer(service) {
             return None;
@@ -72,7 +73,7 @@ impl<'a> AddressRequest<'a> {
         let pool = pool.or_else(|| find_metallb_annotation(service, "address-pool"));
         let addresses = addresses.or_else(|| find_metallb_annotation(service, "loadBalancerIPs"));
         let addresses = addresses.or_else(|| CILIUM_ADDRESSES.into_iter().find_map(annotation));
-        let named = addresses.or(spec.load_balancer_ip.as_deref()).unwrap_or_default();
+        let address_list = addresses.or(spec.load_balancer_ip.as_deref()).unwrap_or_default();
         let family = |name: &String| if name == "IPv6" { Family::IPv6 } else { Family::IPv4 };
         let mut families: Vec<Family> = spec.ip_families.iter().flatten().map(family).collect();
         if families.is_empty() {
@@ -81,10 +82,14 @@ impl<'a> AddressRequest<'a> {
         let namespace = cache.object(&ObjectKey::of_namespace(&object.key.namespace));
         Some(Self {
             families,
-            needs_all: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
+            needs_all_families: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
             pool,
             is_explicit,
-            named: named.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect(),
+            requested_addresses: address_list
+                .split(',')
+                .map(str::trim)
+                .filter(|entry| !entry.is_empty())
+                .collect(),
             labels: &object.metadata.labels,
             namespace_labels: namespace.map(|namespace| &*namespace.metadata.labels),
         })
@@ -92,7 +97,7 @@ impl<'a> AddressRequest<'a> {
 
     /// The requested address of this IP family.
     pub(super) fn address(&self, family: Family) -> Option<IpAddr> {
-        self.named
+        self.requested_addresses
             .iter()
             .filter_map(|entry| entry.parse().ok())
             .find(|address| Family::of(*address) == family)
@@ -105,7 +110,7 @@ impl<'a> AddressRequest<'a> {
             let address = text.parse().ok();
             address.is_some() && self.families.iter().any(|family| self.address(*family) == address)
         };
-        self.named.iter().copied().find(|text| !is_usable(text))
+        self.requested_addresses.iter().copied().find(|text| !is_usable(text))
     }
 
     /// Whether the pool's selectors match the Service.
@@ -132,14 +137,14 @@ impl<'a> AddressRequest<'a> {
                 && self.is_selected_by(pool)
         };
         let (_, pool) = cache.all::<AddressPool>().find(|(key, pool)| may_serve(key, pool))?;
-        (self.named.is_empty()
+        (self.requested_addresses.is_empty()
             && self.families.iter().all(|family| self.pools(cache, *family).is_empty()))
         .then_some(&**pool)
     }
 
     /// Whether the pools are responsible for the Service, even if allocation fails.
     pub(super) fn is_for_pools(&self, cache: &Cache) -> bool {
-        let is_served = |family: &Family| match self.named.is_empty() {
+        let is_served = |family: &Family| match self.requested_addresses.is_empty() {
             true => !self.pools(cache, *family).is_empty(),
             false => self.address(*family).is_some_and(|address| pool_of(cache, address).is_some()),
         };

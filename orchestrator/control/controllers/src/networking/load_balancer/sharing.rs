@@ -33,9 +33,10 @@ pub(super) fn find_sharing_key(service: &Service) -> Option<&str> {
     find_metallb_annotation(service, "allow-shared-ip")
 }
 
-/// One node announces the address, so it must suit both Services.
+/// Whether two Services may share an address: they have the same sharing key and no common port. One node announces the
+/// address, so under `externalTrafficPolicy: Local` they must also select the same pods.
 pub(super) fn can_share(service: &Service, other: &Service) -> bool {
-    let local_pods = |service: &Service| {
+    let local_pod_selector = |service: &Service| {
         is_local(service).then(|| {
             (
                 service.metadata.namespace.clone(),
@@ -44,7 +45,7 @@ pub(super) fn can_share(service: &Service, other: &Service) -> bool {
         })
     };
     find_sharing_key(service).is_some_and(|key| find_sharing_key(other) == Some(key))
-        && local_pods(service) == local_pods(other)
+        && local_pod_selector(service) == local_pod_selector(other)
         && find_common_port(service, other).is_none()
 }
 
@@ -70,6 +71,8 @@ pub(super) fn list_usable_addresses(node: &Node) -> impl Iterator<Item = IpAddr>
     addresses.filter(move |_| is_usable).filter_map(|entry| entry.address.parse().ok())
 }
 
+/// Chooses the node addresses on which a Service is exposed, for a pool that offers the nodes' own addresses. Fails if
+/// one of its ports is reserved, not allowed by the pool or used by another Service, or if no node can serve it.
 pub(super) fn choose_node_addresses(
     cache: &Cache,
     (key, service): (&ObjectKey, &Service),

@@ -43,7 +43,7 @@ impl Controller for PoolStatusController {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let step = if let Some((object, pool)) = cache.get_with_object::<AddressPool>(key) {
-            status::write(object, &pool.status, &usage(cache, pool))
+            status::write(object, &pool.status, &measure_usage(cache, pool))
         } else if let Some((object, peer)) = cache.get_with_object::<BgpPeer>(key) {
             status::write(object, &peer.status, &sessions(cache, &key.name))
         } else {
@@ -53,11 +53,11 @@ impl Controller for PoolStatusController {
     }
 }
 
-fn usage(cache: &Cache, pool: &AddressPool) -> AddressPoolStatus {
+fn measure_usage(cache: &Cache, pool: &AddressPool) -> AddressPoolStatus {
     let spans: Vec<AddressRange> = pool.spec.spans().collect();
     let size = spans.iter().map(|span| span.size()).fold(0, u128::saturating_add);
-    let given = cache.all::<Announcement>().filter_map(|(_, given)| given.address());
-    let used = given.filter(|address| spans.iter().any(|span| span.contains(*address))).count();
+    let allocated = cache.all::<Announcement>().filter_map(|(_, allocated)| allocated.address());
+    let used = allocated.filter(|address| spans.iter().any(|span| span.contains(*address))).count();
     AddressPoolStatus {
         size: size.try_into().unwrap_or(i64::MAX),
         used: used.try_into().unwrap_or(i64::MAX),

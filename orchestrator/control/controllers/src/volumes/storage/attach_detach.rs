@@ -55,14 +55,15 @@ impl Controller for AttachDetachController {
         vec![ObjectKey::new(Node::RESOURCE, "", node)]
     }
 
+    /// Attaches the volumes that the node's pods need, detaches the unused ones, and updates `status.volumesAttached`.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let node = cache.node(&key.name).map(|node| &**node);
-        let before: BTreeSet<&str> = node.into_iter().flat_map(listed).collect();
+        let listed_before: BTreeSet<&str> = node.into_iter().flat_map(listed).collect();
         let mut attachments = NodeAttachments {
             cache,
             name: &key.name,
             node,
-            listed: before.clone(),
+            listed: listed_before.clone(),
             plan: Plan::nothing(),
         };
         let desired_volumes = attachments.list_desired();
@@ -70,7 +71,7 @@ impl Controller for AttachDetachController {
         for (name, desired) in &desired_volumes {
             attachments.attach(name, desired);
         }
-        if attachments.listed != before
+        if attachments.listed != listed_before
             && let Some(object) = cache.object(key)
         {
             attachments.plan.push(set_volumes_attached(object, &attachments.listed));
@@ -99,7 +100,7 @@ fn is_irrelevant(change: &Change) -> bool {
 
 /// Collects the nodes that an object affects, including those that may be waiting for its volumes.
 fn collect_affected_nodes<'a>(cache: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a str>) {
-    let volumes_named = |name: &str| cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+    let volumes_named = |name: &str| cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
     let is_exclusive = |name: &&str| !is_shared(cache, name);
     let mut volumes: Vec<&Volume> = Vec::new();
     match &object.view {
@@ -116,7 +117,7 @@ fn collect_affected_nodes<'a>(cache: &'a Cache, object: &'a Object, nodes: &mut 
         TypedView::Attachment(attachment) => {
             nodes.insert(&attachment.node);
             let name =
-                attachment.of_cluster(cache).and_then(|volume| volume.unique_name.as_deref());
+                attachment.managed_volume(cache).and_then(|volume| volume.unique_name.as_deref());
             volumes.extend(name.into_iter().filter(is_exclusive).flat_map(volumes_named));
         }
         TypedView::Node(node) => {
@@ -143,8 +144,8 @@ fn in_use(node: &Node) -> impl Iterator<Item = &str> {
 
 /// The nodes that hold the volume with this unique name.
 fn holders<'a>(cache: &'a Cache, name: &str) -> BTreeSet<&'a str> {
-    let listing_nodes = cache.linked::<Node>(&IndexKey::Lists(name.to_owned()));
-    let volumes = cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+    let listing_nodes = cache.linked::<Node>(&IndexKey::ListsAttached(name.to_owned()));
+    let volumes = cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
     let attachments = volumes.flat_map(|volume| {
         cache.linked::<Attachment>(&IndexKey::Attaches(volume.head.key.name.clone()))
     });
@@ -201,7 +202,7 @@ impl<'a> NodeAttachments<'a> {
         let is_reported =
             self.node.is_some_and(|node| in_use(node).any(|reported| reported == name));
         let is_fenced = || {
-            let mut volumes = self.cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+            let mut volumes = self.cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
             volumes.any(replicated::is_replicated)
                 && (replicated::is_given_up(self.cache, self.name)
                     || replicated::has_hung_disk(self.cache, self.name))
@@ -220,7 +221,7 @@ impl<'a> NodeAttachments<'a> {
         let attachments = cache.linked::<Attachment>(&IndexKey::AttachesTo(self.name.to_owned()));
         let unused = attachments.filter(|attachment| {
             let name =
-                attachment.of_cluster(cache).and_then(|volume| volume.unique_name.as_deref());
+                attachment.managed_volume(cache).and_then(|volume| volume.unique_name.as_deref());
             !attachment.head.terminating
                 && name.is_some_and(|name| !is_kept(name) && !self.listed.contains(name))
         });
@@ -300,7 +301,7 @@ impl<'a> NodeAttachments<'a> {
 
 /// Whether all PVCs of this volume allow multi-node access.
 fn is_shared(cache: &Cache, name: &str) -> bool {
-    let mut volumes = cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+    let mut volumes = cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
     volumes.all(|volume| volume.claim(cache).is_none_or(|claim: &Claim| volume.is_shared_by(claim)))
 }
 

@@ -38,6 +38,7 @@ impl Controller for Binder {
         COMPONENT
     }
 
+    /// Enqueues the PVCs whose binding a change of a PVC, pod, StorageClass, Node or PV may advance.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let ObjectKey { resource, name, .. } = &*change.key;
         if *resource == Claim::RESOURCE {
@@ -48,22 +49,23 @@ impl Controller for Binder {
             return unbound.map(|claim| (*claim.head.key).clone()).collect();
         }
         let mut keys = Vec::new();
-        let mut links = Vec::new();
+        let mut index_keys = Vec::new();
         if *resource == Class::RESOURCE {
-            links = vec![IndexKey::Unbound(name.clone()), IndexKey::Unbound(String::new())];
+            index_keys = vec![IndexKey::Unbound(name.clone()), IndexKey::Unbound(String::new())];
         } else if *resource == Node::RESOURCE
             && is_out_of_service(change.after::<Node>().map(|node| &**node))
         {
-            links.push(IndexKey::Selected(name.clone()));
+            index_keys.push(IndexKey::Selected(name.clone()));
         } else if *resource == Volume::RESOURCE {
-            links.push(IndexKey::Names(name.clone()));
-            let free = change.after::<Volume>().filter(|volume| volume.claim_ref.is_none());
-            links.extend(free.map(|volume| IndexKey::Unbound(volume.shape.class.clone())));
+            index_keys.push(IndexKey::ReferencesVolume(name.clone()));
+            let available = change.after::<Volume>().filter(|volume| volume.claim_ref.is_none());
+            index_keys
+                .extend(available.map(|volume| IndexKey::Unbound(volume.shape.class.clone())));
             keys.extend(
                 change.sides_of::<Volume>().filter_map(|volume| Some(volume.claim_ref.clone()?.0)),
             );
         }
-        let claims = links.iter().flat_map(|link| cache.linked::<Claim>(link));
+        let claims = index_keys.iter().flat_map(|index_key| cache.linked::<Claim>(index_key));
         keys.extend(claims.map(|claim| (*claim.head.key).clone()));
         keys
     }
@@ -102,7 +104,8 @@ enum BindAction {
     Idle,
 }
 
-/// Reconciles a PVC without `volumeName`.
+/// Reconciles a PVC without `volumeName`: binds it to a reserved or available PV, gives it the default StorageClass, or
+/// hands it to its class's provisioner.
 fn find_volume(cache: &Cache, claim: &Claim, now: Now) -> BindAction {
     let class = claim.class(cache);
     if let Some(volume) =
@@ -119,7 +122,7 @@ fn find_volume(cache: &Cache, claim: &Claim, now: Now) -> BindAction {
             }),
         ));
     }
-    if !claim.names_class
+    if !claim.has_class_name
         && let Some(default) = default_class(cache)
     {
         return BindAction::Write(
@@ -186,9 +189,10 @@ fn provision(cache: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
             let is_served =
                 |(_, node): &(&str, &Node)| class.provisioner.is_some() && class.allows(node);
             if let Some((node, _)) = find_consumer_node(cache, claim).filter(is_served) {
-                return claim
-                    .pause(now)
-                    .map_or_else(|| BindAction::Write(claim.select(node, now)), BindAction::Wait);
+                return match claim.pause(now) {
+                    Some(delay) => BindAction::Wait(delay),
+                    None => BindAction::Write(claim.select(node, now)),
+                };
             }
             let message = "waiting for first consumer to be created before binding";
             return BindAction::Report((

@@ -14,7 +14,7 @@ pub(crate) enum IndexKey {
     /// Pods that reference a PVC, a ResourceClaim or a ResourceClaimTemplate.
     Uses(ObjectKey),
     /// PVCs that reference a PV.
-    Names(String),
+    ReferencesVolume(String),
     /// Unbound PVCs of a StorageClass.
     Unbound(String),
     /// Unbound PVCs with this selected node.
@@ -25,7 +25,7 @@ pub(crate) enum IndexKey {
     Free(String),
     /// PVs with this unique volume name, as used in a Node's `volumesAttached`. Several PVs may refer to the same
     /// storage.
-    Called(String),
+    UniqueName(String),
     /// PVCs and PVs of a VolumeAttributesClass.
     AttributesClass(String),
     /// VolumeAttachments of a PV.
@@ -33,11 +33,11 @@ pub(crate) enum IndexKey {
     /// VolumeAttachments to a node.
     AttachesTo(String),
     /// Nodes that list this unique name in `volumesAttached`.
-    Lists(String),
+    ListsAttached(String),
     /// CSIStorageCapacities of a StorageClass.
     CapacityFor(String),
     /// ReplicatedVolumes with a replica on a node.
-    Keeps(String),
+    ReplicaOn(String),
     /// The backing objects of built-in volumes (Allotments and ReplicatedVolumes) that are cloned from this volume
     /// handle.
     CopyOf(String),
@@ -57,7 +57,7 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
             let mut keys: Vec<_> =
                 claim.attributes_classes.iter().cloned().map(IndexKey::AttributesClass).collect();
             match &claim.volume {
-                Some(volume) => keys.push(IndexKey::Names(volume.clone())),
+                Some(volume) => keys.push(IndexKey::ReferencesVolume(volume.clone())),
                 None => {
                     keys.push(IndexKey::Unbound(claim.shape.class.clone()));
                     keys.extend(claim.provisioning.node.clone().map(IndexKey::Selected));
@@ -75,7 +75,7 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
             let attributes_class = volume.shape.attributes_class.clone();
             [
                 Some(binding),
-                unique_name.map(IndexKey::Called),
+                unique_name.map(IndexKey::UniqueName),
                 attributes_class.map(IndexKey::AttributesClass),
             ]
             .into_iter()
@@ -89,7 +89,7 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
             ]
         }
         TypedView::Node(node) => {
-            listed(node).map(|name| IndexKey::Lists(name.to_owned())).collect()
+            listed(node).map(|name| IndexKey::ListsAttached(name.to_owned())).collect()
         }
         TypedView::Capacity(capacity) => vec![IndexKey::CapacityFor(capacity.class.clone())],
         TypedView::Allotment(allotment) => {
@@ -100,7 +100,7 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
         }
         TypedView::ReplicatedVolume(volume) => {
             let replica_nodes =
-                volume.spec.copies.iter().map(|copy| IndexKey::Keeps(copy.node_name.clone()));
+                volume.spec.copies.iter().map(|copy| IndexKey::ReplicaOn(copy.node_name.clone()));
             replica_nodes.chain(copy_of(&volume.spec.source)).collect()
         }
         _ => Vec::new(),

@@ -23,10 +23,12 @@ impl Controller for Protection {
         "storage-protection-controller"
     }
 
+    /// Enqueues the changed object if it needs a finalizer, and the terminating PVCs, PVs and VolumeAttributesClasses
+    /// that it may have kept in use.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let named = |link| match link {
+        let protected_key = |index_key| match index_key {
             IndexKey::Uses(claim) => Some(claim),
-            IndexKey::Names(name) | IndexKey::Attaches(name) => {
+            IndexKey::ReferencesVolume(name) | IndexKey::Attaches(name) => {
                 Some(ObjectKey::new(Volume::RESOURCE, "", name))
             }
             IndexKey::AttributesClass(name) => {
@@ -34,10 +36,11 @@ impl Controller for Protection {
             }
             _ => None,
         };
-        let mut keys: Vec<_> = change.before.iter().flat_map(links).filter_map(named).collect();
+        let mut keys: Vec<_> =
+            change.before.iter().flat_map(links).filter_map(protected_key).collect();
         if change.key.resource == Claim::RESOURCE {
-            let kept = cache.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
-            keys.extend(kept.map(|volume| (*volume.head.key).clone()));
+            let reserved = cache.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
+            keys.extend(reserved.map(|volume| (*volume.head.key).clone()));
         }
         keys.retain(|key| cache.object(key).is_some_and(Object::terminating));
         keys.extend(change.after.as_ref().and_then(finalizer).map(|_| (*change.key).clone()));
@@ -66,6 +69,7 @@ fn finalizer(object: &Object) -> Option<&'static str> {
     }
 }
 
+/// Whether a PVC is used by a pod, a PV is bound or attached, or a VolumeAttributesClass is referenced.
 fn is_in_use(cache: &Cache, object: &Object) -> bool {
     let name = &object.key.name;
     match &object.view {
@@ -76,7 +80,7 @@ fn is_in_use(cache: &Cache, object: &Object) -> bool {
             let claim = volume.claim(cache);
             let mut attachments = cache.linked::<Attachment>(&IndexKey::Attaches(name.clone()));
             claim.is_some_and(|claim| claim.volume.as_ref().is_none_or(|named| named == name))
-                || attachments.any(|attachment| attachment.of_cluster(cache).is_some())
+                || attachments.any(|attachment| attachment.managed_volume(cache).is_some())
         }
         _ => {
             let link = IndexKey::AttributesClass(name.clone());

@@ -34,13 +34,14 @@ impl Controller for Reclaimer {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let step = cache.get::<Volume>(key).and_then(|volume| next(cache, volume, now));
+        let step = cache.get::<Volume>(key).and_then(|volume| next_step(cache, volume, now));
         Plan::of(step.into_iter().collect())
     }
 }
 
-fn next(cache: &Cache, volume: &Volume, now: Now) -> Option<Step> {
-    let enter = |phase: &str, failure: Option<&str>| {
+/// Returns the write that updates a PV's phase, or that undoes its reservation for a PVC that was bound to another PV.
+fn next_step(cache: &Cache, volume: &Volume, now: Now) -> Option<Step> {
+    let set_phase = |phase: &str, failure: Option<&str>| {
         let status = json!({
             "phase": phase, "lastPhaseTransitionTime": now.time(),
             "reason": failure.map(|_| "VolumeFailedDelete"), "message": failure,
@@ -48,33 +49,34 @@ fn next(cache: &Cache, volume: &Volume, now: Now) -> Option<Step> {
         (volume.phase != phase)
             .then(|| volume.head.patch(Some("status"), json!({"status": status})))
     };
-    let free = || {
-        let notes = json!({"annotations": {BOUND_BY_CONTROLLER: null}});
-        Some(volume.head.patch(None, json!({"metadata": notes, "spec": {"claimRef": null}})))
+    let unbind = || {
+        let metadata = json!({"annotations": {BOUND_BY_CONTROLLER: null}});
+        Some(volume.head.patch(None, json!({"metadata": metadata, "spec": {"claimRef": null}})))
     };
-    if !matches!(volume.claim_ref, Some((_, Some(_)))) {
-        return enter("Available", None);
+    let has_claim_uid = matches!(volume.claim_ref, Some((_, Some(_))));
+    if !has_claim_uid {
+        return set_phase("Available", None);
     }
     let Some(claim) = volume.claim(cache) else {
         let has_no_driver = volume.csi.is_none() && !volume.was_provisioned;
         return if planted_bugs::active(Bug::OfferReleasedVolume) {
-            free()
-        } else if volume.is_deleted_after && has_no_driver {
-            enter(
+            unbind()
+        } else if volume.has_delete_policy && has_no_driver {
+            set_phase(
                 "Failed",
                 Some(
                     "no driver can delete this volume: delete the PersistentVolume and its data by hand",
                 ),
             )
         } else {
-            enter("Released", None)
+            set_phase("Released", None)
         };
     };
     // If two PVs were reserved for one PVC and the other was bound, this one was never written to.
     match claim.volume.as_ref()? {
-        name if *name == volume.head.key.name => enter("Bound", None),
-        _ if volume.was_provisioned && volume.is_deleted_after => enter("Released", None),
-        _ if volume.bound_by_controller => free(),
+        name if *name == volume.head.key.name => set_phase("Bound", None),
+        _ if volume.was_provisioned && volume.has_delete_policy => set_phase("Released", None),
+        _ if volume.bound_by_controller => unbind(),
         _ => Some(volume.head.patch(None, json!({"spec": {"claimRef": {"uid": null}}}))),
     }
 }

@@ -49,7 +49,7 @@ pub struct Claim {
     pub(crate) head: ObjectIdentity,
     pub(crate) shape: VolumeProperties,
     /// Whether a storage class is specified, even an empty one.
-    pub(crate) names_class: bool,
+    pub(crate) has_class_name: bool,
     pub(crate) selector: Option<LabelSelector>,
     /// `dataSourceRef`, or else `dataSource`.
     pub(crate) source: Option<Value>,
@@ -106,7 +106,7 @@ pub struct Volume {
     /// Whether the PV is on hold after a backup restore, which keeps all nodes from using it.
     pub(crate) is_on_hold: bool,
     /// Whether the reclaim policy is `Delete`.
-    pub(crate) is_deleted_after: bool,
+    pub(crate) has_delete_policy: bool,
     /// The CSI driver name and volume handle.
     pub(crate) csi: Option<(String, String)>,
     /// The volume's name in a Node's `volumesAttached`; see [`storage::unique_name`].
@@ -128,7 +128,7 @@ pub struct Class {
     pub(crate) default_since: Option<Timestamp>,
     /// `allowedTopologies`; empty for all nodes.
     pub(crate) places: Vec<NodeSelectorTerm>,
-    pub(crate) terms: ClassParameters,
+    pub(crate) settings: ClassParameters,
 }
 
 /// The provisioning settings of a StorageClass.
@@ -261,7 +261,7 @@ impl Claim {
         Ok(Self {
             head,
             shape,
-            names_class: storage::names_class(object),
+            has_class_name: storage::names_class(object),
             selector: Deserialize::deserialize(at(object, &["spec", "selector"]))?,
             source: ["dataSourceRef", "dataSource"]
                 .iter()
@@ -357,7 +357,7 @@ impl Volume {
             is_on_hold: podium_types::restore_hold::is_held(object),
             bound_by_controller: object::annotation(object, storage::BOUND_BY_CONTROLLER).is_some(),
             was_provisioned: object::annotation(object, storage::PROVISIONED_BY).is_some(),
-            is_deleted_after: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
+            has_delete_policy: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
             csi: csi.map(|csi| (csi.driver, csi.volume_handle)),
             unique_name: storage::unique_name(object),
             places: node_selector.node_selector_terms,
@@ -437,7 +437,7 @@ impl Class {
         Ok(Self {
             name: object::name(object).to_owned(),
             provisioner: is_dynamic.then_some(class.provisioner),
-            terms: ClassParameters {
+            settings: ClassParameters {
                 parameters: class.parameters.unwrap_or_default(),
                 mount_options: class.mount_options.unwrap_or_default(),
                 retains: class.reclaim_policy.as_deref() == Some("Retain"),
@@ -477,7 +477,7 @@ impl Attachment {
 
     /// The attachment's PV, if the attachment has the name that the attach/detach controller generates. Other
     /// attachments are left to their creators.
-    pub(crate) fn of_cluster<'a>(&self, cache: &'a Cache) -> Option<&'a Volume> {
+    pub(crate) fn managed_volume<'a>(&self, cache: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = cache.named::<Volume>("", &self.volume)?;
         (volume.attachment_name(&self.node)? == self.head.key.name).then_some(volume)
     }

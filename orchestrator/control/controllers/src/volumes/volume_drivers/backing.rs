@@ -38,6 +38,7 @@ impl<'a> BackingVolume<'a> {
         }
     }
 
+    /// Lists the volume's files: one for a local volume, one per replica, and none for NFS.
     pub(super) fn files(self) -> Vec<VolumeFile<'a>> {
         let describe = |node, disk, phase, bytes, message: &str| VolumeFile {
             node,
@@ -96,7 +97,7 @@ impl<'a> BackingVolume<'a> {
     }
 
     /// The UID of the requesting object, until a PV or snapshot references the storage.
-    pub(super) fn made_for(self) -> &'a str {
+    pub(super) fn requester_uid(self) -> &'a str {
         match self {
             Self::Single(allotment) => &allotment.spec.made_for,
             Self::Replicated(volume) => &volume.spec.made_for,

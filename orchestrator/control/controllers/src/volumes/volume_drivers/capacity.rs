@@ -25,6 +25,7 @@ impl Controller for CapacityController {
         "disk-surveyor"
     }
 
+    /// Enqueues the pairs of StorageClass and node whose capacity a change may affect.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let key_for = |class: &str, node: &str| ObjectKey::new(Capacity::RESOURCE, class, node);
         let name = change.key.name.as_str();
@@ -50,6 +51,7 @@ impl Controller for CapacityController {
         published.collect()
     }
 
+    /// Creates, updates or deletes the CSIStorageCapacity of the StorageClass and node that `key` encodes.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let ObjectKey { namespace: class, name: node, .. } = key;
         let name = format!("local-{}", derived::digest(&[class, node]));
@@ -104,7 +106,7 @@ pub(super) fn free_bytes<'a>(machine: &'a Machine, disk: &'a str) -> impl Iterat
 
 /// The disk that a class names; empty if it names none.
 pub(super) fn disk_of(class: &Class) -> &str {
-    class.terms.parameters.get("disk").map_or("", String::as_str)
+    class.settings.parameters.get("disk").map_or("", String::as_str)
 }
 
 pub(super) fn capacity_changed(change: &Change) -> bool {

@@ -9,7 +9,7 @@ use podium_types::{Quantity, Step};
 use serde_json::Value;
 
 use super::replicated::{self, NoReplicaAvailable};
-use super::{BackingVolume, allotment, bytes, handle_of, is_on_disks, order, quantity};
+use super::{BackingVolume, allotment, bytes, handle_of, is_on_disks, quantity, request_backing};
 use crate::cache::Cache;
 use crate::volumes::storage::Claim;
 use crate::volumes::volume_snapshot::{self, Content, Snapshot};
@@ -89,6 +89,8 @@ pub(super) fn find<'a>(
     source.map_err(|problem| DataSourceError::Unusable { kind, name, problem })
 }
 
+/// Resolves the volume or snapshot with this handle as a PVC's data source. For a replicated volume, requests a
+/// temporary snapshot and resolves that once it exists.
 fn resolve_handle<'a>(
     cache: &'a Cache,
     claim: &Claim,
@@ -125,7 +127,7 @@ fn resolve_handle<'a>(
                     let key = &claim.head.key;
                     let claim = format!("{}/{}", key.namespace, key.name);
                     let spec = AllotmentSpec { claim, ..spec };
-                    Ok(DataSource::Pending(Some(order::<Allotment>(&name, &spec))))
+                    Ok(DataSource::Pending(Some(request_backing::<Allotment>(&name, &spec))))
                 }
             }
         }

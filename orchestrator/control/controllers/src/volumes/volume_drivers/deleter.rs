@@ -36,6 +36,8 @@ impl Controller for Deleter {
         built_in.map(|volume| (*volume.head.key).clone()).collect()
     }
 
+    /// Applies a PV's reclaim policy. If its data should be erased, deletes the storage, and the PV once that is gone.
+    /// Otherwise removes the finalizer of a deleted PV as soon as the policy can no longer apply.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let Some((object, volume)) = cache.get_with_object::<Volume>(key) else {
             return Plan::nothing();
@@ -47,11 +49,11 @@ impl Controller for Deleter {
             // Until the label is gone, only this PV keeps the trash from erasing the data.
             return Plan::nothing();
         }
-        let is_due = is_due(cache, volume);
+        let should_erase = should_erase(cache, volume);
         // Storage in the trash outlives a PV that is due, which is then deleted as if it had none.
-        let storage =
-            storage.filter(|(_, storage)| !is_due || trash::find_claim_uid(*storage).is_none());
-        let step = match (storage, is_due) {
+        let storage = storage
+            .filter(|(_, storage)| !should_erase || trash::find_claim_uid(*storage).is_none());
+        let step = match (storage, should_erase) {
             (Some((storage_object, _)), true) if !storage_object.terminating() => {
                 Some(storage_object.delete(Propagation::Background))
             }
@@ -68,8 +70,8 @@ impl Controller for Deleter {
             }
             (None, true) if !object.terminating() => Some(object.delete(Propagation::Background)),
             // Until the Allotment is marked in use, this PV is the only record of that.
-            (Some((_, storage)), false) if !storage.made_for().is_empty() => None,
-            (Some(_), false) if may_become_due(volume) => None,
+            (Some((_, storage)), false) if !storage.requester_uid().is_empty() => None,
+            (Some(_), false) if is_erased_on_release(volume) => None,
             (_, _) => release_finalizer(object),
         };
         Plan::of(step.into_iter().collect())
@@ -78,20 +80,20 @@ impl Controller for Deleter {
 
 /// Whether the PV's data should be erased. The phase alone is insufficient: it lags when an administrator rebinds the
 /// PV to a PVC.
-pub(super) fn is_due(cache: &Cache, volume: &Volume) -> bool {
+pub(super) fn should_erase(cache: &Cache, volume: &Volume) -> bool {
     if volume.head.terminating && planted_bugs::active(Bug::EraseWithDeletedVolume) {
         return true;
     }
-    let has_another =
+    let is_bound_elsewhere =
         |claim: &Claim| claim.volume.as_ref().is_some_and(|name| *name != volume.head.key.name);
-    may_become_due(volume)
+    is_erased_on_release(volume)
         && volume.phase == "Released"
-        && volume.claim(cache).is_none_or(has_another)
+        && volume.claim(cache).is_none_or(is_bound_elsewhere)
 }
 
-pub(super) fn may_become_due(volume: &Volume) -> bool {
+pub(super) fn is_erased_on_release(volume: &Volume) -> bool {
     volume.was_provisioned
-        && volume.is_deleted_after
+        && volume.has_delete_policy
         && matches!(volume.claim_ref, Some((_, Some(_))))
 }
 

@@ -56,7 +56,7 @@ impl Controller for VolumeLifecycle {
             change
                 .sides()
                 .filter_map(Content::of)
-                .map(|content| snapshotter::allotment_of(&content)),
+                .map(|content| snapshotter::allotment_name(&content)),
         );
         names.extend(detached(change).map(str::to_owned));
         let existing = names.iter().filter_map(|name| BackingVolume::named(cache, name));
@@ -71,11 +71,12 @@ impl Controller for VolumeLifecycle {
     }
 }
 
-/// Returns the write that moves an Allotment or ReplicatedVolume to its next state, if one is due.
+/// Returns the write that moves an Allotment or ReplicatedVolume to its next state, if one is due: in use once
+/// referenced, deleted if its requester no longer waits for it, erased once deleted and unused, and finally removed.
 fn next_step(cache: &Cache, object: &Object, storage: BackingVolume<'_>) -> Option<Step> {
     let name = &object.key.name;
     // The UID of the object that requested the storage. It is cleared once the storage is in use.
-    let requester = storage.made_for();
+    let requester = storage.requester_uid();
     if let Some(step) = trash::release(cache, object, storage) {
         return Some(step);
     }
@@ -128,7 +129,7 @@ fn reassign_nfs_work(cache: &Cache, object: &Object, storage: BackingVolume<'_>)
 fn is_referenced(cache: &Cache, name: &str, storage: BackingVolume<'_>) -> bool {
     let is_snapshot =
         matches!(storage, BackingVolume::Single(allotment) if allotment.spec.snapshot);
-    volumes_of(cache, name).any(|volume| !deleter::is_due(cache, volume))
+    volumes_of(cache, name).any(|volume| !deleter::should_erase(cache, volume))
         || (is_snapshot
             && Content::all(cache).any(|content| snapshotter::needs_allotment(&content, name)))
 }
@@ -136,7 +137,8 @@ fn is_referenced(cache: &Cache, name: &str, storage: BackingVolume<'_>) -> bool 
 /// Whether a node may have the volume mounted. A pod and its claim can be gone before the node has unstaged the volume,
 /// but the volume stays in `volumesAttached` until it has left `volumesInUse` or the node is fenced.
 fn is_attached(cache: &Cache, handle: &str) -> bool {
-    unique_names(handle).any(|name| cache.linked::<Node>(&IndexKey::Lists(name)).next().is_some())
+    unique_names(handle)
+        .any(|name| cache.linked::<Node>(&IndexKey::ListsAttached(name)).next().is_some())
 }
 
 /// The handles of the volumes that a change removes from a Node's `volumesAttached`.

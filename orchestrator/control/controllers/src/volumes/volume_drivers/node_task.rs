@@ -21,17 +21,17 @@ pub enum Task {
 
 const LOST: &str = "the volume's backing file was not found on any disk: the machine was reset, or a disk is missing";
 
-/// Returns the next task. `there` is whether the volume currently exists on the node.
+/// Returns the next task. `exists` is whether the volume currently exists on the node.
 #[must_use]
-pub fn task(allotment: &Allotment, there: bool) -> Option<Task> {
+pub fn task(allotment: &Allotment, exists: bool) -> Option<Task> {
     let Allotment { spec, status, .. } = allotment;
     match status.phase {
         Some(AllotmentPhase::Erased) => None,
         _ if spec.erase => Some(Task::Erase),
         Some(AllotmentPhase::Refused) if status.failed => None,
         None | Some(AllotmentPhase::Refused) => Some(Task::Create),
-        Some(AllotmentPhase::Lost) => there.then_some(Task::MarkFound),
-        Some(AllotmentPhase::Ready) if !there => Some(Task::MarkLost),
+        Some(AllotmentPhase::Lost) => exists.then_some(Task::MarkFound),
+        Some(AllotmentPhase::Ready) if !exists => Some(Task::MarkLost),
         Some(AllotmentPhase::Ready) => (spec.bytes > status.bytes).then_some(Task::Grow),
     }
 }
@@ -41,25 +41,26 @@ pub fn task(allotment: &Allotment, there: bool) -> Option<Task> {
 pub fn next_status(
     before: &AllotmentStatus,
     task: Task,
-    done: Result<u64, String>,
+    outcome: Result<u64, String>,
 ) -> AllotmentStatus {
-    let (phase, bytes, message) = match (task, done) {
+    let (phase, bytes, message) = match (task, outcome) {
         (Task::Create | Task::Grow, Ok(bytes)) => {
             (Some(AllotmentPhase::Ready), bytes, String::new())
         }
         (Task::Erase, Ok(_)) => (Some(AllotmentPhase::Erased), 0, String::new()),
         (Task::MarkLost, _) => (Some(AllotmentPhase::Lost), before.bytes, LOST.to_owned()),
         (Task::MarkFound, _) => (Some(AllotmentPhase::Ready), before.bytes, String::new()),
-        (Task::Create, Err(why)) => (Some(AllotmentPhase::Refused), 0, why),
-        (Task::Grow | Task::Erase, Err(why)) => (before.phase, before.bytes, why),
+        (Task::Create, Err(error)) => (Some(AllotmentPhase::Refused), 0, error),
+        (Task::Grow | Task::Erase, Err(error)) => (before.phase, before.bytes, error),
     };
     // Ignore digits: free space differs at each attempt and does not justify a write.
-    let words = |text: &str| text.replace(|character: char| character.is_ascii_digit(), "");
-    let has_changed = words(&message) != words(&before.message);
+    let without_digits =
+        |text: &str| text.replace(|character: char| character.is_ascii_digit(), "");
+    let is_new_message = without_digits(&message) != without_digits(&before.message);
     AllotmentStatus {
         phase,
         bytes,
-        message: if has_changed { message } else { before.message.clone() },
+        message: if is_new_message { message } else { before.message.clone() },
         ..before.clone()
     }
 }
@@ -68,9 +69,9 @@ pub fn next_status(
 mod tests {
     use super::*;
 
-    fn after(allotment: &mut Allotment, there: bool, done: Result<u64, &str>) -> Option<Task> {
-        let task = task(allotment, there)?;
-        allotment.status = next_status(&allotment.status, task, done.map_err(str::to_owned));
+    fn after(allotment: &mut Allotment, exists: bool, outcome: Result<u64, &str>) -> Option<Task> {
+        let task = task(allotment, exists)?;
+        allotment.status = next_status(&allotment.status, task, outcome.map_err(str::to_owned));
         Some(task)
     }
 

@@ -25,7 +25,7 @@ use super::data_source::{self, DataSource, DataSourceError};
 use super::replicated::{self, ParameterError, Policy, TooFewMachines};
 use super::{
     BackingVolume, POLICY_PROTECTION, affected, bytes, capacity, handle_for, is_built_in,
-    is_on_disks, nfs_provisioning_node, order, quantity, trash,
+    is_on_disks, nfs_provisioning_node, quantity, request_backing, trash,
 };
 use crate::cache::{Cache, Change, HOSTNAME};
 use crate::controller::Controller;
@@ -84,6 +84,8 @@ impl Controller for Provisioner {
         COMPONENT
     }
 
+    /// Enqueues the PVCs of the changed storage. Also enqueues all pending PVCs of the built-in drivers if the change
+    /// may give them a class or space, or only the clones if it may make their data source ready.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let claims = affected(cache, change)
             .into_iter()
@@ -97,7 +99,7 @@ impl Controller for Provisioner {
         );
         let resource = &change.key.resource;
         let phase = |claim: Option<&Arc<Claim>>| claim.map(|claim| claim.phase.clone());
-        let may_help_others =
+        let may_unblock_any =
             [Class::RESOURCE, volume_snapshot::SNAPSHOTS, volume_snapshot::CONTENTS]
                 .contains(resource)
                 || replicated::placement_changed(change)
@@ -106,12 +108,12 @@ impl Controller for Provisioner {
         let may_be_source = *resource == Allotment::RESOURCE
             || replicated::sync_changed(change)
             || phase(change.before()) != phase(change.after());
-        if may_help_others || may_be_source {
+        if may_unblock_any || may_be_source {
             let classes = cache.all::<Class>().filter(|(_, class)| driver_of(class).is_some());
             let waiting = classes
                 .flat_map(|(key, _)| cache.linked::<Claim>(&IndexKey::Unbound(key.name.clone())));
-            let helped = waiting.filter(|claim| may_help_others || claim.source.is_some());
-            keys.extend(helped.map(|claim| (*claim.head.key).clone()));
+            let unblocked = waiting.filter(|claim| may_unblock_any || claim.source.is_some());
+            keys.extend(unblocked.map(|claim| (*claim.head.key).clone()));
         }
         keys
     }
@@ -143,7 +145,7 @@ pub(crate) fn check_supported<'a>(claim: &Claim, class: &'a Class) -> Result<(),
         REPLICATED_DRIVER => &replicated::PARAMETERS,
         _ => &["server", "share"],
     };
-    let mut parameters = class.terms.parameters.keys();
+    let mut parameters = class.settings.parameters.keys();
     if let Some(name) = parameters.find(|name| !supported.contains(&name.as_str())) {
         return Err(Unsupported::UnknownParameter { driver, name, supported });
     }
@@ -235,11 +237,11 @@ impl<'a> ProvisionRequest<'a> {
             spec.nfs = Some(AllotmentServer {
                 server: self.require_parameter("server")?,
                 share: self.require_parameter("share")?,
-                options: self.class.terms.mount_options.join(","),
+                options: self.class.settings.mount_options.join(","),
             });
             spec.node_name =
                 nfs_provisioning_node(self.cache).ok_or(ProvisionError::NoReadyNode)?.to_owned();
-            return Ok(Some(order::<Allotment>(&self.name, &spec)));
+            return Ok(Some(request_backing::<Allotment>(&self.name, &spec)));
         }
         let mut node = claim.provisioning.node.clone();
         if let Some(reference) = &claim.source {
@@ -261,7 +263,7 @@ impl<'a> ProvisionRequest<'a> {
             Some(node) => node,
             None => self.choose_node(&spec)?,
         };
-        Ok(Some(order::<Allotment>(&self.name, &spec)))
+        Ok(Some(request_backing::<Allotment>(&self.name, &spec)))
     }
 
     /// The step that creates a ReplicatedVolume with the size and source of `template`, and its first replica on
@@ -288,7 +290,7 @@ impl<'a> ProvisionRequest<'a> {
             made_for,
             ..ReplicatedVolumeSpec::default()
         };
-        let mut step = order::<ReplicatedVolume>(&self.name, &spec);
+        let mut step = request_backing::<ReplicatedVolume>(&self.name, &spec);
         if let Step::Create { object, .. } = &mut step
             && min_in_sync > 1
         {
@@ -303,7 +305,7 @@ impl<'a> ProvisionRequest<'a> {
     }
 
     fn require_parameter(&self, name: &'static str) -> Result<String, ProvisionError<'a>> {
-        let value = self.class.terms.parameters.get(name).filter(|value| !value.is_empty());
+        let value = self.class.settings.parameters.get(name).filter(|value| !value.is_empty());
         value.cloned().ok_or(ProvisionError::MissingParameter(name))
     }
 
@@ -326,7 +328,8 @@ impl<'a> ProvisionRequest<'a> {
         Ok(node.clone())
     }
 
-    /// Acts on the status of the Allotment (the storage request to a node).
+    /// Acts on the status of the Allotment (the storage request to a node): creates the PV once it is ready, and
+    /// deletes it for a new attempt if it is lost or belongs on another node.
     fn sync_allotment(
         &self,
         object: &Object,
@@ -360,8 +363,9 @@ impl<'a> ProvisionRequest<'a> {
         }
     }
 
-    /// Acts on a ReplicatedVolume's status. Once one replica is in sync, `replicated::ReplicaController` manages the
-    /// others.
+    /// Acts on a new ReplicatedVolume's status: creates the PV once all replicas are in sync, and deletes it for a new
+    /// attempt if its first replica is lost or misplaced. Once one replica is in sync, `replicated::ReplicaController`
+    /// manages the others.
     fn sync_replicated_volume(
         &self,
         object: &Object,
@@ -375,14 +379,14 @@ impl<'a> ProvisionRequest<'a> {
         // A clone starts on the node of its source, whichever node is selected.
         let selected =
             if spec.source.is_empty() { self.claim.provisioning.node.as_ref() } else { None };
-        let first = spec.members().find(|copy| copy.id == FIRST_COPY);
-        let first_phase = first.and_then(|copy| status.copy(copy.id).phase);
+        let first_replica = spec.members().find(|copy| copy.id == FIRST_COPY);
+        let first_phase = first_replica.and_then(|copy| status.copy(copy.id).phase);
         let is_node_gone = |copy: &CopyOrder| self.cache.node(&copy.node_name).is_none();
         let is_misplaced = |copy: &CopyOrder| selected.is_some_and(|node| *node != copy.node_name);
         let is_lost = first_phase == Some(AllotmentPhase::Lost);
         // Safe to recreate: the volume has never been written to.
         if volume.in_sync().all(is_node_gone)
-            && first.is_none_or(|copy| is_node_gone(copy) || is_misplaced(copy) || is_lost)
+            && first_replica.is_none_or(|copy| is_node_gone(copy) || is_misplaced(copy) || is_lost)
         {
             return Ok(recreate);
         }
@@ -417,11 +421,12 @@ impl<'a> ProvisionRequest<'a> {
         plan
     }
 
+    /// Builds the PersistentVolume for the provisioned storage, bound to the PVC.
     fn build_pv(&self, storage: BackingVolume<'_>) -> Value {
         let (requested_bytes, actual_bytes) = storage.bytes();
         let is_block = self.claim.shape.is_block;
         let key = &self.object.key;
-        let terms = &self.class.terms;
+        let settings = &self.class.settings;
         let mut volume = json!({
             "apiVersion": "v1", "kind": Volume::KIND,
             "metadata": {"name": self.name, "annotations": {PROVISIONED_BY: self.driver}, "finalizers": [POLICY_PROTECTION]},
@@ -430,14 +435,14 @@ impl<'a> ProvisionRequest<'a> {
                 "accessModes": self.claim.shape.modes,
                 "volumeMode": if is_block { "Block" } else { "Filesystem" },
                 "storageClassName": self.class.name,
-                "persistentVolumeReclaimPolicy": if terms.retains { "Retain" } else { "Delete" },
+                "persistentVolumeReclaimPolicy": if settings.retains { "Retain" } else { "Delete" },
                 "claimRef": {"apiVersion": "v1", "kind": Claim::KIND, "namespace": key.namespace, "name": key.name, "uid": self.object.uid()},
                 "csi": {"driver": self.driver, "volumeHandle": self.name},
             },
         });
         let pv_spec = &mut volume["spec"];
-        if !terms.mount_options.is_empty() && !is_block {
-            pv_spec["mountOptions"] = json!(terms.mount_options);
+        if !settings.mount_options.is_empty() && !is_block {
+            pv_spec["mountOptions"] = json!(settings.mount_options);
         }
         // No node affinity for a replicated volume: replicas move, so the scheduler reads the ReplicatedVolume.
         let BackingVolume::Single(Allotment { spec, .. }) = storage else { return volume };

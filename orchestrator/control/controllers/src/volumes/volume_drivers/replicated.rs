@@ -87,7 +87,7 @@ pub(crate) enum ParameterError<'a> {
 impl Policy {
     /// Parses the StorageClass parameters.
     pub(super) fn parse(class: &Class) -> Result<Self, ParameterError<'_>> {
-        let parameter = |name: &str| class.terms.parameters.get(name).map(String::as_str);
+        let parameter = |name: &str| class.settings.parameters.get(name).map(String::as_str);
         let mut policy = Self::default();
         match parameter("copies") {
             None => {}
@@ -176,7 +176,7 @@ pub(crate) fn volumes_on_node<'a>(
     cache: &'a Cache,
     node: &str,
 ) -> impl Iterator<Item = &'a ReplicatedVolume> + use<'a> {
-    cache.linked::<ReplicatedVolume>(&IndexKey::Keeps(node.to_owned()))
+    cache.linked::<ReplicatedVolume>(&IndexKey::ReplicaOn(node.to_owned()))
 }
 
 /// Whether a node is Ready and not still tainted after a failure.

@@ -40,6 +40,8 @@ impl Controller for Resizer {
         claims.chain(change.after::<Claim>().map(|_| (*change.key).clone())).collect()
     }
 
+    /// Expands a bound PVC's volume if needed, and reports at most one condition: lost or closed, else resizing, else
+    /// degraded.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let bound_claim =
             cache.get_with_object::<Claim>(key).filter(|(_, claim)| claim.phase == "Bound");

@@ -10,7 +10,7 @@ use podium_types::{Now, ObjectKey, Propagation, Step, time};
 use serde_json::json;
 
 use super::replicated::{self, NoReplicaAvailable};
-use super::{BackingVolume, affected, allotment, is_built_in, is_on_disks, order};
+use super::{BackingVolume, affected, allotment, is_built_in, is_on_disks, request_backing};
 use crate::cache::{Cache, Change};
 use crate::cleanup::garbage_collector::remove_finalizer;
 use crate::controller::Controller;
@@ -46,13 +46,14 @@ impl Controller for Snapshotter {
         "disk-snapshotter"
     }
 
+    /// Enqueues a changed VolumeSnapshotContent, and those whose snapshot or source storage the change affects.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut keys: Vec<_> =
             change.after.iter().filter_map(Content::of).map(|_| (*change.key).clone()).collect();
         let names: Vec<&str> = affected(cache, change).into_iter().map(|(name, _)| name).collect();
         if !names.is_empty() {
             let is_affected = |content: &Content<'_>| {
-                names.contains(&allotment_of(content).as_str())
+                names.contains(&allotment_name(content).as_str())
                     || content.volume_handle().is_some_and(|handle| names.contains(&handle))
             };
             keys.extend(
@@ -80,7 +81,7 @@ impl Controller for Snapshotter {
 }
 
 /// The current or future name of the Allotment (allocated storage) that holds a VolumeSnapshotContent's data.
-pub(super) fn allotment_of(content: &Content<'_>) -> String {
+pub(super) fn allotment_name(content: &Content<'_>) -> String {
     content.handle().map_or_else(|| format!("snapshot-{}", content.object.uid()), str::to_owned)
 }
 
@@ -104,13 +105,13 @@ fn take_snapshot<'a>(
     if !is_on_disks(content.driver()) {
         return Err(SnapshotError::UnsupportedDriver { driver: content.driver() });
     }
-    let name = allotment_of(content);
+    let name = allotment_name(content);
     let Some((_, snapshot)) = find_snapshot(cache, &name) else {
         let (Some(volume), None) = (content.volume_handle(), content.handle()) else {
             return Err(SnapshotError::SnapshotNotFound { allotment: name });
         };
         let spec = build_snapshot_spec(cache, volume, content.object.uid())?;
-        return Ok(Some(order::<Allotment>(&name, &spec)));
+        return Ok(Some(request_backing::<Allotment>(&name, &spec)));
     };
     let Allotment { spec, status, .. } = snapshot;
     let node = spec.node_name.as_str();
@@ -170,11 +171,13 @@ fn build_snapshot_spec<'a>(
     }
 }
 
+/// Returns the next step for a deleted VolumeSnapshotContent: delete its Allotment if the policy says so, then remove
+/// the finalizer.
 fn finalize(cache: &Cache, content: &Content<'_>) -> Option<Step> {
     if !content.is_released() || !content.object.metadata.has_finalizer(CONTENT_PROTECTION) {
         return None;
     }
-    match find_snapshot(cache, &allotment_of(content)) {
+    match find_snapshot(cache, &allotment_name(content)) {
         // The Allotment remains until its machine returns and erases it.
         Some((object, Allotment { spec, .. }))
             if object.terminating() && is_down(cache, &spec.node_name) =>

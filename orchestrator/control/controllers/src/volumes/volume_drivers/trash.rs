@@ -43,16 +43,18 @@ impl Controller for TrashReclaimer {
         nodes.into_iter().map(|node| ObjectKey::new(Machine::RESOURCE, "", node)).collect()
     }
 
+    /// If a volume on the node is waiting for space, deletes the oldest volume in the trash on that disk, unless one is
+    /// already being deleted.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let node = key.name.as_str();
         let mut plan = Plan::nothing();
         if list_on_node(cache, node, "").next().is_none() {
             return plan;
         }
-        let singles =
+        let allotments =
             cache.all::<Allotment>().map(|(_, allotment)| BackingVolume::Single(allotment));
-        let volumes =
-            singles.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
+        let volumes = allotments
+            .chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
         let mut waiting = volumes.flat_map(|volume| list_waiting_files(cache, volume));
         let Some(file) = waiting.find(|file| file.node == node) else { return plan };
         // One at a time: the node reports its free space before it reports the erasure.
@@ -90,7 +92,7 @@ pub(super) fn release(cache: &Cache, object: &Object, storage: BackingVolume<'_>
         let claim_uid = volume.claim_ref.as_ref().and_then(|claim| claim.1.as_deref());
         let has_new_claim = claim_uid != Some(uid)
             && volume.claim(cache).is_some_and(|claim| !claim.head.terminating);
-        deleter::may_become_due(volume) && !has_new_claim
+        deleter::is_erased_on_release(volume) && !has_new_claim
     };
     let volume = volumes_of(cache, &object.key.name).find(|volume| !is_unchanged(volume))?;
     let mut patch = json!({"metadata": {"labels": {VOLUME_LABEL: null}, "annotations": {VOLUME_DELETED_AT: null}}});
@@ -134,14 +136,16 @@ fn forbids_eviction(object: &Object) -> bool {
     object.metadata.labels.get(EVICTION).is_some_and(|value| value == "off")
 }
 
-/// Returns the files of a volume that failed for lack of space, and that fit once the trash has given way.
+/// Returns the files of a volume that failed for lack of space, and that would fit if the trash on their disk were
+/// emptied.
 pub(super) fn list_waiting_files<'a>(
     cache: &'a Cache,
     volume: BackingVolume<'a>,
 ) -> impl Iterator<Item = VolumeFile<'a>> {
     let is_wanted = find_claim_uid(volume).is_none() && !volume.is_to_be_erased();
     // A rebuilt replica waits instead, as does a volume that an import fills.
-    let is_awaited = cache.by_uid(volume.made_for()).is_some_and(|claim| !forbids_eviction(claim));
+    let is_awaited =
+        cache.by_uid(volume.requester_uid()).is_some_and(|claim| !forbids_eviction(claim));
     let may_evict =
         move |file: &VolumeFile<'_>| is_wanted && file.has_error && (is_awaited || file.bytes > 0);
     volume.files().into_iter().filter(may_evict).filter(move |file| {
@@ -168,10 +172,10 @@ fn list_on_node<'a>(
     node: &'a str,
     disk: &'a str,
 ) -> impl Iterator<Item = TrashedVolume<'a>> {
-    let singles =
+    let allotments =
         cache.linked::<Allotment>(&IndexKey::TrashOn(node.to_owned())).map(BackingVolume::Single);
     let volumes =
-        singles.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
+        allotments.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
     volumes.filter(|volume| find_claim_uid(*volume).is_some()).filter_map(move |volume| {
         if cache.object(&ObjectKey::of_namespace(namespace::SYSTEM)).is_some_and(forbids_eviction) {
             return None;

@@ -60,6 +60,7 @@ impl Controller for SnapshotController {
         COMPONENT
     }
 
+    /// Enqueues the VolumeSnapshots that a change of a snapshot, class, content or PVC may advance.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let key = &*change.key;
         let collect_keys = |snapshots: &mut dyn Iterator<Item = Snapshot<'_>>| {

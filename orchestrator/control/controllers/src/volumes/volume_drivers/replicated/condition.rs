@@ -54,26 +54,25 @@ pub(in crate::volumes::volume_drivers) fn degraded(
         return None;
     }
     // The remaining grace period of each replica that has just become stale on an available machine.
-    let stale = volume
-        .spec
-        .members()
-        .filter(|copy| !volume.is_in_sync(copy.id) && is_node_available(cache, &copy.node_name));
+    let stale = volume.spec.members().filter(|replica| {
+        !volume.is_in_sync(replica.id) && is_node_available(cache, &replica.node_name)
+    });
     let stale_times =
-        stale.filter_map(|copy| Some(volume.status.copy(copy.id).lag.since.as_ref()?.0));
+        stale.filter_map(|replica| Some(volume.status.copy(replica.id).lag.since.as_ref()?.0));
     let grace_periods: Vec<Duration> =
         stale_times.filter_map(|since| remaining_delay(GRACE_PERIOD, since, now)).collect();
-    let in_sync = volume.in_sync().filter(|copy| is_ready(cache, &copy.node_name)).count();
+    let in_sync = volume.in_sync().filter(|replica| is_ready(cache, &replica.node_name)).count();
     let desired = volume.spec.replicas as usize;
     if in_sync + grace_periods.len() >= desired {
         grace_periods.into_iter().for_each(|remaining| plan.wake(remaining));
         return None;
     }
-    let effect = match volume.min_in_sync() {
+    let write_requirement = match volume.min_in_sync() {
         minimum if in_sync < minimum => format!(", and writes need {minimum} (minInSyncCopies)"),
         _ => String::new(),
     };
     Some(format!(
-        "{in_sync} of {desired} copies are in sync{effect}: {}",
+        "{in_sync} of {desired} copies are in sync{write_requirement}: {}",
         describe_unusable(cache, volume)
     ))
 }

@@ -33,6 +33,7 @@ impl Controller for FailoverController {
         COMPONENT
     }
 
+    /// Enqueues the lost nodes whose pods a change may allow to fail over, and the nodes that report a hung disk.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut volumes: Vec<&ReplicatedVolume> = Vec::new();
         if placement_changed(change) {
@@ -60,6 +61,7 @@ impl Controller for FailoverController {
         true
     }
 
+    /// Force-deletes the pods of a lost node, or those blocked by its hung disk, whose volumes can be opened elsewhere.
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let mut plan = Plan::nothing();
         let node = key.name.as_str();

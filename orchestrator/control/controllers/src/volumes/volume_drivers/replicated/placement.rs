@@ -57,6 +57,7 @@ pub(in crate::volumes::volume_drivers) struct TooFewMachines {
 }
 
 impl<'a> PlacementConstraints<'a> {
+    /// Collects an existing volume's placement requirements from its PV or PVC, its class and its pods.
     pub(super) fn for_volume(cache: &'a Cache, volume: &'a ReplicatedVolume) -> Self {
         let claim = claim_of(cache, volume);
         let pv_shape = volumes_of(cache, name_of(volume)).next().map(|pv| &pv.shape);
@@ -154,13 +155,13 @@ pub(in crate::volumes::volume_drivers) fn place_new_volume(
         };
         nodes.push(next);
     }
-    let order = |(id, node): (_, &str)| CopyOrder {
+    let to_replica = |(id, node): (_, &str)| CopyOrder {
         id,
         node_name: node.to_owned(),
         disk: constraints.disk.to_owned(),
         erase: false,
     };
-    Ok((FIRST_COPY..).zip(nodes).map(order).collect())
+    Ok((FIRST_COPY..).zip(nodes).map(to_replica).collect())
 }
 
 /// Returns the replicated volumes of the first pod, except the one named `excluded`.

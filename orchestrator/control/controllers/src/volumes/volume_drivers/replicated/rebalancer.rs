@@ -70,7 +70,9 @@ fn list_volumes(cache: &Cache) -> impl Iterator<Item = (&Object, &ReplicatedVolu
 /// Whether a volume has exactly its desired replicas, all in sync on available machines.
 fn is_at_rest(cache: &Cache, volume: &ReplicatedVolume) -> bool {
     let spec = &volume.spec;
-    [spec.copies.len(), available_replicas(cache, volume).count()] == [spec.replicas as usize; 2]
+    let desired = spec.replicas as usize;
+    spec.copies.len() == desired
+        && available_replicas(cache, volume).count() == desired
         && spec.made_for.is_empty()
 }
 
@@ -107,7 +109,8 @@ fn remaining_probation(node: &Node, now: Now) -> Option<Duration> {
     remaining_delay(PROBATION, condition::ready(node)?.last_transition_time.as_ref()?.0, now)
 }
 
-/// Returns a move that improves the volume's spread, if any.
+/// Returns the plan that moves a replica to one of `targets` (replica count and node), if that spreads the volume over
+/// more zones, or evens the load without losing a zone.
 fn find_move<'a>(
     cache: &'a Cache,
     (object, volume): (&'a Object, &'a ReplicatedVolume),

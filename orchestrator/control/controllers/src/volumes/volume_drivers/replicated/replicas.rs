@@ -145,7 +145,8 @@ impl<'a> VolumeSync<'a> {
         Self { cache, object, volume, constraints, now, pinned, pod_node }
     }
 
-    /// Plans the first action that applies, in the order of the module's documentation.
+    /// Plans the first action that applies: forget erased replicas, erase one without data, add one on the pod's node,
+    /// replace one that no longer counts as healthy, or erase a surplus one.
     fn plan(&self) -> Plan {
         let Self { cache, volume, .. } = *self;
         if let Some(step) = self.forget_erased() {
@@ -166,12 +167,12 @@ impl<'a> VolumeSync<'a> {
             return self.erase(copy, "it holds no data");
         }
         // The plan if no replica is added or erased.
-        let mut idle = Plan::nothing();
+        let mut wait_plan = Plan::nothing();
         if self.constraints.pods.iter().any(|pod| is_unschedulable(pod)) {
-            idle.wake(RETRY_INTERVAL);
+            wait_plan.wake(RETRY_INTERVAL);
         }
         let counted: Vec<&CopyOrder> =
-            volume.spec.members().filter(|copy| self.is_counted(copy, &mut idle)).collect();
+            volume.spec.members().filter(|copy| self.is_counted(copy, &mut wait_plan)).collect();
         let node_without_replica = self.pod_node.filter(|node| volume.spec.copy_on(node).is_none());
         let addition = if let Some(node) = node_without_replica
             && cache.nodes().named(node).is_some_and(|node_info| self.constraints.allows(node_info))
@@ -181,13 +182,13 @@ impl<'a> VolumeSync<'a> {
             self.replace(&counted)
         } else {
             if node_without_replica.is_some() {
-                idle.wake(RETRY_INTERVAL);
+                wait_plan.wake(RETRY_INTERVAL);
             }
-            return self.trim(&counted).unwrap_or(idle);
+            return self.trim(&counted).unwrap_or(wait_plan);
         };
         addition.unwrap_or_else(|| {
-            idle.wake(RETRY_INTERVAL);
-            idle
+            wait_plan.wake(RETRY_INTERVAL);
+            wait_plan
         })
     }
 
@@ -215,7 +216,8 @@ impl<'a> VolumeSync<'a> {
             || (!was_filled && !is_node_available(self.cache, node))
     }
 
-    /// Whether a replica counts towards the desired number. Requeues `plan` for when it will stop counting.
+    /// Whether a replica counts towards the desired number: it is healthy and not being moved, or its machine has been
+    /// down or cordoned for less than the grace period. Requeues `plan` for when it will stop counting.
     fn is_counted(&self, copy: &CopyOrder, plan: &mut Plan) -> bool {
         let Some(node) = self.cache.node(&copy.node_name) else { return false };
         let status = self.volume.status.copy(copy.id);
@@ -250,7 +252,7 @@ impl<'a> VolumeSync<'a> {
         if !is_healthy || self.pinned.contains(&copy.node_name.as_str()) {
             return is_healthy;
         }
-        if self.moving() == Some(copy.id) {
+        if self.moving_replica() == Some(copy.id) {
             return false;
         }
         let cordoned_at = find_taint_time(node, taint::UNSCHEDULABLE);
@@ -274,7 +276,7 @@ impl<'a> VolumeSync<'a> {
         true
     }
 
-    fn moving(&self) -> Option<CopyId> {
+    fn moving_replica(&self) -> Option<CopyId> {
         self.volume.metadata.annotations.as_ref()?.get(MOVING)?.parse().ok()
     }
 
@@ -336,7 +338,7 @@ impl<'a> VolumeSync<'a> {
         };
         let mut patch =
             json!({"spec": {"copies": spec.copies.iter().map(mark).collect::<Vec<_>>()}});
-        if self.moving().is_some() && spec.members().count() <= spec.replicas as usize + 1 {
+        if self.moving_replica().is_some() && spec.members().count() <= spec.replicas as usize + 1 {
             patch["metadata"] = json!({"annotations": {MOVING: null}});
         }
         self.patch_with_event(

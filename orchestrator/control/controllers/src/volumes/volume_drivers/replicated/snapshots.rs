@@ -46,6 +46,8 @@ impl Controller for SnapshotRequests {
         list_snapshot_sources(cache, change).chain(changed).map(key_of).collect()
     }
 
+    /// Maintains the snapshot request in the volume's spec: clears a finished one, retries a failed one, or requests
+    /// the next waiting snapshot from the replica on its node.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some((object, volume)) = cache.get_with_object::<ReplicatedVolume>(key) else {
             return Plan::nothing();
@@ -61,13 +63,13 @@ impl Controller for SnapshotRequests {
                 return set_order(None);
             };
             return match find_failure(volume, order, allotment) {
-                Some(message) => give_up(cache, target, message, now),
+                Some(message) => retry_later(cache, target, message, now),
                 None => Plan::nothing(),
             };
         }
         let Some((target, Allotment { spec, .. })) = waiting.next() else { return Plan::nothing() };
         match volume.spec.members().find(|copy| copy.node_name == spec.node_name) {
-            None => give_up(cache, target, GONE, now),
+            None => retry_later(cache, target, GONE, now),
             // The node has not yet cleared the previous request.
             Some(copy) if volume.status.copy(copy.id).snapshot.is_some() => Plan::nothing(),
             Some(copy) => {
@@ -101,7 +103,7 @@ const GONE: &str = "the snapshot's machine no longer has a copy of the volume";
 
 /// Deletes a failed snapshot's Allotment (its storage request) after the retry interval. Its requester then creates
 /// another, possibly on a different replica.
-fn give_up(cache: &Cache, target: &Object, message: &str, now: Now) -> Plan {
+fn retry_later(cache: &Cache, target: &Object, message: &str, now: Now) -> Plan {
     let Some(delay) = remaining_delay(RETRY, target.metadata.created, now) else {
         return Plan::of(vec![target.delete(Propagation::Background)]);
     };
@@ -158,8 +160,8 @@ pub(in crate::volumes::volume_drivers) fn build_snapshot_spec(
     let best = available_replicas(cache, volume).max_by_key(|copy| {
         let has_room = free_space(cache, &copy.node_name, &copy.disk) >= volume.status.bytes;
         let is_primary = volume.status.writer == Some(copy.id);
-        let keeps_replicas = is_primary && has_copy_on_write(cache, &copy.node_name);
-        (keeps_replicas, volume.can_snapshot(copy.id), has_room, !is_primary)
+        let needs_no_detach = is_primary && has_copy_on_write(cache, &copy.node_name);
+        (needs_no_detach, volume.can_snapshot(copy.id), has_room, !is_primary)
     });
     let copy = best.ok_or(NoReplicaAvailable)?;
     Ok(AllotmentSpec {
