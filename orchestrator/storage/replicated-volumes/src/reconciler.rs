@@ -69,7 +69,7 @@ struct PendingRequest {
 #[derive(Debug, Default)]
 struct Store {
     /// True once a call to the store, bypassing the node's cache, has succeeded.
-    has_answered: bool,
+    has_responded: bool,
     /// The newest known revision of the ReplicatedVolume. `None` if the node has no replica.
     record: Option<Record>,
     /// The last status update attempted against `record`. The store may still apply it until a newer revision exists,
@@ -78,7 +78,7 @@ struct Store {
     is_call_in_flight: bool,
     /// True if the ReplicatedVolume must be read from the store again.
     needs_read: bool,
-    call_at: Duration,
+    next_call_at: Duration,
     committed_at: Duration,
 }
 
@@ -87,7 +87,7 @@ struct InFlight {
     /// The running disk operation, with the epoch in which it started.
     work: Option<(DiskOperation, u64)>,
     /// The kinds of disk operation that have failed, each with the time at which its backoff ends.
-    paused: Vec<(Discriminant<DiskOperation>, Duration)>,
+    backoffs: Vec<(Discriminant<DiskOperation>, Duration)>,
     io_hold: Option<IoHoldOperation>,
     io_hold_retry_at: Duration,
 }
@@ -132,7 +132,7 @@ enum Reservation {
 struct Session {
     peers: BTreeMap<CopyId, raid_members::Peer>,
     freeze_state: primary::FreezeState,
-    freeze_at: Duration,
+    next_freeze_at: Duration,
     grown_to: u64,
     mount: redundancy::MountState,
     self_fence: Option<SelfFencing>,
@@ -147,9 +147,9 @@ struct ReconcilePass<'a> {
     now: Now,
     revision: u64,
     volume: &'a ReplicatedVolume,
-    me: &'a CopyOrder,
+    own_replica: &'a CopyOrder,
     /// The desired status.
-    next: ReplicatedVolumeStatus,
+    next_status: ReplicatedVolumeStatus,
     operations: &'a mut PendingOperations,
 }
 
@@ -187,7 +187,7 @@ impl VolumeReconciler {
     /// Supplies the volume from the node's cache, which may be stale; `None` if it is no longer cached.
     pub fn observe_cached(&mut self, record: Option<Record>) {
         match (record, &self.store.record) {
-            (Some(record), Some(_)) => self.adopt(record),
+            (Some(record), Some(_)) => self.adopt_if_newer(record),
             (Some(_) | None, _) => self.store.needs_read = true,
         }
     }
@@ -196,15 +196,15 @@ impl VolumeReconciler {
     /// of it.
     pub fn store_call_completed(&mut self, record: Option<Record>, now: Duration) {
         self.store.is_call_in_flight = false;
-        self.store.has_answered = true;
+        self.store.has_responded = true;
         if let Some(record) = record {
-            self.adopt(record);
+            self.adopt_if_newer(record);
         } else {
             // The discarded record may be newer than this response, which has no revision.
             self.store.needs_read |= self.store.record.take().is_some();
             self.store.pending = None;
         }
-        self.store.call_at =
+        self.store.next_call_at =
             if self.store.pending.is_some() { now.saturating_add(LONG_INTERVAL) } else { now };
     }
 
@@ -212,10 +212,11 @@ impl VolumeReconciler {
     pub fn store_call_failed(&mut self, now: Duration) {
         self.store.is_call_in_flight = false;
         self.store.needs_read = true;
-        self.store.call_at = now.saturating_add(SHORT_INTERVAL);
+        self.store.next_call_at = now.saturating_add(SHORT_INTERVAL);
     }
 
-    /// Reports that the running [`DiskOperation`] completed.
+    /// Reports that the running [`DiskOperation`] completed. Starts a backoff if it failed, records its effect, and
+    /// answers the mount request that it served.
     pub fn disk_operation_completed(&mut self, outcome: Result<(), String>, now: Duration) {
         let Some((operation, epoch)) = self.in_flight.work.take() else { return };
         let has_succeeded = outcome.is_ok();
@@ -224,7 +225,7 @@ impl VolumeReconciler {
         {
             let backoff =
                 if operation == DiskOperation::Close { SHORT_INTERVAL } else { LONG_INTERVAL };
-            self.in_flight.paused.push((discriminant(&operation), now.saturating_add(backoff)));
+            self.in_flight.backoffs.push((discriminant(&operation), now.saturating_add(backoff)));
         }
         self.file.record_outcome(&operation, epoch, &outcome);
         match (operation, self.request.map(|request| request.kind)) {
@@ -276,11 +277,12 @@ impl VolumeReconciler {
     #[must_use]
     pub fn wait_reason(&self) -> String {
         let volume = self.store.record.as_ref().map(|record| &record.volume);
-        let own = volume.and_then(|volume| Some((volume, volume.spec.copy_on(&self.own.node)?.id)));
+        let local =
+            volume.and_then(|volume| Some((volume, volume.spec.copy_on(&self.own.node)?.id)));
         if let Some(reason) = volume.and_then(|volume| volume.describe_suspension()) {
             return reason;
         }
-        match own {
+        match local {
             _ if self.session.self_fence.is_some() => {
                 "the volume is still being taken away from the pods that used it before"
             }
@@ -288,7 +290,7 @@ impl VolumeReconciler {
             Some((volume, _)) if volume.in_sync().next().is_none() => {
                 "no replica of the volume is in sync"
             }
-            Some((volume, me)) if !volume.is_in_sync(me) => {
+            Some((volume, own_replica)) if !volume.is_in_sync(own_replica) => {
                 "this node's replica is not in sync yet"
             }
             Some((volume, _))
@@ -312,16 +314,18 @@ impl VolumeReconciler {
     pub fn plan(&mut self, observed: &ObservedVolume, cluster: ClusterView<'_>, now: Now) -> Plan {
         let ClusterView { is_partitioned, is_down } = cluster;
         let mut operations = PendingOperations::default();
-        self.in_flight.paused.retain(|(_, until)| *until > now.monotonic);
+        self.in_flight.backoffs.retain(|(_, until)| *until > now.monotonic);
         self.track_holds(observed, is_partitioned, now.monotonic);
         let record = self.store.record.clone();
-        let own = record
+        let local = record
             .as_ref()
             .and_then(|record| Some((record, record.volume.spec.copy_on(&self.own.node)?)));
         let mut commit = None;
-        if let Some((record, me)) = own.filter(|(record, _)| self.is_suspended(&record.volume)) {
-            commit = self.suspend(&record.volume, me.id, observed, &mut operations);
-        } else if let Some((Record { revision, volume }, me)) = own {
+        if let Some((record, own_replica)) =
+            local.filter(|(record, _)| self.is_suspended(&record.volume))
+        {
+            commit = self.suspend(&record.volume, own_replica.id, observed, &mut operations);
+        } else if let Some((Record { revision, volume }, own_replica)) = local {
             let pass = ReconcilePass {
                 reconciler: self,
                 observed,
@@ -329,42 +333,46 @@ impl VolumeReconciler {
                 now,
                 revision: *revision,
                 volume,
-                me,
-                next: volume.status.clone(),
+                own_replica,
+                next_status: volume.status.clone(),
                 operations: &mut operations,
             };
             let next = pass.run();
             if next != volume.status {
-                commit = Some(self.raise_sequence(next, me.id));
+                commit = Some(self.increment_sequence(next, own_replica.id));
             }
-        } else if self.store.has_answered {
+        } else if self.store.has_responded {
             self.plan_without_replica(observed, &mut operations);
         }
         self.plan_local(observed, now.monotonic, &mut operations);
         let is_idle =
             operations.disk.is_empty() && self.in_flight.work.is_none() && self.request.is_none();
         self.is_done =
-            self.store.is_certain() && own.is_none() && observed.open.is_none() && is_idle;
+            self.store.is_certain() && local.is_none() && observed.open.is_none() && is_idle;
         Plan {
-            call: self.begin_call(commit, now.monotonic),
-            work: self.begin_work(operations.disk),
+            call: self.begin_store_call(commit, now.monotonic),
+            work: self.begin_disk_operation(operations.disk),
             io_hold: self.begin_io_hold_operation(operations.io_holds, now.monotonic),
             pause: self.choose_delay(observed.open.as_ref(), is_idle),
         }
     }
 
-    fn adopt(&mut self, record: Record) {
-        let known = self.store.record.as_ref().map(|current| current.revision);
-        let goes_back = planted_bugs::active(Bug::RecordGoesBack) && known != Some(record.revision);
-        if known.is_none_or(|known| known < record.revision) || goes_back {
+    /// Replaces the known record by a newer one, advances the saved history, and discards the pending status update.
+    fn adopt_if_newer(&mut self, record: Record) {
+        let known_revision = self.store.record.as_ref().map(|current| current.revision);
+        let has_planted_bug =
+            planted_bugs::active(Bug::RecordGoesBack) && known_revision != Some(record.revision);
+        if known_revision.is_none_or(|known_revision| known_revision < record.revision)
+            || has_planted_bug
+        {
             if let Some(own) = record.volume.spec.copy_on(&self.own.node) {
-                let saved = if goes_back { None } else { self.history.take() };
+                let saved = if has_planted_bug { None } else { self.history.take() };
                 self.history =
                     Some(ReplicaHistory::advance(saved, &record.volume, record.revision, own));
             }
             self.store.record = Some(record);
             self.store.pending = None;
-            self.store.call_at = Duration::ZERO;
+            self.store.next_call_at = Duration::ZERO;
         }
     }
 
@@ -382,9 +390,9 @@ impl VolumeReconciler {
     }
 
     /// The end of the backoff after a failure of this kind of operation.
-    fn paused_until(&self, operation: &DiskOperation) -> Option<Duration> {
+    fn backoff_end(&self, operation: &DiskOperation) -> Option<Duration> {
         let (_, until) =
-            self.in_flight.paused.iter().find(|(kind, _)| *kind == discriminant(operation))?;
+            self.in_flight.backoffs.iter().find(|(kind, _)| *kind == discriminant(operation))?;
         Some(*until)
     }
 
@@ -409,7 +417,8 @@ impl VolumeReconciler {
     }
 
     /// Plans the work that does not depend on the ReplicatedVolume object, so that it continues while the store is
-    /// unavailable.
+    /// unavailable: self-fencing, which replaces all other operations, and requests for a volume that is already
+    /// mounted or already unmounted.
     fn plan_local(
         &mut self,
         observed: &ObservedVolume,
@@ -418,7 +427,7 @@ impl VolumeReconciler {
     ) {
         let is_mounted = observed.open.as_ref().is_some_and(|open| open.mounted);
         if let Some(self_fence) = &mut self.session.self_fence {
-            *operations = self_fence.next(now);
+            *operations = self_fence.next_operations(now);
             if self.session.freeze_state != primary::FreezeState::None
                 && !operations.disk.is_empty()
             {
@@ -438,13 +447,15 @@ impl VolumeReconciler {
         }
     }
 
-    fn begin_call(
+    /// Returns the store call to start, and marks it in flight: a commit of the new or still pending status, else a
+    /// read if one is needed. Returns `None` while a call is in flight or backing off.
+    fn begin_store_call(
         &mut self,
         commit: Option<ReplicatedVolumeStatus>,
         now: Duration,
     ) -> Option<StoreCall> {
         let store = &mut self.store;
-        if store.is_call_in_flight || now < store.call_at {
+        if store.is_call_in_flight || now < store.next_call_at {
             return None;
         }
         store.pending = commit.or(store.pending.take());
@@ -456,7 +467,7 @@ impl VolumeReconciler {
                 }
                 StoreCall::Commit(record.clone(), status.clone())
             }
-            _ if !store.has_answered || store.needs_read => StoreCall::Read,
+            _ if !store.has_responded || store.needs_read => StoreCall::Read,
             _ => return None,
         };
         store.is_call_in_flight = true;
@@ -464,7 +475,12 @@ impl VolumeReconciler {
         Some(call)
     }
 
-    fn begin_work(&mut self, mut candidates: Vec<DiskOperation>) -> Option<DiskOperation> {
+    /// Returns the first of the candidates that may start, and marks it in flight. Returns `None` while another disk
+    /// operation is running.
+    fn begin_disk_operation(
+        &mut self,
+        mut candidates: Vec<DiskOperation>,
+    ) -> Option<DiskOperation> {
         if self.in_flight.work.is_some() {
             return None;
         }
@@ -473,7 +489,7 @@ impl VolumeReconciler {
         // Any other operation on a frozen filesystem would prolong the freeze or block on it.
         let is_frozen = matches!(self.session.freeze_state, primary::FreezeState::Since(_));
         let may_start = |operation: &DiskOperation| {
-            self.paused_until(operation).is_none()
+            self.backoff_end(operation).is_none()
                 && (!is_frozen || *operation == DiskOperation::Thaw)
         };
         let operation = candidates.into_iter().find(may_start)?;
@@ -508,6 +524,8 @@ impl VolumeReconciler {
         Some(operation)
     }
 
+    /// Chooses the delay until the next reconcile pass: short while anything is in progress, longest for an idle
+    /// replica of a healthy volume.
     fn choose_delay(&self, open: Option<&OpenVolume>, is_idle: bool) -> Duration {
         let store = &self.store;
         let needs_store = store.pending.is_some() || !store.is_certain();
@@ -534,11 +552,13 @@ impl VolumeReconciler {
 
 impl Store {
     fn is_certain(&self) -> bool {
-        self.has_answered && !self.needs_read && !self.is_call_in_flight
+        self.has_responded && !self.needs_read && !self.is_call_in_flight
     }
 }
 
 impl File {
+    /// Records what a completed disk operation, started in `epoch`, did to the replica file, and its error if any.
+    /// Operations that do not concern the file are ignored.
     fn record_outcome(
         &mut self,
         operation: &DiskOperation,
@@ -599,12 +619,13 @@ impl ReconcilePass<'_> {
             None => self.reconcile_closed(),
         }
         self.reconcile_replica();
-        let (spec, next) = (&self.volume.spec, &mut self.next);
+        let spec = &self.volume.spec;
+        let next = &mut self.next_status;
         if *next != self.volume.status {
             next.copies.retain(|replica| spec.copy(replica.id).is_some());
             next.in_sync.retain(|id| spec.is_member(*id));
         }
-        self.next
+        self.next_status
     }
 
     /// Fails an outdated mount request. If another node has since taken over the volume for its pods, that node was
@@ -617,12 +638,12 @@ impl ReconcilePass<'_> {
             return;
         };
         let is_later = status.epoch > *epoch.get_or_insert(status.epoch);
-        let is_writer = status.writer == Some(self.me.id);
-        if is_later && status.serving && !is_writer {
+        let is_primary = status.writer == Some(self.own_replica.id);
+        if is_later && status.serving && !is_primary {
             self.reconciler.finish_request(Err(
                 "another node has taken over the volume since the request".to_owned(),
             ));
-        } else if !self.volume.spec.is_member(self.me.id) && !is_writer {
+        } else if !self.volume.spec.is_member(self.own_replica.id) && !is_primary {
             self.reconciler.finish_request(Err("this node's replica is being erased".to_owned()));
         }
     }
@@ -646,14 +667,15 @@ impl ReconcilePass<'_> {
     /// The other replicas that are in sync and remain so after this pass's commit.
     fn others_in_sync(&self, id: CopyId) -> BTreeSet<CopyId> {
         let in_sync = self.volume.in_sync().map(|replica| replica.id);
-        in_sync.filter(|other| *other != id && self.next.in_sync.contains(other)).collect()
+        in_sync.filter(|other| *other != id && self.next_status.in_sync.contains(other)).collect()
     }
 
     /// Marks a replica stale and clears its export. An abandoned connection may still deliver writes, so an export is
     /// never reused.
     fn mark_stale(&mut self, id: CopyId) {
-        let was_in_sync = self.next.in_sync.remove(&id);
-        let Some(replica) = self.next.copies.iter_mut().find(|replica| replica.id == id) else {
+        let was_in_sync = self.next_status.in_sync.remove(&id);
+        let Some(replica) = self.next_status.copies.iter_mut().find(|replica| replica.id == id)
+        else {
             return;
         };
         replica.offer = None;
@@ -667,7 +689,8 @@ impl ReconcilePass<'_> {
     /// The name of the snapshot requested from a replica, unless it has completed or failed.
     fn snapshot_due(&self, id: CopyId) -> Option<&str> {
         let request = self.volume.spec.snapshot.as_ref().filter(|request| request.copy == id)?;
-        let local = if id == self.me.id { self.reconciler.file.snapshot.as_ref() } else { None };
+        let local =
+            if id == self.own_replica.id { self.reconciler.file.snapshot.as_ref() } else { None };
         let mut known = local.into_iter().chain(&self.volume.status.copy(id).snapshot);
         let is_over = known.any(|snapshot| {
             snapshot.name == request.name && snapshot.phase != SnapshotPhase::Detached

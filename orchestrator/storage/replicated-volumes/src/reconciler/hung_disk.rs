@@ -35,12 +35,14 @@ impl StallTimer {
 }
 
 impl ReconcilePass<'_> {
+    /// Marks the local replica as stale and hung if its disk has completed no request for [`DISK_TIMEOUT`] and other
+    /// replicas can take over. Self-fences once that is committed, and clears the flag when the volume is closed.
     pub(super) fn handle_hung_disk(&mut self) {
-        let id = self.me.id;
+        let id = self.own_replica.id;
         let status = &self.volume.status;
         let Some(open) = &self.observed.open else {
             if status.copy(id).hung {
-                self.next.copy_mut(id).hung = false;
+                self.next_status.copy_mut(id).hung = false;
             }
             return;
         };
@@ -55,7 +57,7 @@ impl ReconcilePass<'_> {
             self.count_others(id, open, &[RaidMemberState::InSync]) >= self.required_replicas();
         if stall >= DISK_TIMEOUT && can_fail_over && status.writer == Some(id) && status.open {
             self.mark_stale(id);
-            self.next.copy_mut(id).hung = true;
+            self.next_status.copy_mut(id).hung = true;
         }
     }
 }

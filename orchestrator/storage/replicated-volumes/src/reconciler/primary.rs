@@ -23,11 +23,13 @@ pub(super) enum FreezeState {
 }
 
 impl ReconcilePass<'_> {
+    /// Reconciles a volume that is open on this node. Self-fences if the node may no longer write; otherwise plans the
+    /// mount, the RAID members, snapshots and resizing.
     pub(super) fn reconcile_open(&mut self, open: &OpenVolume) {
         let status = &self.volume.status;
-        let is_writer =
-            status.writer == Some(self.me.id) || planted_bugs::active(Bug::IgnoreSuccessor);
-        if !(is_writer && status.open) {
+        let is_primary = status.writer == Some(self.own_replica.id)
+            || planted_bugs::active(Bug::IgnoreSuccessor);
+        if !(is_primary && status.open) {
             self.reconciler.self_fence("another node has taken over the volume");
         } else if self.has_accepted_loss() {
             self.reconciler.self_fence("data loss was accepted for the volume");
@@ -44,17 +46,18 @@ impl ReconcilePass<'_> {
         if self.reconciler.session.self_fence.is_some() || is_changing {
             return;
         }
-        self.next.serving = self.is_wanted();
+        self.next_status.serving = self.is_wanted();
         self.mount_when_redundant(open);
         self.reconcile_members(open);
         self.take_snapshot(open);
         if open.raid_members.values().all(|member| member.state == RaidMemberState::InSync) {
-            self.reshape(open);
+            self.resize_or_close(open);
         }
     }
 
-    /// Plans the operations that the kernel performs only while all RAID members are in sync.
-    fn reshape(&mut self, open: &OpenVolume) {
+    /// Plans the operations that the kernel performs only while all RAID members are in sync: changing the number of
+    /// RAID slots, growing the volume, and closing it once it is no longer needed.
+    fn resize_or_close(&mut self, open: &OpenVolume) {
         let (spec, status) = (&self.volume.spec, &self.volume.status);
         if open.width != self.width(open) {
             self.operations.disk.push(DiskOperation::SetWidth(self.width(open)));
@@ -62,7 +65,7 @@ impl ReconcilePass<'_> {
         let grown_to = self.reconciler.session.grown_to;
         let have_grown = open.raid_members.keys().all(|id| status.copy(*id).bytes >= spec.bytes);
         if grown_to > status.bytes {
-            self.next.bytes = grown_to;
+            self.next_status.bytes = grown_to;
         } else if status.bytes < spec.bytes && have_grown {
             self.operations.disk.push(DiskOperation::Grow(spec.bytes));
         }
@@ -77,7 +80,7 @@ impl ReconcilePass<'_> {
     /// leader chooses one only if the local replica is unusable.
     fn take_snapshot(&mut self, open: &OpenVolume) {
         let now = self.now.monotonic;
-        let freeze = self.reconciler.timings.freeze;
+        let max_freeze = self.reconciler.timings.freeze;
         let request = self.volume.spec.snapshot.as_ref();
         let is_healthy = |id: CopyId| {
             self.volume.is_in_sync(id)
@@ -89,18 +92,19 @@ impl ReconcilePass<'_> {
         let can_detach = |id: CopyId| {
             self.count_others(id, open, &[RaidMemberState::InSync]) >= self.required_replicas()
         };
-        let due = request.filter(|request| {
+        let due_request = request.filter(|request| {
             self.snapshot_due(request.copy).is_some() && is_healthy(request.copy)
         });
-        let local = due.filter(|request| request.copy == self.me.id);
-        let remote = due.filter(|request| request.copy != self.me.id && can_detach(request.copy));
-        let is_leaving = request.is_some_and(|request| {
+        let local_request = due_request.filter(|request| request.copy == self.own_replica.id);
+        let remote_request = due_request
+            .filter(|request| request.copy != self.own_replica.id && can_detach(request.copy));
+        let is_being_dropped = request.is_some_and(|request| {
             self.is_detached(request.copy) && open.raid_members.contains_key(&request.copy)
         });
-        match (self.reconciler.session.freeze_state, remote) {
-            (FreezeState::Since(since), _) if now >= since.saturating_add(freeze) => {
-                self.reconciler.session.freeze_at =
-                    now.saturating_add(freeze.saturating_mul(THAW_FACTOR));
+        match (self.reconciler.session.freeze_state, remote_request) {
+            (FreezeState::Since(since), _) if now >= since.saturating_add(max_freeze) => {
+                self.reconciler.session.next_freeze_at =
+                    now.saturating_add(max_freeze.saturating_mul(THAW_FACTOR));
                 self.operations.disk.insert(0, DiskOperation::Thaw);
             }
             (FreezeState::Since(_), Some(request)) => {
@@ -110,19 +114,19 @@ impl ReconcilePass<'_> {
                     phase: SnapshotPhase::Detached,
                     message: String::new(),
                 };
-                self.next.copy_mut(request.copy).snapshot = Some(snapshot);
+                self.next_status.copy_mut(request.copy).snapshot = Some(snapshot);
             }
-            (FreezeState::Since(_), None) if is_leaving => {}
+            (FreezeState::Since(_), None) if is_being_dropped => {}
             (FreezeState::Since(_) | FreezeState::Unknown, _) => {
                 self.operations.disk.insert(0, DiskOperation::Thaw);
             }
-            (FreezeState::None, Some(_)) if now >= self.reconciler.session.freeze_at => {
+            (FreezeState::None, Some(_)) if now >= self.reconciler.session.next_freeze_at => {
                 self.operations.disk.push(DiskOperation::Freeze);
             }
             (FreezeState::None, _) => {}
         }
         if open.mounted
-            && let Some(request) = local
+            && let Some(request) = local_request
         {
             let block = self.volume.spec.block;
             self.operations.disk.push(DiskOperation::CopyOut { name: request.name.clone(), block });

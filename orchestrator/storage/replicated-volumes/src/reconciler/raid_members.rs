@@ -74,8 +74,9 @@ impl Peer {
         self.is_tried = true;
     }
 
-    /// Returns whether the replica's rejoin backoff has elapsed.
-    fn backoff_elapsed(&mut self, now: Duration) -> bool {
+    /// Counts a join attempt since the last call as a failure, because the replica needs to rejoin again. Returns
+    /// whether its rejoin backoff has elapsed.
+    fn update_backoff(&mut self, now: Duration) -> bool {
         if std::mem::take(&mut self.is_tried) {
             let has_reset = now >= self.failed_at.saturating_add(BACKOFF_RESET);
             let earlier_failures = if has_reset { 0 } else { self.failures };
@@ -88,6 +89,8 @@ impl Peer {
 }
 
 impl ReconcilePass<'_> {
+    /// Drops the RAID members whose replicas are recorded as stale, reconciles the others, and rejoins the replicas
+    /// that are not in the array.
     pub(super) fn reconcile_members(&mut self, open: &OpenVolume) {
         for (&id, member) in &open.raid_members {
             let is_in_sync = self.volume.status.in_sync.contains(&id);
@@ -128,7 +131,7 @@ impl ReconcilePass<'_> {
         let has_source = self.count_others(id, open, &[RaidMemberState::InSync]) > 0;
         if has_source && self.reconciler.running_operation() != Some(&DiskOperation::Mount) {
             self.mark_stale(id);
-            self.next.copy_mut(id).was_in_sync = false;
+            self.next_status.copy_mut(id).was_in_sync = false;
         }
     }
 
@@ -154,7 +157,8 @@ impl ReconcilePass<'_> {
             .count()
     }
 
-    /// Reconciles the RAID member of an in-sync replica.
+    /// Handles a failure of an in-sync replica's RAID member: marks a broken one stale if enough others remain,
+    /// self-fences if the last one has failed, and tries to reconnect a disconnected one.
     fn reconcile_in_sync_member(&mut self, id: CopyId, member: &RaidMember, open: &OpenVolume) {
         let hold = self.reconciler.session.peers.get(&id).and_then(|peer| peer.hold);
         let is_broken =
@@ -167,29 +171,36 @@ impl ReconcilePass<'_> {
         };
         // Dropping below the minimum kills the pods, so a lost connection gets the time to heal first.
         let required = if is_broken { 1 } else { self.required_replicas() };
-        let is_spare = self.count_others(id, open, usable_states) >= required
+        let is_dispensable = self.count_others(id, open, usable_states) >= required
             || planted_bugs::active(Bug::LastCopyStale);
         match hold {
-            _ if is_broken && is_spare => self.mark_stale(id),
+            _ if is_broken && is_dispensable => self.mark_stale(id),
             _ if member.state == RaidMemberState::Failed => {
                 self.reconciler.self_fence("the volume's last in-sync replica has failed");
             }
-            Some(hold) if !is_broken => self.reconnect_or_mark_stale(id, member, hold, is_spare),
+            Some(hold) if !is_broken => {
+                self.reconnect_or_mark_stale(id, member, hold, is_dispensable);
+            }
             Some(_) | None => {}
         }
     }
 
+    /// Handles an in-sync replica whose connection is lost and whose I/O is held (queued). Marks it stale if it is
+    /// dispensable, unless the hold is so long that this node was probably the one cut off. Otherwise requests a new
+    /// export by clearing the used one, and reconnects to it.
     fn reconnect_or_mark_stale(
         &mut self,
         id: CopyId,
         member: &RaidMember,
         mut hold: IoHold,
-        is_spare: bool,
+        is_dispensable: bool,
     ) {
-        let (timings, now) = (self.reconciler.timings, self.now.monotonic);
-        let offer = self.volume.status.copy(id).offer.as_ref();
-        let is_offer_used = offer.is_some_and(|offer| Some(&offer.name) == member.offer.as_ref());
-        if !is_offer_used {
+        let timings = self.reconciler.timings;
+        let now = self.now.monotonic;
+        let export = self.volume.status.copy(id).offer.as_ref();
+        let is_export_used =
+            export.is_some_and(|export| Some(&export.name) == member.offer.as_ref());
+        if !is_export_used {
             hold.reconnecting_since.get_or_insert(now);
             self.reconciler.session.peers.entry(id).or_default().hold = Some(hold);
         }
@@ -197,18 +208,17 @@ impl ReconcilePass<'_> {
             Some(since) => now < since.saturating_add(timings.reconnect),
             None => now >= hold.since.saturating_add(timings.long_hold),
         };
-        if is_spare && !should_reconnect {
+        if is_dispensable && !should_reconnect {
             self.mark_stale(id);
-        } else if is_offer_used {
-            self.next.copy_mut(id).offer = None;
-        } else {
-            self.operations
-                .io_holds
-                .extend(offer.map(|offer| IoHoldOperation::Heal(id, offer.clone())));
+        } else if is_export_used {
+            self.next_status.copy_mut(id).offer = None;
+        } else if let Some(export) = export {
+            self.operations.io_holds.push(IoHoldOperation::Heal(id, export.clone()));
         }
     }
 
-    /// Reconciles the RAID member of a joining replica.
+    /// Follows the resync of a joining replica: reports its progress, and marks it in sync on success or stale on
+    /// failure.
     fn follow_join(&mut self, id: CopyId, member: &RaidMember) {
         let is_progress_due = self.now.monotonic
             >= self.reconciler.store.committed_at.saturating_add(PROGRESS_INTERVAL);
@@ -216,34 +226,38 @@ impl ReconcilePass<'_> {
             RaidMemberState::Held => self.mark_stale(id),
             _ if self.is_being_joined(id) => {}
             RaidMemberState::Failed | RaidMemberState::Damaged => self.mark_stale(id),
-            _ if id == self.me.id && self.observed.bytes.is_none() => self.mark_stale(id),
+            _ if id == self.own_replica.id && self.observed.bytes.is_none() => self.mark_stale(id),
             RaidMemberState::Seeding { left_bytes } => {
                 self.operations.disk.push(DiskOperation::Seed(id));
                 if is_progress_due {
-                    self.next.copy_mut(id).lag.bytes = Some(left_bytes);
+                    self.next_status.copy_mut(id).lag.bytes = Some(left_bytes);
                 }
             }
             RaidMemberState::Syncing { left_bytes }
                 if !planted_bugs::active(Bug::InSyncTooSoon) =>
             {
                 if is_progress_due {
-                    self.next.copy_mut(id).lag.bytes = Some(left_bytes);
+                    self.next_status.copy_mut(id).lag.bytes = Some(left_bytes);
                 }
             }
             RaidMemberState::InSync | RaidMemberState::Syncing { .. } => {
                 // The new replica may have replaced one that differed.
-                if !self.next.copy(id).was_in_sync && self.next.differing_bytes > Some(0) {
-                    self.next.comparison = Some(ComparisonProgress::default());
+                if !self.next_status.copy(id).was_in_sync
+                    && self.next_status.differing_bytes > Some(0)
+                {
+                    self.next_status.comparison = Some(ComparisonProgress::default());
                 }
-                self.next.in_sync.insert(id);
-                let replica = self.next.copy_mut(id);
+                self.next_status.in_sync.insert(id);
+                let replica = self.next_status.copy_mut(id);
                 replica.was_in_sync = true;
                 replica.lag = CopyLag::default();
             }
         }
     }
 
-    /// Rejoins a replica that is neither in sync nor a RAID member.
+    /// Rejoins a replica that is neither in sync nor a RAID member, in two passes: first commits that it is joining
+    /// ("invites" it), then adds it to the array. A replica that is recorded as joining without such an invitation is
+    /// marked stale again.
     fn rejoin(&mut self, id: CopyId, open: &OpenVolume) {
         if self.is_being_joined(id)
             || self.reconciler.in_flight.io_hold == Some(IoHoldOperation::GiveUp(id))
@@ -251,7 +265,7 @@ impl ReconcilePass<'_> {
             return;
         }
         let reported = self.volume.status.copy(id);
-        let is_own = id == self.me.id;
+        let is_own = id == self.own_replica.id;
         let offer = if is_own { None } else { reported.offer.clone() };
         let is_available = if is_own { self.observed.bytes.is_some() } else { offer.is_some() };
         let can_join = is_available
@@ -263,21 +277,26 @@ impl ReconcilePass<'_> {
             && open.raid_members.keys().all(|member_id| self.is_in_sync_or_joining(*member_id));
         let peer = self.reconciler.session.peers.entry(id).or_default();
         if !reported.lag.joining {
-            peer.is_invited = peer.backoff_elapsed(self.now.monotonic) && can_join;
+            peer.is_invited = peer.update_backoff(self.now.monotonic) && can_join;
             if peer.is_invited {
-                let lag = &mut self.next.copy_mut(id).lag;
+                let lag = &mut self.next_status.copy_mut(id).lag;
                 lag.joining = true;
                 lag.mixed = true;
             }
         } else if !peer.is_invited || !can_join {
             self.mark_stale(id);
         } else if has_slot {
-            let whole = !reported.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
-            if whole
+            let needs_full_resync =
+                !reported.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
+            if needs_full_resync
                 || !self.has_resyncing_member(open)
                 || planted_bugs::active(Bug::JoinDuringResync)
             {
-                self.operations.disk.push(DiskOperation::Join { leg: id, offer, whole });
+                self.operations.disk.push(DiskOperation::Join {
+                    leg: id,
+                    offer,
+                    whole: needs_full_resync,
+                });
             }
         }
     }

@@ -80,6 +80,8 @@ impl ReconcilePass<'_> {
         if self.is_wanted() { self.volume.min_in_sync() } else { 1 }
     }
 
+    /// Plans the mount for a pending request once no replica is damaged, the minimum is in sync, and no rejoin is
+    /// awaited. Until then, records that the request is waiting.
     pub(super) fn mount_when_redundant(&mut self, open: &OpenVolume) {
         if open.mounted {
             self.reconciler.session.mount = MountState { was_mounted: true, waiting: None };
@@ -99,6 +101,8 @@ impl ReconcilePass<'_> {
         }
     }
 
+    /// Whether the first mount, which has waited since `since`, should keep waiting for a stale replica that can
+    /// rejoin. A new volume waits without a time limit.
     fn awaits_rejoin(&self, since: Duration) -> bool {
         let volume = self.volume;
         let can_rejoin = |replica: &CopyOrder| {
@@ -119,7 +123,7 @@ impl ReconcilePass<'_> {
     /// Whether the volume must be closed for a snapshot although pods wait for it. The primary's replica is read only
     /// while the volume is mounted or closed, and a volume that cannot be mounted still needs its backups.
     pub(super) fn yields_to_snapshot(&self) -> bool {
-        let id = self.me.id;
+        let id = self.own_replica.id;
         self.is_below_minimum() && self.volume.is_in_sync(id) && self.snapshot_due(id).is_some()
     }
 }

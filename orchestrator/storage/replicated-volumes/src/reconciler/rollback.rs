@@ -34,7 +34,9 @@ impl VolumeReconciler {
         volume.suspension().is_some() || self.history().is_some_and(|history| history.newer)
     }
 
-    /// Stops all writes to the replica, and returns the status to commit.
+    /// Stops all writes to the replica after a rollback of the store. Returns the status to commit, if any: first this
+    /// replica's saved history, then the resumption if the volume is closed here and this replica is the one to resume
+    /// from.
     pub(super) fn suspend(
         &mut self,
         volume: &ReplicatedVolume,
@@ -60,7 +62,7 @@ impl VolumeReconciler {
         Some(volume.resume_from(own, observed.bytes?))
     }
 
-    pub(super) fn raise_sequence(
+    pub(super) fn increment_sequence(
         &self,
         mut status: ReplicatedVolumeStatus,
         own: CopyId,

@@ -33,7 +33,8 @@ enum Step {
 }
 
 impl SelfFencing {
-    pub(super) fn next(&mut self, now: Duration) -> PendingOperations {
+    /// Returns the operation of the current step. Starts over by killing the pods if the volume has not closed in time.
+    pub(super) fn next_operations(&mut self, now: Duration) -> PendingOperations {
         if matches!(self.step, Step::Close { since } if now >= since.saturating_add(CLOSE_TIMEOUT))
         {
             self.step = Step::Kill;
@@ -68,8 +69,8 @@ impl VolumeReconciler {
         self.session.self_fence.get_or_insert(SelfFencing { reason, step });
     }
 
-    /// Tracks how long I/O has been held (queued) for failed replicas, and resets the session state once the volume is
-    /// closed.
+    /// Tracks how long I/O has been held (queued) for failed replicas, and self-fences if that lasts too long or the
+    /// node is partitioned. Resets the session state once the volume is closed.
     pub(super) fn track_holds(
         &mut self,
         observed: &ObservedVolume,
