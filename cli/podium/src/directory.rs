@@ -6,6 +6,8 @@ use podium_local_cluster::locations::Locations;
 
 use crate::{Arguments, Cluster, Command, image, progress, rig};
 
+/// Returns the CLI's data directory. That is `--dir` if it was given or exists, or if the command creates it.
+/// Otherwise, it is the user's XDG state directory.
 pub(crate) fn choose(arguments: &Arguments) -> PathBuf {
     let local = &arguments.dir;
     if !arguments.is_default_dir || local.is_dir() {

@@ -51,7 +51,8 @@ pub(crate) fn choose_file(named: Option<&Path>, dir: &Path) -> anyhow::Result<Pa
     )?)
 }
 
-/// Adds a cluster, makes it the current context, and returns the context name.
+/// Adds a cluster to the kubeconfig `file`, makes it the current context, and returns the context name. For a local
+/// cluster (`rig`), the file is also recorded, so that its entry can be updated or removed later.
 pub(crate) fn add(file: &Path, context: &Context, rig: Option<&Layout>) -> anyhow::Result<String> {
     let mut name = String::new();
     if let Some(rig) = rig
@@ -113,7 +114,8 @@ pub(crate) fn follow(
     follow_keys(files, old, new, &|key| Some(key) == old_key.as_deref())
 }
 
-/// Like [`follow`], for all users of the cluster whose key is selected by `is_replaced`.
+/// Updates the kubeconfig `files` from the `old` to the `new` credentials: the CA of each entry for this cluster, and
+/// the credentials of its users whose key `is_replaced` selects. Returns the files that changed.
 pub(crate) fn follow_keys(
     files: &[PathBuf],
     old: &Context,
@@ -133,6 +135,7 @@ pub(crate) fn follow_keys(
         shares_root(&cluster.fields, &old.cluster)
             || (is_alike && users.iter().any(|user| are_linked(&contexts, cluster, user)))
     });
+    // Keep only the entries that need a change.
     users.retain(|user| {
         new.user != old.user && clusters.iter().any(|cluster| are_linked(&contexts, cluster, user))
     });
@@ -391,6 +394,7 @@ fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
 struct Lock(PathBuf);
 
 impl Lock {
+    /// Creates the kubeconfig's lock file, and waits for a while if another process has it.
     fn take(file: &Path) -> anyhow::Result<Self> {
         let path = file.with_added_extension("lock");
         let take = || match File::create_new(&path) {

@@ -162,7 +162,8 @@ pub(super) fn read_key_fingerprint(api: &Api) -> anyhow::Result<Option<String>> 
 }
 
 /// Sets the cluster's backup key from a file, which it creates if needed, and returns the fingerprint. `backup_timing`
-/// is empty, or a value such as [`wire::BACK_UP_NOW`].
+/// tells the server when to make the next backup: it is a value such as [`wire::BACK_UP_NOW`], or empty for the
+/// default.
 pub(super) fn set_key(
     api: &Api,
     file: &Path,
@@ -214,6 +215,7 @@ fn save(api: &Api, SaveArgs { file, key, .. }: &SaveArgs) -> anyhow::Result<()> 
     })
 }
 
+/// Downloads the copy of the backup that a worker holds, and verifies it before it replaces `file`.
 fn fetch(FetchArgs { file, from, key }: &FetchArgs) -> anyhow::Result<()> {
     let key = key.read()?;
     write_verified(file, &key, |output| {

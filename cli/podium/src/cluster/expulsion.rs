@@ -45,6 +45,8 @@ pub(super) enum Cause {
     Reinstall,
 }
 
+/// Runs `podium machine expel`: bans the machine after confirmation, and with `--rotate-keys`, replaces the keys that
+/// it had.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if options.rotate_keys {
         return stolen_machine::run(dir, options);
@@ -75,7 +77,8 @@ pub(super) fn read_machine(api: &Api, arguments: &MachineArgs) -> anyhow::Result
     }
 }
 
-/// Checks the quorum, and warns of the expulsion's losses and of these others.
+/// Checks that the machine can be expelled, and asks the user to accept what is lost by that, in addition to the given
+/// `losses`.
 pub(super) fn confirm(
     api: &Api,
     options: &Options,

@@ -107,19 +107,19 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let credentials =
         options.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(&cluster.name));
     if !credentials.join("machine.yaml").try_exists()? {
-        let defaults = new::Options::with_defaults(
+        let new_cluster = new::Options::with_defaults(
             cluster.name.clone(),
             cluster.count_founders(),
             credentials.clone(),
         )?;
-        new::create(dir, &defaults)?;
+        new::create(dir, &new_cluster)?;
         progress::note(format!(
             "Created the secrets of a new cluster in {}. Save them, but not in git.",
             credentials.display()
         ));
     }
-    let mut configs = Vec::new();
-    let mut decoded = Vec::new();
+    let mut config_texts = Vec::new();
+    let mut decoded_configs = Vec::new();
     for (machine, patches) in cluster.machines.iter().zip(patches) {
         let template = if machine.is_worker() { "worker.yaml" } else { "machine.yaml" };
         let base = crate::config::read_text(&credentials.join(template))?;
@@ -133,17 +133,17 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             config.cluster.name
         );
         crate::config::warnings::report(&machine.name, &config);
-        configs.push((&machine.name, text));
-        decoded.push((machine.name.as_str(), config));
+        config_texts.push((&machine.name, text));
+        decoded_configs.push((machine.name.as_str(), config));
     }
-    consistency::check(&decoded).with_context(file_name)?;
+    consistency::check(&decoded_configs).with_context(file_name)?;
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(&options.out)
         .with_context(|| options.out.display().to_string())?;
     let mut files = Vec::new();
-    for (name, config) in &configs {
+    for (name, config) in &config_texts {
         files.extend(write_machine_files(options, image.as_ref(), name, config)?);
     }
     output::print_result(&json!({"files": files}), files.join("\n"))
@@ -188,7 +188,8 @@ impl ClusterConfig {
         self.machines.iter().filter(|machine| !machine.is_worker()).take(7).count() as u32
     }
 
-    /// Validates the file, and returns the patches that turn the generic config into each machine's.
+    /// Validates the file, and returns the patches that turn the generic config into each machine's, in the order of
+    /// `machines`. They apply in this order: defaults, `common`, the machine's fields, and its `config`.
     fn build_patches(&self) -> anyhow::Result<Vec<Vec<Patch>>> {
         ensure!(
             self.api_version == config::API_VERSION,
@@ -226,6 +227,7 @@ impl ClusterConfig {
                 peers.push(address);
             }
         }
+        // The peers are listed only if every voter has a static address.
         if self.machines.iter().any(|machine| !machine.is_worker() && machine.address.is_none()) {
             peers.clear();
         }

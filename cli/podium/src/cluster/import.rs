@@ -78,12 +78,12 @@ pub(crate) struct ImportArgs {
 pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     let ImportArgs { namespaces, run, .. } = arguments;
     let [source, destination] = connect(dir, arguments)?;
-    let workloads: Vec<&str> =
+    let system_workloads: Vec<&str> =
         namespaces.iter().filter_map(|name| name.strip_prefix(SYSTEM_PREFIX)).collect();
     let whole_namespaces: Vec<String> =
         namespaces.iter().filter(|name| !name.starts_with(SYSTEM_PREFIX)).cloned().collect();
     let mut contents = progress::during("reading the source cluster", || {
-        source::read(&source, &whole_namespaces, &workloads)
+        source::read(&source, &whole_namespaces, &system_workloads)
     })
     .context("cannot read the source cluster")?;
     let existing = source::read_destination(&destination, &whole_namespaces)?;
@@ -108,16 +108,16 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     let placement = progress::during("simulating the import", || {
         simulate::run(&destination, &items, &mut findings)
     });
-    let mut refusals: Vec<String> =
+    let mut open_decisions: Vec<String> =
         takeovers.iter().filter_map(|takeover| takeover.conclude(&mut findings)).collect();
-    if findings.port_rivals.iter().any(|key| !choices.skips(key)) {
-        refusals.push("Ingresses here would lose ports 80 and 443 of the nodes".to_owned());
+    if findings.node_port_conflicts.iter().any(|key| !choices.skips(key)) {
+        open_decisions.push("Ingresses here would lose ports 80 and 443 of the nodes".to_owned());
     }
     findings.count_unchanged(&items);
-    let result = json!({"findings": findings.to_json(), "decisions": refusals});
-    let report = refusals
+    let result = json!({"findings": findings.to_json(), "decisions": open_decisions});
+    let report = open_decisions
         .iter()
-        .fold(findings.format(), |report, refusal| format!("{report}Note: {refusal}.\n"));
+        .fold(findings.format(), |report, decision| format!("{report}Note: {decision}.\n"));
     if namespaces.is_empty() {
         return output::print_result(
             &result,
@@ -126,7 +126,7 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     }
     progress::note(if run.dry_run { report } else { findings.format() });
     if !run.dry_run {
-        check_obstacles(arguments, &refusals, &findings, &items)?;
+        check_obstacles(arguments, &open_decisions, &findings, &items)?;
     }
     let outcome = if arguments.volumes {
         let copier =
@@ -153,11 +153,15 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
 /// Fails if the import needs a decision that the user has not made.
 fn check_obstacles(
     arguments: &ImportArgs,
-    refusals: &[String],
+    open_decisions: &[String],
     findings: &Findings,
     items: &[Item],
 ) -> anyhow::Result<()> {
-    anyhow::ensure!(refusals.is_empty(), "nothing was copied, because {}", refusals.join("; "));
+    anyhow::ensure!(
+        open_decisions.is_empty(),
+        "nothing was copied, because {}",
+        open_decisions.join("; ")
+    );
     anyhow::ensure!(
         arguments.allow_unprotected || !findings.has(Verdict::Unprotected),
         "nothing was copied, because applications would lose their protection; leave the unprotected objects out with --skip, \
@@ -196,19 +200,20 @@ fn connect(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<[Api; 2]> {
     Ok([source, destination])
 }
 
-/// Adapts the objects to the destination, and runs the checks that need no simulation.
+/// Adapts the source's objects to the destination's `existing` ones, and runs the checks that need no simulation.
+/// Returns the Ingress and Gateway classes that Podium's gateway takes over from another controller.
 fn prepare(
-    contents: &mut source::Contents,
+    source_contents: &mut source::Contents,
     existing: &Objects,
-    choices: Choices<'_>,
+    user_choices: Choices<'_>,
     findings: &mut Findings,
 ) -> Vec<Takeover> {
-    let takeovers = classes::plan(contents, existing, choices, findings);
-    protection::check(contents, existing, choices, &takeovers, findings);
-    shared_hosts::check(contents, existing, choices, &takeovers, findings);
-    shared_hosts::share(contents, existing, &takeovers, findings);
-    route_inputs::add_all(contents, existing, &takeovers, findings);
-    adapt::apply(contents, existing, findings);
-    checks::check(contents, existing, findings);
+    let takeovers = classes::choose_controllers(source_contents, existing, user_choices, findings);
+    protection::check(source_contents, existing, user_choices, &takeovers, findings);
+    shared_hosts::check(source_contents, existing, user_choices, &takeovers, findings);
+    shared_hosts::share(source_contents, existing, &takeovers, findings);
+    route_inputs::add_all(source_contents, existing, &takeovers, findings);
+    adapt::apply(source_contents, existing, findings);
+    checks::check(source_contents, existing, findings);
     takeovers
 }

@@ -116,6 +116,7 @@ pub(crate) fn list_loaded(dir: &Path, selection: MachineSelection) -> anyhow::Re
     run(dir, &Options { archives: Vec::new(), called: None, selection })
 }
 
+/// Unpins a loaded image on the selected machines, so that it can be garbage-collected.
 pub(crate) fn unload(
     dir: &Path,
     UnloadArgs { image, selection }: &UnloadArgs,
@@ -345,6 +346,7 @@ fn request_all<T: Send>(
     Err(ExitReason::of(first).because(lines.join("\n")))
 }
 
+/// Uploads an image archive to a machine's API `path`, and returns the images that the machine has loaded from it.
 fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<LoadedImages> {
     let bytes = file.metadata()?.len();
     // Lets the machine reject the upload for lack of space before the body is sent.

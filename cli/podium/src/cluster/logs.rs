@@ -73,14 +73,20 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(pod) = &options.pod {
         return show_pod(&options.cluster.api(dir)?, pod, options);
     }
-    let rig = options.cluster.rig(dir);
-    let machine = options.machine.clone().or_else(|| rig.as_ref().map(|_| machine_name(0)));
-    let index = machine.as_deref().and_then(|name| parse_machine(name).ok());
-    let console = rig.zip(index).map(|(rig, index)| rig.machine(index).join("console.log"));
-    if let Some(console) =
-        console.filter(|file| options.boot.is_none() && !options.needs_times() && file.exists())
-    {
-        return show_console(&console, options.follow, options.tail);
+    let local_cluster = options.cluster.rig(dir);
+    let mut machine = options.machine.clone();
+    if let Some(layout) = local_cluster {
+        let name = machine.get_or_insert_with(|| machine_name(0));
+        // The console file cannot select a boot, and has no wall-clock times.
+        if let Ok(index) = parse_machine(name)
+            && options.boot.is_none()
+            && !options.needs_times()
+        {
+            let console = layout.machine(index).join("console.log");
+            if console.exists() {
+                return show_console(&console, options.follow, options.tail);
+            }
+        }
     }
     let api = options.cluster.api(dir)?;
     let machine = match machine {
@@ -148,7 +154,9 @@ fn show_machine(api: &Api, machine: &str, options: &Options) -> anyhow::Result<(
         && let Ok(mut lines) = api.follow(&format!("{path}&follow=true"))?
     {
         while let Some(line) = lines.next_line()? {
-            if !output::log(clock.convert(&String::from_utf8_lossy(&line)).as_deref())? {
+            let is_stdout_open =
+                output::log(clock.convert(&String::from_utf8_lossy(&line)).as_deref())?;
+            if !is_stdout_open {
                 break;
             }
         }

@@ -221,11 +221,12 @@ fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> an
     )
 }
 
+/// Deletes an absolute path on a machine, after confirmation.
 fn delete_files(
     dir: &Path,
     DeleteFilesArgs { machine, path, confirmation }: &DeleteFilesArgs,
 ) -> anyhow::Result<()> {
-    // Any other word would select a reset.
+    // The path is sent to the reset endpoint, which would take a relative one for the scope of a reset.
     anyhow::ensure!(path.starts_with('/'), "the path must be absolute, such as /var/app");
     let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
@@ -237,11 +238,12 @@ fn delete_files(
     )
 }
 
-/// Runs `podium machine reset`.
+/// Wipes a machine's images, its state or its whole disk, after confirmation. A voter must be demoted first, unless it
+/// is the only node or loses only its images.
 fn reset(dir: &Path, ResetArgs { machine, scope, confirmation }: &ResetArgs) -> anyhow::Result<()> {
     let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
-    let subject = match scope {
+    let wiped = match scope {
         WipeScope { images: true, .. } => "images",
         WipeScope { state: true, .. } => "state",
         WipeScope { .. } => "all",
@@ -260,7 +262,7 @@ fn reset(dir: &Path, ResetArgs { machine, scope, confirmation }: &ResetArgs) -> 
     }];
     losses.extend(impact::list_losses(&api, name));
     confirmation.warn(&losses)?;
-    api.send("POST", &format!("{}/reset?what={subject}", machine.path()), &Value::Null)?;
+    api.send("POST", &format!("{}/reset?what={wiped}", machine.path()), &Value::Null)?;
     let summary = if scope.images {
         format!("{name} is rebooting and will pull its images again")
     } else {
@@ -269,5 +271,5 @@ fn reset(dir: &Path, ResetArgs { machine, scope, confirmation }: &ResetArgs) -> 
              revokes its tokens; use `podium token` to let it join again"
         )
     };
-    output::print_result(&json!({"machine": name, "forgets": subject}), summary)
+    output::print_result(&json!({"machine": name, "forgets": wiped}), summary)
 }

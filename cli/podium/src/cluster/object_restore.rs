@@ -123,6 +123,7 @@ pub(super) fn finish<T>(
     future.now_or_never().context("a blocking request did not complete")?.map_err(add_exit_code)
 }
 
+/// Converts a restore error into one that carries the CLI's exit code.
 pub(super) fn add_exit_code(error: RestoreError) -> anyhow::Error {
     let reason = match error {
         RestoreError::NotFound { .. } | RestoreError::Rejected { code: 404, .. } => {

@@ -100,7 +100,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&json!({"drops": drops, "silent": errors}), lines.join("\n"))
 }
 
-/// Queries each machine. It fails only if the single machine does, or if all deny access.
+/// Reads the dropped packets from each selected machine, or from all. A machine's error becomes part of the report,
+/// unless it is the only machine or all deny access.
 fn read_machines(api: &Api, options: &Options) -> anyhow::Result<DropReport> {
     let mut machines = options.machines.clone();
     if machines.is_empty() {

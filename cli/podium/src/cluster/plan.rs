@@ -133,6 +133,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     }
 }
 
+/// Asks the API server to simulate a request, and returns its report.
 pub(super) fn fetch(api: &Api, request: &PlanRequest) -> anyhow::Result<PlanReport> {
     let parameters = list_namespaces(request).into_iter();
     let parameters =

@@ -94,7 +94,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&json!({"leader": survivor, "lost": options.lost}), summary)
 }
 
-/// Recovers the quorum from `name` if that has diverged. Otherwise, the diverged voters discard their histories.
+/// Resolves diverged voter histories in favour of the voter `name`. If that voter has diverged, the quorum is recovered
+/// from it. Otherwise, each diverged voter discards its own history.
 fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Result<()> {
     let mut servers = api.split()?;
     // The last route to a voter wins. A healthy server is the best, because a diverged one restarts or stops serving
@@ -111,13 +112,13 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
         diverged.retain(|node, _| node == name);
     }
     for (node, (server, report)) in &diverged {
-        let lost = if node == name { report.format_others() } else { node.clone() };
+        let discarded_voters = if node == name { report.format_others() } else { node.clone() };
         progress::note(format!(
-            "{node} is at revision {}. The changes that only {lost} received will be lost.",
+            "{node} is at revision {}. The changes that only {discarded_voters} received will be lost.",
             report.revision
         ));
         confirmation.require(&format!("Keep the history of {name}?"))?;
-        let path = format!("{PATH}?{LOST_PARAMETER}={lost}&machine={node}");
+        let path = format!("{PATH}?{LOST_PARAMETER}={discarded_voters}&machine={node}");
         let response = parse_report(server.send("POST", &path, &Value::Null)?)?;
         if response.here.contains(node) {
             wait_until_led(server, node)?;

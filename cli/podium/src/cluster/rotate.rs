@@ -230,7 +230,8 @@ pub(super) fn with_authority(mut context: Context, authority_pem: &str) -> Conte
     context
 }
 
-/// Waits until the selected ring has no key that is only announced, and returns the cluster's keys.
+/// Waits until the new key of the selected key ring has gone from being only trusted (`Announced`) to signing, and
+/// returns the cluster's keys.
 fn wait_until_signing(
     api: &Api,
     select_ring: fn(&KeyStatus) -> &KeyRing,

@@ -160,12 +160,12 @@ fn read_inputs(
         ..PathInputs::default()
     };
     let on_node = escaped(&format!("spec.nodeName={}", text(&inputs.pod, "/spec/nodeName")));
-    let neighbours = api.items(&in_namespace(
+    let pods_on_node = api.items(&in_namespace(
         "/api/v1",
         pod_namespace,
         &format!("/pods?fieldSelector={on_node}"),
     ));
-    inputs.neighbours = if_allowed(neighbours)?.unwrap_or_default();
+    inputs.neighbours = if_allowed(pods_on_node)?.unwrap_or_default();
     for namespace in BTreeSet::from([pod_namespace, target.namespace, SYSTEM]) {
         inputs.namespaces.extend(if_allowed(api.read(&in_namespace("/api/v1", namespace, "")))?);
     }
@@ -175,6 +175,7 @@ fn read_inputs(
     });
     inputs.policies =
         if_allowed(policies.collect::<anyhow::Result<Vec<_>>>())?.map(|lists| lists.concat());
+    // The address of cluster DNS is at a fixed offset from that of the `kubernetes` Service.
     let api_service = if_allowed(api.read("/api/v1/namespaces/default/services/kubernetes"))?;
     let api_address =
         api_service.and_then(|service| text(&service, "/spec/clusterIP").parse::<Ipv4Addr>().ok());
@@ -191,6 +192,7 @@ fn if_allowed<T>(read: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     }
 }
 
+/// Formats one line for each step of the trace, with advice below each step that fails.
 fn format_steps(steps: &[Step]) -> String {
     let mut lines = Vec::new();
     for step in steps {

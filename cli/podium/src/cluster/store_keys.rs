@@ -88,6 +88,7 @@ fn is_done(machine: &Machine) -> bool {
     machine.status.store_key.is_some() && !is_due(machine)
 }
 
+/// Describes the encryption of a voter's store. Key number 0 means that it is not encrypted.
 fn format_line(machine: &Machine) -> String {
     let number = key_number(machine);
     let state = if is_due(machine) {

@@ -72,7 +72,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&result, summary)
 }
 
-/// Writes the bundle. Collection errors are both returned and included in it.
+/// Adds the cluster's objects and each machine's report and logs to the bundle. Returns one line for each item that
+/// could not be collected; the bundle has these in `missing.txt`.
 fn collect(
     get: &dyn Fn(&str) -> anyhow::Result<HttpResponse>,
     bundle: &mut Bundle<impl Write>,

@@ -162,11 +162,11 @@ fn run_renew(
     RenewArgs { token, limits, no_approval }: &RenewArgs,
 ) -> anyhow::Result<()> {
     let name = &token.token;
-    let before = TokenSpec::read(&api.find(&format_path(name))?.unwrap_or_default())?;
+    let previous = TokenSpec::read(&api.find(&format_path(name))?.unwrap_or_default())?;
     let limits =
-        TokenLimits { approval: limits.approval || (before.approval && !no_approval), ..*limits };
+        TokenLimits { approval: limits.approval || (previous.approval && !no_approval), ..*limits };
     renew(api, name, &limits)?;
-    if let Some(reason) = before.revoked {
+    if let Some(reason) = previous.revoked {
         crate::progress::note(format!(
             "podium: warning: all copies of the token are valid again, although it was revoked: {reason}"
         ));
@@ -341,6 +341,7 @@ fn explain_not_found(name: &str, error: anyhow::Error) -> anyhow::Error {
     }
 }
 
+/// Summarizes a join token for the list, with the number of machines that have joined with it.
 fn build_row<'a>(
     token: &'a Value,
     machines: &[Machine],

@@ -200,16 +200,17 @@ fn set_retention(
     period: Option<&str>,
     confirmation: Confirmation,
 ) -> anyhow::Result<()> {
-    let Listing { retention_seconds: mut seconds, mut entries } = list_entries(api)?;
+    let Listing { retention_seconds: mut seconds, entries } = list_entries(api)?;
     // The API server rejects an invalid period.
-    let shorter = period
-        .and_then(trash::parse_retention)
-        .filter(|retention| retention.is_zero() || retention.as_secs() < seconds);
-    entries.retain(|entry| {
-        shorter.is_some_and(|retention| is_expired(entry, retention, Timestamp::now()))
-    });
-    if !entries.is_empty() {
-        progress::note(format_entries(&entries));
+    let expiring: Vec<Entry> = match period.and_then(trash::parse_retention) {
+        Some(retention) if retention.is_zero() || retention.as_secs() < seconds => entries
+            .into_iter()
+            .filter(|entry| is_expired(entry, retention, Timestamp::now()))
+            .collect(),
+        _ => Vec::new(),
+    };
+    if !expiring.is_empty() {
+        progress::note(format_entries(&expiring));
         confirmation.warn(&[
             "this permanently removes these objects and erases their volumes".to_owned()
         ])?;
@@ -221,7 +222,7 @@ fn set_retention(
             &json!({"metadata": {"annotations": {trash::RETENTION: period}}}),
         )?;
         // The setting alone erases no volume.
-        purge_entries(api, &entries)?;
+        purge_entries(api, &expiring)?;
         seconds = list_entries(api)?.retention_seconds;
     }
     let text = match seconds {

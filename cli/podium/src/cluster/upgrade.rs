@@ -202,8 +202,9 @@ fn upload_all(
     Ok(releases)
 }
 
-/// Uploads the file to one of `machines`, which verifies it and reports its version. In a mixed cluster, they may run
-/// it already.
+/// Makes an OS image file available in the cluster, and returns its release. It uploads the file to one of `machines`,
+/// which verifies it and reports its version. If the cluster has several architectures (`is_mixed`) and one of
+/// `machines` already runs the image, nothing is uploaded.
 fn provide_image(
     api: &Api,
     file: &Path,
@@ -306,7 +307,7 @@ fn wait_for_version(api: &Api, machine: &str, digest: &str) -> anyhow::Result<St
     version.ok_or_else(|| ExitReason::Late.because(timeout_message))
 }
 
-/// Prints the progress and returns the final result.
+/// Prints the progress of the ClusterUpgrade until this `generation` has finished, and returns the summary.
 fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
     let mut printed_lines = Vec::new();
     let mut last_response = Instant::now();
@@ -340,7 +341,7 @@ fn describe_progress(upgrade: &ClusterUpgrade) -> Vec<String> {
     std::iter::once(summary).chain(status.waits_for).collect()
 }
 
-/// Returns the result if this generation of the upgrade has finished.
+/// Returns the summary or the failure of this generation of the upgrade, or `None` while it is in progress.
 fn find_outcome(upgrade: &ClusterUpgrade, generation: i64) -> Option<anyhow::Result<String>> {
     let status = upgrade.status.as_ref()?;
     let has_condition = |kind: &str, value: &str| {

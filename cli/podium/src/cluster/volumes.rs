@@ -179,15 +179,16 @@ impl State {
         volumes.sort_by_key(|volume| volume.claim);
         let mut machines: BTreeMap<&str, LossImpact<'_>> = BTreeMap::new();
         for volume in &volumes {
-            let available = || {
+            let in_sync_replicas = || {
                 volume
                     .copies
                     .iter()
                     .filter(|replica| replica.ready && replica.state == CopyStanding::InSync)
             };
-            for replica in available() {
+            for replica in in_sync_replicas() {
                 let impact = machines.entry(replica.node).or_default();
-                match available().count() {
+                // Without this machine, the volume becomes unavailable, fails over, or only loses a replica.
+                match in_sync_replicas().count() {
                     1 => impact.closes.push(volume.claim),
                     _ if volume.writer == Some(replica.node) => impact.moves.push(volume.claim),
                     _ => impact.weakens.push(volume.claim),
@@ -228,6 +229,7 @@ impl State {
     }
 }
 
+/// Formats each volume, and then what the loss of each machine would do to the volumes.
 fn format_report(VolumeReport { volumes, machines }: &VolumeReport<'_>, now: Timestamp) -> String {
     let mut out: String = volumes.iter().map(|volume| volume.format(now)).collect();
     if !machines.is_empty() {

@@ -98,32 +98,46 @@ pub(super) fn find_quorum_loss(api: &Api, name: &str) -> anyhow::Result<Option<u
     Ok((is_voter && others <= report.voters / 2).then_some(report.voters))
 }
 
-/// Says what the replacement of a voter waits for, if one is missing or is to leave.
+/// Says what the replacement of a voter waits for, if one is missing or is to leave. The text is empty if no voter
+/// needs a replacement, or the quorum is lost.
 fn explain_wait(report: &VoterReport<'_>, nodes: &[Node]) -> String {
+    let has_quorum = report.may_fail.is_some();
+    if !has_quorum {
+        return String::new();
+    }
     let (workers, voters): (Vec<_>, Vec<_>) =
         report.machines.iter().partition(|row| row.role == "worker");
     let leaving = voters.iter().find(|row| ["Reserve", "Denied"].contains(&row.voting));
     let is_deleted = voters.len() < report.voters;
-    let subject = match leaving.or(voters.iter().find(|row| !row.ready)) {
-        _ if report.may_fail.is_none() => return String::new(),
+    let voter = match leaving.or(voters.iter().find(|row| !row.ready)) {
         _ if is_deleted => "a deleted voter",
         Some(row) => row.name,
         None => return String::new(),
     };
     let is_cordoned =
         |name: &str| nodes.iter().any(|node| node.name() == name && node.spec.unschedulable);
-    let available = || {
+    let available_workers = || {
         workers.iter().filter(|row| row.ready && row.voting != "Expelled" && !is_cordoned(row.name))
     };
-    let eligible =
-        available().find(|row| ["Preferred", "Allowed", "Reserve"].contains(&row.voting));
-    match (eligible.map(|row| row.name), available().next().map(|row| row.name)) {
-(Some(worker), _) if is_deleted || leaving.is_some() => format!("{worker} can replace {subject} once it has copied the store, if it is healthy and not behind NAT.\n"),
-(Some(_), _) => format!("{subject} is replaced after ten minutes, or an hour if it is cordoned. `podium machine replace {subject}` does it now.\n"),
-(None, Some(worker)) => format!("No eligible machine can replace {subject}: run `podium machine promote {worker}`.\n"),
-(None, None) if is_deleted => "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned(),
-(None, None) => format!("No machine can replace {subject}: add one, or power it off and run `podium machine replace {subject} --reinstall`.\nCheck `podium why` first: it may have data that the others lack.\n"),
-}
+    let eligible_worker =
+        available_workers().find(|row| ["Preferred", "Allowed", "Reserve"].contains(&row.voting));
+    match (eligible_worker.map(|row| row.name), available_workers().next().map(|row| row.name)) {
+        (Some(worker), _) if is_deleted || leaving.is_some() => {
+            format!("{worker} can replace {voter} once it has copied the store, if it is healthy and not behind NAT.\n")
+        }
+        (Some(_), _) => {
+            format!("{voter} is replaced after ten minutes, or an hour if it is cordoned. `podium machine replace {voter}` does it now.\n")
+        }
+        (None, Some(worker)) => {
+            format!("No eligible machine can replace {voter}: run `podium machine promote {worker}`.\n")
+        }
+        (None, None) if is_deleted => {
+            "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned()
+        }
+        (None, None) => {
+            format!("No machine can replace {voter}: add one, or power it off and run `podium machine replace {voter} --reinstall`.\nCheck `podium why` first: it may have data that the others lack.\n")
+        }
+    }
 }
 
 /// Sets a machine's `spec.voting`.

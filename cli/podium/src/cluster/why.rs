@@ -128,7 +128,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
 }
 
-/// Returns the objects that the arguments could refer to.
+/// Returns the kind and name of each object that the arguments of `podium why` could refer to.
 fn list_candidates(arguments: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
     let arguments: Vec<&str> = arguments.iter().flat_map(|argument| argument.split('/')).collect();
     let to_ref = |kind: &str, name: &str| (kind.to_owned(), name.to_owned());

@@ -20,6 +20,7 @@ struct Row {
     kubeconfig: Option<String>,
 }
 
+/// Prints a table of the local clusters in `dir`.
 pub(super) fn run(dir: &Path) -> anyhow::Result<()> {
     let names = list_directory(&dir.join("clusters"))?;
     let layouts = names.iter().filter_map(|name| super::find(dir, name));

@@ -63,8 +63,8 @@ impl Network {
         self.access_in(&variable)
     }
 
-    /// Builds the outbound settings from the proxy variables. A proxy on the host's loopback interface is reached
-    /// through a port of the gateway.
+    /// Builds the local cluster's settings for outbound access from the proxy variables in `environment`. A proxy on
+    /// the host's loopback interface is reached through a port of the gateway.
     fn access_in(&self, environment: Environment<'_>) -> Access {
         let mut access = Access::default();
         if self.offline {

@@ -78,7 +78,8 @@ impl StartMode {
     }
 }
 
-/// Runs the supervisor until it is stopped.
+/// Runs the supervisor of a local cluster: opens its control socket, waits for `podium up` to connect, starts the
+/// cluster, and serves requests until it is stopped.
 pub(crate) fn run(dir: &Path, mode: &StartMode) -> anyhow::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let current =

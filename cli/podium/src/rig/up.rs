@@ -278,7 +278,8 @@ fn create_address_pool(dir: &Path, layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a supervisor with these arguments and shows its progress until the cluster is ready.
+/// Starts a supervisor with these arguments, and shows its progress until the cluster is ready. Then loads `images`,
+/// and prints how to use the kubeconfig, which `should_merge` adds to the user's own.
 pub(crate) fn start(
     dir: &Path,
     layout: &Layout,
@@ -393,7 +394,7 @@ fn remove_stale_socket(layout: &Layout) {
     let _ = std::fs::remove_file(link);
 }
 
-/// Deletes a local cluster's files and kubeconfig entries, and returns a summary.
+/// Deletes a local cluster's files and kubeconfig entries. Returns the lines to append to the summary of `podium down`.
 fn remove(layout: &Layout) -> anyhow::Result<String> {
     let mut summary = "\nits disks and secrets are deleted".to_owned();
     match kubeconfig_merge::forget(layout) {
@@ -435,10 +436,11 @@ fn start_supervisor(
         // A separate process group, so that Ctrl-C reaches only this process.
         .process_group(0);
     let mut supervisor = command.spawn().context("start the supervisor")?;
+    // The wait ends with a connection, or without one when the supervisor exits.
     let connection = progress::until(SUPERVISOR_LIMIT, Duration::from_millis(10), || {
         let connection = Connection::open(&layout.cluster())?;
-        let is_decided = connection.is_some() || supervisor.try_wait()?.is_some();
-        Ok(is_decided.then_some(connection))
+        let is_connected_or_exited = connection.is_some() || supervisor.try_wait()?.is_some();
+        Ok(is_connected_or_exited.then_some(connection))
     })?;
     connection.flatten().with_context(|| {
         let log_text = std::fs::read_to_string(&log).unwrap_or_default();

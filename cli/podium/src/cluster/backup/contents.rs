@@ -160,6 +160,7 @@ impl Backup {
     }
 }
 
+/// Prints the objects in a backup, and for each Machine and claim, whether its data is included.
 pub(super) fn list(arguments: &ListArgs) -> anyhow::Result<()> {
     let backup = Backup::open(&arguments.source)?;
     let keys = backup

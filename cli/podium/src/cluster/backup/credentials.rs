@@ -64,16 +64,17 @@ impl RestoredKeys {
     /// Makes the caller's kubeconfigs for the target trust the restored CA.
     pub(super) fn update_kubeconfigs(&self, api: &Api, files: &[PathBuf]) -> anyhow::Result<()> {
         let Some(record) = self.find(AUTHORITY) else { return Ok(()) };
-        let ring: Value = serde_json::from_slice(record)?;
-        let roots: String = [&ring]
+        let current_ca: Value = serde_json::from_slice(record)?;
+        // The record is the current CA, and lists the other trusted CAs of a rotation under `others`.
+        let trusted_pem: String = [&current_ca]
             .into_iter()
-            .chain(list(&ring, "/others"))
-            .map(|root| text(root, "/certificate"))
+            .chain(list(&current_ca, "/others"))
+            .map(|ca| text(ca, "/certificate"))
             .collect();
         kubeconfig_merge::follow(
             files,
             api.context(),
-            &with_authority(api.context().clone(), &roots),
+            &with_authority(api.context().clone(), &trusted_pem),
         )
         .map(drop)
     }

@@ -109,14 +109,18 @@ impl VolumeSender<'_> {
         if self.can_resume { FirstReplica::Written } else { FirstReplica::Cloned }
     }
 
-    /// Maps the old machines of these volumes to machines with enough space.
+    /// Chooses a machine with enough space for the volumes of each machine in the backup. The result and `requested`,
+    /// which has the choices already made, map the old machine's name to the new one's.
     pub(super) fn place(
         &self,
-        root: &BackupManifest,
+        manifest: &BackupManifest,
         requested: &BTreeMap<String, String>,
     ) -> anyhow::Result<BTreeMap<String, String>> {
-        let mut space =
-            if root.volumes.is_empty() { FreeSpace::new() } else { self.read_reported_space()? };
+        let mut space = if manifest.volumes.is_empty() {
+            FreeSpace::new()
+        } else {
+            self.read_reported_space()?
+        };
         if self.can_resume {
             // Machines report less space than they have.
             for (machine, disks) in &mut space {
@@ -128,7 +132,7 @@ impl VolumeSender<'_> {
                 }
             }
         }
-        place(root, space, requested, self.first_replica()).map_err(|reason| anyhow!(reason))
+        place(manifest, space, requested, self.first_replica()).map_err(|reason| anyhow!(reason))
     }
 
     /// Finds the machine that has all or a part of a volume from an earlier run.
@@ -291,7 +295,7 @@ impl VolumeSender<'_> {
         cursor: u64,
         mut batches: mpsc::Receiver<Result<Batch, BackupError>>,
     ) -> anyhow::Result<()> {
-        let scope = if cursor == 0 { "of" } else { "since resuming, of" };
+        let progress_wording = if cursor == 0 { "of" } else { "since resuming, of" };
         let mut sent_bytes = 0;
         let mut synced_bytes = 0;
         let mut synced_at = Instant::now();
@@ -309,7 +313,7 @@ impl VolumeSender<'_> {
             progress::set_detail(
                 "restore",
                 &format!(
-                    "{} MiB {scope} {} MiB of {}",
+                    "{} MiB {progress_wording} {} MiB of {}",
                     sent_bytes >> 20,
                     volume.data_bytes() >> 20,
                     volume.handle

@@ -67,7 +67,7 @@ pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::R
         },
         backup: &backup,
         arguments,
-        places: RefCell::default(),
+        destinations: RefCell::default(),
     };
     if arguments.source.backup.is_none() {
         progress::note(format!(
@@ -89,11 +89,13 @@ struct VolumeCopier<'a> {
     backup: &'a Backup,
     arguments: &'a Options,
     /// The machine that receives the volumes of each old machine. They stay together, because a pod may need several.
-    places: RefCell<BTreeMap<String, String>>,
+    destinations: RefCell<BTreeMap<String, String>>,
 }
 
 impl DataSource for VolumeCopier<'_> {
-    /// Rejects stale volumes, and chooses the machine for each volume that will be copied.
+    /// Rejects stale volumes, and records in `destinations` the machine that receives each volume to be copied. That is
+    /// the machine with an earlier copy, the one from `--place`, the one of the replaced volume, or else one with
+    /// space.
     fn check(&self, items: &[Item]) -> anyhow::Result<()> {
         let copied = items
             .iter()
@@ -103,28 +105,28 @@ impl DataSource for VolumeCopier<'_> {
         let mut stale = gaps::list(&self.backup.root);
         stale.retain(|gap| volumes.iter().any(|(_, volume)| volume.handle == gap.handle));
         inspect::check_stale(stale, self.arguments.stale_volumes || self.arguments.run.dry_run)?;
-        let mut places = self.places.borrow_mut();
-        places.extend(self.arguments.place.iter().cloned());
+        let mut destinations = self.destinations.borrow_mut();
+        destinations.extend(self.arguments.place.iter().cloned());
         let mut unsent = BackupManifest::default();
         for (item, volume) in volumes {
             let handle = item.live.as_ref().map_or("", |claim| text(claim, "/spec/volumeName"));
             if item.state == State::Created
                 && let Some(machine) = self.find_earlier_copy(volume, handle)?
             {
-                places.insert(volume.node.clone(), machine);
+                destinations.insert(volume.node.clone(), machine);
                 continue;
             }
             // The workload is known to run on the machine of the volume that is replaced.
             if item.state == State::Replace
                 && let Some(machine) = self.find_machine(handle)?
             {
-                places.entry(volume.node.clone()).or_insert(machine);
+                destinations.entry(volume.node.clone()).or_insert(machine);
             }
             unsent.volumes.push(volume.clone());
         }
-        let mut requested = places.clone();
+        let mut requested = destinations.clone();
         requested.retain(|old, _| unsent.volumes.iter().any(|volume| volume.node == *old));
-        places.extend(
+        destinations.extend(
             self.sender
                 .place(&unsent, &requested)
                 .map_err(|error| anyhow::anyhow!("{error:#}. {NO_SPACE}"))?,
@@ -222,7 +224,8 @@ impl VolumeCopier<'_> {
         Ok(())
     }
 
-    /// Sends the data to a machine and creates its Allotment. Returns the machine.
+    /// Sends the data to a machine under `handle`, and creates the Allotment `name` from `spec`, unless it exists.
+    /// Returns the Allotment's machine.
     fn create_allotment(
         &self,
         volume: &Volume,
@@ -248,7 +251,7 @@ impl VolumeCopier<'_> {
     /// Sends the data to a machine, and returns the machine.
     fn upload(&self, volume: &Volume, handle: &str, spec: &Value) -> anyhow::Result<String> {
         let machine = self
-            .places
+            .destinations
             .borrow()
             .get(&volume.node)
             .cloned()

@@ -85,7 +85,7 @@ struct Inspection {
     needs_hold: bool,
     claims: Claims,
     /// The Namespace `kube-system`.
-    system: Records,
+    system_namespace: Records,
     users: Vec<String>,
 }
 
@@ -119,7 +119,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     restore_all(dir, options, &api, Reader { key: &key, storage: &*storage }, &features)
 }
 
-/// Replaces the cluster's state with the backup's, or resumes an earlier attempt at that.
+/// Replaces the cluster's state with the backup's, or resumes an earlier attempt at that. It clears the cluster, and
+/// then sends the volumes, the objects and finally the cluster's identity. A cluster on hold leaves alone the external
+/// storage and addresses that the original cluster may still use.
 fn restore_all(
     dir: &Path,
     options: &Options,
@@ -132,10 +134,10 @@ fn restore_all(
     let can_resume = features.resumable_restore;
     let earlier_run: Option<RestoreProgress> =
         serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
-    let root = read_manifest(reader, &runtime, options, earlier_run.as_ref())?;
-    let name = root.name();
+    let manifest = read_manifest(reader, &runtime, options, earlier_run.as_ref())?;
+    let name = manifest.name();
     let mut steps = Steps::default();
-    let restore = Restore { api, reader, runtime: &runtime, root: &root };
+    let restore = Restore { api, reader, runtime: &runtime, root: &manifest };
     let sender = VolumeSender {
         api,
         reader,
@@ -144,7 +146,7 @@ fn restore_all(
         backup: name.clone(),
         can_resume,
     };
-    let Inspection { identity, needs_hold, claims, system, users } =
+    let Inspection { identity, needs_hold, claims, system_namespace, users } =
         steps.run("checking the state", || restore.inspect())?;
     let is_held = needs_hold && !options.take_over;
     ensure!(
@@ -157,26 +159,26 @@ fn restore_all(
         run.confirmation.warn(&[keys.describe(&users)])?;
     }
     let kubeconfigs = options.cluster.kubeconfigs(dir);
-    let restoring = steps.run("clearing the cluster", || {
+    let restore_progress = steps.run("clearing the cluster", || {
         let places = match earlier_run {
             Some(earlier_run) => earlier_run.places,
-            None => sender.place(&root, &options.place.iter().cloned().collect())?,
+            None => sender.place(&manifest, &options.place.iter().cloned().collect())?,
         };
         restore.begin(places, identity.clone())
     })?;
-    if restoring.phase == Phase::Done {
-        let result = json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": check_finished(api, &root, options)?});
+    if restore_progress.phase == Phase::Done {
+        let result = json!({"backup": name, "places": restore_progress.places, "steps": steps.timings, "held": check_finished(api, &manifest, options)?});
         return report(
-            &root,
+            &manifest,
             &claims,
             result,
             &format!("An earlier run has restored {name}. Nothing was changed."),
         );
     }
-    let is_paused = restore.settle_pause(run.paused, system)?;
-    let rewriter = ObjectRewriter::new(&root, &restoring.places, sender.first_replica());
+    let is_paused = restore.settle_pause(run.paused, system_namespace)?;
+    let rewriter = ObjectRewriter::new(&manifest, &restore_progress.places, sender.first_replica());
     let outcome = steps
-        .run("volumes", || send_volumes(&sender, &root, &restoring.places))
+        .run("volumes", || send_volumes(&sender, &manifest, &restore_progress.places))
         .and_then(|()| {
             steps.run("objects", || restore.write_objects(&rewriter, is_held, is_paused))
         })
@@ -185,21 +187,23 @@ fn restore_all(
             "the restore is incomplete, and no workloads run until it finishes; run the same command again to resume",
         )?;
     keys.update_kubeconfigs(api, &kubeconfigs).context("the restore is complete, but your kubeconfig lacks its CA: run `podium key rotate kubeconfig --name NAME`")?;
-    let summary = format_summary(&name, &restoring.places, &keys, is_held, is_paused);
-    let result =
-        json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});
-    report(&root, &claims, result, &summary)
+    let summary = format_summary(&name, &restore_progress.places, &keys, is_held, is_paused);
+    let result = json!({"backup": name, "places": restore_progress.places, "steps": steps.timings, "held": is_held});
+    report(&manifest, &claims, result, &summary)
 }
 
+/// Describes a finished restore. `new_machines` maps each old machine to the one that now has its volumes.
 fn format_summary(
     backup: &str,
-    places: &BTreeMap<String, String>,
+    new_machines: &BTreeMap<String, String>,
     keys: &RestoredKeys,
     is_held: bool,
     is_paused: bool,
 ) -> String {
-    let moves: String =
-        places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n")).collect();
+    let moves: String = new_machines
+        .iter()
+        .map(|(old, new)| format!("The volumes of {old} are on {new}.\n"))
+        .collect();
     let ca_note = if keys.has_authority() { RESTORED_CA } else { KEPT_CA };
     let hold_note = if is_held { ON_HOLD } else { "" };
     let pause_note =
@@ -294,7 +298,9 @@ fn send_volumes(
 
 /// The completed steps and their durations.
 #[derive(Default)]
-struct Steps(Vec<Value>);
+struct Steps {
+    timings: Vec<Value>,
+}
 
 impl Steps {
     fn run<T>(
@@ -306,25 +312,31 @@ impl Steps {
         let result = progress::during(step, work)?;
         let seconds = started.elapsed().as_secs_f64();
         progress::note(format!("{seconds:6.1} s  {step}"));
-        self.0.push(json!({"step": step, "seconds": seconds}));
+        self.timings.push(json!({"step": step, "seconds": seconds}));
         Ok(result)
     }
 }
 
 impl Restore<'_> {
-    /// Reads the whole state, so that a damaged backup is found before the cluster is cleared.
+    /// Reads the backup's whole state, so that damage is found before the cluster is cleared. Collects the cluster's
+    /// identity records, the claims, the users, and whether any object must be put on hold.
     fn inspect(&self) -> anyhow::Result<Inspection> {
         let mut inspection = Inspection::default();
-        let people = ObjectKey::new(resources::PEOPLE, "", "").storage_key();
+        let user_key_prefix = ObjectKey::new(resources::PEOPLE, "", "").storage_key();
         let system_key = ObjectKey::of_namespace(namespace::SYSTEM).storage_key();
         let mut state = self.reader.state(self.root);
         while let Some(records) = self.runtime.block_on(state.try_next())? {
             inspection.needs_hold = inspection.needs_hold || records.iter().any(needs_hold);
             inspection.claims.add(&records);
             inspection.users.extend(
-                records.iter().filter_map(|(key, _)| key.strip_prefix(&people)).map(str::to_owned),
+                records
+                    .iter()
+                    .filter_map(|(key, _)| key.strip_prefix(&user_key_prefix))
+                    .map(str::to_owned),
             );
-            inspection.system.extend(records.iter().find(|(key, _)| *key == system_key).cloned());
+            if let Some(record) = records.iter().find(|(key, _)| *key == system_key) {
+                inspection.system_namespace.push(record.clone());
+            }
             inspection
                 .identity
                 .extend(records.into_iter().filter(|(key, _)| belongs(key) == KeyScope::Identity));

@@ -75,7 +75,8 @@ impl Source {
         Ok((key, Box::new(Archive::open(file).with_context(|| self.from.clone())?)))
     }
 
-    /// Returns `None` if the source is a file.
+    /// Opens the S3 bucket that the source names, with credentials from the environment, and starts a thread that
+    /// reports its traffic. Returns `None` if the source is a file.
     pub(super) fn open_bucket(&self, key: &Key) -> anyhow::Result<Option<Bucket>> {
         let Some(location) = self.from.strip_prefix("s3://") else { return Ok(None) };
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));

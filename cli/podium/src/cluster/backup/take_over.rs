@@ -37,6 +37,7 @@ pub(super) fn run(api: &Api) -> anyhow::Result<()> {
     output::print_result(&json!({"released": released}), text)
 }
 
+/// Takes one object off hold, and retries if the update conflicts. A deleted object counts as released.
 fn release(api: &Api, resource: &GroupResource, path: &str) -> anyhow::Result<()> {
     for _ in 0..ATTEMPTS {
         let response = api.get(path)?;

@@ -10,12 +10,13 @@ use podium_init::config::diff::list_shared;
 /// Fails if the configs differ in a shared setting, repeat an address, lock a machine out, or disagree on
 /// `cluster.expect`.
 pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
-    let founders: Vec<_> =
+    // The voters that bootstrap the cluster.
+    let initial_voters: Vec<_> =
         machines.iter().filter(|(_, config)| config.cluster.expect > 0).collect();
-    let mut owners = BTreeMap::new();
+    let mut machine_by_address = BTreeMap::new();
     for (name, config) in machines {
-        let (first, reference) = &machines[0];
-        let pairs = list_shared(config).into_iter().zip(list_shared(reference));
+        let (first, first_config) = &machines[0];
+        let pairs = list_shared(config).into_iter().zip(list_shared(first_config));
         if let Some((setting, other)) = pairs
             .into_iter()
             .find(|(setting, other)| setting != other && !setting.starts_with("cluster.firewall"))
@@ -23,25 +24,26 @@ pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
             bail!("{name} has {setting}, but {first} has {other}; set the field in common");
         }
         for address in list_addresses(config) {
-            if let Some(other) = owners.insert(address, name) {
+            if let Some(other) = machine_by_address.insert(address, name) {
                 bail!("machine.network: {other} and {name} both have the address {address}");
             }
         }
-        if let Some((voter, _)) =
-            founders.iter().find(|(voter, settings)| voter != name && !admits(settings, config))
+        if let Some((voter, _)) = initial_voters
+            .iter()
+            .find(|(voter, voter_config)| voter != name && !admits(voter_config, config))
         {
             bail!(
                 "cluster.firewall.joinFrom: {voter} would refuse {name}; add its address in common"
             );
         }
     }
-    for (name, config) in &founders {
+    for (name, config) in &initial_voters {
         let expect = config.cluster.expect as usize;
-        let count = founders.len();
+        let count = initial_voters.len();
+        let (first, first_config) = initial_voters[0];
         ensure!(
-            config.cluster.expect == founders[0].1.cluster.expect,
-            "cluster.expect: differs between {} and {name}",
-            founders[0].0
+            config.cluster.expect == first_config.cluster.expect,
+            "cluster.expect: differs between {first} and {name}"
         );
         ensure!(
             expect <= count,

@@ -188,7 +188,8 @@ fn add_storage_class(
             );
         }
         return;
-    } else if contents.objects.contains_key(&key) {
+    }
+    if contents.objects.contains_key(&key) {
         return;
     }
     findings.add(Verdict::Replaced, &key, "by built-in volumes, which enforce the requested size");

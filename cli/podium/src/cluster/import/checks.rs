@@ -137,7 +137,7 @@ fn check_node_ports(contents: &Contents, existing: &Objects, findings: &mut Find
     for (key, object) in contents.objects.iter().filter(|(key, _)| !existing.contains_key(key)) {
         if takes_node_ports(key, object, existing) {
             findings.add(Verdict::CannotWork, key, format!("it takes ports 80 and 443 of the nodes from the class {name}; first annotate that with {}=LoadBalancer", class::SERVICE_TYPE));
-            findings.port_rivals.insert(key.clone());
+            findings.node_port_conflicts.insert(key.clone());
         }
     }
 }
@@ -161,7 +161,9 @@ fn takes_node_ports(key: &ObjectKey, object: &Value, existing: &Objects) -> bool
     let mut ports = list(workload::find_template(object), "/spec/containers")
         .iter()
         .flat_map(|container| list(container, "/ports"));
-    !trash::is_history(&key.resource, object) && ports.any(|port| is_web(&port["hostPort"]))
+    let has_web_host_port =
+        !trash::is_history(&key.resource, object) && ports.any(|port| is_web(&port["hostPort"]));
+    has_web_host_port
         || Controller::read((key, object)).is_some_and(|controller| controller.uses_node_ports())
 }
 
@@ -185,22 +187,22 @@ fn list_controlled_groups<'a>(contents: &'a Contents, existing: &'a Objects) -> 
     let imported = contents.objects.values().filter(|object| find_add_on(object).is_none());
     let objects = imported.chain(existing.values());
     let workloads = objects.clone().filter(|object| workload::locate_template(object).is_some());
-    let accounts: BTreeSet<(&str, &str)> = workloads
+    let workload_accounts: BTreeSet<(&str, &str)> = workloads
         .map(|object| {
             let account = workload::find_template(object)["spec"]["serviceAccountName"].as_str();
             (object::namespace(object), account.unwrap_or("default"))
         })
         .collect();
-    let is_used = |binding: &&Value| {
+    let binds_workload_account = |binding: &&Value| {
         list(binding, "/subjects").iter().any(|subject| {
-            accounts.contains(&(
+            workload_accounts.contains(&(
                 subject["namespace"].as_str().unwrap_or(object::namespace(binding)),
                 text(subject, "/name"),
             ))
         })
     };
     let roles = objects
-        .filter(is_used)
+        .filter(binds_workload_account)
         .map(find_role)
         .filter_map(|key| existing.get(&key).or(contents.objects.get(&key)));
     roles.flat_map(list_granted_groups).collect()
@@ -263,15 +265,12 @@ fn list_problems(object: &Value, existing: &Objects) -> Vec<String> {
     }
     let is_shared =
         list(object, "/spec/accessModes").iter().any(|mode| text(mode, "").ends_with("Many"));
-    let is_prepared = [
-        (resources::STORAGE_CLASSES, "/spec/storageClassName"),
-        (resources::PERSISTENT_VOLUMES, "/spec/volumeName"),
-    ]
-    .into_iter()
-    .any(|(resource, name)| {
-        existing.contains_key(&ObjectKey::new(resource, "", text(object, name)))
-    });
-    if is_shared && !is_prepared {
+    let exists = |resource, name_pointer| {
+        existing.contains_key(&ObjectKey::new(resource, "", text(object, name_pointer)))
+    };
+    let has_class_or_volume = exists(resources::STORAGE_CLASSES, "/spec/storageClassName")
+        || exists(resources::PERSISTENT_VOLUMES, "/spec/volumeName");
+    if is_shared && !has_class_or_volume {
         problems.push("for access from several nodes, first create its class with a driver that can share volumes".to_owned());
     }
     problems

@@ -54,31 +54,40 @@ impl Choices<'_> {
     }
 }
 
-/// Adds the classes of the imported routes.
-pub(super) fn plan(
-    contents: &mut Contents,
+/// Decides which controller serves each IngressClass and GatewayClass of the imported routes, and adds the classes to
+/// the import. Returns those that Podium's gateway takes over from another controller. `existing` has the destination's
+/// objects.
+pub(super) fn choose_controllers(
+    source: &mut Contents,
     existing: &Objects,
-    choices: Choices<'_>,
+    user_choices: Choices<'_>,
     findings: &mut Findings,
 ) -> Vec<Takeover> {
-    assign_default_class(contents);
-    let mut routes = BTreeMap::<ObjectKey, Vec<ObjectKey>>::new();
-    for (key, object) in contents.objects.iter().filter(|(key, _)| !choices.skips(key)) {
-        for class in list_classes(contents, key, object) {
-            routes.entry(class).or_default().push(key.clone());
+    assign_default_class(source);
+    let mut routes_by_class = BTreeMap::<ObjectKey, Vec<ObjectKey>>::new();
+    for (key, object) in source.objects.iter().filter(|(key, _)| !user_choices.skips(key)) {
+        for class in list_classes(source, key, object) {
+            routes_by_class.entry(class).or_default().push(key.clone());
         }
     }
-    let mut planner = Planner { contents, existing, choices, findings, classes: Objects::new() };
-    let takeovers = routes
+    let mut planner = Planner {
+        contents: source,
+        existing,
+        choices: user_choices,
+        findings,
+        classes: Objects::new(),
+    };
+    let takeovers = routes_by_class
         .into_iter()
         .filter_map(|(class, routes)| planner.plan_class(&class, routes))
         .collect();
     let classes = planner.classes;
-    contents.objects.extend(classes);
+    source.objects.extend(classes);
     takeovers
 }
 
-/// Names the source's default or only class in each Ingress without one, which would get the destination's default.
+/// Sets `ingressClassName` in each Ingress without a class to the source's default or only class. Such an Ingress would
+/// otherwise get the destination's default.
 fn assign_default_class(contents: &mut Contents) {
     let classes = contents.iter_all().filter(|(key, _)| key.resource == resources::INGRESS_CLASSES);
     let classes: Vec<&Value> = classes.map(|(_, class)| class).collect();
@@ -124,8 +133,9 @@ fn list_classes(contents: &Contents, key: &ObjectKey, object: &Value) -> Vec<Obj
 }
 
 impl<'a> Planner<'a> {
-    /// Decides who serves a class, and adds the class to import. Returns a takeover if it passes from another
-    /// controller to the gateway.
+    /// Decides whether a class keeps its own controller or is served by Podium's gateway, and adds the class to the
+    /// import. Returns a takeover if it passes from another controller to the gateway. A key with an empty name stands
+    /// for the Ingresses without a class.
     fn plan_class(&mut self, key: &ObjectKey, routes: Vec<ObjectKey>) -> Option<Takeover> {
         let source_class = self.contents.find(key);
         let existing_class = self.find_present(key);
@@ -146,7 +156,7 @@ impl<'a> Planner<'a> {
             || Software::identify(key, source_class).is_some();
         let has_own_controller = controllers.iter().any(|controller| self.will_run(controller.key));
         if existing_class.is_none() && !is_forced && (has_own_controller || !is_recognized) {
-            self.keep(key, has_own_controller);
+            self.leave_to_controller(key, has_own_controller);
             return None;
         }
         let mut settings = self.read_settings(key, &controllers);
@@ -212,8 +222,9 @@ impl<'a> Planner<'a> {
         is_imported || (!self.contents.is_whole && self.existing.contains_key(workload))
     }
 
-    /// Leaves a class to its controller.
-    fn keep(&mut self, key: &ObjectKey, has_controller: bool) {
+    /// Leaves a class to its own controller. The class is imported if that controller will run in the destination
+    /// (`has_controller`) or the class is already selected. Otherwise, a finding says how to import the controller.
+    fn leave_to_controller(&mut self, key: &ObjectKey, has_controller: bool) {
         let original = self.contents.find(key);
         if has_controller || self.contents.objects.contains_key(key) {
             if let Some(class) = original {
@@ -240,7 +251,9 @@ impl<'a> Planner<'a> {
         self.classes.insert(key.clone(), class);
     }
 
-    /// Translates the settings of a class's controllers for the gateway. Controllers that differ count as a lost rule.
+    /// Translates the settings of a class's controllers into gateway settings. What cannot be translated goes into
+    /// `lost_rules` if it may restrict access, and otherwise into `lost_features`. Controllers that differ from each
+    /// other count as a lost rule.
     fn read_settings(&self, key: &ObjectKey, controllers: &[Controller<'_>]) -> Settings {
         let original = self.contents.find(key).unwrap_or(&Value::Null);
         let mut per_controller =
@@ -282,7 +295,9 @@ impl<'a> Planner<'a> {
         settings
     }
 
-    /// Adds the settings that need something which the destination lacks.
+    /// Compares the translated `settings` with the destination. Records as lost or ignored those that its gateway
+    /// settings, its Secrets or its `existing_class` do not provide, and clears the proxy flags that it already
+    /// satisfies.
     fn check_destination(
         &self,
         class: &Value,
@@ -304,13 +319,14 @@ impl<'a> Planner<'a> {
                     && self.contents.others.contains_key(key)
                     && !self.existing.contains_key(key)
             };
-            let certificate = class::find_default_certificate(class).filter(is_missing);
-            settings.lost_features.extend(certificate.map(|key| {
-                format!(
+            if let Some(key) = class::find_default_certificate(class)
+                && is_missing(&key)
+            {
+                settings.lost_features.insert(format!(
                     "the default certificate, until the Secret {}/{} is here",
                     key.namespace, key.name
-                )
-            }));
+                ));
+            }
             return;
         };
         for (name, value) in settings
@@ -384,7 +400,8 @@ impl<'a> Planner<'a> {
 }
 
 impl Takeover {
-    /// Reports what the gateway would not serve in full. Returns advice if the user must choose.
+    /// Adds a finding for each setting or route of this class that the gateway cannot take over. If there is one and
+    /// the user has not chosen the takeover, returns a message with the user's options.
     pub(super) fn conclude(&self, findings: &mut Findings) -> Option<String> {
         let mut obstacles = self.obstacles.clone();
         let refused = self.routes.iter().filter(|route| findings.refused_routes.contains(route));
@@ -400,7 +417,7 @@ impl Takeover {
         if obstacles.is_empty() || self.is_chosen {
             return None;
         }
-        let keep = if self.alternatives.is_empty() {
+        let alternative = if self.alternatives.is_empty() {
             format!("install its controller and pass --skip {}", format_key(&self.class))
         } else {
             format!(
@@ -410,7 +427,7 @@ impl Takeover {
         };
         let name = &self.class.name;
         Some(format!(
-            "the gateway cannot serve the class {name} in full: {keep}, or accept that with --serve-class {name}"
+            "the gateway cannot serve the class {name} in full: {alternative}, or accept that with --serve-class {name}"
         ))
     }
 }

@@ -9,13 +9,15 @@ use super::findings::{Findings, Verdict};
 use super::source::Contents;
 use crate::cluster::objects::{list, text};
 
-/// Marks the objects with their source, and returns those of earlier imports that the source no longer has.
+/// Compares the destination's `existing` objects with this import, and reports those that only the destination has.
+/// Annotates the imported objects with the source cluster's ID, and returns the objects of earlier imports that the
+/// source no longer has.
 pub(super) fn compare(
     contents: &mut Contents,
     existing: &Objects,
     findings: &mut Findings,
 ) -> Objects {
-    let source =
+    let source_id =
         contents.find(&ObjectKey::of_namespace("kube-system")).map_or("", object::uid).to_owned();
     let mut obsolete = Objects::new();
     for (key, live) in existing {
@@ -29,7 +31,7 @@ pub(super) fn compare(
         if !is_in_chosen_namespace && !grants_to_chosen {
             continue;
         }
-        if object::annotation(live, IMPORTED_FROM) != Some(&source) {
+        if object::annotation(live, IMPORTED_FROM) != Some(&source_id) {
             findings.add(Verdict::OnlyHere, key, "it stays, and concerns the imported namespaces");
         } else if let Some(binding) = contents.others.remove(key) {
             // It may have lost a subject in the source.
@@ -40,7 +42,7 @@ pub(super) fn compare(
         }
     }
     for object in contents.objects.values_mut() {
-        object::set_annotation(object, IMPORTED_FROM, Some(&source));
+        object::set_annotation(object, IMPORTED_FROM, Some(&source_id));
     }
     obsolete
 }

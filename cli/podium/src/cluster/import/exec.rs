@@ -52,6 +52,7 @@ impl Exec {
         let mut nonce = [0; 16];
         getrandom::fill(&mut nonce).ok().context("no random numbers")?;
         let key = STANDARD.encode(nonce);
+        // Only version 5 of the protocol can close stdin.
         let version = if input == Input::Closed { 5 } else { 4 };
         let has_input = input != Input::None;
         let headers = format!(
@@ -77,7 +78,8 @@ impl Exec {
         })
     }
 
-    /// Returns `None` once the command has succeeded. A connection that ends without the exit status is an error.
+    /// Returns the next chunk of stdout, or `None` once the command has succeeded. A failed command, or a connection
+    /// that ends without the exit status, is an error.
     pub(super) fn read_output(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         loop {
             let Message::Binary(frame) =

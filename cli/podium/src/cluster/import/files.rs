@@ -131,34 +131,35 @@ impl<W: Write> Packer<'_, W> {
         })?)
     }
 
-    /// Sends one directory entry, fills `children` for a directory, and returns the attributes. A further hard link has
-    /// none.
+    /// Sends one directory entry, fills `children` for a directory, and returns the entry's attributes. Returns `None`
+    /// for a hard link to a file that was already sent.
     fn add_entry(
         &mut self,
         path: &Path,
         children: &mut Vec<OsString>,
     ) -> io::Result<Option<Attributes>> {
-        let full = self.root.join(path);
-        let metadata = fs::symlink_metadata(&full)?;
+        let full_path = self.root.join(path);
+        let metadata = fs::symlink_metadata(&full_path)?;
         let inode = (metadata.dev(), metadata.ino());
         if let Some(first) = self.links.get(&inode) {
             return send(&mut self.output, &Message::HardLink(path.into(), first.clone()))
                 .map(|()| None);
         }
-        let attributes = read_attributes(&full, &metadata, &mut self.buffer[..ATTRIBUTE_BYTES])?;
+        let attributes =
+            read_attributes(&full_path, &metadata, &mut self.buffer[..ATTRIBUTE_BYTES])?;
         if metadata.is_dir() {
-            *children = fs::read_dir(&full)?
+            *children = fs::read_dir(&full_path)?
                 .map(|entry| Ok(entry?.file_name()))
                 .collect::<io::Result<_>>()?;
             send(&mut self.output, &Message::Directory(path.into()))?;
         } else if metadata.is_file() {
-            let file = File::open(&full)?;
+            let file = File::open(&full_path)?;
             send(&mut self.output, &Message::File(path.into(), metadata.len()))?;
             self.add_data(&file, metadata.len())?;
         } else if metadata.is_symlink() {
             send(
                 &mut self.output,
-                &Message::SymbolicLink(path.into(), fs::read_link(&full)?.into()),
+                &Message::SymbolicLink(path.into(), fs::read_link(&full_path)?.into()),
             )?;
         } else {
             send(
@@ -334,7 +335,8 @@ impl<R: Read> Unpacker<'_, R> {
     }
 }
 
-/// The owner comes first, because changing it clears the set-ID bits and the capabilities.
+/// Sets a file's owner, extended attributes, mode and times. The owner comes first, because changing it clears the
+/// set-ID bits and the capabilities.
 fn write_attributes(path: &Path, attributes: &Attributes) -> io::Result<()> {
     std::os::unix::fs::lchown(path, Some(attributes.user), Some(attributes.group))?;
     for (name, value) in &attributes.extended {

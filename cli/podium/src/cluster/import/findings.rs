@@ -41,7 +41,7 @@ pub(super) struct Findings {
     /// The Ingresses, Gateways and routes that the gateway would not serve in full.
     pub(super) refused_routes: BTreeSet<ObjectKey>,
     /// The objects that would take the gateway's ports.
-    pub(super) port_rivals: BTreeSet<ObjectKey>,
+    pub(super) node_port_conflicts: BTreeSet<ObjectKey>,
     unchanged: usize,
     details: BTreeMap<(Verdict, ObjectKey), BTreeSet<String>>,
 }

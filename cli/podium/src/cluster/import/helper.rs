@@ -64,7 +64,8 @@ impl<'a> Helpers<'a> {
         })
     }
 
-    /// The claim controls the pod, so that one that is left over is not imported itself.
+    /// Builds an idle pod that mounts the claim at `/data`. The claim is its controller, so that a leftover pod is not
+    /// imported itself.
     pub(super) fn build_pod(&self, claim: &Value, is_read_only: bool) -> Value {
         let name = object::name(claim);
         let uid = object::uid(claim);

@@ -33,10 +33,10 @@ pub(super) fn check(
     takeovers: &[Takeover],
     findings: &mut Findings,
 ) {
-    let is_foreign = |key: &ObjectKey| {
+    let is_third_party_kind = |key: &ObjectKey| {
         kinds::stored(&key.resource).is_none() && !GATEWAY_KINDS.contains(&key.resource)
     };
-    let policies = contents.iter_all().filter(|(key, _)| is_foreign(key)).collect();
+    let policies = contents.iter_all().filter(|(key, _)| is_third_party_kind(key)).collect();
     let checker = Checker { contents, existing, choices, takeovers, policies };
     for (key, object) in contents.objects.iter().filter(|(key, _)| !choices.skips(key)) {
         let losses = if let Some(controller) = Controller::read((key, object)) {
@@ -75,9 +75,10 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    /// Lists what a route of the Gateway API loses.
+    /// Describes the protections that a Gateway API route loses: its Gateway's private address, and the third-party
+    /// policies that are attached to the route, its Gateways or their classes.
     fn check_route(&self, route: &Value) -> Vec<String> {
-        let mut targets = vec![route];
+        let mut policy_targets = vec![route];
         let mut losses = Vec::new();
         let mut keeps_controller = list_gateways(self.contents, route).next().is_some();
         for gateway in list_gateways(self.contents, route) {
@@ -96,19 +97,19 @@ impl Checker<'_> {
                 .get(&class)
                 .or(self.contents.objects.get(&class))
                 .is_some_and(|class| read_controller(class) != CONTROLLER);
-            targets.push(gateway);
-            targets.extend(self.contents.find(&class));
+            policy_targets.push(gateway);
+            policy_targets.extend(self.contents.find(&class));
         }
         let attached = self
             .policies
             .iter()
-            .filter(|(_, policy)| targets.iter().any(|target| is_attached(policy, target)));
+            .filter(|(_, policy)| policy_targets.iter().any(|target| is_attached(policy, target)));
         let lost = attached.filter(|(key, _)| !keeps_controller || self.stays_behind(key));
         losses.extend(lost.map(|(key, _)| format!("nothing here enforces {}", format_key(key))));
         losses
     }
 
-    /// Lists the settings without which an imported controller would start.
+    /// Describes each ConfigMap or Traefik access rule that an imported controller reads, but that is not imported.
     fn check_controller(&self, controller: &Controller<'_>) -> Vec<String> {
         let mut inputs = controller.list_references();
         inputs.retain(|key| {

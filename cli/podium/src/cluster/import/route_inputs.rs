@@ -11,7 +11,8 @@ use super::classes::Takeover;
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
 
-/// Imports the certificates and other objects that the routes of each takeover use, with a ReferenceGrant for each.
+/// Adds to the import what the classes that the gateway takes over need: their default certificates, and the objects in
+/// other namespaces that their Ingresses name in annotations. Each of the latter gets a ReferenceGrant.
 pub(super) fn add_all(
     contents: &mut Contents,
     existing: &Objects,
@@ -28,11 +29,12 @@ pub(super) fn add_all(
             for (resource, annotation) in INGRESS_INPUTS {
                 let reference = find_nginx(&contents.objects[route], annotation)
                     .and_then(|value| value.split_once('/'));
-                let Some((owner, name)) = reference.filter(|(owner, _)| *owner != route.namespace)
+                let Some((namespace, name)) =
+                    reference.filter(|(namespace, _)| *namespace != route.namespace)
                 else {
                     continue;
                 };
-                let key = ObjectKey::new(resource, owner, name);
+                let key = ObjectKey::new(resource, namespace, name);
                 select(contents, &key, findings);
                 grant(contents, &key, &route.namespace, findings);
             }

@@ -20,38 +20,42 @@ use crate::cluster::objects::{list, text};
 const PRIORITY: &str = "traefik.ingress.kubernetes.io/router.priority";
 const SHARED_WITH: &str = "gateway.podium.dev/shared-with";
 
-/// Shares each host among the imported namespaces that use it.
+/// Annotates each Ingress that the gateway takes over with the other namespaces whose imported Ingresses use its hosts,
+/// so that the gateway lets them share these hosts.
 pub(super) fn share(
     contents: &mut Contents,
     existing: &Objects,
     takeovers: &[Takeover],
     findings: &mut Findings,
 ) {
-    let routes = takeovers
+    let taken_over_keys = takeovers
         .iter()
         .flat_map(|takeover| &takeover.routes)
         .filter(|key| key.resource == resources::INGRESSES);
-    let earlier = existing.iter().filter(|(key, ingress)| {
+    let imported_earlier = existing.iter().filter(|(key, ingress)| {
         key.resource == resources::INGRESSES
             && object::annotation(ingress, IMPORTED_FROM).is_some()
             && contents.others.contains_key(key)
     });
-    let ingresses =
-        routes.clone().map(|key| &contents.objects[key]).chain(earlier.map(|(_, ingress)| ingress));
-    let claims: BTreeSet<(String, String)> = ingresses
+    let ingresses = taken_over_keys
+        .clone()
+        .map(|key| &contents.objects[key])
+        .chain(imported_earlier.map(|(_, ingress)| ingress));
+    let hosts_with_namespace: BTreeSet<(String, String)> = ingresses
         .flat_map(|ingress| {
             hosts(ingress)
                 .into_iter()
                 .map(|host| (host.to_owned(), object::namespace(ingress).to_owned()))
         })
         .collect();
-    for key in routes {
+    for key in taken_over_keys {
         let Some(ingress) = contents.objects.get_mut(key) else { continue };
         let own_hosts = hosts(ingress);
-        let covered = claims.iter().filter(|(host, namespace)| {
+        let shared_hosts = hosts_with_namespace.iter().filter(|(host, namespace)| {
             *namespace != key.namespace && own_hosts.iter().any(|pattern| covers(pattern, host))
         });
-        let namespaces: BTreeSet<&str> = covered.map(|(_, namespace)| namespace.as_str()).collect();
+        let namespaces: BTreeSet<&str> =
+            shared_hosts.map(|(_, namespace)| namespace.as_str()).collect();
         if !namespaces.is_empty() && object::annotation(ingress, SHARED_WITH).is_none() {
             let names = Vec::from_iter(namespaces).join(",");
             object::set_annotation(ingress, SHARED_WITH, Some(&names));
@@ -64,8 +68,9 @@ pub(super) fn share(
     }
 }
 
-/// Finds the routes that would get the requests of a route which stays behind. Its rule may be in the controller's
-/// settings, and it may be the login of other routes, so it counts even without annotations.
+/// Reports each imported route that would get the requests of another route for the same host, because that other route
+/// is not imported, loses its priority or loses its aliases. The other route counts even without annotations: the
+/// controller's settings may restrict it, or it may be the login of other routes.
 pub(super) fn check(
     contents: &Contents,
     existing: &Objects,
@@ -94,21 +99,25 @@ pub(super) fn check(
         if !aliases.is_empty() {
             findings.refused_routes.insert((*other_key).clone());
         }
-        let has_own_order = other_key.resource != resources::INGRESSES
+        let has_own_priority = other_key.resource != resources::INGRESSES
             || object::annotation(other, PRIORITY).is_some();
-        for (key, route, patterns) in
+        for (key, route, host_patterns) in
             routes.iter().filter(|(key, ..)| key != other_key && is_imported(key))
         {
-            let is_lost = !is_served || (has_own_order && is_taken_over(key));
-            let lost_hosts: &[&str] = if is_lost { other_hosts } else { &[] };
-            let is_catch_all = key.namespace == other_key.namespace && patterns.contains(&"");
-            let mut candidates = lost_hosts.iter().chain(&aliases);
-            if let Some(host) = candidates
-                .find(|host| is_catch_all || patterns.iter().any(|pattern| covers(pattern, host)))
-                && find_controller(other)
-                    .zip(find_controller(route))
-                    .is_none_or(|(one, another)| one == another)
-            {
+            let loses_requests = !is_served || (has_own_priority && is_taken_over(key));
+            let lost_hosts: &[&str] = if loses_requests { other_hosts } else { &[] };
+            let is_catch_all = key.namespace == other_key.namespace && host_patterns.contains(&"");
+            let captures = |host: &str| {
+                is_catch_all || host_patterns.iter().any(|pattern| covers(pattern, host))
+            };
+            let Some(host) = lost_hosts.iter().chain(&aliases).find(|host| captures(host)) else {
+                continue;
+            };
+            let may_share_controller = match (find_controller(other), find_controller(route)) {
+                (Some(other_controller), Some(controller)) => other_controller == controller,
+                _ => true,
+            };
+            if may_share_controller {
                 let name = format!("{} in {}", format_key(other_key), other_key.namespace);
                 findings.add(Verdict::Unprotected, key, format!("it may get the requests to {host} of {name}, which would not be served as before, and may be restricted or be a login"));
             }

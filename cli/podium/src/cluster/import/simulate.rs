@@ -57,10 +57,10 @@ pub(super) fn run(api: &Api, items: &[Item], findings: &mut Findings) -> Placeme
         .collect();
     let mut placement = Placement::default();
     for claim in claims {
-        let user = probes.iter().find(|probe| {
+        let workload_using_claim = probes.iter().find(|probe| {
             probe.item.stage() == Stage::Workloads && workload::uses(&probe.object, claim)
         });
-        if let Some(probe) = user {
+        if let Some(probe) = workload_using_claim {
             placement
                 .templates
                 .insert(claim.clone(), workload::find_template(&probe.object).clone());
@@ -70,13 +70,15 @@ pub(super) fn run(api: &Api, items: &[Item], findings: &mut Findings) -> Placeme
         let objects = batch.iter().map(|probe| probe.object.clone()).collect();
         match plan::fetch(api, &PlanRequest::Import { objects }) {
             Ok(report) => record(&batch, report, findings, &mut placement),
-            Err(error) => batch.iter().for_each(|probe| {
-                findings.add(
-                    Verdict::NotChecked,
-                    &probe.item.key,
-                    format!("the simulation failed: {error:#}"),
-                );
-            }),
+            Err(error) => {
+                for probe in &batch {
+                    findings.add(
+                        Verdict::NotChecked,
+                        &probe.item.key,
+                        format!("the simulation failed: {error:#}"),
+                    );
+                }
+            }
         }
     }
     placement
@@ -121,7 +123,9 @@ fn record(
         let verdict = match warning.reason.as_str() {
             "NotSimulated" => Verdict::NotChecked,
             "RouteNotServed" => {
-                findings.refused_routes.extend(keys.get(&warning.object).copied().cloned());
+                if let Some(key) = keys.get(&warning.object) {
+                    findings.refused_routes.insert((*key).clone());
+                }
                 Verdict::CannotWork
             }
             "RouteChanged" => Verdict::Changed,
@@ -192,8 +196,8 @@ fn split<'p, 'a>(probes: &'p [Probe<'a>]) -> Vec<Vec<&'p Probe<'a>>> {
         .collect()
 }
 
-/// Returns the object to simulate: without large values, allocated addresses, or anything that would keep pods from
-/// starting.
+/// Returns the copy of an item's object that is sent to the simulation: without large values, allocated addresses, or
+/// anything that would keep pods from starting.
 fn build_probe(item: &Item, claims: &[&ObjectKey]) -> Value {
     let mut object = item.object.clone();
     object::set_annotation(&mut object, "kubectl.kubernetes.io/last-applied-configuration", None);
@@ -211,11 +215,11 @@ fn build_probe(item: &Item, claims: &[&ObjectKey]) -> Value {
     {
         for field in ["data", "binaryData"] {
             let values = object.get_mut(field).and_then(Value::as_object_mut).into_iter().flatten();
-            values
-                .filter(|(name, value)| {
-                    text(value, "").len() > VALUE_BYTES && !name.ends_with(".crt")
-                })
-                .for_each(|(_, value)| *value = json!(""));
+            for (name, value) in values {
+                if text(value, "").len() > VALUE_BYTES && !name.ends_with(".crt") {
+                    *value = json!("");
+                }
+            }
         }
     }
     object

@@ -145,14 +145,15 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
 }
 
 impl Contents {
-    /// Moves the chosen namespaces, the keys in `parts`, and the shared objects that they need from `others` into the
-    /// import.
+    /// Splits the source's objects into those to import and the `others`. The import has the chosen `namespaces`, the
+    /// `system_workload_keys`, and the shared objects that these need. If nothing is named, it has all namespaces but
+    /// the system's.
     pub(super) fn select(
         mut others: Objects,
         namespaces: &[String],
-        parts: &BTreeSet<ObjectKey>,
+        system_workload_keys: &BTreeSet<ObjectKey>,
     ) -> Self {
-        let is_whole = namespaces.is_empty() && parts.is_empty();
+        let is_whole = namespaces.is_empty() && system_workload_keys.is_empty();
         let is_chosen = |name: &str| {
             if is_whole {
                 !name.is_empty() && !SYSTEM_NAMESPACES.contains(&name)
@@ -160,7 +161,7 @@ impl Contents {
                 namespaces.iter().any(|chosen| chosen == name)
             }
         };
-        let belongs = |key: &ObjectKey, object: &mut Value| {
+        let is_imported = |key: &ObjectKey, object: &mut Value| {
             // An operator often elects its leader in kube-system.
             let is_system_role = SYSTEM_NAMESPACES.contains(&key.namespace.as_str())
                 && [resources::ROLES, resources::ROLE_BINDINGS].contains(&key.resource);
@@ -176,12 +177,13 @@ impl Contents {
                     .iter()
                     .any(|webhook| is_chosen(text(webhook, "/clientConfig/service/namespace")));
             is_chosen(&key.namespace)
-                || parts.contains(key)
+                || system_workload_keys.contains(key)
                 || (key.resource == resources::NAMESPACES && is_chosen(&key.name))
                 || (is_shared && serves_chosen)
         };
-        let objects = others.extract_if(.., belongs).collect();
+        let objects = others.extract_if(.., is_imported).collect();
         let mut contents = Self { objects, others, is_whole, ..Self::default() };
+        // Follow the references until no further object is added.
         while contents.add_referenced() {}
         for secret in contents
             .others
@@ -241,6 +243,8 @@ pub(super) fn find_definition(key: &ObjectKey) -> ObjectKey {
     ObjectKey::new(resources::CUSTOM_RESOURCE_DEFINITIONS, "", key.resource.to_string())
 }
 
+/// Returns the keys of the CRD, role, PriorityClass and ClusterIssuer that an object may refer to. Where it has no such
+/// reference, the key matches no object.
 fn list_references(key: &ObjectKey, object: &Value) -> [ObjectKey; 4] {
     let issuer = match text(object, "/spec/issuerRef/kind") {
         "ClusterIssuer" => text(object, "/spec/issuerRef/name"),

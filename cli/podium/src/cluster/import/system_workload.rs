@@ -14,7 +14,8 @@ use crate::cluster::objects::{list, text};
 
 const RELEASE_NAME: &str = "meta.helm.sh/release-name";
 
-/// Returns the keys of a workload and of the objects that it needs, or `None` if the source has no such workload.
+/// Returns the keys of the workload `name` in `kube-system` and of the objects that it needs, or `None` if the source
+/// has no such workload.
 pub(super) fn select(objects: &Objects, name: &str) -> Option<BTreeSet<ObjectKey>> {
     let kinds = [resources::DEPLOYMENTS, resources::DAEMON_SETS, resources::STATEFUL_SETS];
     let (key, owner) = kinds
@@ -23,26 +24,33 @@ pub(super) fn select(objects: &Objects, name: &str) -> Option<BTreeSet<ObjectKey
     let mut selected = workload::list_inputs(owner);
     selected.insert(key.clone());
     selected.extend(Controller::read((key, owner)).iter().flat_map(Controller::list_references));
-    let nearby =
+    let system_and_cluster_objects =
         || objects.iter().filter(|(key, _)| ["", SYSTEM].contains(&key.namespace.as_str()));
     selected.extend(
-        nearby().filter(|(key, object)| is_part_of(owner, key, object)).map(|(key, _)| key.clone()),
+        system_and_cluster_objects()
+            .filter(|(key, object)| is_part_of(owner, key, object))
+            .map(|(key, _)| key.clone()),
     );
 
+    // Add the custom objects that its roles let it read, and the Secrets that those name.
     let roles = selected.iter().filter_map(|key| objects.get(&find_role(objects.get(key)?)));
-    let groups: BTreeSet<&str> = roles.flat_map(list_granted_groups).collect();
-    let is_read = |key: &ObjectKey| {
+    let granted_groups: BTreeSet<&str> = roles.flat_map(list_granted_groups).collect();
+    let is_granted_custom_object = |key: &ObjectKey| {
         key.namespace == SYSTEM
-            && groups.contains(&*key.resource.group)
+            && granted_groups.contains(&*key.resource.group)
             && objects.contains_key(&find_definition(key))
     };
-    for (key, custom) in nearby().filter(|(key, _)| is_read(key)) {
+    for (key, custom) in
+        system_and_cluster_objects().filter(|(key, _)| is_granted_custom_object(key))
+    {
         selected.insert(key.clone());
         let spec = custom["spec"].to_string();
-        let is_named = |key: &&ObjectKey| {
+        let is_secret_in_spec = |key: &&ObjectKey| {
             key.resource == resources::SECRETS && spec.contains(&format!("\"{}\"", key.name))
         };
-        selected.extend(nearby().map(|(key, _)| key).filter(is_named).cloned());
+        selected.extend(
+            system_and_cluster_objects().map(|(key, _)| key).filter(is_secret_in_spec).cloned(),
+        );
     }
     selected.retain(|key| ["", SYSTEM].contains(&key.namespace.as_str()));
     Some(selected)

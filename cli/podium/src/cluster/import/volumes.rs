@@ -39,8 +39,8 @@ impl DataSource for Copier<'_> {
         preflight::check(self, items)
     }
 
-    /// Copies a claim's files and compares digests. Files in the new volume are removed only if an interrupted copy
-    /// left them.
+    /// Copies a claim's files from the source to the destination through two temporary pods, and compares their
+    /// digests. Files in the new volume are removed only if an interrupted copy left them.
     fn copy(&self, item: &Item, claim: &Value, _: Option<&mut Value>) -> anyhow::Result<()> {
         let name = format_name(claim);
         let reader =
@@ -92,6 +92,7 @@ impl DataSource for Copier<'_> {
 }
 
 impl<'a> Copier<'a> {
+    /// Creates a copier, with a copy tool and a helper image that the nodes of both clusters can run.
     pub(super) fn new(
         [source, destination]: [&'a Api; 2],
         arguments: &'a ImportArgs,

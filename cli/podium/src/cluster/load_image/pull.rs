@@ -38,6 +38,8 @@ pub(super) fn archive(reference: &Reference, architecture: &str) -> anyhow::Resu
     Ok(File::open(path)?)
 }
 
+/// Returns the user's credentials for an image's registry: first those of Docker credential helpers, then those in the
+/// config files.
 pub(crate) fn credentials(reference: &Reference) -> Vec<Credential> {
     let configs: Vec<_> =
         config_files().filter_map(|file| std::fs::read_to_string(file).ok()).collect();
@@ -69,6 +71,7 @@ fn find_helper(config: &str, server: &str) -> Option<String> {
     (!name.is_empty()).then(|| format!("docker-credential-{name}"))
 }
 
+/// Asks a Docker credential helper for the login to `server`. Returns `None` if it has none.
 fn run_helper(mut helper: Command, server: &str) -> anyhow::Result<Option<Credential>> {
     let mut child = helper.arg("get").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     // A helper that exits without reading is judged by its output.

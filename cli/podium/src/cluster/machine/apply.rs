@@ -140,14 +140,14 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = &options.machine.machine;
     let api = options.machine.cluster.api_with_local_machines(dir)?;
     let config = Config::new(&api, name);
-    let before = config.read()?;
+    let previous = config.read()?;
     let dry_run = options.trial.dry_run;
-    let changes = try_config(&config, &new, &before, options.trial)?;
+    let changes = try_config(&config, &new, &previous, options.trial)?;
     let summary = match changes.join(", ") {
         changes if changes.is_empty() => format!("{name}: nothing changes"),
         changes if dry_run => format!(
             "{name} would change {changes}\n{}",
-            super::patch::format_differences(&before.text, &new).unwrap_or_else(|error| format!(
+            super::patch::format_differences(&previous.text, &new).unwrap_or_else(|error| format!(
                 "  cannot compare with the active config: {error}\n"
             ))
         ),
@@ -156,19 +156,20 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&json!({"machine": name, "changes": changes, "dryRun": dry_run}), summary)
 }
 
-/// Applies and confirms a config, and returns the changed fields. `before` is the response of [`Config::read`].
+/// Applies a config provisionally, confirms it once it works, and returns the changed fields. A dry run only validates
+/// it. `previous` is the config that the machine runs now.
 pub(super) fn try_config(
     config: &Config<'_>,
     new: &str,
-    before: &ActiveConfig,
+    previous: &ActiveConfig,
     options: TrialArgs,
 ) -> anyhow::Result<Vec<String>> {
     let name = config.name;
     // The confirmation may travel through another machine, so it does not show that this one's firewall admits the
     // administrator.
-    let mut servers =
+    let mut servers_to_check =
         if options.force || options.dry_run { Vec::new() } else { config.api.split()? };
-    servers.retain(responds);
+    servers_to_check.retain(responds);
     let dry_run = if options.dry_run { "&dryRun=All" } else { "" };
     let path = format!("{}?trialSeconds={}{dry_run}", config.path, options.revert_after.as_secs());
     let response = config.api.request("PUT", &path, "application/yaml", new.as_bytes())?;
@@ -176,7 +177,7 @@ pub(super) fn try_config(
     let ConfigPlan { changes, digest } = api::decode(&plan)?;
     if !changes.is_empty() && !options.dry_run {
         if !changes.iter().any(|field| field == "cluster.firewall") {
-            servers.clear();
+            servers_to_check.clear();
         }
         progress::note(format!(
             "{name} is testing the config for up to {} s: {}",
@@ -184,7 +185,7 @@ pub(super) fn try_config(
             changes.join(", ")
         ));
         progress::during("verifying the new config", || {
-            follow(config, &digest, before, &servers, options)
+            follow(config, &digest, previous, &servers_to_check, options)
         })?;
     }
     Ok(changes)
@@ -194,12 +195,12 @@ pub(super) fn responds(server: &Api) -> bool {
     server.get("/livez").is_ok()
 }
 
-/// Confirms the config once the machine runs it, passes its earlier checks, and `servers` respond. Fails with the
-/// reason for a rollback.
+/// Waits until the machine runs the config `digest`, still passes the checks that it passed with the `previous` config,
+/// and all `servers` respond. Then confirms the config. If the machine rolls back instead, this fails with the reason.
 pub(super) fn follow(
     config: &Config<'_>,
     digest: &str,
-    before: &ActiveConfig,
+    previous: &ActiveConfig,
     servers: &[Api],
     options: TrialArgs,
 ) -> anyhow::Result<()> {
@@ -219,7 +220,7 @@ pub(super) fn follow(
         if active.digest != digest {
             return Ok(None);
         }
-        let mut failures = list_new_failures(before, &active, options.force);
+        let mut failures = list_new_failures(previous, &active, options.force);
         for server in servers.iter().filter(|server| !responds(server)) {
             failures.push(format!("{} is no longer reachable from this host", server.url()));
         }

@@ -62,6 +62,7 @@ impl Impact {
         Ok(impact)
     }
 
+    /// Returns one warning for each thing that would be lost without the machine `name`.
     pub(super) fn describe(&self, name: &str) -> Vec<String> {
         let mut losses = Vec::new();
         if self.quorum.is_some() {

@@ -90,6 +90,8 @@ fn send_request(
     })
 }
 
+/// Asks a machine in maintenance mode to describe itself, and returns its fingerprint and description. The machine is
+/// authenticated only if `fingerprint` is given.
 fn describe(
     target: &AddressArgs,
     fingerprint: Option<&str>,

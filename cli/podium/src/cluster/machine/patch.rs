@@ -65,19 +65,18 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     let api = options.cluster.api_with_local_machines(dir)?;
     let nodes = options.selection.list_nodes(&api)?;
-    let (changes, absent) =
+    let (changes, offline_machines) =
         progress::during("checking the patch", || plan(&api, &nodes, &patch, options.trial))?;
     let diff = format_changes(&changes)?;
-    let later = if absent.is_empty() {
+    let offline_note = if offline_machines.is_empty() {
         String::new()
     } else {
-        format!(" These get it when they return: {}.", absent.join(", "))
+        format!(" These get it when they return: {}.", offline_machines.join(", "))
     };
     let names: Vec<&str> = changes.iter().map(|change| change.name).collect();
-    let result =
-        json!({"machines": names, "later": absent, "diff": diff, "dryRun": options.trial.dry_run});
+    let result = json!({"machines": names, "later": offline_machines, "diff": diff, "dryRun": options.trial.dry_run});
     let summary = format!(
-        "{diff}The patch changes {} of {} machines now.{later}",
+        "{diff}The patch changes {} of {} machines now.{offline_note}",
         changes.len(),
         nodes.len()
     );
@@ -96,7 +95,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     )? {
         rollout::watch(&api, &stored, &changes, options.trial)?;
     }
-    output::print_result(&result, format!("Patched {} machines.{later}", changes.len()))
+    output::print_result(&result, format!("Patched {} machines.{offline_note}", changes.len()))
 }
 
 /// Whether two machines cannot have the same value in this field.
@@ -130,7 +129,8 @@ pub(in crate::cluster) fn roll_out(api: &Api, text: &str) -> anyhow::Result<Vec<
     Ok(absent.into_iter().map(str::to_owned).collect())
 }
 
-/// Returns the changes, each validated by its machine, and the machines that are down.
+/// Works out what the patch changes on each of `nodes`. Returns the changes, each validated by its machine in a dry
+/// run, and the names of the machines that are down.
 fn plan<'a>(
     api: &'a Api,
     nodes: &'a [Value],
@@ -142,17 +142,17 @@ fn plan<'a>(
     }
     trial.dry_run = true;
     let mut changes = Vec::new();
-    let mut absent = Vec::new();
+    let mut offline_machines = Vec::new();
     for node in nodes {
         let name = object::name(node);
         let config = Config::new(api, name);
         if !is_ready(node) && config.read().is_err() {
-            absent.push(name);
+            offline_machines.push(name);
             continue;
         }
         changes.extend(when_settled(&config, |active| plan_change(&config, active, patch, trial))?);
     }
-    Ok((changes, absent))
+    Ok((changes, offline_machines))
 }
 
 /// Has one machine validate its patched config. Returns `None` if the patch changes nothing there.
@@ -173,19 +173,19 @@ fn plan_change<'a>(
     Ok((!fields.is_empty()).then(|| Change { name, old, before: active.clone(), fields, new }))
 }
 
-/// Runs a check on a machine's config once no other is being tried. The leader may be applying an earlier patch, which
-/// restarts `node`.
+/// Waits until a machine is not testing a provisional config, and then runs `check` on its active config. A check that
+/// fails while the config changes is repeated: the leader may be applying an earlier patch, which restarts `node`.
 fn when_settled<T>(
     config: &Config<'_>,
     check: impl Fn(&ActiveConfig) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    let mut obstacle = None;
+    let mut read_error = None;
     let outcome = progress::until(OTHER_TRIAL_TIMEOUT, POLL_INTERVAL, || {
         let active = match config.read() {
             Ok(active) if !active.on_trial => active,
             Err(error) if ExitReason::of(&error) != ExitReason::Trouble => return Err(error),
             other => {
-                obstacle = other.err();
+                read_error = other.err();
                 return Ok(None);
             }
         };
@@ -197,7 +197,7 @@ fn when_settled<T>(
         result.map(Some)
     })?;
     outcome.ok_or_else(|| {
-        obstacle
+        read_error
             .unwrap_or_else(|| anyhow::anyhow!("{} is still testing another config", config.name))
     })
 }

@@ -122,7 +122,7 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
     )
 }
 
-/// Runs `podium machine shutdown --all`.
+/// Powers off all machines after confirmation, and with `--wait`, waits until they are off.
 fn shut_down_cluster(
     dir: &Path,
     options: &Options,
@@ -235,15 +235,15 @@ impl Power<'_> {
         let advice = format!(
             "Follow with `kubectl get machineoperation {name} --watch`, or cancel with `kubectl delete machineoperation {name}`."
         );
-        let mut reported = 0;
+        let mut reported_count = 0;
         let status = watch::run(&advice, self.timeout.saturating_add(STAGE_TIMEOUT), || {
             let MachineOperation { status, .. } = serde_json::from_value(self.api.read(&path)?)?;
             if names.len() > 1 {
-                for machine in status.done.iter().skip(reported) {
+                for machine in status.done.iter().skip(reported_count) {
                     progress::note(format!("{machine} is {}", self.action.final_state()));
                 }
             }
-            reported = status.done.len();
+            reported_count = status.done.len();
             let is_over = status.phase != OperationPhase::Running
                 || (!should_wait && self.is_granted(names[0], &created)?);
             Ok(if is_over {
@@ -340,18 +340,22 @@ impl Power<'_> {
             members.into_iter().partition(|member| member.machine.is_voter());
         self.close_volumes(nodes).context("not all volumes were closed").unwrap_or_else(warn);
 
-        let mut failed = Vec::new();
-        workers.retain(|worker| self.request_stop(worker, &mut failed));
+        let mut not_stopped = Vec::new();
+        // Only the machines that accept the request are waited for.
+        workers.retain(|worker| self.request_stop(worker, &mut not_stopped));
         self.wait_for_all(&workers).unwrap_or_else(warn);
 
         // The voter that forwards the requests goes last.
-        let forwarder =
-            read_quorum(self.api).map_err(warn).ok().flatten().map(|quorum| quorum.node);
+        let quorum = read_quorum(self.api).unwrap_or_else(|error| {
+            warn(error);
+            None
+        });
+        let forwarder = quorum.map(|quorum| quorum.node);
         voters.sort_by_key(|voter| {
             (forwarder.as_deref() == Some(voter.machine.name()), voter.is_ready)
         });
         let last_voter = voters.pop();
-        voters.retain(|voter| self.request_stop(voter, &mut failed));
+        voters.retain(|voter| self.request_stop(voter, &mut not_stopped));
         let with_long_timeout = Self { timeout: 2 * STAGE_TIMEOUT, ..*self };
         let others_stopped = if should_wait {
             with_long_timeout.wait_for_all(voters.iter().chain(&workers))
@@ -359,13 +363,17 @@ impl Power<'_> {
             Ok(())
         };
         if let Some(voter) = last_voter
-            && self.request_stop(&voter, &mut failed)
+            && self.request_stop(&voter, &mut not_stopped)
             && should_wait
         {
             with_long_timeout.wait_until_done(&voter.machine)?;
         }
         others_stopped?;
-        ensure!(failed.is_empty(), "these machines may still be on: {}", failed.join(", "));
+        ensure!(
+            not_stopped.is_empty(),
+            "these machines may still be on: {}",
+            not_stopped.join(", ")
+        );
         Ok(())
     }
 

@@ -16,8 +16,9 @@ pub(super) enum Observation<T> {
     Finished(T),
 }
 
-/// Polls until the work has finished. The API server itself may restart, so only `stall_timeout` without any change
-/// ends the wait.
+/// Polls `observe` until the work has finished, and prints each new state. The API server itself may restart, so most
+/// errors are ignored, and the wait times out only after `stall_timeout` without any change. `advice` tells the user
+/// how to go on after a timeout or an interruption.
 pub(super) fn run<T>(
     advice: &str,
     stall_timeout: Duration,

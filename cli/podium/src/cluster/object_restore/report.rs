@@ -10,7 +10,8 @@ use super::RunArgs;
 use crate::{output, progress};
 
 impl RunArgs {
-    /// Prints the result with additional JSON fields, and then fails unless the requested version is in place.
+    /// Prints the outcome of a restore, whose JSON form is added to `result`. Then fails unless the requested version
+    /// of each object is in place.
     pub(crate) fn report(&self, outcome: &Outcome, mut result: Value) -> anyhow::Result<()> {
         let items = &outcome.items;
         let rows = items.iter().map(describe);
@@ -105,6 +106,7 @@ fn describe_reservations(outcome: &Outcome) -> impl Iterator<Item = String> {
     })
 }
 
+/// Tells the user about something that a restore has left undone or left behind, and what to do about it.
 fn describe_remainder(remainder: &Remainder) -> String {
     match remainder {
         Remainder::Kept(id) => format!(

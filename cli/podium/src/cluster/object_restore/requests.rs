@@ -46,22 +46,10 @@ impl<'a> Sender<'a> {
 
     /// Sends the requests over several connections, and returns the results in order.
     pub(super) fn send_all(&self, requests: &[Request<'_>]) -> Vec<Result<Value, RestoreError>> {
-        let send_chunk = |chunk: &[Request<'_>]| {
-            let mut results: Vec<Result<Value, RestoreError>> = Vec::new();
-            for request in chunk {
-                // Each further request could wait for its timeout.
-                let interruption = results
-                    .last()
-                    .filter(|result| matches!(result, Err(RestoreError::Interrupted(_))))
-                    .cloned();
-                results.push(interruption.unwrap_or_else(|| self.send(*request)));
-            }
-            results
-        };
         std::thread::scope(|scope| {
             let chunks = requests.chunks(requests.len().div_ceil(CONNECTIONS).max(1));
             let threads: Vec<_> =
-                chunks.map(|chunk| scope.spawn(move || send_chunk(chunk))).collect();
+                chunks.map(|chunk| scope.spawn(move || self.send_sequentially(chunk))).collect();
             threads
                 .into_iter()
                 .flat_map(|thread| {
@@ -69,6 +57,20 @@ impl<'a> Sender<'a> {
                 })
                 .collect()
         })
+    }
+
+    /// Sends the requests one after another. After an interruption, the remaining ones get the same error without
+    /// being sent, because each could wait for its timeout.
+    fn send_sequentially(&self, requests: &[Request<'_>]) -> Vec<Result<Value, RestoreError>> {
+        let mut results: Vec<Result<Value, RestoreError>> = Vec::new();
+        for request in requests {
+            let result = match results.last() {
+                Some(interruption @ Err(RestoreError::Interrupted(_))) => interruption.clone(),
+                _ => self.send(*request),
+            };
+            results.push(result);
+        }
+        results
     }
 
     /// Translates a request of the restore into its HTTP request.
@@ -121,6 +123,7 @@ impl<'a> Sender<'a> {
                 }),
                 result => result,
             },
+            // An older server returns a single entry, which is converted to the current format.
             Request::ReadTrash([id]) if !self.is_current => {
                 let entry = self.exchange("GET", &format!("{PATH}/{id}"), None)?;
                 let objects = entry.get("objects").cloned().unwrap_or_else(|| json!({}));

@@ -46,6 +46,7 @@ pub(super) fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
     Ok(objects.collect::<anyhow::Result<Vec<_>>>()?.concat())
 }
 
+/// Reads the objects in a file, in the YAML and JSON files of a directory, or for `-`, on stdin.
 fn read(path: &Path) -> anyhow::Result<Vec<Value>> {
     if path == Path::new("-") {
         return parse(&mut std::io::stdin());

@@ -37,6 +37,7 @@ pub(crate) struct Options {
     cluster: ClusterArgs,
 }
 
+/// Rotates the admin key, waits until all voters reject the old one, and prints the files that have the new one.
 pub(super) fn run(dir: &Path, Options { out, cluster }: &Options) -> anyhow::Result<()> {
     let (files, api) = CredentialFiles::lock(dir, cluster)?;
     let (api, updated) = replace_key(&api, &files, out.as_deref())?;

@@ -49,6 +49,7 @@ pub(super) fn confirm(api: &Api, scope: Scope) -> anyhow::Result<KeyStatus> {
     )))
 }
 
+/// Describes the voters, and if `scope` includes them the pods, that still use the old keys.
 pub(super) fn list_obstacles(keys: &KeyStatus, scope: Scope) -> Vec<String> {
     let mut obstacles = Vec::new();
     if let Some(names) = keys.unreached.as_ref().and_then(|unreached| join_names(&unreached.voters))

@@ -248,7 +248,8 @@ fn list_worker_tasks(api: &Api, name: &str) -> anyhow::Result<Vec<String>> {
     ])
 }
 
-/// Returns the client for the next step.
+/// Performs one step of the key rotation. Returns the client for the next step, which has the new credentials if this
+/// step has replaced them.
 fn perform(
     step: Step,
     mut api: Api,
@@ -263,7 +264,7 @@ fn perform(
             (api, _) = renew(&api, &files.kubeconfigs)?;
             send_command(&api, "tokens?now=true")?;
             (api, _) = admin::replace_key(&api, files, None)?;
-            // The thief could have set another until now.
+            // Set the backup key again: until now, the stolen credentials could have replaced it.
             set_backup_key(&api, state, BACK_UP_LATER)?;
         }
         Step::Backup => set_backup_key(&api, state, BACK_UP_NOW)?,
@@ -304,6 +305,7 @@ fn replace_config_tokens(
         Some(credentials) => credentials.replace_tokens(token, voter_token)?,
         None => tasks.push("Copy cluster.token from `podium machine config NAME` into your `token` file and saved configs.".to_owned()),
     }
+    // The saved progress no longer needs these secrets.
     token.clear();
     voter_token.clear();
     Ok(())

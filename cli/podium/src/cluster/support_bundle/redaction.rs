@@ -23,7 +23,8 @@ fn is_listed(list: &str, name: &str) -> bool {
     list.split(' ').any(|listed| listed == name)
 }
 
-/// Redacts objects that any team can write.
+/// Replaces all text in objects that any team can write, except in the fields that are known to be safe. In those, only
+/// URLs are redacted.
 pub(super) fn user_objects(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(user_objects),

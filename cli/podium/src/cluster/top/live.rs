@@ -103,6 +103,7 @@ fn read_keys(sender: &Sender<UiEvent>) {
     let _ = sender.send(UiEvent::Quit);
 }
 
+/// Changes the sort order or scrolls the pod list. Sorting scrolls back to the top.
 fn handle_key(view: &mut View, key: &Key) {
     let View { order, scrolled: offset, .. } = *view;
     let page = view.rows / 3;

@@ -80,6 +80,7 @@ fn render_footer(order: SortOrder, scrolled: usize, visible_rows: usize, pods: u
     format!("by {order}: c cpu, m memory, r restarts, n name  q quit{position}")
 }
 
+/// Renders each problem with its remedy, and then the data that could not be read, wrapped at `columns`.
 fn render_troubles(snapshot: &ClusterSnapshot, columns: usize) -> Vec<String> {
     let mut lines = Vec::new();
     for trouble in &snapshot.troubles {

@@ -124,7 +124,7 @@ impl ClusterSnapshot {
 
     /// Sorts unhealthy rows first, then by descending value, then by name for a stable order.
     pub(super) fn sort(&mut self, order: SortOrder) {
-        let weight = |usage: Option<ResourceUsage>, restarts: i64| {
+        let sort_value = |usage: Option<ResourceUsage>, restarts: i64| {
             Reverse(match order {
                 SortOrder::Cpu => usage.map(|usage| usage.cpu_millicores),
                 SortOrder::Memory => usage.map(|usage| usage.memory_bytes),
@@ -133,9 +133,9 @@ impl ClusterSnapshot {
             })
         };
         self.nodes
-            .sort_by_cached_key(|node| (node.ready, weight(node.usage, 0), node.name.clone()));
+            .sort_by_cached_key(|node| (node.ready, sort_value(node.usage, 0), node.name.clone()));
         self.pods.sort_by_cached_key(|pod| {
-            (pod.is_healthy(), weight(pod.usage, pod.state.restarts), pod.name())
+            (pod.is_healthy(), sort_value(pod.usage, pod.state.restarts), pod.name())
         });
     }
 }

@@ -41,10 +41,14 @@ pub(super) fn group_by_architecture(machines: Vec<Machine>) -> ByArchitecture<Ve
 /// only for a cluster that has a single one; the machines check it.
 fn assign<T>(
     offered: Vec<(Option<String>, T)>,
-    fleet: &ByArchitecture<Vec<Machine>>,
+    machines_by_architecture: &ByArchitecture<Vec<Machine>>,
     remedy: &str,
 ) -> anyhow::Result<ByArchitecture<T>> {
-    let sole_architecture = if fleet.len() == 1 { fleet.keys().next() } else { None };
+    let sole_architecture = if machines_by_architecture.len() == 1 {
+        machines_by_architecture.keys().next()
+    } else {
+        None
+    };
     let mut images = ByArchitecture::new();
     for (architecture, image) in offered {
         let Some(architecture) = architecture.or_else(|| sole_architecture.cloned()) else {
@@ -54,9 +58,10 @@ fn assign<T>(
             return Err(ExitReason::Usage.because(format!("two images are for {architecture}")));
         }
     }
-    images.retain(|architecture, _| fleet.contains_key(architecture));
-    if let Some((architecture, machines)) =
-        fleet.iter().find(|(architecture, _)| !images.contains_key(*architecture))
+    images.retain(|architecture, _| machines_by_architecture.contains_key(architecture));
+    if let Some((architecture, machines)) = machines_by_architecture
+        .iter()
+        .find(|(architecture, _)| !images.contains_key(*architecture))
     {
         let names: Vec<&str> = machines.iter().map(Machine::name).collect();
         bail!("no image for the architecture {architecture} ({}): {remedy}", names.join(", "));

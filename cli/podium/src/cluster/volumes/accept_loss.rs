@@ -150,7 +150,8 @@ fn choose_after_rollback(
     Ok(volume.choose_replica(member.unwrap_or(volume.spec.last_copy.saturating_add(1))))
 }
 
-/// Returns the update to apply, or the reason for making none.
+/// Checks that an unavailable volume can continue from the outdated replica on the node `keep`. Returns the
+/// `acceptedLoss` for its spec, or the reason for refusing.
 fn choose(
     state: &State,
     volume: &ReplicatedVolume,

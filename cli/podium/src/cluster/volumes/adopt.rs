@@ -118,6 +118,7 @@ fn list_files(api: &Api) -> anyhow::Result<(Vec<VolumeFile>, bool)> {
     Ok((files, is_complete))
 }
 
+/// Prints the volume files that have neither an Allotment nor a ReplicatedVolume.
 fn print_forgotten(api: &Api, mut files: Vec<VolumeFile>) -> anyhow::Result<()> {
     let recorded = [api.items(ALLOTMENTS)?, api.items(VOLUMES)?].concat();
     files.retain(|file| recorded.iter().all(|storage| object::name(storage) != file.name));
@@ -139,7 +140,8 @@ fn print_forgotten(api: &Api, mut files: Vec<VolumeFile>) -> anyhow::Result<()> 
     output::print_result(&json!({"volumes": files}), text)
 }
 
-/// Chooses a replica that is in sync according to the newest history.
+/// Chooses the file to adopt: the one on `machine` if that is given, the only file of a local volume, or else a replica
+/// that is in sync according to the newest history. The last requires that all machines have responded (`is_complete`).
 fn choose<'a>(
     files: &'a [VolumeFile],
     machine: Option<&str>,
@@ -167,7 +169,8 @@ fn choose<'a>(
     }
 }
 
-/// Returns the objects with the paths of their collections. A node keeps a file that it is asked to create.
+/// Builds the Allotment or ReplicatedVolume, the PersistentVolume and the claim for a volume file, each with the API
+/// path of its collection. The node keeps the existing file when it is asked to create the volume.
 fn build_objects(
     file: &VolumeFile,
     copies: usize,
@@ -206,7 +209,7 @@ fn build_objects(
         storage["spec"]["source"] = json!("adopted");
         VOLUMES
     };
-    let request = json!({
+    let claim_object = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
         "spec": {
             "resources": {"requests": size}, "accessModes": ["ReadWriteOnce"], "volumeMode": file.mode,
@@ -214,7 +217,11 @@ fn build_objects(
         },
     });
     let claims = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims");
-    [(collection.to_owned(), storage), (PERSISTENT_VOLUMES.to_owned(), volume), (claims, request)]
+    [
+        (collection.to_owned(), storage),
+        (PERSISTENT_VOLUMES.to_owned(), volume),
+        (claims, claim_object),
+    ]
 }
 
 #[cfg(test)]

@@ -48,7 +48,8 @@ impl RigState {
         Self { cluster, machines, expected_on, captures: BTreeMap::new(), next_capture: 1 }
     }
 
-    /// Returns new console progress messages.
+    /// Reads the new console lines of each machine, and returns the progress messages with the machine's index. A
+    /// machine that has rebooted starts with a new console and boot progress.
     pub(super) fn read_consoles(&mut self) -> Vec<(u16, String)> {
         let mut messages = Vec::new();
         for (index, state) in (0..).zip(&mut self.machines) {
@@ -88,6 +89,7 @@ impl RigState {
         Ok(if should_exit { LoopControl::Down } else { LoopControl::Next })
     }
 
+    /// Performs a client's request, and returns the event that answers it.
     fn execute(&mut self, request: Request) -> anyhow::Result<Event> {
         match request {
             Request::Status => Ok(Event::Status(self.status())),
@@ -95,7 +97,7 @@ impl RigState {
             Request::Save { folder } => {
                 Snapshot::save(&mut self.cluster, &folder).map(|_| Event::Done)
             }
-            Request::Capture { between } => self.capture(&between),
+            Request::Capture { between } => self.start_capture(&between),
             Request::EndCapture { id, out } => self.end_capture(id, &out),
             Request::Down { force } => {
                 let limit = if force { Duration::ZERO } else { SHUT_DOWN_LIMIT };
@@ -111,7 +113,9 @@ impl RigState {
         done
     }
 
-    fn capture(&mut self, between: &[LinkEnd]) -> anyhow::Result<Event> {
+    /// Starts a packet capture between these link ends, or between all if none is given. The event has the capture's
+    /// ID.
+    fn start_capture(&mut self, between: &[LinkEnd]) -> anyhow::Result<Event> {
         let machines = (0..).take(self.machines.len()).map(LinkEnd::Machine);
         let all_ends: Vec<LinkEnd> = machines.chain([LinkEnd::Host]).collect();
         let ends = if between.is_empty() { &all_ends } else { between };
@@ -142,12 +146,14 @@ impl RigState {
         let links = self.cluster.links().bad();
         let links = links.map(|(from, to, link)| format!("{from} → {to}: {}", describe(&link)));
         let links = links.collect();
-        let machines = (0..).take(self.machines.len()).map(|index| self.machine(index)).collect();
+        let machines =
+            (0..).take(self.machines.len()).map(|index| self.read_machine_status(index)).collect();
         RigStatus { machines, links, api: self.cluster.api_front() }
     }
 
-    fn machine(&mut self, index: u16) -> MachineStatus {
-        let (address, api) = (self.cluster.address(index), self.cluster.api_address(index));
+    fn read_machine_status(&mut self, index: u16) -> MachineStatus {
+        let address = self.cluster.address(index);
+        let api = self.cluster.api_address(index);
         let report = self.machines.get(usize::from(index)).and_then(|state| state.boot.report());
         let report = report.map(str::to_owned);
         let machine = self.cluster.machine(index);

@@ -38,7 +38,9 @@ fn list_namespace<'a>(
     contents.iter_all().filter(move |(key, _)| key.namespace == namespace)
 }
 
-/// Gives the class the address and the source ranges of the Service in front of the controller.
+/// Translates the Services in front of the controller into annotations of the class: the address, the address pool or
+/// the Service type, and the source ranges. Only the first load balancer is translated; further ones are recorded as
+/// lost.
 fn read_services(
     controller: &Controller<'_>,
     contents: &Contents,
@@ -55,12 +57,12 @@ fn read_services(
     };
     let mut annotate =
         |name: &str, value: &str| settings.annotations.insert(name.to_owned(), value.to_owned());
-    let balancers: Vec<&Value> = services.iter().filter(is_exposed).copied().collect();
+    let load_balancers: Vec<&Value> = services.iter().filter(is_exposed).copied().collect();
     let is_on_nodes = controller.uses_node_ports()
         || services.iter().any(|service| service["spec"]["type"] == "NodePort");
     let has_other_controllers =
         contents.iter_all().filter_map(Controller::read).any(|other| other.key != controller.key);
-    let service = balancers.first().copied().unwrap_or(&Value::Null);
+    let service = load_balancers.first().copied().unwrap_or(&Value::Null);
     let spec = &service["spec"];
     let is_private = has_private_word(class)
         || find_private_annotation(service).is_some()
@@ -72,49 +74,49 @@ fn read_services(
         annotate(ADDRESSES, address);
     } else if let Some(pool) = find_annotation(service, &["/address-pool"]) {
         annotate(ADDRESS_POOL, pool);
-    } else if balancers.is_empty() && !services.is_empty() && !is_on_nodes {
+    } else if load_balancers.is_empty() && !services.is_empty() && !is_on_nodes {
         annotate(SERVICE_TYPE, "ClusterIP");
     } else if is_private || has_other_controllers {
         // Only the administrator knows which addresses are private.
         annotate(ADDRESS_POOL, class);
     }
-    let listed = list(spec, "/loadBalancerSourceRanges").iter().filter_map(Value::as_str);
+    let ranges_in_spec = list(spec, "/loadBalancerSourceRanges").iter().filter_map(Value::as_str);
     let ranges: Vec<&str> =
-        listed.chain(find_annotation(service, &["/load-balancer-source-ranges"])).collect();
+        ranges_in_spec.chain(find_annotation(service, &["/load-balancer-source-ranges"])).collect();
     if !ranges.is_empty() {
         annotate(SOURCE_RANGES, &ranges.join(","));
     }
-    settings.lost_features.extend(
-        balancers
-            .iter()
-            .skip(1)
-            .map(|service| format!("the second address, of service/{}", object::name(service))),
-    );
+    for service in load_balancers.iter().skip(1) {
+        settings
+            .lost_features
+            .insert(format!("the second address, of service/{}", object::name(service)));
+    }
     let ports = list(spec, "/ports");
     if !ports.is_empty() && ports.iter().all(|port| port["port"] != 80) {
         settings.lost_rules.insert("a Service without port 80".to_owned());
     }
 }
 
-/// Finds the network policies that protect the controller, or that admit it but not the gateway.
+/// Records the network policies that the gateway cannot honour. Those that protect the controller are lost rules, and
+/// those that admit the controller but not the gateway to a backend are lost features.
 fn read_policies(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
-    let neighbours = || list_namespace(contents, &controller.key.namespace);
-    let foreign = neighbours().filter(|(key, object)| {
+    let objects_in_namespace = || list_namespace(contents, &controller.key.namespace);
+    let third_party_policies = objects_in_namespace().filter(|(key, object)| {
         key.resource != resources::NETWORK_POLICIES && is_network_rule(object)
     });
-    settings.lost_rules.extend(foreign.map(|(key, _)| format_key(key)));
-    let exclusive = contents.objects.iter().filter(|(key, policy)| {
+    settings.lost_rules.extend(third_party_policies.map(|(key, _)| format_key(key)));
+    let backend_policies = contents.objects.iter().filter(|(key, policy)| {
         key.resource == resources::NETWORK_POLICIES
             && admits_only_controller(policy, controller, contents)
     });
-    settings.lost_features.extend(exclusive.map(|(key, _)| {
+    settings.lost_features.extend(backend_policies.map(|(key, _)| {
         format!(
             "the backends of {} in {}, until that admits kube-system",
             format_key(key),
             key.namespace
         )
     }));
-    let policies = neighbours().filter(|(key, policy)| {
+    let policies = objects_in_namespace().filter(|(key, policy)| {
         key.resource == resources::NETWORK_POLICIES && isolates(policy, controller)
     });
     let policies: Vec<&Value> = policies.map(|(_, policy)| policy).collect();

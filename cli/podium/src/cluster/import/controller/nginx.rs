@@ -67,10 +67,12 @@ fn read_config_map<'a>(
 
 /// Turns each key of the ConfigMap into an annotation, or records that it is lost or ignored.
 fn translate_config(config: Config<'_>, settings: &mut Settings) {
-    let has_login = config.contains_key("global-auth-url");
+    let has_global_auth = config.contains_key("global-auth-url");
     for (key, value) in config {
         match key {
-            _ if DEFAULTS.contains(&key) || (has_login && key.starts_with("global-auth-")) => {
+            _ if DEFAULTS.contains(&key)
+                || (has_global_auth && key.starts_with("global-auth-")) =>
+            {
                 settings.annotations.insert(
                     format!("{NGINX}{}", key.trim_start_matches("global-")),
                     value.to_owned(),
@@ -82,21 +84,25 @@ fn translate_config(config: Config<'_>, settings: &mut Settings) {
             "use-proxy-protocol" => settings.uses_proxy_protocol = true,
             "block-user-agents" => {
                 match value.split(',').map(translate_user_agent).collect::<Option<Vec<_>>>() {
-                    Some(patterns) => drop(
+                    Some(patterns) => {
                         settings
                             .annotations
-                            .insert(DENIED_USER_AGENTS.to_owned(), patterns.join(",")),
-                    ),
-                    None => settings.lost_rules.extend([key.to_owned()]),
+                            .insert(DENIED_USER_AGENTS.to_owned(), patterns.join(","));
+                    }
+                    None => {
+                        settings.lost_rules.insert(key.to_owned());
+                    }
                 }
             }
             "no-auth-locations" | "no-tls-redirect-locations" => {
-                settings.lost_features.extend([key.to_owned()]);
+                settings.lost_features.insert(key.to_owned());
             }
             _ if RULES.iter().any(|part| key.contains(part)) => {
-                settings.lost_rules.extend([key.to_owned()]);
+                settings.lost_rules.insert(key.to_owned());
             }
-            _ => settings.ignored.extend([key.to_owned()]),
+            _ => {
+                settings.ignored.insert(key.to_owned());
+            }
         }
     }
 }
@@ -135,7 +141,8 @@ fn translate_flags(controller: &Controller<'_>, contents: &Contents, settings: &
     );
 }
 
-/// Removes the keys that only change response headers, and returns those as lines.
+/// Removes the keys that only change response headers from `config`, and returns them and the `added` headers as `Name:
+/// value` lines. A line without a value hides the header.
 fn take_response_headers(config: &mut Config<'_>, added: &Config<'_>) -> Vec<String> {
     let mut take_switch =
         |key: &str, default: bool| config.remove(key).map_or(default, |value| !is_false(value));
@@ -163,7 +170,8 @@ fn take_response_headers(config: &mut Config<'_>, added: &Config<'_>) -> Vec<Str
     lines
 }
 
-/// Translates an exact name, or a regular expression that searches for a fixed text.
+/// Translates an entry of nginx's `block-user-agents` into a pattern with `*` wildcards. Returns `None` unless it is an
+/// exact name, or a regular expression (prefix `~`) that searches for a fixed text.
 fn translate_user_agent(pattern: &str) -> Option<String> {
     let Some(expression) = pattern.trim().strip_prefix('~') else {
         return Some(pattern.trim().trim_matches('"').to_owned())

@@ -31,10 +31,10 @@ pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &
         .map(|variable| (text(variable, "/name"), text(variable, "/value")));
     for (name, value) in flags.chain(variables).filter(|(_, value)| !is_false(value)) {
         let option = name.to_ascii_lowercase().replace('_', ".");
-        let is_bound = option.contains("entrypoints.")
+        let listens_on_one_address = option.contains("entrypoints.")
             && option.ends_with("address")
             && !value.trim_start_matches("0.0.0.0").starts_with(':');
-        if is_bound || RULES.iter().any(|part| option.contains(part)) {
+        if listens_on_one_address || RULES.iter().any(|part| option.contains(part)) {
             settings.lost_rules.insert(name.to_owned());
         } else if option.contains("certresolver") || option.contains("certificatesresolvers") {
             settings.lost_features.insert("its certificate resolvers".to_owned());
@@ -46,10 +46,10 @@ pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &
         settings.trusts_proxies |= option.contains("forwardedheaders");
         settings.uses_proxy_protocol |= option.contains("proxyprotocol");
     }
-    let files = workload::list_inputs(controller.workload)
+    let config_maps = workload::list_inputs(controller.workload)
         .into_iter()
         .filter(|key| key.resource == resources::CONFIG_MAPS);
-    settings.lost_rules.extend(files.map(|key| format_key(&key)));
+    settings.lost_rules.extend(config_maps.map(|key| format_key(&key)));
     let has_file = list(controller.container, "/volumeMounts")
         .iter()
         .any(|mount| text(mount, "/mountPath").starts_with("/etc/traefik"));

@@ -19,8 +19,8 @@ use crate::connect::{Api, api};
 pub(super) const PATCHES: &str = "/apis/podium.dev/v1/machineconfigpatches";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 
-/// Stores a patch and returns its object, or `None` if no machine needs a change and the latest stored patch is the
-/// same.
+/// Creates a MachineConfigPatch and returns it. A patch with secrets goes into a Secret that the MachineConfigPatch
+/// owns. Returns `None` if no machine needs a change and the latest stored patch is the same.
 pub(super) fn store(
     api: &Api,
     selection: &Selection,
@@ -52,8 +52,8 @@ pub(super) fn store(
     Ok(created)
 }
 
-/// Creates the patch under the next number, retrying if another administrator takes it. Returns `None` for a needless
-/// repeat.
+/// Creates the MachineConfigPatch under the next number, retrying if another administrator takes it. Returns `None`
+/// without creating it if it changes no machine and equals the latest stored patch.
 fn create(api: &Api, mut record: Value, has_changes: bool) -> anyhow::Result<Option<Value>> {
     loop {
         let stored = api

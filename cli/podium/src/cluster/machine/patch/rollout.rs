@@ -31,9 +31,9 @@ struct Rollout<'a> {
     /// The API servers that responded before a change of the firewall.
     servers: Vec<Api>,
     /// The machines that have the patch.
-    done: Vec<&'a Change<'a>>,
+    applied: Vec<&'a Change<'a>>,
     /// The last machine whose trial was reported.
-    testing: &'a str,
+    machine_on_trial: &'a str,
 }
 
 /// The machine on which the patch has failed, and the reason.
@@ -49,7 +49,7 @@ pub(super) fn watch(
     changes: &[Change<'_>],
     options: TrialArgs,
 ) -> anyhow::Result<()> {
-    let (failure, done) = follow(api, stored, changes, options)?;
+    let (failure, applied) = follow(api, stored, changes, options)?;
     let Some(Failure { machine, reason }) = failure else { return Ok(()) };
     let mut outcome = format!("the patch failed on {machine}, and went to no further machine");
     delete(api, stored).map_err(|error| error.context(format!("{outcome}: {reason}")))?;
@@ -57,7 +57,7 @@ pub(super) fn watch(
     let options = TrialArgs { force: true, ..options };
     // All are stored first, so that the cluster completes them by itself.
     let reversals: Vec<_> =
-        done.iter().map(|change| (change.name, store_reversal(api, change, options))).collect();
+        applied.iter().map(|change| (change.name, store_reversal(api, change, options))).collect();
     for (name, reversal) in reversals {
         match reversal.and_then(|(stored, change)| finish_reversal(api, &stored, change, options)) {
             Ok(()) => write!(outcome, "; {name} is reverted")?,
@@ -81,13 +81,20 @@ fn follow<'a>(
         Vec::new()
     };
     servers.retain(apply::responds);
-    let mut rollout =
-        Rollout { api, stored, changes, options, servers, done: Vec::new(), testing: "" };
+    let mut rollout = Rollout {
+        api,
+        stored,
+        changes,
+        options,
+        servers,
+        applied: Vec::new(),
+        machine_on_trial: "",
+    };
     let advice = format!(
         "Follow with `podium why`, or stop it with `kubectl delete machineconfigpatch {name}`."
     );
     let failure = watch::run(&advice, STALL_TIMEOUT, || rollout.observe())?;
-    Ok((failure, rollout.done))
+    Ok((failure, rollout.applied))
 }
 
 impl<'a> Rollout<'a> {
@@ -101,25 +108,28 @@ impl<'a> Rollout<'a> {
         }
         let mut failure = None;
         // The reason to wait. It is empty if a machine lacks the patch for no visible reason.
-        let mut pending: Option<String> = None;
-        self.done.clear();
+        let mut wait_reason: Option<String> = None;
+        self.applied.clear();
         for machine in self.api.items(MACHINES)? {
             let name = object::name(&machine);
             let progress = PatchProgress::read(&machine)?;
             let change = self.changes.iter().find(|change| change.name == name);
             let is_checked = progress.checked.contains(&uid);
             if progress.applied.contains(&uid) {
-                self.done.extend(change);
+                if let Some(change) = change {
+                    self.applied.push(change);
+                }
             } else if is_checked && let Some(reason) = progress.failure {
                 failure = Some(Failure { machine: name.to_owned(), reason });
             } else if let Some(change) = change {
                 if is_checked && let Some(trial) = progress.trial {
                     self.follow_trial(change, &trial);
                 }
-                pending = pending.max(Some(self.describe_wait(&machine)?));
+                // `max` prefers any reason to an empty one.
+                wait_reason = wait_reason.max(Some(self.describe_wait(&machine)?));
             }
         }
-        match (failure, pending) {
+        match (failure, wait_reason) {
             (None, Some(reason)) if reason.is_empty() => {
                 let mut nodes = self.api.items(NODES)?;
                 nodes.retain(|node| {
@@ -132,13 +142,16 @@ impl<'a> Rollout<'a> {
         }
     }
 
+    /// Says why a machine does not have the patch yet. The text is empty if no reason is visible.
     fn describe_wait(&self, machine: &Value) -> anyhow::Result<String> {
         let name = object::name(machine);
         Ok(match Disruption::read(machine) {
             Some(disruption) if !disruption.message.is_empty() => {
                 format!("{name}: {}", disruption.message)
             }
-            Some(_) if self.testing == name => format!("verifying the new config of {name}"),
+            Some(_) if self.machine_on_trial == name => {
+                format!("verifying the new config of {name}")
+            }
             None if !self.api.read_as::<Node>(&format!("{NODES}/{name}"))?.is_ready() => {
                 format!("{name} gets the patch when it is Ready")
             }
@@ -146,9 +159,11 @@ impl<'a> Rollout<'a> {
         })
     }
 
-    /// Reports a machine's trial once, and confirms it if it narrows the API rule, which the leader cannot test.
+    /// Reports once that a machine is testing the config. If the config narrows the firewall rule for the API, this
+    /// also confirms it, because the leader cannot test whether the administrator still has access.
     fn follow_trial(&mut self, change: &'a Change<'a>, trial: &PatchTrial) {
-        if std::mem::replace(&mut self.testing, change.name) != change.name {
+        if self.machine_on_trial != change.name {
+            self.machine_on_trial = change.name;
             progress::note(format!(
                 "{} is testing the config for up to {} s: {}",
                 change.name,
