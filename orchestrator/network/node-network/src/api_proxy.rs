@@ -60,15 +60,15 @@ pub async fn run_with_preamble(
                 continue;
             }
         };
-        let (closer, displaced) = oneshot::channel::<Infallible>();
+        let (closer, evicted) = oneshot::channel::<Infallible>();
         let slot = clients.enter(from.ip(), closer);
         let voters = Arc::clone(&voters);
         let next_voter = Arc::clone(&next_voter);
         let preamble = Arc::clone(&preamble);
         podium_tasks::spawn(async move {
             let _slot = slot;
-            let first = next_voter.fetch_add(1, Ordering::Relaxed);
-            let Some(mut voter) = connect(&voters(), first).await else {
+            let first_voter = next_voter.fetch_add(1, Ordering::Relaxed);
+            let Some(mut voter) = connect(&voters(), first_voter).await else {
                 return tracing::warn!("API proxy closed a connection: no voter is reachable");
             };
             // Disable Nagle's algorithm, so that small watch frames are not delayed.
@@ -81,7 +81,7 @@ pub async fn run_with_preamble(
                 // The client and the voter handle connection errors.
                 _ = copy_bidirectional(&mut client, &mut voter) => {}
                 // Completes only when the connection is evicted; no value is ever sent.
-                _ = displaced => {}
+                _ = evicted => {}
             }
         });
     }

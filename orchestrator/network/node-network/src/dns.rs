@@ -42,7 +42,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 async fn sync_zone(
     store: Arc<dyn StoreHandle>,
     process: &mut DnsProcess,
-    pods: Cidr,
+    pod_cidr: Cidr,
     mut nameservers: watch::Receiver<Vec<IpAddr>>,
 ) -> io::Result<Infallible> {
     let follow = |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
@@ -58,57 +58,64 @@ async fn sync_zone(
     )
     .storage_key();
     let mut custom_changes = Informer::new(Arc::clone(&store), custom_key.clone());
-    let mut custom = CustomDns::default();
-    let (mut dns_index, mut known_ranges, mut known_stubs) =
-        (DnsIndex::default(), BTreeMap::new(), BTreeMap::new());
-    let mut updates = vec![set_upstreams(&nameservers.borrow_and_update(), &known_stubs, &custom)];
-    let (mut first, mut is_synced) = (Revision::ZERO, false);
+    let mut custom_config = CustomDns::default();
+    let mut dns_index = DnsIndex::default();
+    let mut known_ranges = BTreeMap::new();
+    let mut known_stubs = BTreeMap::new();
+    let mut updates = vec![build_upstreams_update(
+        &nameservers.borrow_and_update(),
+        &known_stubs,
+        &custom_config,
+    )];
+    // The zone is complete once the informers have reached the first revision that this node has seen.
+    let mut initial_revision = Revision::ZERO;
+    let mut is_synced = false;
     loop {
         process.send(updates).await?;
         updates = tokio::select! {
-            news = services.next() => {
-                let mut updates = update_records(&dns_index.take_services(&news), &dns_index);
+            event = services.next() => {
+                let mut updates = update_records(&dns_index.observe_services(&event), &dns_index);
                 updates.append(&mut dns_index.alias_updates);
                 updates
             }
-            news = slices.next() => update_records(&dns_index.take_slices(&news), &dns_index),
-            news = ranges.next() => {
-                take(&mut known_ranges, &news, |it: Value| networks(&it));
-                vec![claim_ranges(&known_ranges, ip_families::network(&store.local(), pods))]
+            event = slices.next() => update_records(&dns_index.observe_slices(&event), &dns_index),
+            event = ranges.next() => {
+                take(&mut known_ranges, &event, |object: Value| networks(&object));
+                vec![build_ranges_update(&known_ranges, ip_families::network(&store.local(), pod_cidr))]
             }
-            _ = pod_networks.next() => vec![claim_ranges(&known_ranges, ip_families::network(&store.local(), pods))],
-            news = stubs.next() => {
-                take(&mut known_stubs, &news, |it: Value| stub_domain::nameservers(&it));
-                vec![set_upstreams(&nameservers.borrow(), &known_stubs, &custom)]
+            _ = pod_networks.next() => vec![build_ranges_update(&known_ranges, ip_families::network(&store.local(), pod_cidr))],
+            event = stubs.next() => {
+                take(&mut known_stubs, &event, |object: Value| stub_domain::nameservers(&object));
+                vec![build_upstreams_update(&nameservers.borrow(), &known_stubs, &custom_config)]
             }
             _ = custom_changes.next() => {
                 let config_map = store.local().get(&custom_key).and_then(|record| serde_json::from_slice(&record.value).ok());
-                custom = CustomDns::parse(&config_map.unwrap_or_default());
-                let names = CustomNames { hosts: custom.hosts.clone(), aliases: custom.aliases.clone() };
-                vec![Update::Custom(names), set_upstreams(&nameservers.borrow(), &known_stubs, &custom)]
+                custom_config = CustomDns::parse(&config_map.unwrap_or_default());
+                let names = CustomNames { hosts: custom_config.hosts.clone(), aliases: custom_config.aliases.clone() };
+                vec![Update::Custom(names), build_upstreams_update(&nameservers.borrow(), &known_stubs, &custom_config)]
             }
-            Ok(()) = nameservers.changed() => vec![set_upstreams(&nameservers.borrow_and_update(), &known_stubs, &custom)],
+            Ok(()) = nameservers.changed() => vec![build_upstreams_update(&nameservers.borrow_and_update(), &known_stubs, &custom_config)],
             () = tokio::time::sleep(REPORT_INTERVAL) => Vec::new(),
             () = process.connection.ended() => return Err(io::ErrorKind::BrokenPipe.into()),
         };
         // A worker's cache is empty until its initial sync from a voter.
-        if first == Revision::ZERO {
-            first = store.local().revision();
+        if initial_revision == Revision::ZERO {
+            initial_revision = store.local().revision();
         }
         let progress = services
             .progress()
             .min(slices.progress())
             .min(stubs.progress())
             .min(custom_changes.progress());
-        if !is_synced && first > Revision::ZERO && progress >= first {
+        if !is_synced && initial_revision > Revision::ZERO && progress >= initial_revision {
             updates.push(Update::Synced);
             is_synced = true;
         }
     }
 }
 
-/// Sets the address ranges whose reverse DNS lookups are never forwarded upstream.
-fn claim_ranges(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr) -> Update {
+/// Builds the update that sets the address ranges whose reverse DNS lookups are never forwarded upstream.
+fn build_ranges_update(known: &BTreeMap<Id, Vec<Cidr>>, pods: Cidr) -> Update {
     let all = known.values().flatten().chain([&pods]);
     Update::Ranges(all.map(|it| (it.address, it.prefix_length)).collect())
 }
@@ -130,7 +137,8 @@ fn networks(range: &Value) -> Vec<Cidr> {
     services.chain(annotation(range, POD_CIDR)).filter_map(|it| it.parse().ok()).collect()
 }
 
-fn set_upstreams(
+/// Builds the update that sets the upstream servers: the machine's nameservers, and those of each stub domain.
+fn build_upstreams_update(
     machine: &[IpAddr],
     stubs: &BTreeMap<Id, Vec<SocketAddr>>,
     custom: &CustomDns,
@@ -141,7 +149,7 @@ fn set_upstreams(
             .stubs
             .clone()
             .into_iter()
-            .chain(stubs.iter().map(|((_, domain), all)| (domain.clone(), all.clone())))
+            .chain(stubs.iter().map(|((_, domain), servers)| (domain.clone(), servers.clone())))
             .collect(),
     })
 }

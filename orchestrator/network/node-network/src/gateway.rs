@@ -84,6 +84,7 @@ impl Gateway {
     async fn wait_until_needed(&mut self) {
         let watch_kind =
             |kind| Informer::new(Arc::clone(&self.store), ObjectKey::prefix(kind, None));
+        // Ingresses and Gateways, and the classes and grants that decide whether they are served.
         let mut kinds: Vec<Informer> =
             WITH_CERTIFICATES.iter().chain(&CHARTERING).map(watch_kind).collect();
         loop {
@@ -93,6 +94,7 @@ impl Gateway {
                 return;
             }
             self.process.serve(Table::default(), Endpoints::new()).await;
+            // Without routes, no terminating pod has to wait for the gateway at any revision.
             self.progress.routed(u64::MAX);
             tokio::select! {
                 _ = select_all(kinds.iter_mut().map(|kind| kind.next().boxed())) => {}
@@ -103,7 +105,7 @@ impl Gateway {
 
     /// Serves routes until no Ingress or Gateway remains.
     async fn serve(&mut self) {
-        let mut names = ExternalNames::start();
+        let mut external_names = ExternalNames::start();
         let mut informer = Informer::new(Arc::clone(&self.store), ROOT.to_owned());
         let mut served = AppliedRoutes::default();
         let mut slices = Slices::default();
@@ -112,7 +114,9 @@ impl Gateway {
         let mut leader_state = self.store.standing();
         loop {
             let revision = informer.progress();
-            let touched = event.as_ref().map(|event| slices.observe(event)).unwrap_or_default();
+            let changed_services =
+                event.as_ref().map(|event| slices.observe(event)).unwrap_or_default();
+            // The routes are stale if an object changed that the last translation read.
             let is_stale = match &event {
                 Some(InformerEvent::Changes(events)) => {
                     events.iter().any(|event| served.read.includes(&event.key))
@@ -126,13 +130,13 @@ impl Gateway {
                 if !served.is_in_use {
                     return;
                 }
-                names.set(std::mem::take(&mut served.external_backends));
+                external_names.set(std::mem::take(&mut served.external_backends));
                 let mut endpoints = self.endpoints(&served, &slices, |_| true);
-                endpoints.extend(names.endpoints());
+                endpoints.extend(external_names.endpoints());
                 self.process.serve(table, endpoints).await;
-            } else if !touched.is_empty() {
+            } else if !changed_services.is_empty() {
                 let endpoints =
-                    self.endpoints(&served, &slices, |service| touched.contains(service));
+                    self.endpoints(&served, &slices, |service| changed_services.contains(service));
                 self.process.update_endpoints(endpoints).await;
             }
             self.progress.routed(revision.0);
@@ -141,7 +145,7 @@ impl Gateway {
                     event = informer.next() => break Some(event),
                     () = replan_needed(&*self.store, self.leader.as_ref(), leader_state) => break None,
                     () = self.process.is_missing() => self.process.restart().await,
-                    Some(()) = names.changed() => self.process.update_endpoints(names.endpoints()).await,
+                    Some(()) = external_names.changed() => self.process.update_endpoints(external_names.endpoints()).await,
                 }
             };
         }

@@ -86,14 +86,15 @@ struct Kernel {
 }
 
 impl Announcer {
-    /// Runs the announcer loop. Never returns.
+    /// Announces the load balancer addresses that are assigned to this node, on its interfaces and over BGP, subject to
+    /// its contact with a quorum. Publishes on the Node where it can announce addresses. Never returns.
     pub fn run(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let follow = |prefix| Informer::new(Arc::clone(&self.store), prefix);
             let mut announcements = follow(ObjectKey::prefix(&resources::ANNOUNCEMENTS, None));
             let mut peers = follow(ObjectKey::prefix(&resources::BGP_PEERS, None));
-            let mut nodes = follow(self.key().storage_key());
-            let began = Instant::now();
+            let mut nodes = follow(self.node_key().storage_key());
+            let started_at = Instant::now();
             let timings = self.heartbeats.timings();
             let mut state = AnnounceState::default();
             let mut kernel = Kernel::default();
@@ -101,27 +102,29 @@ impl Announcer {
             let mut routers = Routers::default();
             // The requests in flight.
             let mut confirming = Fuse::terminated();
-            let mut offering = Fuse::terminated();
+            let mut publishing = Fuse::terminated();
             loop {
                 let assigned = state.assigned(self.heartbeats.name());
-                let now = began.elapsed();
-                let contact = quorum.contact(self.silence(), now);
+                let now = started_at.elapsed();
+                let contact = quorum.contact(self.time_since_quorum_contact(), now);
                 if quorum.should_confirm()
                     && state.announcements.is_some()
                     && confirming.is_terminated()
                 {
-                    confirming = self.confirm(&assigned).fuse();
+                    confirming = self.confirm_assignment(&assigned).fuse();
                 }
-                self.chosen.send_replace(!assigned.is_empty());
+                let has_addresses = !assigned.is_empty();
+                self.chosen.send_replace(has_addresses);
                 if let Some(contact) = contact {
-                    kernel.follow(announced(&assigned), contact, now).await;
+                    kernel.sync(announced(&assigned), contact, now).await;
                 }
-                routers.advertise(&assigned, contact != Some(QuorumContact::Sure));
-                routers.follow(&state.peers, &state.node, &self.addresses.borrow());
-                let offer = self.offer(&state, &kernel, &routers);
-                let is_offered = offer == AnnounceCapabilities::of(&state.node.metadata);
-                if !is_offered && kernel.networks.is_some() && offering.is_terminated() {
-                    offering = self.write(&state.node, offer).fuse();
+                let is_quorum_uncertain = contact != Some(QuorumContact::Sure);
+                routers.advertise(&assigned, is_quorum_uncertain);
+                routers.sync_sessions(&state.peers, &state.node, &self.addresses.borrow());
+                let capabilities = self.compute_capabilities(&state, &kernel, &routers);
+                let is_published = capabilities == AnnounceCapabilities::of(&state.node.metadata);
+                if !is_published && kernel.networks.is_some() && publishing.is_terminated() {
+                    publishing = self.write_capabilities(&state.node, capabilities).fuse();
                 }
                 let is_idle = !state.is_in_use() && kernel.is_idle();
                 tokio::select! {
@@ -129,7 +132,7 @@ impl Announcer {
                     event = peers.next() => take(&mut state.peers, &event, identity),
                     event = nodes.next() => state.take_node(self.heartbeats.name(), &event),
                     is_confirmed = &mut confirming, if !confirming.is_terminated() => quorum.record_confirmation(is_confirmed),
-                    () = &mut offering, if !offering.is_terminated() => {}
+                    () = &mut publishing, if !publishing.is_terminated() => {}
                     () = routers.changed() => {}
                     Ok(()) = self.shutdown.changed() => {}
                     () = tokio::time::sleep(timings.beat), if !is_idle => {}
@@ -138,20 +141,20 @@ impl Announcer {
         })
     }
 
-    fn key(&self) -> ObjectKey {
+    fn node_key(&self) -> ObjectKey {
         ObjectKey::new(resources::NODES, "", self.heartbeats.name())
     }
 
     /// The time since the last contact with a majority of the control-plane machines.
-    fn silence(&self) -> Duration {
+    fn time_since_quorum_contact(&self) -> Duration {
         let directory = self.directory.borrow();
         let voters = directory.iter().filter(|(_, entry)| entry.voter);
         majority_silence(voters.map(|(name, _)| self.heartbeats.time_since_contact(name)).collect())
     }
 
-    /// Confirms with the control plane that these addresses are still assigned to this node. A negative result is
-    /// delayed to rate-limit retries.
-    fn confirm(&self, assigned: &AssignedAddresses) -> BoxFuture<'static, bool> {
+    /// Asks the control plane whether all these addresses are still assigned to this node. A negative result is delayed
+    /// to rate-limit retries.
+    fn confirm_assignment(&self, assigned: &AssignedAddresses) -> BoxFuture<'static, bool> {
         let store = Arc::clone(&self.store);
         let client = Arc::clone(&self.client);
         let name = json!(self.heartbeats.name());
@@ -176,7 +179,7 @@ impl Announcer {
         })
     }
 
-    fn offer(
+    fn compute_capabilities(
         &self,
         state: &AnnounceState,
         kernel: &Kernel,
@@ -188,10 +191,14 @@ impl Announcer {
     }
 
     /// Writes the announce capabilities to the Node, then waits for the store to reflect them.
-    fn write(&self, node: &Node, offer: Option<AnnounceCapabilities>) -> BoxFuture<'static, ()> {
+    fn write_capabilities(
+        &self,
+        node: &Node,
+        offer: Option<AnnounceCapabilities>,
+    ) -> BoxFuture<'static, ()> {
         let annotations = json!({OFFER: offer.map(|offer| json!(offer).to_string())});
         let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
-        let step = Step::Patch { key: self.key(), subresource: None, patch };
+        let step = Step::Patch { key: self.node_key(), subresource: None, patch };
         let client = Arc::clone(&self.client);
         let pause = self.heartbeats.timings().beat;
         let is_known = node.metadata.uid.is_some();
@@ -230,12 +237,7 @@ impl AnnounceState {
 
 impl Kernel {
     /// Applies changes to the kernel, and periodically reapplies unchanged state.
-    async fn follow(
-        &mut self,
-        announced: AnnouncedAddresses,
-        contact: QuorumContact,
-        now: Duration,
-    ) {
+    async fn sync(&mut self, announced: AnnouncedAddresses, contact: QuorumContact, now: Duration) {
         let is_applied = self.applied.as_ref().is_some_and(|applied| {
             applied.announced == announced
                 && applied.contact == contact
@@ -255,6 +257,8 @@ impl Kernel {
         self.last_error = last_error;
     }
 
+    /// Makes the interfaces announce these addresses, on a blocking thread, and records their attached networks. Opens
+    /// the responder on first use.
     async fn reconcile(
         &mut self,
         announced: AnnouncedAddresses,

@@ -138,9 +138,9 @@ async fn run(
             let clock = Arc::clone(&context.clock);
             podium_tasks::spawn(async move { events::record(&client, &*clock, &event).await });
         }
+        // Wait for a change that affects the rules, or for a retry.
         loop {
-            tokio::select! {
-                event = pods.next() => if !reconciler.policy_cache.is_relevant(&event) { continue },
+            tokio::select! { event = pods.next() => if !reconciler.policy_cache.is_relevant(&event) { continue },
                 _ = policies.next() => {}
                 _ = rosters.next() => {}
                 _ = namespaces.next() => {}
@@ -208,7 +208,8 @@ impl PolicyReconciler {
         )
     }
 
-    /// Runs one reconcile pass. Blocks the thread.
+    /// Compiles the NetworkPolicies and programs the firewall. Blocks the thread. Returns, for each pod's interface,
+    /// its admitted addresses or the reason why it is blocked.
     fn reconcile(&mut self, inputs: &ReconcileInputs) -> EnforcementState {
         let pods = self.policy_cache.refresh(inputs);
         let node_addresses: Vec<IpAddr> =
@@ -251,6 +252,7 @@ impl PolicyReconciler {
         state
     }
 
+    /// Programs the compiled rules into the kernel. Opens the firewall on first use.
     fn apply(&mut self, ranges: &NetworkRanges, compiled: &CompiledRules) -> anyhow::Result<()> {
         // After startup, the IPv6 ranges become known slightly later than the pods that use them.
         let has_range = |address: &IpAddr| {

@@ -49,7 +49,7 @@ use crate::pod_network::SharedDataplane;
 /// get fixed.
 const RETRY: Duration = Duration::from_secs(1);
 /// Failed attempts before a warning is logged. By then kernel modules have loaded, even on an emulated machine.
-const QUIET_TRIES: u32 = 10;
+const FAILURES_BEFORE_WARNING: u32 = 10;
 /// Delay before reacting to interface changes, which come in bursts when a pod is added or removed.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// The file name of the WireGuard key in the machine identity directory.
@@ -138,7 +138,8 @@ pub struct OverlayContext {
     pub works: watch::Sender<bool>,
 }
 
-/// Keeps the kernel's tunnels and routes in sync with the store. Never returns.
+/// Keeps the kernel's tunnels and routes in sync with the store. Publishes on `context.works` whether the kernel could
+/// be programmed. Never returns.
 pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (overlay, mut links) = open(&context.config).await;
@@ -151,7 +152,7 @@ pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
         let mut has_machines = false;
         let mut has_nodes = false;
         let mut peers = Peers::new(context.name.clone(), &context.config);
-        let mut last_problem = "not programmed yet".to_owned();
+        let mut last_problem = Some("not programmed yet".to_owned());
         let mut failures = 0_u32;
         let cleaner = context.dataplane.lock_unpoisoned().flow_cleaner();
         let mut routed_addresses = BTreeSet::new();
@@ -160,15 +161,15 @@ pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
             let needs_sync = tokio::select! {
                 event = machines.next() => {
                     has_machines = true;
-                    peers.machines(&event)
+                    peers.observe_machines(&event)
                 }
                 event = nodes.next() => {
                     has_nodes = true;
-                    peers.nodes(&event)
+                    peers.observe_nodes(&event)
                 }
                 Ok(()) = context.addresses.changed() => true,
                 Ok(()) = context.families.changed() => true,
-                () = changed(&mut links, &mut have_links_changed) => true,
+                () = wait_for_link_change(&mut links, &mut have_links_changed) => true,
                 () = tokio::time::sleep(RETRY), if failures > 0 => true,
             };
             if !needs_sync && !have_links_changed && failures == 0 {
@@ -186,25 +187,31 @@ pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
             let network = ip_families::network(&view, context.config.cluster_pods);
             drop(view);
             peers.cluster_pods = network;
-            let mut table = peers.table(&addresses, ipv6.map(|ipv6| ipv6.cluster_pods));
-            context.machines.set_fallback_addresses(std::mem::take(&mut table.detours));
+            let mut table = peers.build_table(&addresses, ipv6.map(|ipv6| ipv6.cluster_pods));
+            context.machines.set_fallback_addresses(std::mem::take(&mut table.fallback_addresses));
             let peer_addresses = table.list_peer_addresses();
             let local = LocalNetwork { machine_address, cluster_pods: network, ipv6 };
-            let programmed = program(&overlay, &context.dataplane, local, table).await;
-            context.works.send_replace(programmed.is_ok());
-            if programmed.is_ok() {
+            let result = program(&overlay, &context.dataplane, local, table).await;
+            let is_programmed = result.is_ok();
+            context.works.send_replace(is_programmed);
+            if is_programmed {
+                // Remove the conntrack entries of the addresses that are no longer routed.
                 cleaner.add_remote_pods(routed_addresses.difference(&peer_addresses).copied());
                 routed_addresses = peer_addresses;
             }
-            let problem = programmed.unwrap_or_else(|error| format!("{error:#}"));
-            failures = if problem.is_empty() { 0 } else { failures.saturating_add(1) };
-            if problem != last_problem || failures == QUIET_TRIES {
-                match failures {
-                    0 => tracing::info!(%revision, "overlay network is in sync"),
-                    1..QUIET_TRIES => {
+            let problem = match result {
+                Ok(rejected_entries) if rejected_entries.is_empty() => None,
+                Ok(rejected_entries) => Some(rejected_entries.join("; ")),
+                Err(error) => Some(format!("{error:#}")),
+            };
+            failures = if problem.is_none() { 0 } else { failures.saturating_add(1) };
+            if problem != last_problem || failures == FAILURES_BEFORE_WARNING {
+                match &problem {
+                    None => tracing::info!(%revision, "overlay network is in sync"),
+                    Some(problem) if failures < FAILURES_BEFORE_WARNING => {
                         tracing::debug!(found = %problem, "overlay network is incomplete");
                     }
-                    _ => tracing::warn!("overlay network is incomplete: {problem}"),
+                    Some(problem) => tracing::warn!("overlay network is incomplete: {problem}"),
                 }
                 last_problem = problem;
             }
@@ -265,7 +272,7 @@ pub(crate) async fn caught_up(store: &dyn StoreHandle) {
 }
 
 /// Waits until interfaces have changed and settled. `has_changed` is set immediately, for callers that cancel the wait.
-async fn changed(links: &mut watch::Receiver<()>, has_changed: &mut bool) {
+async fn wait_for_link_change(links: &mut watch::Receiver<()>, has_changed: &mut bool) {
     match links.changed().await {
         Ok(()) => {
             *has_changed = true;
@@ -284,25 +291,26 @@ struct LocalNetwork {
     ipv6: Option<FamilyConfig>,
 }
 
-/// Programs the table into the kernel. Returns a description of the rejected entries, which is empty on success.
+/// Runs [`program_blocking`] on a blocking thread.
 async fn program(
     overlay: &Shared,
     dataplane: &SharedDataplane,
     local: LocalNetwork,
     table: Table,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<Vec<String>> {
     let overlay = Arc::clone(overlay);
     let dataplane = Arc::clone(dataplane);
     podium_tasks::spawn_blocking(move || program_blocking(&overlay, &dataplane, &local, table))
         .await?
 }
 
+/// Programs the table into the kernel. Returns a description of each entry that was ignored or rejected.
 fn program_blocking(
     overlay: &Shared,
     dataplane: &SharedDataplane,
     local: &LocalNetwork,
     table: Table,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<Vec<String>> {
     let peer_addresses = table.list_peer_addresses();
     let mut problems = table.ignored;
     let mut overlay = overlay.lock_unpoisoned();
@@ -334,7 +342,7 @@ fn program_blocking(
     let mut dataplane = dataplane.lock_unpoisoned();
     dataplane.apply_nodes(&nodes)?;
     dataplane.apply_mtu(applied.mtu_bytes)?;
-    Ok(problems.join("; "))
+    Ok(problems)
 }
 
 #[cfg(test)]

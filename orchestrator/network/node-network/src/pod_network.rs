@@ -49,7 +49,7 @@ struct Addresses {
     last: Option<Ipv4Addr>,
     /// Addresses that exist in the kernel but have no recorded allocation, by interface name.
     #[serde(skip)]
-    unexplained: BTreeMap<String, Ipv4Addr>,
+    unowned_links: BTreeMap<String, Ipv4Addr>,
 }
 
 impl Addresses {
@@ -77,33 +77,34 @@ impl Addresses {
             IpAddr::V6(_) => None,
         };
         let unknown = attached.into_iter().filter(|(link, _)| !is_known(link));
-        self.unexplained = unknown
+        self.unowned_links = unknown
             .filter_map(|(link, addresses)| Some((link, addresses.into_iter().find_map(of_ipv4)?)))
             .collect();
     }
 
     /// Restores a pod's allocation from its address in the kernel.
     fn recover(&mut self, pod: &str) {
-        if let Some(address) = self.unexplained.remove(&link_name(pod)) {
+        if let Some(address) = self.unowned_links.remove(&link_name(pod)) {
             self.taken.insert(pod.to_owned(), address);
         }
     }
 
     fn is_taken(&self, address: Ipv4Addr) -> bool {
-        self.taken.values().chain(self.unexplained.values()).any(|taken| *taken == address)
+        self.taken.values().chain(self.unowned_links.values()).any(|taken| *taken == address)
     }
 
     /// Returns the pod's existing address, or allocates the next free one.
-    fn take(&mut self, pod: &str, range: Cidr) -> anyhow::Result<Ipv4Addr> {
+    fn allocate(&mut self, pod: &str, range: Cidr) -> anyhow::Result<Ipv4Addr> {
         self.recover(pod);
         if let Some(address) = self.taken.get(pod) {
             return Ok(*address);
         }
         let (first, last) = bounds(range)?;
-        let after = self.last.map_or(first, |last| u32::from(last).wrapping_add(1));
-        let start = if (first..=last).contains(&after) { after } else { first };
-        let free = (start..=last).chain(first..start).map(Ipv4Addr::from);
-        let Some(address) = free.into_iter().find(|address| !self.is_taken(*address)) else {
+        // The search starts after the previous allocation and wraps around.
+        let next = self.last.map_or(first, |previous| u32::from(previous).wrapping_add(1));
+        let start = if (first..=last).contains(&next) { next } else { first };
+        let mut candidates = (start..=last).chain(first..start).map(Ipv4Addr::from);
+        let Some(address) = candidates.find(|address| !self.is_taken(*address)) else {
             bail!("all {} addresses of {range} are taken", self.taken.len());
         };
         self.taken.insert(pod.to_owned(), address);
@@ -251,6 +252,7 @@ fn disconnect(
 }
 
 impl PodNetwork for Network {
+    /// Allocates the pod's addresses, and connects its network namespace to the pod network.
     fn attach<'a>(
         &'a self,
         pod: &'a PodRef,
@@ -262,7 +264,7 @@ impl PodNetwork for Network {
         Box::pin(self.blocking(move |dataplane, addresses, range, file| {
             addresses.recover(&uid);
             let was_allocated = addresses.taken.contains_key(&uid);
-            let address = addresses.take(&uid, range)?;
+            let address = addresses.allocate(&uid, range)?;
             save(addresses, file)?;
             let opened = File::open(&namespace).with_context(|| namespace.display().to_string())?;
             let name = link_name(&uid);
@@ -295,20 +297,21 @@ impl PodNetwork for Network {
         }))
     }
 
+    /// Releases the addresses and interfaces that belong to none of `pods`.
     fn reconcile<'a>(&'a self, pods: &'a [PodRef]) -> BoxFuture<'a, Result<(), NetworkError>> {
         let uids: Vec<String> = pods.iter().map(|pod| pod.uid.clone()).collect();
         let ipv6 = self.ipv6();
         Box::pin(self.blocking(move |dataplane, addresses, _, file| {
-            if !addresses.unexplained.is_empty() {
+            if !addresses.unowned_links.is_empty() {
                 uids.iter().for_each(|uid| addresses.recover(uid));
                 save(addresses, file)?;
             }
             let gone: Vec<String> =
                 addresses.taken.keys().filter(|uid| !uids.contains(uid)).cloned().collect();
             gone.iter().try_for_each(|uid| release(dataplane, addresses, file, uid, ipv6))?;
-            while let Some((link, address)) = addresses.unexplained.first_key_value() {
+            while let Some((link, address)) = addresses.unowned_links.first_key_value() {
                 disconnect(dataplane, link, *address, ipv6)?;
-                addresses.unexplained.pop_first();
+                addresses.unowned_links.pop_first();
             }
             Ok(())
         }))
@@ -337,24 +340,27 @@ mod tests {
     fn pod_addresses_are_stable_and_unique() {
         let mut addresses = Addresses::default();
         let range = range("10.244.0.0/24");
-        let one = addresses.take("one", range).expect("an address");
+        let one = addresses.allocate("one", range).expect("an address");
         assert_eq!(one, Ipv4Addr::new(10, 244, 0, 2));
-        assert_eq!(addresses.take("two", range).expect("an address"), Ipv4Addr::new(10, 244, 0, 3));
-        assert_eq!(addresses.take("one", range).expect("the same"), one);
+        assert_eq!(
+            addresses.allocate("two", range).expect("an address"),
+            Ipv4Addr::new(10, 244, 0, 3)
+        );
+        assert_eq!(addresses.allocate("one", range).expect("the same"), one);
     }
 
     #[test]
     fn released_address_is_reused_last() {
         let mut addresses = Addresses::default();
         let range = range("10.244.0.0/29");
-        let first = addresses.take("0", range).expect("an address");
+        let first = addresses.allocate("0", range).expect("an address");
         addresses.taken.remove("0");
         let next: Vec<_> = (1..5)
-            .map(|pod| addresses.take(&pod.to_string(), range).expect("an address"))
+            .map(|pod| addresses.allocate(&pod.to_string(), range).expect("an address"))
             .collect();
         assert!(!next.contains(&first), "{next:?}");
-        assert_eq!(addresses.take("5", range).expect("the first again"), first);
-        let error = addresses.take("6", range).expect_err("none left");
+        assert_eq!(addresses.allocate("5", range).expect("the first again"), first);
+        let error = addresses.allocate("6", range).expect_err("none left");
         assert_eq!(error.to_string(), "all 5 addresses of 10.244.0.0/29 are taken");
     }
 
@@ -370,10 +376,10 @@ mod tests {
         let (one, two) = (Ipv4Addr::new(10, 244, 0, 2), Ipv4Addr::new(10, 244, 0, 3));
         let attached = |pod, address: Ipv4Addr| (link_name(pod), vec![address.into()]);
         addresses.record_attached([attached("one", one), attached("two", two)].into());
-        let new = addresses.take("new", range).expect("an address");
+        let new = addresses.allocate("new", range).expect("an address");
         assert!(new != one && new != two, "{new}");
-        assert_eq!(addresses.take("two", range).expect("its address"), two);
-        assert_eq!(addresses.unexplained, [(link_name("one"), one)].into());
+        assert_eq!(addresses.allocate("two", range).expect("its address"), two);
+        assert_eq!(addresses.unowned_links, [(link_name("one"), one)].into());
     }
 
     #[test]

@@ -61,18 +61,18 @@ async fn catch_up(store: &dyn StoreHandle) -> Revision {
 /// Keeps the kernel in sync with the store and reports progress. Never returns.
 pub fn run(
     store: Arc<dyn StoreHandle>,
-    here: ThisNode,
+    this_node: ThisNode,
     (mut addresses, mut families, mut api_failover): NodeNetwork,
     dataplane: SharedDataplane,
     progress: Arc<DrainProgress>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        let mut sctp = Sctp::new(&here.name);
+        let mut sctp = Sctp::new(&this_node.name);
         let mut health = HealthPorts::new();
-        let mut service_index = ServiceIndex::new(here);
-        service_index.update_local_node(|here| {
-            here.addresses.clone_from(&addresses.borrow_and_update());
-            here.set_ranges(&families.borrow_and_update());
+        let mut service_index = ServiceIndex::new(this_node);
+        service_index.update_local_node(|this_node| {
+            this_node.addresses.clone_from(&addresses.borrow_and_update());
+            this_node.set_ranges(&families.borrow_and_update());
         });
         let follow =
             |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
@@ -90,39 +90,43 @@ pub fn run(
             tokio::select! {
                 event = services.next() => {
                     sctp.observe_services(&event);
-                    service_index.take_services(&event);
+                    service_index.observe_services(&event);
                 }
-                event = slices.next() => service_index.take_slices(&event),
-                event = nodes.next() => service_index.take_nodes(&event),
-                event = announcements.next() => service_index.take_announcements(&event),
+                event = slices.next() => service_index.observe_slices(&event),
+                event = nodes.next() => service_index.observe_nodes(&event),
+                event = announcements.next() => service_index.observe_announcements(&event),
                 event = pods.next() => {
                     sctp.observe_pods(&event);
-                    service_index.take_pods(&event);
+                    service_index.observe_pods(&event);
                 }
                 Ok(()) = addresses.changed() => {
-                    service_index.update_local_node(|here| here.addresses.clone_from(&addresses.borrow_and_update()));
+                    service_index.update_local_node(|this_node| this_node.addresses.clone_from(&addresses.borrow_and_update()));
                 }
                 Ok(()) = families.changed() => {
-                    service_index.update_local_node(|here| here.set_ranges(&families.borrow_and_update()));
+                    service_index.update_local_node(|this_node| this_node.set_ranges(&families.borrow_and_update()));
                 }
                 Ok(()) = api_failover.changed() => {
-                    service_index.update_local_node(|here| here.api_failover.clone_from(&api_failover.borrow_and_update()));
+                    service_index.update_local_node(|this_node| this_node.api_failover.clone_from(&api_failover.borrow_and_update()));
                 }
                 revision = &mut caught_up, if first_revision.is_none() => first_revision = Some(revision),
                 () = tokio::time::sleep(RETRY), if must_program => {}
             }
             // The index reflects both kinds up to this revision.
             let revision = services.progress().min(slices.progress());
-            let others = pods.progress().min(nodes.progress()).min(announcements.progress());
-            if first_revision.is_none_or(|first_revision| revision.min(others) < first_revision) {
+            let other_kinds_revision =
+                pods.progress().min(nodes.progress()).min(announcements.progress());
+            if first_revision
+                .is_none_or(|first_revision| revision.min(other_kinds_revision) < first_revision)
+            {
                 continue;
             }
             let changes = service_index.changes();
             if must_program || !changes.is_empty() {
-                must_program = !program(&dataplane, "program services", |dataplane| {
+                let is_programmed = program(&dataplane, "program services", |dataplane| {
                     dataplane.change_services(changes)
                 })
                 .await;
+                must_program = !is_programmed;
             }
             if !must_program {
                 health.apply(service_index.checks());

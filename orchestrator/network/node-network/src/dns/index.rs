@@ -24,14 +24,14 @@ pub(super) struct DnsIndex {
 
 impl DnsIndex {
     /// Applies a Service event and returns the Services whose DNS records may have changed.
-    pub(super) fn take_services(&mut self, event: &InformerEvent) -> BTreeSet<Id> {
+    pub(super) fn observe_services(&mut self, event: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
         for (id, service) in with_deletions::<StoredService>(event, self.services.keys()) {
             self.record_aliases(
                 &id,
                 service.as_ref().map(StoredService::aliases).unwrap_or_default(),
             );
-            match service.map(|it| it.spec.read()) {
+            match service.map(|stored| stored.spec.read()) {
                 Some(service) => drop(self.services.insert(id.clone(), service)),
                 None => drop(self.services.remove(&id)),
             }
@@ -55,18 +55,19 @@ impl DnsIndex {
     }
 
     /// Applies an EndpointSlice event and returns the Services whose DNS records may have changed.
-    pub(super) fn take_slices(&mut self, event: &InformerEvent) -> BTreeSet<Id> {
+    pub(super) fn observe_slices(&mut self, event: &InformerEvent) -> BTreeSet<Id> {
         let mut touched = BTreeSet::new();
         for (id, slice) in with_deletions::<StoredSlice>(event, self.owners.keys()) {
-            if let Some(before) = self.owners.remove(&id) {
-                let service = (id.0.clone(), before);
-                self.backends.remove(&(service.clone(), id.1.clone()));
+            let (namespace, slice_name) = &id;
+            if let Some(previous_owner) = self.owners.remove(&id) {
+                let service = (namespace.clone(), previous_owner);
+                self.backends.remove(&(service.clone(), slice_name.clone()));
                 touched.insert(service);
             }
             let Some(slice) = slice else { continue };
             let Some(owner) = slice.owner() else { continue };
-            let service = (id.0.clone(), owner.clone());
-            self.backends.insert((service.clone(), id.1.clone()), slice.ready());
+            let service = (namespace.clone(), owner.clone());
+            self.backends.insert((service.clone(), slice_name.clone()), slice.ready());
             self.owners.insert(id, owner);
             touched.insert(service);
         }

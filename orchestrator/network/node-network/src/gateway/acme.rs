@@ -84,11 +84,12 @@ impl AcmeController {
                 } else if let Some(header) = retry_after.get() {
                     schedule.postpone(key, header, self.now_seconds());
                 }
-                self.report(key, request, result).await;
+                self.record_events(key, request, result).await;
                 continue;
             }
+            // No order is due, so ask the server when a certificate should be renewed (ACME Renewal Information).
             if let Some(issuer) = issuer
-                && let Some(key) = schedule.next_question(&plan.certificates, now)
+                && let Some(key) = schedule.select_for_renewal_query(&plan.certificates, now)
             {
                 match Box::pin(self.ask_renewal_window(issuer, key)).await {
                     Ok(Some((window, valid_seconds))) => {
@@ -132,7 +133,7 @@ impl AcmeController {
             NewAccount { contact, terms_of_service_agreed: true, only_return_existing: false };
         let (account, credentials) = builder.create(&new, issuer.directory.clone(), None).await?;
         let credentials = serde_json::to_string(&credentials)?;
-        self.store(issuer, &key, "Opaque", &[(ACCOUNT_KEY, &credentials)], false).await?;
+        self.write_secret(issuer, &key, "Opaque", &[(ACCOUNT_KEY, &credentials)], false).await?;
         Ok(account)
     }
 
@@ -182,24 +183,25 @@ impl AcmeController {
         Ok(secret)
     }
 
-    async fn store(
+    /// Creates or updates a Secret of the type `secret_type`, and annotates it with the ACME directory of `issuer`.
+    async fn write_secret(
         &self,
         issuer: &Issuer,
         key: &ObjectKey,
-        kind: &str,
+        secret_type: &str,
         data: &[(&str, &str)],
         dry_run: bool,
     ) -> anyhow::Result<()> {
         let data: BTreeMap<_, _> =
             data.iter().map(|(key, value)| (key, STANDARD.encode(value))).collect();
         let mut secret = json!({
-            "apiVersion": "v1", "kind": "Secret", "type": kind, "data": data,
+            "apiVersion": "v1", "kind": "Secret", "type": secret_type, "data": data,
             "metadata": {"name": key.name, "namespace": key.namespace, "annotations": {DIRECTORY: issuer.directory}},
         });
         let user = User::system(USER);
         let options = WriteOptions { dry_run, ..WriteOptions::default() };
-        if let Some(present) = self.managed_secret(key, kind)? {
-            secret["metadata"]["uid"] = object::uid(&present).into();
+        if let Some(existing) = self.managed_secret(key, secret_type)? {
+            secret["metadata"]["uid"] = object::uid(&existing).into();
             self.pipeline
                 .patch(&user, &self.pipeline.target(key)?, &Patch::Merge(secret), &options)
                 .await?;
@@ -221,7 +223,8 @@ impl AcmeController {
         Ok(())
     }
 
-    async fn report(
+    /// Records the result of a certificate order as an Event on each object that requested the certificate.
+    async fn record_events(
         &self,
         key: &ObjectKey,
         request: &CertificateRequest,

@@ -49,6 +49,7 @@ impl ExternalNames {
     }
 }
 
+/// Resolves the requested hosts whenever they change and after each [`INTERVAL`], until their sender is dropped.
 async fn resolve_periodically(
     mut requests: watch::Receiver<ExternalBackends>,
     results: watch::Sender<Addresses>,
@@ -60,12 +61,15 @@ async fn resolve_periodically(
         futures::stream::iter(hosts)
             .for_each_concurrent(CONCURRENCY, |host| resolve(host, &results))
             .await;
-        if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, requests.changed()).await {
+        let change = tokio::time::timeout(INTERVAL, requests.changed()).await;
+        let is_sender_dropped = matches!(change, Ok(Err(_)));
+        if is_sender_dropped {
             return;
         }
     }
 }
 
+/// Resolves a host name and port, and publishes the addresses in `results` if they have changed.
 async fn resolve(host: (String, u16), results: &watch::Sender<Addresses>) {
     match tokio::net::lookup_host(host.clone()).await.map(select_addresses) {
         Ok(addresses) => {

@@ -45,23 +45,26 @@ pub(super) fn isolate<T>(view: &View, translate: impl FnMut(Keys) -> T) -> T {
     result
 }
 
-/// Finds the objects that cause a panic by bisection. If several panic only together, the last in `suspects` is left
-/// out. A panic that occurs with all suspects left out is not caught.
+/// Finds the objects that cause a panic by bisection. Returns the result of `translate` without them, and the panic of
+/// each. If several panic only together, the last in `suspects` is left out. A panic that occurs with all suspects left
+/// out is not caught.
 fn bisect<T>(
     mut suspects: Vec<Arc<str>>,
     mut translate: impl FnMut(Keys) -> T,
 ) -> (T, BTreeMap<Arc<str>, Panic>) {
     let mut culprits = BTreeMap::new();
     loop {
-        let mut without = |omitted: &[Arc<str>]| {
+        let mut translate_without = |omitted: &[Arc<str>]| {
             contain(COMPONENT, || translate(culprits.keys().chain(omitted).cloned().collect()))
         };
-        let panic = match without(&[]) {
+        let panic = match translate_without(&[]) {
             Ok(result) => return (result, culprits),
             Err(panic) => panic,
         };
-        let lengths: Vec<usize> = (0..suspects.len()).collect();
-        let shortest_failing = lengths.partition_point(|kept| without(&suspects[*kept..]).is_ok());
+        // The shortest prefix of the suspects that panics ends with a culprit.
+        let prefix_lengths: Vec<usize> = (0..suspects.len()).collect();
+        let shortest_failing =
+            prefix_lengths.partition_point(|kept| translate_without(&suspects[*kept..]).is_ok());
         let Some(culprit) = shortest_failing.checked_sub(1) else { panic.resume() };
         culprits.insert(suspects.remove(culprit), panic);
     }

@@ -25,7 +25,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits the writes of one node while many routes fail.
 const EVENTS_PER_POLL: usize = 10;
 
-/// Never returns.
+/// Polls the gateway for the health of its routes, and records changes as Events on them. Never returns.
 pub async fn run(store: Arc<dyn StoreHandle>, client: SharedClient, clock: Arc<dyn Clock>) {
     let mut reported = ReportedRoutes::default();
     loop {
@@ -44,7 +44,9 @@ pub async fn run(store: Arc<dyn StoreHandle>, client: SharedClient, clock: Arc<d
 
 /// The routes whose last Event reported errors, and when.
 #[derive(Default)]
-struct ReportedRoutes(BTreeMap<String, (RouteHealth, Instant)>);
+struct ReportedRoutes {
+    last_reports: BTreeMap<String, (RouteHealth, Instant)>,
+}
 
 impl ReportedRoutes {
     /// Returns the routes that need an Event now, and counts them as reported.
@@ -53,24 +55,28 @@ impl ReportedRoutes {
         routes: BTreeMap<String, RouteHealth>,
         now: Instant,
     ) -> Vec<(String, RouteHealth)> {
-        // Events expire after an hour, and so does the need to end one.
-        self.0.retain(|_, (_, time)| now.duration_since(*time) < Duration::from_secs(3600));
-        let due = routes.into_iter().filter(|(route, health)| match self.0.get(route) {
-            Some((last, time)) => last != health || now.duration_since(*time) >= REPEAT_INTERVAL,
+        // Events expire after an hour, so a later recovery needs no Event.
+        self.last_reports.retain(|_, (_, reported_at)| {
+            now.duration_since(*reported_at) < Duration::from_secs(3600)
+        });
+        let due = routes.into_iter().filter(|(route, health)| match self.last_reports.get(route) {
+            Some((reported_health, reported_at)) => {
+                reported_health != health || now.duration_since(*reported_at) >= REPEAT_INTERVAL
+            }
             None => *health != RouteHealth::Working,
         });
         let due: Vec<_> = due.take(EVENTS_PER_POLL).collect();
         for (route, health) in &due {
             match health {
-                RouteHealth::Working => self.0.remove(route),
-                _ => self.0.insert(route.clone(), (*health, now)),
+                RouteHealth::Working => self.last_reports.remove(route),
+                _ => self.last_reports.insert(route.clone(), (*health, now)),
             };
         }
         due
     }
 }
 
-/// `route` is `Kind/namespace/name`.
+/// Builds the Event about a route's health. `route` is `Kind/namespace/name`. Returns `None` if it does not exist.
 fn build_event(view: &View, route: &str, health: RouteHealth) -> Option<EventRecord> {
     let [kind, namespace, name] = route.split('/').collect::<Vec<_>>()[..] else { return None };
     let resource = match kind {

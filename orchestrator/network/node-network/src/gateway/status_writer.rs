@@ -44,6 +44,8 @@ impl Leader {
     }
 }
 
+/// Applies the status updates of each new plan and records its new Events, until the sender of `plans` is dropped.
+/// After a failed update, notifies `failed` with a delay, to request a new plan.
 async fn write(
     pipeline: Pipeline,
     client: SharedClient,
@@ -52,12 +54,12 @@ async fn write(
 ) {
     let user = User::system("controller:gateway");
     let mut last_plan = Arc::<Plan>::default();
-    let mut is_behind = false;
+    let mut needs_retry = false;
     loop {
         tokio::select! {
             changed = plans.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(RETRY), if is_behind => {
-                is_behind = false;
+            () = tokio::time::sleep(RETRY), if needs_retry => {
+                needs_retry = false;
                 failed.notify_one();
                 continue;
             }
@@ -69,7 +71,7 @@ async fn write(
         }
         // Ignore conflicts: the concurrent change triggers a new plan.
         let failure = results.into_iter().filter_map(Result::err).find(|error| error.code != 409);
-        is_behind = failure.is_some();
+        needs_retry = failure.is_some();
         if let Some(failure) = failure.filter(|failure| failure.code != 404) {
             tracing::warn!("gateway cannot update an object's status: {}", failure.message);
         }

@@ -97,8 +97,11 @@ impl Slices {
             }
             InformerEvent::Changes(events) => {
                 for event in events.iter().filter(|event| event.key.starts_with(&prefix)) {
-                    touched.extend(event.previous.as_deref().and_then(|slice| self.remove(slice)));
-                    touched.extend(event.record.as_deref().and_then(|slice| self.add(slice)));
+                    let old_service =
+                        event.previous.as_deref().and_then(|slice| self.remove(slice));
+                    let new_service = event.record.as_deref().and_then(|slice| self.add(slice));
+                    touched.extend(old_service);
+                    touched.extend(new_service);
                 }
             }
         }

@@ -55,7 +55,7 @@ impl Routers {
     }
 
     /// Starts and stops sessions, keeping those whose peer is unchanged. `addresses` are the machine's addresses.
-    pub(super) fn follow(
+    pub(super) fn sync_sessions(
         &mut self,
         peers: &BTreeMap<Id, BgpPeer>,
         node: &Node,

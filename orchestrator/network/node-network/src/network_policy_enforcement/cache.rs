@@ -32,7 +32,7 @@ pub(super) struct PolicyCache {
     /// This machine's addresses, which are known locally before they reach the store.
     local_addresses: Vec<IpAddr>,
     /// The endpoints of the Service `kubernetes`: the voters' IPv4 addresses or, if they have none, their others.
-    api: Vec<IpAddr>,
+    api_endpoints: Vec<IpAddr>,
     /// Pods by interface name. A pod whose object is deleted while it still runs keeps its cached identity.
     pods: BTreeMap<String, CachedPod>,
 }
@@ -72,6 +72,7 @@ impl PolicyCache {
         inputs.links.iter().map(pod).collect()
     }
 
+    /// Recomputes the addresses of all machines and the API's endpoints, if a Machine or a local address has changed.
     fn refresh_machines(&mut self, view: &View, local_addresses: &[IpAddr]) {
         let prefix = ObjectKey::prefix(&resources::MACHINES, Some(""));
         // A machine that is not a member has no addresses, and so gets no access.
@@ -89,11 +90,14 @@ impl PolicyCache {
         let voters =
             machines.filter(|machine| machine.is_voter).flat_map(|machine| &machine.addresses);
         let has_ipv4 = voters.clone().any(IpAddr::is_ipv4);
-        self.api = voters.copied().filter(|address| address.is_ipv4() == has_ipv4).collect();
+        self.api_endpoints =
+            voters.copied().filter(|address| address.is_ipv4() == has_ipv4).collect();
     }
 
+    /// Updates the PodRosters (each node's pod addresses and identities), and records the addresses that pods on other
+    /// nodes have released.
     fn refresh_rosters(&mut self, view: &View, own_node: &str) {
-        let before = self.rosters.objects.clone();
+        let old_rosters = self.rosters.objects.clone();
         let prefix = ObjectKey::prefix(&resources::POD_ROSTERS, Some(""));
         self.rosters.refresh(view, &prefix, |stored| serde_json::from_slice(stored).ok());
         // The rosters are deleted with the last policy, while their pods live on.
@@ -101,7 +105,7 @@ impl PolicyCache {
             return;
         }
         let empty_roster = Arc::default();
-        for (node, old) in before.iter().filter(|(node, _)| ***node != *own_node) {
+        for (node, old) in old_rosters.iter().filter(|(node, _)| ***node != *own_node) {
             let new = self.rosters.objects.get(node).unwrap_or(&empty_roster);
             if !Arc::ptr_eq(old, new) {
                 self.released.extend(old.released_in(new));
@@ -120,7 +124,7 @@ impl PolicyCache {
             namespaces: &self.namespaces.objects,
             rosters: &self.rosters.objects,
             machines: &self.addresses,
-            api: &self.api,
+            api: &self.api_endpoints,
             api_port,
         }
     }
@@ -139,16 +143,18 @@ impl PolicyCache {
         events.iter().any(|event| keys.contains(&*event.key))
     }
 
+    /// Updates the identity of the pod behind each interface in `links`, and forgets the pods that are detached.
     fn refresh_pods(&mut self, view: &View, node: &str, links: &Links) {
         self.pods.retain(|link, _| links.contains_key(link));
         // A pod that a previous node process attached comes without its store key.
         let lacks_key = links
             .iter()
             .any(|(link, attached)| attached.key.is_none() && !self.pods.contains_key(link));
-        let mut keys = if lacks_key { bound_to(view, node) } else { BTreeMap::new() };
+        let mut keys_by_link = if lacks_key { bound_to(view, node) } else { BTreeMap::new() };
         for (link, attached) in links {
             let cached = self.pods.entry(link.clone()).or_default();
-            cached.key = attached.key.clone().or(cached.key.take()).or_else(|| keys.remove(link));
+            cached.key =
+                attached.key.clone().or(cached.key.take()).or_else(|| keys_by_link.remove(link));
             let record = cached.key.as_deref().and_then(|key| view.get(key));
             if let Some(record) =
                 record.filter(|record| cached.revision != Some(record.mod_revision))

@@ -25,7 +25,7 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits the writes of one node during a port scan.
 const EVENTS_PER_POLL: usize = 10;
 
-/// Never returns.
+/// Polls the firewall for dropped connections, and records them as Events on this node's pods. Never returns.
 pub async fn run(
     store: Arc<dyn StoreHandle>,
     node: String,
@@ -85,6 +85,7 @@ impl ReportedPods {
 }
 
 impl PodDrop {
+    /// Attributes a dropped flow to the pod whose policy dropped it. Returns `None` for other protocols and reasons.
     fn from_flow(flow: &DroppedFlow) -> Option<Self> {
         let protocol = match flow.protocol {
             6 => "TCP",
@@ -102,6 +103,7 @@ impl PodDrop {
         })
     }
 
+    /// Builds the Event for the pod on `node` that has the address, if there is one.
     fn into_event(self, view: &View, node: &str) -> Option<EventRecord> {
         let pod = find_pod(view, node, self.address)?;
         Some(EventRecord {
@@ -122,6 +124,8 @@ impl PodDrop {
     }
 }
 
+/// Finds the active pod on `node` that has this address in the pod network. Only pods whose JSON contains the address
+/// are decoded.
 fn find_pod(view: &View, node: &str, address: IpAddr) -> Option<Value> {
     let address = address.to_string();
     let quoted = format!("{address:?}");

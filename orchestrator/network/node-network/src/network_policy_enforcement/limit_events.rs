@@ -14,7 +14,8 @@ pub(super) struct LimitEvents {
 }
 
 impl LimitEvents {
-    /// Takes all affected pods, each as its key and UID.
+    /// Queues one Event per namespace in which the firewall omits rules, unless it equals the previous one. `affected`
+    /// has the key and UID of each pod, with the rules that are omitted for it.
     pub(super) fn update<'a>(
         &mut self,
         affected: impl Iterator<Item = ((ObjectKey, &'a str), &'a [Omission])>,
@@ -36,6 +37,7 @@ impl LimitEvents {
     }
 }
 
+/// Builds the Event for a pod to which a NetworkPolicy is not fully applied.
 fn describe(key: ObjectKey, uid: &str, omission: &Omission) -> EventRecord {
     let regarding = Regarding {
         key,

@@ -41,6 +41,8 @@ impl<N> PolicyPodNetwork<N> {
         Self { network, links, state }
     }
 
+    /// Registers a pod's interface with the firewall, and waits until its policies are enforced. Fails after
+    /// [`ADMIT_TIMEOUT`], with the reason why the pod is blocked.
     async fn admit(&self, pod: &PodRef, addresses: &[IpAddr]) -> Result<(), NetworkError> {
         let link = link_name(&pod.uid);
         let key = Some(ObjectKey::new(resources::PODS, &pod.namespace, &pod.name).storage_key());

@@ -35,7 +35,7 @@ pub(super) struct Peers {
     /// The default port for machines that publish no endpoint.
     port: u16,
     /// True if the tunnel learns peer endpoints from their traffic.
-    roaming: bool,
+    supports_roaming: bool,
     machines: BTreeMap<String, PeerEndpoint>,
     nodes: BTreeMap<String, PeerPodCidrs>,
 }
@@ -92,7 +92,7 @@ pub(super) struct Table {
     pub(super) peers: BTreeMap<String, OverlayPeer>,
     pub(super) underlay: Underlay,
     /// The machines behind NAT, by key fingerprint, each with its own address in the pod network.
-    pub(super) detours: BTreeMap<Fingerprint, IpAddr>,
+    pub(super) fallback_addresses: BTreeMap<Fingerprint, IpAddr>,
     /// Human-readable descriptions of the ignored entries.
     pub(super) ignored: Vec<String>,
 }
@@ -111,30 +111,30 @@ impl Peers {
             node_pods: config.node_pods,
             cluster_pods: config.cluster_pods,
             port: config.mode.port().unwrap_or_default(),
-            roaming: matches!(config.mode, OverlayMode::WireGuard(_)),
+            supports_roaming: matches!(config.mode, OverlayMode::WireGuard(_)),
             machines: BTreeMap::new(),
             nodes: BTreeMap::new(),
         }
     }
 
     /// Applies a Machine event and returns whether the table may have changed.
-    pub(super) fn machines(&mut self, update: &InformerEvent) -> bool {
+    pub(super) fn observe_machines(&mut self, update: &InformerEvent) -> bool {
         apply_event::<Machine, _>(&mut self.machines, update)
     }
 
     /// Applies a Node event and returns whether the table may have changed.
-    pub(super) fn nodes(&mut self, update: &InformerEvent) -> bool {
+    pub(super) fn observe_nodes(&mut self, update: &InformerEvent) -> bool {
         apply_event::<Node, _>(&mut self.nodes, update)
     }
 
     /// Computes the routing table. If nodes conflict over a range, key or address, a control-plane node wins over a
     /// worker, and then the name that sorts first. `local_addresses` is this machine's addresses, and `ipv6` the
     /// cluster's IPv6 pod CIDR.
-    pub(super) fn table(&self, local_addresses: &[IpAddr], ipv6: Option<Cidr>) -> Table {
+    pub(super) fn build_table(&self, local_addresses: &[IpAddr], ipv6: Option<Cidr>) -> Table {
         let mut table = Table { underlay: self.underlay(), ..Table::default() };
-        let mut ranges = BTreeSet::from([self.node_pods]);
-        let mut keys = BTreeSet::new();
-        let mut hosts = BTreeSet::new();
+        let mut used_ranges = BTreeSet::from([self.node_pods]);
+        let mut used_keys = BTreeSet::new();
+        let mut used_addresses = BTreeSet::new();
         let mut machines: Vec<_> =
             self.machines.iter().filter(|(_, machine)| machine.is_member).collect();
         machines.sort_by_key(|(_, machine)| !machine.is_voter);
@@ -145,10 +145,10 @@ impl Peers {
             let Some(node) = self.nodes.get(name) else { continue };
             let mut pods = Vec::new();
             for &cidr in &node.ranges {
-                if !self.is_pod_subnet(cidr) || overlaps(&ranges, cidr) {
+                if !self.is_pod_subnet(cidr) || overlaps(&used_ranges, cidr) {
                     table.ignored.push(format!("node {name}: pod CIDR {cidr} overlaps another node's or is not a subnet of the pod network"));
                 } else {
-                    ranges.insert(cidr);
+                    used_ranges.insert(cidr);
                     pods.push(cidr);
                 }
             }
@@ -157,7 +157,7 @@ impl Peers {
             let public_key = machine.public_key.as_ref().and_then(|text| {
                 let parsed = text.parse::<PublicKey>();
                 let problem = match parsed {
-                    Ok(key) if keys.insert(key) => return Some(key),
+                    Ok(key) if used_keys.insert(key) => return Some(key),
                     Ok(_) => "another machine has the same public key".to_owned(),
                     Err(error) => format!("invalid public key: {error}"),
                 };
@@ -170,17 +170,20 @@ impl Peers {
             let is_pod_address = |address| {
                 ipv6.iter().chain([&self.cluster_pods]).any(|range| range.contains(address))
             };
-            addresses.retain(|address| !is_pod_address(*address) && hosts.insert(*address));
-            let roams = node.behind_nat;
-            if roams && !self.roaming {
+            addresses
+                .retain(|address| !is_pod_address(*address) && used_addresses.insert(*address));
+            let is_behind_nat = node.behind_nat;
+            if is_behind_nat && !self.supports_roaming {
                 table
                     .ignored
                     .push(format!("node {name}: a node behind NAT requires the WireGuard overlay"));
             }
-            if roams && let Some((fingerprint, address)) = detour(machine, first_range) {
-                table.detours.insert(fingerprint, address);
+            if is_behind_nat
+                && let Some((fingerprint, address)) = find_fallback_address(machine, first_range)
+            {
+                table.fallback_addresses.insert(fingerprint, address);
             }
-            let peer = OverlayPeer { public_key, endpoint, addresses, pods, roams };
+            let peer = OverlayPeer { public_key, endpoint, addresses, pods, roams: is_behind_nat };
             table.peers.insert(name.clone(), peer);
         }
         table
@@ -222,7 +225,7 @@ fn overlaps(networks: &BTreeSet<Cidr>, other: Cidr) -> bool {
 }
 
 /// Returns a machine's key fingerprint and the first host address of its pod CIDR.
-fn detour(machine: &PeerEndpoint, pod_cidr: Cidr) -> Option<(Fingerprint, IpAddr)> {
+fn find_fallback_address(machine: &PeerEndpoint, pod_cidr: Cidr) -> Option<(Fingerprint, IpAddr)> {
     let key = STANDARD.decode(machine.identity_key.as_ref()?).ok()?;
     let IpAddr::V4(network) = pod_cidr.address else { return None };
     Some((Fingerprint::of(&key), Ipv4Addr::from_bits(network.to_bits().wrapping_add(1)).into()))
@@ -320,7 +323,7 @@ mod tests {
 
     impl Peers {
         fn seen(&self) -> Table {
-            self.table(&[IpAddr::from([10, 77, 0, 1])], None)
+            self.build_table(&[IpAddr::from([10, 77, 0, 1])], None)
         }
 
         fn add(&mut self, name: &str, number: u8, pods: &str) {
@@ -374,7 +377,7 @@ mod tests {
         let mut peers = peers();
         peers.add("n2", 2, "10.244.1.0/24");
         peers.machines.get_mut("n2").expect("n2").identity_key = Some(STANDARD.encode([2]));
-        assert!(peers.seen().detours.is_empty());
+        assert!(peers.seen().fallback_addresses.is_empty());
         let label = |peers: &mut Peers, name: &str| {
             let node: Node = parse(json!({"metadata": {"labels": {BEHIND_NAT: "true"}}}));
             peers.nodes.get_mut(name).expect(name).behind_nat = PeerPodCidrs::from(node).behind_nat;
@@ -382,7 +385,10 @@ mod tests {
         label(&mut peers, "n2");
         let table = peers.seen();
         assert!(table.peers["n2"].roams && !table.underlay.behind_nat);
-        assert_eq!(table.detours, [(Fingerprint::of(&[2]), IpAddr::from([10, 244, 1, 1]))].into());
+        assert_eq!(
+            table.fallback_addresses,
+            [(Fingerprint::of(&[2]), IpAddr::from([10, 244, 1, 1]))].into()
+        );
         label(&mut peers, "n1");
         assert!(peers.seen().underlay.behind_nat);
     }
@@ -414,7 +420,7 @@ mod tests {
         let address = "fd77::2".parse().expect("an address");
         peers.machines.get_mut("n2").expect("n2").addresses.push(address);
         assert_eq!(peers.seen().peers["n2"].endpoint.to_string(), "10.77.0.2:51820");
-        let table = peers.table(&["fd77::1".parse().expect("an address")], None);
+        let table = peers.build_table(&["fd77::1".parse().expect("an address")], None);
         assert_eq!(table.peers["n2"].endpoint.to_string(), "[fd77::2]:51820");
     }
 

@@ -56,7 +56,7 @@ impl ThisNode {
         self.cluster_ranges = [&families.cluster_pods[..], &families.services[..]].concat();
     }
 
-    pub(super) fn api_claims(&self) -> Vec<Reservation> {
+    pub(super) fn api_reservations(&self) -> Vec<Reservation> {
         let claim = |address: &IpAddr| Reservation {
             address: ServiceAddress {
                 address: *address,
@@ -95,23 +95,23 @@ pub(super) struct ServiceEntries<'a> {
 impl ServiceEntries<'_> {
     /// Returns the entries for each IP family in which the Service has a cluster IP, for as many ports as fit in
     /// [`ELEMENTS_MAX`].
-    pub(super) fn claims(&self) -> Vec<Reservation> {
-        let mut claims = Vec::new();
+    pub(super) fn reservations(&self) -> Vec<Reservation> {
+        let mut reservations = Vec::new();
         let mut elements = 0;
         for cluster_ip in self.cluster_ips() {
             for port in self.spec.ports.iter().flatten() {
-                let before = claims.len();
-                self.add_port(cluster_ip, port, &mut claims);
-                elements += claims.iter().skip(before).map(elements_of).sum::<usize>();
+                let port_start = reservations.len();
+                self.add_port(cluster_ip, port, &mut reservations);
+                elements += reservations.iter().skip(port_start).map(elements_of).sum::<usize>();
                 if elements > ELEMENTS_MAX {
                     let (namespace, name) = self.id;
                     tracing::warn!(%namespace, %name, port = port.port, "Service has too many ports and endpoints; this port and later ports are not served");
-                    claims.truncate(before);
-                    return claims;
+                    reservations.truncate(port_start);
+                    return reservations;
                 }
             }
         }
-        claims
+        reservations
     }
 
     /// Returns the healthCheckNodePort state, if any. Terminating endpoints are not counted, so that the load balancer
@@ -139,13 +139,21 @@ impl ServiceEntries<'_> {
         listed.filter_map(|address| address.parse().ok()).collect()
     }
 
-    fn add_port(&self, cluster_ip: IpAddr, port: &ServicePort, claims: &mut Vec<Reservation>) {
+    /// Appends the service table entries of one Service port in the family of `cluster_ip`: for the cluster IP, the
+    /// node port on each local address, and the external and load balancer IPs.
+    fn add_port(
+        &self,
+        cluster_ip: IpAddr,
+        port: &ServicePort,
+        reservations: &mut Vec<Reservation>,
+    ) {
         let Some(protocol) = protocol_of(port.protocol.as_deref()) else { return };
-        let ipv6 = cluster_ip.is_ipv6();
+        let is_ipv6 = cluster_ip.is_ipv6();
         let since = self.service.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        let mut claim = |kind, address: IpAddr, number: i32, row| {
+        let mut reserve = |kind, address: IpAddr, number: i32, row| {
+            // Zero stands for an unset node port.
             if let Ok(port @ 1..) = u16::try_from(number) {
-                claims.push(Reservation {
+                reservations.push(Reservation {
                     address: ServiceAddress { address, protocol, port },
                     kind,
                     since,
@@ -153,34 +161,45 @@ impl ServiceEntries<'_> {
                 });
             }
         };
-        let backends = backends::for_port(self.slices.iter(), port, ipv6);
-        claim(
+        let backends = backends::for_port(self.slices.iter(), port, is_ipv6);
+        reserve(
             AddressKind::ClusterIp,
             cluster_ip,
             port.port,
-            self.row(&backends, self.spec.internal_traffic_policy.as_deref(), ipv6),
+            self.build_row(&backends, self.spec.internal_traffic_policy.as_deref(), is_ipv6),
         );
         if port.node_port.is_none() && !self.is_external() {
             return;
         }
-        let mut row = self.row(&backends, None, ipv6);
+        let mut row = self.build_row(&backends, None, is_ipv6);
         if self.spec.external_traffic_policy.as_deref() == Some("Local")
             && !row.endpoints.is_empty()
         {
-            row.outside = Some(self.row(&backends, Some("Local"), ipv6).endpoints);
+            // Clients outside the cluster reach only the local endpoints.
+            row.outside = Some(self.build_row(&backends, Some("Local"), is_ipv6).endpoints);
         }
-        for address in self.here.addresses.iter().filter(|address| address.is_ipv6() == ipv6) {
-            claim(AddressKind::NodePort, *address, port.node_port.unwrap_or_default(), row.clone());
+        for address in self.here.addresses.iter().filter(|address| address.is_ipv6() == is_ipv6) {
+            reserve(
+                AddressKind::NodePort,
+                *address,
+                port.node_port.unwrap_or_default(),
+                row.clone(),
+            );
         }
-        for (kind, address) in self.external().filter(|(_, address)| address.is_ipv6() == ipv6) {
-            if self.may_take(address, port) {
+        for (kind, address) in self.external().filter(|(_, address)| address.is_ipv6() == is_ipv6) {
+            if self.may_use(address, port) {
                 let sources = if kind == AddressKind::Balancer { self.sources() } else { None };
-                claim(kind, address, port.port, ServiceRow { sources, ..row.clone() });
+                reserve(kind, address, port.port, ServiceRow { sources, ..row.clone() });
             }
         }
     }
 
-    fn row(&self, candidates: &[Backend<'_>], policy: Option<&str>, ipv6: bool) -> ServiceRow {
+    fn build_row(
+        &self,
+        candidates: &[Backend<'_>],
+        policy: Option<&str>,
+        ipv6: bool,
+    ) -> ServiceRow {
         if self.id.0 == "default" && self.id.1 == "kubernetes" {
             return self.here.api_for_pods(ipv6);
         }
@@ -222,7 +241,7 @@ impl ServiceEntries<'_> {
 
     /// Whether the Service may use this address and port. Those needed by pods, other Services or the machines are
     /// refused, regardless of who set them.
-    fn may_take(&self, address: IpAddr, port: &ServicePort) -> bool {
+    fn may_use(&self, address: IpAddr, port: &ServicePort) -> bool {
         let is_in_cluster = self.here.cluster_ranges.iter().any(|range| range.contains(address));
         let is_special = special_address(address).is_some() || address.is_multicast();
         let is_machine_port =

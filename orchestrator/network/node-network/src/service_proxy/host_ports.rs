@@ -28,7 +28,7 @@ pub(super) struct HostPorts {
 
 impl HostPorts {
     /// Applies an event from the pod informer.
-    pub(super) fn take(&mut self, node: &str, update: &InformerEvent) {
+    pub(super) fn observe_pods(&mut self, node: &str, update: &InformerEvent) {
         match update {
             InformerEvent::All(records) => {
                 self.touched.extend(std::mem::take(&mut self.forwards).into_keys());
@@ -51,15 +51,20 @@ impl HostPorts {
     }
 
     /// Updates the address and port reservations of changed pods. Only the node's own addresses can be reserved.
-    pub(super) fn settle(&mut self, addresses: &[IpAddr], reservations: &mut Reservations) {
+    pub(super) fn update_reservations(
+        &mut self,
+        addresses: &[IpAddr],
+        reservations: &mut Reservations,
+    ) {
         for pod in std::mem::take(&mut self.touched) {
             let mut requested = Vec::new();
             for (from, to) in self.forwards.get(&pod).into_iter().flatten() {
                 let matching = addresses
                     .iter()
                     .filter(|address| from.address.is_unspecified() || from.address == **address);
-                let loopback = Some(&from.address)
-                    .filter(|address| address.is_loopback() && address.is_ipv4());
+                // An IPv4 loopback address is not among the node's addresses, but may be requested explicitly.
+                let is_loopback = from.address.is_loopback() && from.address.is_ipv4();
+                let loopback = is_loopback.then_some(&from.address);
                 let of_family = matching
                     .chain(loopback)
                     .filter(|address| address.is_ipv6() == to.address.is_ipv6());
@@ -85,6 +90,8 @@ impl HostPorts {
     }
 }
 
+/// Returns the host ports of a stored pod, each with the pod address and port to which it leads. Returns `None` unless
+/// the pod has a host port and is active in the pod network of `node`.
 fn forwards(node: &str, pod: &[u8]) -> Option<Vec<Forward>> {
     // Skip decoding pods without a host port: few have one, and a voter sees the pods of all nodes.
     let text = std::str::from_utf8(pod).ok().filter(|text| text.contains("\"hostPort\""))?;
@@ -138,7 +145,7 @@ mod tests {
 
     /// Returns the changes, formatted as `address/protocol pod`.
     fn changes(ports: &mut HostPorts, reservations: &mut Reservations) -> Vec<String> {
-        ports.settle(
+        ports.update_reservations(
             &["192.0.2.7", "2001:db8::7"].map(|it| it.parse().expect("an address")),
             reservations,
         );

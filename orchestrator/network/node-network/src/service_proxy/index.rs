@@ -36,7 +36,7 @@ pub(super) struct ServiceIndex {
     /// Services whose service table entries must be recomputed.
     touched: BTreeSet<Id>,
     host_ports: HostPorts,
-    claims: Reservations,
+    reservations: Reservations,
     checks: Checks,
 }
 
@@ -80,29 +80,29 @@ impl ServiceIndex {
         if self.here != before {
             self.touched.extend(self.services.keys().cloned());
             self.host_ports.touch_all();
-            self.claims.set(Owner::Api, self.here.api_claims());
+            self.reservations.set(Owner::Api, self.here.api_reservations());
         }
     }
 
-    pub(super) fn take_services(&mut self, event: &InformerEvent) {
+    pub(super) fn observe_services(&mut self, event: &InformerEvent) {
         for (id, service) in with_deletions(event, self.services.keys()) {
             self.update_service(id, service);
         }
     }
 
-    pub(super) fn take_slices(&mut self, event: &InformerEvent) {
+    pub(super) fn observe_slices(&mut self, event: &InformerEvent) {
         for (id, slice) in with_deletions(event, self.owners.keys()) {
             self.update_slice(id, slice);
         }
     }
 
-    pub(super) fn take_nodes(&mut self, event: &InformerEvent) {
+    pub(super) fn observe_nodes(&mut self, event: &InformerEvent) {
         for (id, node) in with_deletions(event, self.nodes.keys()) {
             self.update_node(id, node);
         }
     }
 
-    pub(super) fn take_announcements(&mut self, event: &InformerEvent) {
+    pub(super) fn observe_announcements(&mut self, event: &InformerEvent) {
         for (id, announcement) in
             with_deletions::<Announcement>(event, self.here.api_addresses.keys())
         {
@@ -116,8 +116,8 @@ impl ServiceIndex {
         }
     }
 
-    pub(super) fn take_pods(&mut self, event: &InformerEvent) {
-        self.host_ports.take(&self.here.name, event);
+    pub(super) fn observe_pods(&mut self, event: &InformerEvent) {
+        self.host_ports.observe_pods(&self.here.name, event);
     }
 
     /// Returns the service table entries that may have changed since the previous call.
@@ -125,8 +125,8 @@ impl ServiceIndex {
         for id in std::mem::take(&mut self.touched) {
             self.refresh(id);
         }
-        self.host_ports.settle(&self.here.addresses, &mut self.claims);
-        self.claims.changes()
+        self.host_ports.update_reservations(&self.here.addresses, &mut self.reservations);
+        self.reservations.changes()
     }
 
     /// Returns the health checks that may have changed, as of the last [`ServiceIndex::changes`].
@@ -134,6 +134,8 @@ impl ServiceIndex {
         std::mem::take(&mut self.checks)
     }
 
+    /// Stores a Service, or removes it if it is deleted (`None`) or belongs to another proxy. Only the metadata that
+    /// its entries need is kept.
     fn update_service(&mut self, id: Id, service: Option<Service>) {
         self.touched.insert(id.clone());
         let Some(mut service) =
@@ -151,11 +153,14 @@ impl ServiceIndex {
         self.services.insert(id, Box::new(service));
     }
 
+    /// Replaces an EndpointSlice, or removes it if it is deleted (`None`) or headless. Marks its old and new Service as
+    /// changed.
     fn update_slice(&mut self, id: Id, slice: Option<EndpointSlice>) {
+        let (namespace, name) = &id;
         if let Some(owner) = self.owners.remove(&id) {
-            let service = (id.0.clone(), owner);
+            let service = (namespace.clone(), owner);
             if let Some(slices) = self.slices.get_mut(&service) {
-                slices.retain(|slice| slice.metadata.name.as_ref() != Some(&id.1));
+                slices.retain(|slice| slice.metadata.name.as_ref() != Some(name));
                 if slices.is_empty() {
                     self.slices.remove(&service);
                 }
@@ -171,10 +176,10 @@ impl ServiceIndex {
             return;
         };
         // Every node holds all EndpointSlices, so keep only the fields that entries need.
-        slice.metadata.name = Some(id.1.clone());
+        slice.metadata.name = Some(name.clone());
         slice.endpoints.iter_mut().flatten().for_each(|endpoint| endpoint.target_ref = None);
         slice.endpoints.iter_mut().for_each(Vec::shrink_to_fit);
-        let service = (id.0.clone(), owner.clone());
+        let service = (namespace.clone(), owner.clone());
         let slices = self.slices.entry(service.clone()).or_default();
         slices.reserve_exact(1);
         slices.push(slice);
@@ -182,8 +187,11 @@ impl ServiceIndex {
         self.touched.insert(service);
     }
 
+    /// Records a node's addresses, and its zone if it is the local node. If the addresses changed, marks the Services
+    /// with external addresses as changed.
     fn update_node(&mut self, id: Id, node: Option<Node>) {
-        if id.1 == self.here.name {
+        let (_, name) = &id;
+        if *name == self.here.name {
             let zone = node.as_ref().and_then(|node| node.metadata.labels.get(ZONE_LABEL).cloned());
             self.update_local_node(|here| here.zone = zone);
         }
@@ -200,8 +208,9 @@ impl ServiceIndex {
         }
     }
 
+    /// Recomputes the service table entries and the health check of one Service.
     fn refresh(&mut self, id: Id) {
-        let rows = self.services.get(&id).and_then(|service| {
+        let entries = self.services.get(&id).and_then(|service| {
             let slices = self.slices.get(&id).map_or(&[][..], Vec::as_slice);
             Some(ServiceEntries {
                 id: &id,
@@ -213,17 +222,19 @@ impl ServiceIndex {
             })
         });
         let key = ObjectKey::new(resources::SERVICES, &id.0, &id.1);
-        let derive = || rows.map(|rows| (rows.claims(), rows.check(), rows.is_external()));
+        let derive = || {
+            entries.map(|entries| (entries.reservations(), entries.check(), entries.is_external()))
+        };
         // After a panic the Service has no entries: old ones could lead to addresses that other pods have by now.
-        let (claims, check, is_external) =
+        let (reservations, health_check, is_external) =
             quarantine::attempt("kube-proxy", key, derive).flatten().unwrap_or_default();
-        self.checks.insert(id.clone(), check);
+        self.checks.insert(id.clone(), health_check);
         if is_external {
             self.external.insert(id.clone());
         } else {
             self.external.remove(&id);
         }
-        self.claims.set(Owner::Service(id), claims);
+        self.reservations.set(Owner::Service(id), reservations);
     }
 }
 

@@ -37,6 +37,8 @@ pub(super) struct Issued {
 }
 
 impl AcmeController {
+    /// Orders a certificate and writes it to the Secret `key`. If the write fails, the certificate is kept in
+    /// `unstored`, so that the next attempt does not order another.
     pub(super) async fn obtain(
         &self,
         issuer: &Issuer,
@@ -52,7 +54,7 @@ impl AcmeController {
             None => self.issue(issuer, key, request, retry_after).await?,
         };
         let data = [("tls.crt", issued.chain.as_str()), ("tls.key", issued.private_key.as_str())];
-        let result = self.store(issuer, key, SECRET_TYPE, &data, false).await;
+        let result = self.write_secret(issuer, key, SECRET_TYPE, &data, false).await;
         if result.is_err() {
             unstored.insert(key.clone(), issued);
         }
@@ -72,7 +74,7 @@ impl AcmeController {
         let sample_chain = sample.cert.pem();
         let sample_key = sample.signing_key.serialize_pem();
         let data = [("tls.crt", sample_chain.as_str()), ("tls.key", sample_key.as_str())];
-        self.store(issuer, key, SECRET_TYPE, &data, true).await?;
+        self.write_secret(issuer, key, SECRET_TYPE, &data, true).await?;
 
         let account = self.account(issuer, retry_after.clone()).await;
         let account = account
@@ -175,8 +177,9 @@ impl AcmeController {
         CertificateIdentifier::try_from(&leaf).ok().map(CertificateIdentifier::into_owned)
     }
 
-    /// Returns the window in Unix seconds and the seconds until the next question, or `None` if there is no certificate
-    /// or no ARI.
+    /// Queries the ACME Renewal Information (ARI) of a certificate. Returns the start and end of the suggested window
+    /// in Unix seconds, and the seconds until the next query. Returns `None` if there is no certificate, or the server
+    /// does not support ARI.
     pub(super) async fn ask_renewal_window(
         &self,
         issuer: &Issuer,

@@ -51,6 +51,7 @@ pub(super) struct Cloudflare {
 }
 
 impl Provider {
+    /// Reads the DNS provider from its Secret: a Cloudflare token, or a nameserver and TSIG key for RFC 2136 updates.
     pub(super) fn from_secret(secret: &Value, client: reqwest::Client) -> anyhow::Result<Self> {
         let [token, server, key_name, key, algorithm] =
             ["cloudflareToken", "nameserver", "tsigKeyName", "tsigSecret", "tsigAlgorithm"]
@@ -84,7 +85,8 @@ impl Provider {
         Ok(Self::DynamicUpdate { server, signer })
     }
 
-    /// Leaves other values of the name alone. Repeating a change has no effect.
+    /// Adds or removes the TXT record of a challenge. Leaves other values of the name alone. Repeating a change has no
+    /// effect.
     pub(super) async fn apply(
         &self,
         change: Change,
@@ -106,6 +108,7 @@ impl Provider {
     }
 }
 
+/// Adds or removes the TXT record with a TSIG-signed dynamic update (RFC 2136), and verifies the response.
 async fn send_update(
     server: &str,
     signer: &TSigner,
@@ -169,6 +172,7 @@ struct SoaResponse {
     zone: Option<Name>,
 }
 
+/// Sends a signed SOA query for `name`. Returns its CNAME target and its zone, as far as the response has them.
 async fn look_up(
     server: &str,
     signer: &TSigner,
@@ -229,6 +233,7 @@ impl Cloudflare {
         bail!("the Cloudflare token can read no zone that contains {name}")
     }
 
+    /// Adds or removes the TXT record through Cloudflare's API, unless that has been done already.
     async fn apply(
         &self,
         change: Change,

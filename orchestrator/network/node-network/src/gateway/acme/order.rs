@@ -36,6 +36,7 @@ pub(super) fn account_builder(
     Ok(Account::builder_with_http(Box::new(transport)))
 }
 
+/// Creates an order for `hosts`. It is marked as the renewal of `replaced`, if the server accepts that.
 pub(super) async fn create(
     account: &Account,
     hosts: &BTreeSet<String>,

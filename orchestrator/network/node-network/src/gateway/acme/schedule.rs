@@ -84,7 +84,7 @@ impl Schedule {
     }
 
     /// Selects a certificate about which to ask the server now.
-    pub(super) fn next_question<'a>(
+    pub(super) fn select_for_renewal_query<'a>(
         &mut self,
         requests: &'a BTreeMap<ObjectKey, CertificateRequest>,
         now: i64,
@@ -224,7 +224,7 @@ mod tests {
         assert!(!is_due(schedule, 5000));
         schedule.follow_advice(&key, [1000, 3000], 600, 0);
         assert_eq!(
-            [599, 600, 601].map(|now| schedule.next_question(&requests, now).is_some()),
+            [599, 600, 601].map(|now| schedule.select_for_renewal_query(&requests, now).is_some()),
             [false, true, false]
         );
         assert_eq!([1999, 2000].map(|now| is_due(schedule, now)), [false, true]);
