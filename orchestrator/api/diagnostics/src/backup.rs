@@ -44,7 +44,7 @@ pub(crate) fn diagnose(cache: &ObjectCache<'_>) -> Trouble {
         return trouble;
     }
     let Some(plan) = cache.get(resources::BACKUP_PLANS, "", CLUSTER).map(BackupPlan::from) else {
-        return Trouble { cause: "No backups are scheduled.".to_owned(), ..about.fine("") };
+        return about.report_healthy_as("No backups are scheduled.");
     };
     if plan.spec.suspend {
         let next = "Set spec.suspend to false once no other cluster writes to the same prefix in the bucket";
@@ -75,8 +75,8 @@ pub(crate) fn diagnose(cache: &ObjectCache<'_>) -> Trouble {
         return finding.into_trouble(&about, "The latest backup has not been verified");
     }
     match progress.and_then(|progress| progress.message.as_ref()) {
-        Some(message) => about.fine(&format!("is running its {}", quote(message))),
-        None => about.fine("is active"),
+        Some(message) => about.report_healthy(&format!("is running its {}", quote(message))),
+        None => about.report_healthy("is active"),
     }
 }
 

@@ -24,7 +24,7 @@ pub(crate) fn diagnose_controllers(cache: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("Cluster", "", CONTROLLERS);
     let lease = cache.get(resources::LEASES, SYSTEM, LEADER).unwrap_or_default();
     let Some(note) = annotation(&lease, BEHIND) else {
-        return Trouble { cause: "The controllers are keeping up.".to_owned(), ..about.fine("") };
+        return about.report_healthy_as("The controllers are keeping up.");
     };
     let backlog = if cache.context.sees_all { format!(" {}", quote(note)) } else { String::new() };
     let next = "Wait: running pods are unaffected, and the oldest work is processed first. If this \
@@ -41,9 +41,8 @@ pub(crate) fn diagnose_controllers(cache: &ObjectCache<'_>) -> Trouble {
 /// Checks whether the pod network has pod CIDRs left for more nodes.
 pub(crate) fn diagnose_pod_network(cache: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("Cluster", "", POD_NETWORK);
-    let fine = |cause: String| Trouble { cause, ..about.fine("") };
     let Some(network) = cache.context.pod_network else {
-        return fine("Nodes set their own pod CIDRs.".to_owned());
+        return about.report_healthy_as("Nodes set their own pod CIDRs.");
     };
     let capacity = pod_network::node_capacity(network);
     let node_count =
@@ -52,7 +51,9 @@ pub(crate) fn diagnose_pod_network(cache: &ObjectCache<'_>) -> Trouble {
     let summary = match capacity - node_count {
         0 => "No more machines can join",
         free if free <= capacity / NEARLY_FULL_DIVISOR => "Only a few more machines can join",
-        _ => return fine(format!("The pod network has free capacity: {usage}.")),
+        _ => {
+            return about.report_healthy_as(format!("The pod network has free capacity: {usage}."));
+        }
     };
     let next = format!(
         "Enlarge the pod network with the PodNetwork `cluster`, whose spec.cidr must contain {network} and no \

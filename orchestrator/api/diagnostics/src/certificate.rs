@@ -150,15 +150,18 @@ fn check_expiry(
 pub(crate) fn check_authority_readable(cache: &ObjectCache<'_>) -> Option<Trouble> {
     let bundle = read_authority_bundle(cache).unwrap_or_default();
     let root = Pem::iter_from_buffer(bundle.as_bytes()).next().and_then(Result::ok);
+    if root.is_some_and(|root| root.parse_x509().is_ok()) {
+        return None;
+    }
     let finding = Finding::new(
         Reason::Incomplete,
         "the ConfigMap kube-system/kube-root-ca.crt has no certificate",
         "Delete the ConfigMap, so that the cluster recreates it",
     );
-    root.is_none_or(|root| root.parse_x509().is_err()).then(|| {
+    Some(
         finding.into_trouble(
             &ObjectRef::new("Cluster", "", AUTHORITY),
             "The cluster CA was not checked",
-        )
-    })
+        ),
+    )
 }

@@ -92,14 +92,14 @@ pub(crate) fn find_deleted_voters(cache: &ObjectCache<'_>) -> Option<Trouble> {
 /// Diagnoses one cluster component: the voters, the store, the controllers, the CA or the pod network.
 pub(crate) fn diagnose_component(cache: &ObjectCache<'_>, name: &str) -> Option<Trouble> {
     let about = ObjectRef::new("Cluster", "", name);
-    let fine = |cause: &str| Trouble { cause: cause.to_owned(), ..about.fine("") };
     Some(match name {
         capacity::CONTROLLERS => capacity::diagnose_controllers(cache),
         capacity::POD_NETWORK => capacity::diagnose_pod_network(cache),
         certificate::AUTHORITY => certificate::check_authority(cache)
             .or_else(|| certificate::check_authority_readable(cache))
-            .unwrap_or_else(|| fine("The cluster CA is valid.")),
-        STORE => check_store(cache).unwrap_or_else(|| fine("The store has free space.")),
+            .unwrap_or_else(|| about.report_healthy_as("The cluster CA is valid.")),
+        STORE => check_store(cache)
+            .unwrap_or_else(|| about.report_healthy_as("The store has free space.")),
         VOTERS => check_quorum(cache)
             .or_else(|| find_deleted_voters(cache))
             .unwrap_or_else(|| diagnose_voter_nodes(cache, &about)),
@@ -120,18 +120,17 @@ fn diagnose_voter_nodes(cache: &ObjectCache<'_>, about: &ObjectRef) -> Trouble {
         "The cluster has a leader, and its voters are reachable: {}.",
         quote(&names.join(", "))
     );
-    Trouble { cause, ..about.fine("") }
+    about.report_healthy_as(cause)
 }
 
 /// Diagnoses the cluster upgrade, or reports that there is none.
 pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("ClusterUpgrade", "", CLUSTER);
-    let fine = |cause: String| Trouble { cause, ..about.fine("") };
     let stored = cache.get(resources::CLUSTER_UPGRADES, "", CLUSTER);
     let ClusterUpgrade { spec, status, .. } = stored.map(ClusterUpgrade::from).unwrap_or_default();
     let version = &spec.version;
     if version.is_empty() {
-        return fine("No upgrade is requested.".to_owned());
+        return about.report_healthy_as("No upgrade is requested.");
     }
     let progressing = status.conditions.get("Progressing");
     if let Some(failure) = &status.failed {
@@ -149,7 +148,7 @@ pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
     if progressing.is_false() {
         let is_staged = spec.apply == Some(false);
         let hint = if is_staged { "; `podium upgrade --apply` boots it" } else { "" };
-        return fine(format!(
+        return about.report_healthy_as(format!(
             "The upgrade has no pending steps: {updated_count} run {version}{hint}."
         ));
     }

@@ -39,6 +39,7 @@ pub(crate) fn check_references(view: &NamespaceView<'_>, spec: &PodSpec) -> Opti
     })
 }
 
+/// Describes a ConfigMap or Secret that a pod needs and that does not exist.
 pub(crate) fn explain_missing_object(
     view: &NamespaceView<'_>,
     kind: ConfigKind,

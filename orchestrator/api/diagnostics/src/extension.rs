@@ -61,9 +61,9 @@ fn diagnose(cache: &ObjectCache<'_>, kind: &str, object: Value) -> Trouble {
     }
     let webhooks = WebhookConfiguration::from(object).webhooks;
     let troubles = webhooks.iter().filter_map(|webhook| check_webhook(cache, &about, webhook));
-    troubles
-        .min_by_key(Trouble::rank)
-        .unwrap_or_else(|| about.fine("has a ready pod behind every Service that it refers to"))
+    troubles.min_by_key(Trouble::rank).unwrap_or_else(|| {
+        about.report_healthy("has a ready pod behind every Service that it refers to")
+    })
 }
 
 /// Explains an unavailable APIService by its Service, or else by the message of its condition.
@@ -74,7 +74,7 @@ fn diagnose_api_service(
 ) -> Trouble {
     let available = api_service.status.conditions.get("Available");
     if !available.is_false() {
-        return about.fine("is available");
+        return about.report_healthy("is available");
     }
     let cause = check_backend(cache, &api_service.spec.service).unwrap_or_else(|| {
         let next = "Check the logs of the aggregated API server.";

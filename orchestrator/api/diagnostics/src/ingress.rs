@@ -77,7 +77,7 @@ pub(crate) fn list_routes_to(view: &NamespaceView<'_>, service: &str) -> Vec<Obj
     for (kind, resource) in list_kinds() {
         for route in view.cache.objects(&resource, Some(view.name)).map(RoutingObject::from) {
             if list_backends(view, &route).iter().any(|backend| backend.service == service) {
-                routes.push(view.about(kind, route.name()));
+                routes.push(view.object_ref(kind, route.name()));
             }
         }
     }
@@ -138,28 +138,30 @@ fn diagnose(
     check: Check,
     object: &RoutingObject,
 ) -> Vec<Trouble> {
-    let about = view.about(kind, object.name());
-    let fine = about.fine("has no known problem; `kubectl describe` shows its Events");
+    let about = view.object_ref(kind, object.name());
+    let healthy = about.report_healthy("has no known problem; `kubectl describe` shows its Events");
     // The responses confirm a known cause, and are the only sign of the others.
     let finding = match (check(view, object), responses::check(view, object)) {
-        (Some(cause), Some(errors))
+        // A cause that breaks traffic takes on the more severe of the two levels.
+        (Some(cause), Some(response_errors))
             if cause.severity < Severity::Waiting && !is_about_certificate(&cause) =>
         {
-            Finding { severity: cause.severity.min(errors.severity), ..cause }
+            Finding { severity: cause.severity.min(response_errors.severity), ..cause }
         }
-        (Some(cause), Some(errors))
-            if cause.reason == Reason::Starting || cause.severity <= errors.severity =>
+        (Some(cause), Some(response_errors))
+            if cause.reason == Reason::Starting || cause.severity <= response_errors.severity =>
         {
             cause
         }
-        (None, Some(errors)) if errors.severity == Severity::Waiting => {
+        // Errors that are old or may be intended are only a hint.
+        (None, Some(response_errors)) if response_errors.severity == Severity::Waiting => {
             return vec![
-                fine,
-                errors.into_hint(&about, &format!("{about} may not work"), "responses"),
+                healthy,
+                response_errors.into_hint(&about, &format!("{about} may not work"), "responses"),
             ];
         }
         (_, Some(finding)) | (Some(finding), None) => finding,
-        (None, None) => return vec![fine],
+        (None, None) => return vec![healthy],
     };
     let is_new = view.cache.is_within(GRACE_SECONDS, object.creation_timestamp());
     let finding = if is_new { finding.with_severity(Severity::Waiting) } else { finding };
@@ -169,7 +171,10 @@ fn diagnose(
         "cannot serve all its traffic"
     };
     // Listed after the workload or Service that may be the cause.
-    vec![Trouble { follows: true, ..finding.into_trouble(&about, &format!("{about} {effect}")) }]
+    vec![Trouble {
+        is_side_effect: true,
+        ..finding.into_trouble(&about, &format!("{about} {effect}"))
+    }]
 }
 
 fn is_about_certificate(finding: &Finding) -> bool {

@@ -145,6 +145,7 @@ impl DiagnosisContext<'_> {
         // Problems of cluster-scoped objects are listed in one namespace.
         let listed_in = if namespace.is_empty() { SYSTEM } else { namespace };
         report.add(cluster::check_cluster_wide(&cache, listed_in));
+        // Only users with cluster-wide read access see the diagnoses of machines and cluster components.
         if self.sees_all && listed_in == SYSTEM {
             let mut troubles = identity::check_all(&cache);
             troubles.extend(node::diagnose_all(&cache));

@@ -24,7 +24,7 @@ pub(crate) fn check(view: &NamespaceView<'_>, service: &Service) -> Option<Troub
     } else {
         ("is not reachable from outside the cluster", check_announcements(view, service)?)
     };
-    let about = view.about("Service", service.name());
+    let about = view.object_ref("Service", service.name());
     Some(finding.into_trouble(&about, &format!("{about} {state}")))
 }
 

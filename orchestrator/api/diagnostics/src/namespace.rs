@@ -261,7 +261,7 @@ impl<'a> NamespaceView<'a> {
         Trouble { namespace: self.name.to_owned(), ..diagnosis }
     }
 
-    pub(crate) fn about(&self, kind: &str, name: &str) -> ObjectRef {
+    pub(crate) fn object_ref(&self, kind: &str, name: &str) -> ObjectRef {
         ObjectRef::new(kind, self.name, name)
     }
 
@@ -362,7 +362,7 @@ impl<'a> NamespaceView<'a> {
             let troubles = troubles.filter(|trouble| !trouble.is_hint && !trouble.is_acknowledged);
             match troubles.min_by_key(Trouble::rank) {
                 Some(worst) => worst.into_finding().into_trouble(&about, &format!("In {about}")),
-                None => about.fine("has no problems"),
+                None => about.report_healthy("has no problems"),
             }
         });
         Some(Trouble { namespace: self.name.to_owned(), ..diagnosis })

@@ -36,9 +36,11 @@ pub(crate) fn diagnose_one(view: &NamespaceView<'_>, name: &str) -> Vec<Trouble>
     troubles.extend(check_dns(view));
     troubles.retain(|trouble| trouble.about.name == name);
     if view.get(NETWORK_POLICIES, name).is_some() {
-        let about = view.about("NetworkPolicy", name);
+        let about = view.object_ref("NetworkPolicy", name);
         troubles
-            .push(about.fine("has no known problem; `podium network trace` checks a connection"));
+            .push(about.report_healthy(
+                "has no known problem; `podium network trace` checks a connection",
+            ));
     }
     troubles
 }
@@ -62,7 +64,7 @@ pub(crate) fn check_limits(view: &NamespaceView<'_>) -> Vec<Trouble> {
         for ((pod, _), omissions) in pods.values().zip(omissions) {
             for omission in omissions {
                 troubles.entry(omission.policy.clone()).or_insert_with(|| {
-                    let about = view.about("NetworkPolicy", &omission.policy);
+                    let about = view.object_ref("NetworkPolicy", &omission.policy);
                     let finding =
                         Finding::new(Reason::PolicyLimit, omission.to_string(), LIMIT_REMEDY);
                     let trouble = finding.into_trouble(
@@ -133,7 +135,7 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
         else {
             continue;
         };
-        let about = view.about("NetworkPolicy", names.first().map_or("", String::as_str));
+        let about = view.object_ref("NetworkPolicy", names.first().map_or("", String::as_str));
         let next = "Add an egress rule for UDP and TCP port 53 to the pods `k8s-app: kube-dns` in kube-system";
         let mut finding = Finding::new(
             Reason::TrafficDenied,
@@ -141,6 +143,7 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
             next,
         );
         let (_, egress_rules) = find_rules(policies, &Identity::of(&pod.json), Direction::Egress);
+        // A policy that allows no egress at all may block DNS on purpose.
         if egress_rules.is_empty() {
             finding.severity = Severity::Waiting;
         }
@@ -224,6 +227,7 @@ pub(crate) fn check_gateway(
     );
     let closed_to_all =
         check_service(view, service, &pod).filter(|finding| finding.severity == Severity::Warning);
+    // If no client at all can connect, that is the more useful diagnosis.
     closed_to_all.or(Some(Finding::new(Reason::TrafficDenied, because, next)))
 }
 

@@ -141,7 +141,7 @@ pub(crate) fn diagnose_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     let mut by_cause = BTreeMap::<(Reason, String), Vec<Trouble>>::new();
     for node in &unhealthy {
         for trouble in examine(cache, &node.parse_full().into(), &blockers) {
-            by_cause.entry((trouble.reason, trouble.origin.clone())).or_default().push(trouble);
+            by_cause.entry((trouble.reason, trouble.cause_key.clone())).or_default().push(trouble);
         }
     }
     let mut troubles: Vec<Trouble> = by_cause.into_values().flat_map(merge_identical).collect();
@@ -162,7 +162,7 @@ pub(crate) fn diagnose_one(cache: &ObjectCache<'_>, name: &str) -> Vec<Trouble> 
     let cordoned: &[&str] = if node.spec.unschedulable { &[name] } else { &[] };
     let troubles = examine(cache, &node, &find_drain_blockers(cache, cordoned));
     if troubles.is_empty() {
-        vec![ObjectRef::new("Node", "", name).fine("is ready")]
+        vec![ObjectRef::new("Node", "", name).report_healthy("is ready")]
     } else {
         troubles
     }

@@ -72,17 +72,17 @@ pub(crate) fn diagnose_one(view: &NamespaceView<'_>, name: &str) -> Option<Troub
 
 /// Diagnoses a pod.
 pub(crate) fn diagnose(view: &NamespaceView<'_>, pod: &Pod) -> Trouble {
-    let about = view.about("Pod", pod.name());
+    let about = view.object_ref("Pod", pod.name());
     match examine(view, pod) {
         Some((activity, finding)) => {
             finding.into_trouble(&about, &format!("{about} {}", activity.singular))
         }
-        None if pod.status.phase == "Succeeded" => about.fine("has completed"),
-        None => about.fine(&format!("is ready on {}", pod.spec.node_name)),
+        None if pod.status.phase == "Succeeded" => about.report_healthy("has completed"),
+        None => about.report_healthy(&format!("is ready on {}", pod.spec.node_name)),
     }
 }
 
-/// Returns a pod's problem, if any.
+/// Returns a pod's problem, if any: its state (such as unscheduled or crashing), and the finding that explains it.
 pub(crate) fn examine(view: &NamespaceView<'_>, object: &Pod) -> Option<PodProblem> {
     let pod = PodView { view, object };
     if let Some(deadline) = object.deletion_timestamp() {
@@ -105,7 +105,7 @@ pub(crate) fn examine(view: &NamespaceView<'_>, object: &Pod) -> Option<PodProbl
     finding.since = finding.since.or(ready.transition_time()).or(object.creation_timestamp());
     if matches!(activity, CRASHING | UNREADY | STARTING | FAILED) {
         // The same words can describe the containers of unrelated workloads.
-        finding.origin += object.controller().map_or(object.name(), |owner| owner.name);
+        finding.cause_key += object.controller().map_or(object.name(), |owner| owner.name);
     }
     Some((activity, finding))
 }

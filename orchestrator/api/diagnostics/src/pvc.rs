@@ -159,11 +159,13 @@ fn explain_missing_claim(
 
 impl ClaimView<'_, '_> {
     fn diagnose(self) -> Trouble {
-        let about = self.view.about(KIND, self.object.name());
+        let about = self.view.object_ref(KIND, self.object.name());
         match self.find_problem(&about.name) {
             Some((state, finding)) => finding.into_trouble(&about, &format!("{about} {state}")),
-            None => about
-                .fine(&format!("is bound to volume {}", shell_safe(&self.object.spec.volume_name))),
+            None => about.report_healthy(&format!(
+                "is bound to volume {}",
+                shell_safe(&self.object.spec.volume_name)
+            )),
         }
     }
 

@@ -32,14 +32,14 @@ pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
             continue;
         }
         for object in view.cache.objects(resource, Some(view.name)) {
-            let about = view.about(kind, object::name(&object));
+            let about = view.object_ref(kind, object::name(&object));
             let trouble = match check(view, object) {
                 _ if view.is_over_budget() => return troubles,
                 Some(finding) => {
                     let verb = if finding.severity == Severity::Waiting { "may" } else { "does" };
                     finding.into_trouble(&about, &format!("{about} {verb} not work as intended"))
                 }
-                None => about.fine("has no known problem"),
+                None => about.report_healthy("has no known problem"),
             };
             troubles.push(trouble);
         }
@@ -68,7 +68,7 @@ fn check_cluster_bindings(view: &NamespaceView<'_>) -> Vec<Trouble> {
         if bound_in.iter().any(|bound| bound == view.name) || !is_account_in_use(view, name) {
             continue;
         }
-        let about = view.about("ServiceAccount", name);
+        let about = view.object_ref("ServiceAccount", name);
         let because = format!(
             "ClusterRoleBinding {} names it in namespace {}, where it does not exist",
             quote(binding),
@@ -204,7 +204,7 @@ fn check_unused_account(view: &NamespaceView<'_>, binding: &RoleBinding) -> Opti
         "no pod uses its ServiceAccount {}, and no RoleBinding names the account {} of {}",
         quote(name),
         unbound.spec.service_account_name,
-        view.about(kind, workload)
+        view.object_ref(kind, workload)
     );
     let next = "If the role is meant for those pods, correct their serviceAccountName or the binding's subject";
     Some(Finding::new(Reason::BindingBroken, because, next).with_severity(Severity::Waiting))

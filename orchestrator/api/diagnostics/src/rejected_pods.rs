@@ -98,6 +98,7 @@ pub(crate) fn explain_deletion(view: &NamespaceView<'_>, message: &str) -> Findi
     }
 }
 
+/// Explains a request that failed because the admission webhook `name` did not respond.
 fn explain_webhook(view: &NamespaceView<'_>, name: &str, error: &str) -> Finding {
     let error = quote(messages::extract_webhook_cause(error));
     let next = match extension::find_configuration(view.cache, name) {

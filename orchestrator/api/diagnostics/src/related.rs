@@ -18,34 +18,34 @@ use crate::trouble::{ObjectRef, Trouble};
 use crate::{ingress, service, warning_events, workload};
 
 /// The most other objects that are diagnosed.
-const NEIGHBORS_MAX: usize = 24;
+const LINKED_OBJECTS_MAX: usize = 24;
 
-/// Adds to the `main` diagnosis of an object its `further` ones and those of its neighbors. A diagnosis with the same
-/// cause is merged into `main`, and any other is listed as related.
-pub(crate) fn attach(view: &NamespaceView<'_>, main: &mut Trouble, further: Vec<Trouble>) {
-    let mut troubles = further;
-    for neighbor in list_neighbors(view, &main.about).into_iter().take(NEIGHBORS_MAX) {
-        let kind = neighbor.kind.to_lowercase();
-        let diagnoses = view.cache.context.diagnose_object(view, &kind, &neighbor.name);
+/// Adds to the `main` diagnosis of an object its other diagnoses and those of the objects linked to it, such as its
+/// Services and PVCs. A diagnosis with the same cause is merged into `main`, and any other is listed as related.
+pub(crate) fn attach(view: &NamespaceView<'_>, main: &mut Trouble, other_diagnoses: Vec<Trouble>) {
+    let mut troubles = other_diagnoses;
+    for object in list_linked_objects(view, &main.about).into_iter().take(LINKED_OBJECTS_MAX) {
+        let kind = object.kind.to_lowercase();
+        let diagnoses = view.cache.context.diagnose_object(view, &kind, &object.name);
         if view.is_over_budget() {
             troubles.push(view.report_incomplete());
             break;
         }
-        // The only errors concern cluster-scoped objects, which are no neighbors.
+        // The only errors concern cluster-scoped objects, which are never linked.
         troubles.extend(diagnoses.unwrap_or_default());
     }
     troubles.extend(find_pod_warning(view, &main.about));
     troubles.retain(|trouble| trouble.is_wrong() && !trouble.is_acknowledged);
     troubles.sort_by_key(Trouble::rank);
     for trouble in troubles {
-        if main.is_wrong() && trouble.origin == main.origin {
+        if main.is_wrong() && trouble.cause_key == main.cause_key {
             if main.changes.is_empty() {
                 main.changes = trouble.changes;
             }
-            if trouble.follows {
+            if trouble.is_side_effect {
                 main.also_affects.push(trouble.about);
             }
-        } else if main.related.iter().all(|listed| listed.origin != trouble.origin) {
+        } else if main.related.iter().all(|listed| listed.cause_key != trouble.cause_key) {
             main.related.push(trouble);
         }
     }
@@ -54,57 +54,62 @@ pub(crate) fn attach(view: &NamespaceView<'_>, main: &mut Trouble, further: Vec<
 fn find_pod_warning(view: &NamespaceView<'_>, workload: &ObjectRef) -> Option<Trouble> {
     let pods = view.pods().values().flatten();
     let pods = pods.filter(|pod| pod.workload() == Some((&workload.kind, &workload.name)));
-    pods.take(NEIGHBORS_MAX).find_map(|pod| warning_events::diagnose_one(view, "pod", pod.name()))
+    pods.take(LINKED_OBJECTS_MAX)
+        .find_map(|pod| warning_events::diagnose_one(view, "pod", pod.name()))
 }
 
-/// Lists the objects that an object works with, each once and at most [`NEIGHBORS_MAX`].
-fn list_neighbors(view: &NamespaceView<'_>, about: &ObjectRef) -> Vec<ObjectRef> {
-    let mut neighbors = Vec::new();
-    if about.kind == "Pod" {
-        let pod = view.pods().values().flatten().find(|pod| pod.name() == about.name);
-        neighbors.extend(
-            pod.and_then(ObjectSummary::workload).map(|(kind, name)| view.about(kind, name)),
-        );
-        neighbors
-            .extend(view.get(PODS, &about.name).iter().flat_map(|pod| list_partners(view, pod)));
-    } else if about.kind == "Service" {
-        neighbors.extend(service::list_workloads(view, &about.name));
-        neighbors.extend(ingress::list_routes_to(view, &about.name));
+/// Lists the objects that own, select, route to or are used by `subject`, each once and at most [`LINKED_OBJECTS_MAX`].
+fn list_linked_objects(view: &NamespaceView<'_>, subject: &ObjectRef) -> Vec<ObjectRef> {
+    let mut linked = Vec::new();
+    if subject.kind == "Pod" {
+        let pod = view.pods().values().flatten().find(|pod| pod.name() == subject.name);
+        if let Some((kind, name)) = pod.and_then(ObjectSummary::workload) {
+            linked.push(view.object_ref(kind, name));
+        }
+        if let Some(pod) = view.get(PODS, &subject.name) {
+            linked.extend(list_objects_linked_to_pod(view, &pod));
+        }
+    } else if subject.kind == "Service" {
+        linked.extend(service::list_workloads(view, &subject.name));
+        linked.extend(ingress::list_routes_to(view, &subject.name));
     } else if let Some((_, resource)) =
-        workload::KINDS.into_iter().find(|(kind, _)| *kind == about.kind)
+        workload::KINDS.into_iter().find(|(kind, _)| *kind == subject.kind)
     {
-        let workload = view.get(resource, &about.name).unwrap_or_default();
-        neighbors.extend(list_partners(view, find_template(&workload)));
-        neighbors.extend(list_autoscalers(view, about));
+        let workload = view.get(resource, &subject.name).unwrap_or_default();
+        linked.extend(list_objects_linked_to_pod(view, find_template(&workload)));
+        linked.extend(list_autoscalers(view, subject));
     } else {
-        for service in ingress::list_backends_of(view, about) {
-            neighbors.extend(service::list_workloads(view, &service));
-            neighbors.push(view.about("Service", &service));
+        // An Ingress or route links to its backends. Other kinds have none.
+        for service in ingress::list_backends_of(view, subject) {
+            linked.extend(service::list_workloads(view, &service));
+            linked.push(view.object_ref("Service", &service));
         }
     }
     let mut distinct = Vec::new();
-    for neighbor in neighbors {
-        if neighbor != *about && !distinct.contains(&neighbor) && distinct.len() < NEIGHBORS_MAX {
-            distinct.push(neighbor);
+    for object in linked {
+        if object != *subject && !distinct.contains(&object) && distinct.len() < LINKED_OBJECTS_MAX
+        {
+            distinct.push(object);
         }
     }
     distinct
 }
 
-/// Lists the objects that a pod or pod template uses, or that select it.
-fn list_partners(view: &NamespaceView<'_>, pod: &Value) -> Vec<ObjectRef> {
+/// Lists the ServiceAccount, RoleBindings and PVCs of a pod or pod template, the Services and NetworkPolicies that
+/// select it, and the routes to those Services.
+fn list_objects_linked_to_pod(view: &NamespaceView<'_>, pod: &Value) -> Vec<ObjectRef> {
     let spec: PodSpec = decode(&pod["spec"]);
     let account = spec.service_account_name.as_deref().unwrap_or("default");
-    let mut partners = vec![view.about("ServiceAccount", account)];
-    partners.extend(
-        storage::claims_of(pod).iter().map(|claim| view.about("PersistentVolumeClaim", claim)),
+    let mut linked = vec![view.object_ref("ServiceAccount", account)];
+    linked.extend(
+        storage::claims_of(pod).iter().map(|claim| view.object_ref("PersistentVolumeClaim", claim)),
     );
     for service in view.cache.objects(&SERVICES, Some(view.name)).map(Service::from) {
         if service.selector().is_some_and(|selector| selector.matches(pod)) {
-            partners.push(view.about("Service", service.name()));
-            partners.extend(ingress::list_routes_to(view, service.name()));
+            linked.push(view.object_ref("Service", service.name()));
+            linked.extend(ingress::list_routes_to(view, service.name()));
         }
-        if partners.len() >= NEIGHBORS_MAX {
+        if linked.len() >= LINKED_OBJECTS_MAX {
             break;
         }
     }
@@ -112,11 +117,11 @@ fn list_partners(view: &NamespaceView<'_>, pod: &Value) -> Vec<ObjectRef> {
         if LabelSelector::from_object(&policy.spec.pod_selector)
             .is_ok_and(|selector| selector.matches(pod))
         {
-            partners.push(view.about("NetworkPolicy", policy.name()));
+            linked.push(view.object_ref("NetworkPolicy", policy.name()));
         }
     }
-    partners.extend(list_role_bindings(view, account));
-    partners
+    linked.extend(list_role_bindings(view, account));
+    linked
 }
 
 /// Lists the RoleBindings that name an account. If none does, any of the others may have been meant for it.
@@ -128,7 +133,7 @@ fn list_role_bindings(view: &NamespaceView<'_>, account: &str) -> Vec<ObjectRef>
     if bindings.iter().any(names_account) {
         bindings.retain(names_account);
     }
-    bindings.iter().map(|binding| view.about("RoleBinding", &binding.metadata.name)).collect()
+    bindings.iter().map(|binding| view.object_ref("RoleBinding", &binding.metadata.name)).collect()
 }
 
 fn list_autoscalers(view: &NamespaceView<'_>, workload: &ObjectRef) -> Vec<ObjectRef> {
@@ -136,5 +141,7 @@ fn list_autoscalers(view: &NamespaceView<'_>, workload: &ObjectRef) -> Vec<Objec
         view.cache.objects(&HORIZONTAL_POD_AUTOSCALERS, Some(view.name)).map(Autoscaler::from);
     let matching =
         autoscalers.filter(|autoscaler| autoscaler.spec.scale_target_ref.name == workload.name);
-    matching.map(|autoscaler| view.about("HorizontalPodAutoscaler", autoscaler.name())).collect()
+    matching
+        .map(|autoscaler| view.object_ref("HorizontalPodAutoscaler", autoscaler.name()))
+        .collect()
 }

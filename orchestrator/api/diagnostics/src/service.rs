@@ -110,7 +110,7 @@ pub(crate) fn list_troubles(view: &NamespaceView<'_>, name: &str) -> Vec<Trouble
 /// Adds a closed port that may be optional to the diagnosis of a working Service.
 fn add_hints(view: &NamespaceView<'_>, main: Trouble) -> Vec<Trouble> {
     let about = main.about.clone();
-    let report = ports::check(view, &about.name).filter(|report| report.closed.is_none());
+    let report = ports::check(view, &about.name).filter(|report| report.refusing_pod.is_none());
     let mut closed_ports = report.into_iter().flat_map(|report| report.closed_ports.into_values());
     let optional = closed_ports.find(|finding| finding.severity == Severity::Waiting);
     let summary = format!("{about} has a closed port, which may be optional");
@@ -131,7 +131,7 @@ pub(crate) fn check_port(
         .closed_ports
         .remove(port_name)
         .map(|finding| finding.with_severity(Severity::Critical));
-    report.closed.or(closed_port)
+    report.refusing_pod.or(closed_port)
 }
 
 /// Lists the workloads of the pods that a Service selects.
@@ -143,7 +143,7 @@ pub(crate) fn list_workloads(view: &NamespaceView<'_>, service: &str) -> Vec<Obj
         view.pods().values().flatten().filter(|pod| pod.is_active() && pod.matches(&selector));
     let workloads: BTreeSet<_> =
         pods.map(|pod| pod.workload().unwrap_or(("Pod", pod.name()))).collect();
-    workloads.into_iter().map(|(kind, name)| view.about(kind, name)).collect()
+    workloads.into_iter().map(|(kind, name)| view.object_ref(kind, name)).collect()
 }
 
 /// Diagnoses a Service without endpoints. A pending or contested LoadBalancer address is reported as well, because
@@ -173,16 +173,17 @@ fn check_path(view: &NamespaceView<'_>, service: &Service, pod: &Pod) -> Option<
     findings.into_iter().flatten().min_by_key(|finding| finding.severity)
 }
 
-/// Reports a Service port that does not reach its pods. The pods' sockets decide. Their declared ports count only until
-/// the sockets are known.
+/// Reports a Service port that does not reach its pods. The pods' listening sockets decide, if the nodes have reported
+/// them. Until then, the ports that the pods declare are checked too.
 fn check_ports(view: &NamespaceView<'_>, service: &Service, pod: &Pod) -> Option<Finding> {
     let name = service.name();
     let undeclared = check_declared_ports(view, service, pod);
     let closed = match ports::check(view, name) {
-        Some(ports::PortReport { closed, closed_ports }) => {
+        Some(ports::PortReport { refusing_pod, closed_ports }) => {
             let closed_port =
                 closed_ports.into_values().find(|finding| finding.severity < Severity::Waiting);
-            let Some(closed) = closed.or(closed_port) else {
+            let Some(closed) = refusing_pod.or(closed_port) else {
+                // The sockets show no fault, so a mere suspicion about the declared ports is dropped.
                 return undeclared.filter(|finding| finding.severity < Severity::Waiting);
             };
             Some(closed)
@@ -198,16 +199,16 @@ fn check_ports(view: &NamespaceView<'_>, service: &Service, pod: &Pod) -> Option
 /// Diagnoses a Service that has ready endpoints or needs none. Returns `None` otherwise.
 fn diagnose_serving(view: &NamespaceView<'_>, service: &Service) -> Option<Trouble> {
     let name = service.name();
-    let about = view.about("Service", name);
+    let about = view.object_ref("Service", name);
     if service.is_external_name() {
         return Some(check_alias(view, &about, &service.spec.external_name));
     }
     if BUILT_IN.contains(&(view.name, name)) && service.selector().is_none() {
-        return Some(about.fine("is built in and needs no pods"));
+        return Some(about.report_healthy("is built in and needs no pods"));
     }
-    let pod = with_endpoints(view, name, |endpoints| endpoints.ready.clone())?;
+    let ready_pod_name = with_endpoints(view, name, |endpoints| endpoints.ready.clone())?;
     let finding = match service.selector() {
-        Some(_) => view.pod(&pod).and_then(|pod| check_path(view, service, &pod)),
+        Some(_) => view.pod(&ready_pod_name).and_then(|pod| check_path(view, service, &pod)),
         None => check_port_names(view, service),
     };
     Some(match finding {
@@ -217,9 +218,8 @@ fn diagnose_serving(view: &NamespaceView<'_>, service: &Service) -> Option<Troub
             let address_problem = load_balancer::check(view, service);
             address_problem.filter(|other| other.severity < trouble.severity).unwrap_or(trouble)
         }
-        None => {
-            load_balancer::check(view, service).unwrap_or_else(|| about.fine("has ready endpoints"))
-        }
+        None => load_balancer::check(view, service)
+            .unwrap_or_else(|| about.report_healthy("has ready endpoints")),
     })
 }
 
@@ -228,7 +228,7 @@ fn diagnose_serving(view: &NamespaceView<'_>, service: &Service) -> Option<Troub
 fn check_alias(view: &NamespaceView<'_>, about: &ObjectRef, target: &str) -> Trouble {
     let is_address = target.parse::<std::net::IpAddr>().is_ok();
     if !is_address || !crate::ingress::list_routes_to(view, &about.name).is_empty() {
-        return about.fine(&format!("is an alias for {target}"));
+        return about.report_healthy(&format!("is an alias for {target}"));
     }
     let because =
         format!("its externalName {target} is an IP address, which DNS treats as a host name");
@@ -253,14 +253,14 @@ fn check_port_names(view: &NamespaceView<'_>, service: &Service) -> Option<Findi
 
 /// Diagnoses a Service without ready endpoints.
 fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
-    let about = view.about("Service", service.name());
+    let about = view.object_ref("Service", service.name());
     let summary = format!("{about} has no ready endpoints");
     let created = service.creation_timestamp();
     let severity = view.cache.severity_after_grace(PODS_GRACE_SECONDS, created);
     let Some(selector) = service.selector() else {
         // Patroni, for example, keeps its state in the Endpoints of such a Service.
         if service.spec.ports.is_empty() && service.is_headless() {
-            return about.fine("is headless, and has neither a selector nor ports");
+            return about.report_healthy("is headless, and has neither a selector nor ports");
         }
         let because = "it has no selector, and no EndpointSlice with a ready address";
         let next = "Add a selector, or create an EndpointSlice for the Service";
@@ -288,9 +288,8 @@ fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
         Some(workload) if workload.is_wrong() => {
             report_outage(workload.into_finding(), &about, &summary, pods.len())
         }
-        Some(workload) => {
-            about.fine(&format!("has no pods, and {} currently needs none", workload.about))
-        }
+        Some(workload) => about
+            .report_healthy(&format!("has no pods, and {} currently needs none", workload.about)),
         None => {
             let finding = explain_unmatched_selector(view, &selector);
             finding.with_severity(severity).since(created).into_trouble(&about, &summary)
@@ -308,7 +307,11 @@ fn report_outage(
     if cause.severity == Severity::Warning {
         cause.severity = Severity::Critical;
     }
-    Trouble { follows: true, affected: pod_count.max(1), ..cause.into_trouble(about, summary) }
+    Trouble {
+        is_side_effect: true,
+        affected: pod_count.max(1),
+        ..cause.into_trouble(about, summary)
+    }
 }
 
 /// Explains a ready pod that no EndpointSlice lists. The controller has some time after the last change of either.

@@ -46,7 +46,8 @@ pub(crate) fn diagnose_all(cache: &ObjectCache<'_>, namespace: &str) -> Vec<Trou
     CAUSES.iter().flat_map(|cause| find_stalled(cache, namespace, "", cause)).collect()
 }
 
-/// Diagnoses the objects whose names start with `name_prefix`, and whose latest Event of this cause reports a stall.
+/// Diagnoses the objects whose names start with `name_prefix`, and that are still stalled. `cause` gives the reasons of
+/// the Events that begin and end a stall; the latest per object, field and component counts.
 fn find_stalled(
     cache: &ObjectCache<'_>,
     namespace: &str,
@@ -123,6 +124,7 @@ fn exists(view: &NamespaceView<'_>, subject: &InvolvedObject) -> bool {
     object::uid(&stored) == uid || (kind == "Node" && uid == name)
 }
 
+/// Builds the diagnosis for an Event which reports that a component has quarantined an object after a panic.
 fn diagnose_panic(event: &Event) -> Trouble {
     let InvolvedObject { kind, namespace, name, field_path, .. } = &event.involved_object;
     let about = ObjectRef::new(kind, namespace, name);

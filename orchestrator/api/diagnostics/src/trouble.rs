@@ -67,10 +67,10 @@ pub struct Trouble {
     /// Number of affected pods or machines.
     pub affected: usize,
     /// Whether this is a consequence of another listed problem.
-    pub(crate) follows: bool,
+    pub(crate) is_side_effect: bool,
     /// Other objects of the namespace that have the same cause, and are not listed separately.
     pub also_affects: Vec<ObjectRef>,
-    pub(crate) origin: String,
+    pub(crate) cause_key: String,
     /// Whether this may be intended, so that it is never the main diagnosis of an object that has another.
     pub(crate) is_hint: bool,
     pub is_acknowledged: bool,
@@ -89,7 +89,7 @@ pub(crate) struct Finding {
     /// The cause, as a self-contained clause that is true of one pod or many: `the registry has no image x`.
     pub(crate) because: String,
     /// Identifies the cause while the finding passes from one object to the next.
-    pub(crate) origin: String,
+    pub(crate) cause_key: String,
     pub(crate) next: String,
     pub(crate) since: Option<Timestamp>,
     pub(crate) log: Option<LogSource>,
@@ -101,9 +101,14 @@ impl ObjectRef {
     }
 
     /// Builds the diagnosis of a healthy object. `state` follows the object's name in the message.
-    pub(crate) fn fine(&self, state: &str) -> Trouble {
+    pub(crate) fn report_healthy(&self, state: &str) -> Trouble {
         let finding = Finding::new(Reason::Fine, "", "").with_severity(Severity::Fine);
         Trouble { affected: 0, ..finding.into_trouble(self, &format!("{self} {state}")) }
+    }
+
+    /// Builds the diagnosis of a healthy object, with `sentence` as its entire message.
+    pub(crate) fn report_healthy_as(&self, sentence: impl Into<String>) -> Trouble {
+        Trouble { cause: sentence.into(), ..self.report_healthy("") }
     }
 }
 
@@ -120,7 +125,7 @@ impl Finding {
         Self {
             severity: Severity::Warning,
             reason,
-            origin: because.clone(),
+            cause_key: because.clone(),
             because,
             next: next.into(),
             since: None,
@@ -169,9 +174,9 @@ impl Finding {
             next: to_sentence(&self.next),
             since: self.since,
             affected: 1,
-            follows: false,
+            is_side_effect: false,
             also_affects: Vec::new(),
-            origin: self.origin,
+            cause_key: self.cause_key,
             is_hint: false,
             is_acknowledged: false,
             log: self.log,
@@ -224,7 +229,9 @@ impl Trouble {
     /// Whether both diagnoses report the same cause for the same object.
     #[must_use]
     pub fn is_same_problem(&self, other: &Self) -> bool {
-        self.about == other.about && self.reason == other.reason && self.origin == other.origin
+        self.about == other.about
+            && self.reason == other.reason
+            && self.cause_key == other.cause_key
     }
 
     pub(crate) fn is_wrong(&self) -> bool {
@@ -232,13 +239,13 @@ impl Trouble {
     }
 
     pub(crate) fn rank(&self) -> (Severity, bool, Reason) {
-        (self.severity, self.follows, self.reason)
+        (self.severity, self.is_side_effect, self.reason)
     }
 
     /// Converts the diagnosis into a finding, so that it can serve as the cause in another diagnosis.
     pub(crate) fn into_finding(self) -> Finding {
-        let Self { severity, reason, cause, next, since, origin, log, .. } = self;
-        Finding { severity, reason, because: cause, origin, next, since, log }
+        let Self { severity, reason, cause, next, since, cause_key, log, .. } = self;
+        Finding { severity, reason, because: cause, cause_key, next, since, log }
     }
 }
 
@@ -251,14 +258,15 @@ pub(crate) fn rank_and_name(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
     troubles
 }
 
-/// Lists each cause once for a workload and the Services, routes and PVCs that it affects.
+/// Lists each cause once. The diagnosis of a Service, route or PVC that only results from another one is folded into
+/// that one, which takes on the higher severity.
 pub(crate) fn merge_by_cause(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
     troubles.sort_by_key(is_consequence);
     let mut merged = Vec::<Trouble>::new();
-    let mut index_by_origin = std::collections::BTreeMap::new();
+    let mut index_by_cause = std::collections::BTreeMap::new();
     for trouble in troubles {
-        let first_index = *index_by_origin.entry(trouble.origin.clone()).or_insert(merged.len());
-        // There is no element at that index if this is the first diagnosis with its origin.
+        let first_index = *index_by_cause.entry(trouble.cause_key.clone()).or_insert(merged.len());
+        // There is no element at that index if this is the first diagnosis with its cause.
         match merged.get_mut(first_index) {
             Some(cause) if is_consequence(&trouble) && cause.about.kind != trouble.about.kind => {
                 if trouble.severity < cause.severity {
@@ -275,7 +283,7 @@ pub(crate) fn merge_by_cause(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
 
 /// Whether a diagnosis may only repeat the cause that another object's diagnosis reports.
 fn is_consequence(trouble: &Trouble) -> bool {
-    trouble.follows
+    trouble.is_side_effect
         || trouble.about.kind == "PersistentVolumeClaim"
         || trouble.reason == Reason::PortClosed
 }

@@ -70,7 +70,7 @@ fn read_last_time(event: &Event) -> Option<jiff::Timestamp> {
 }
 
 fn find_subject(view: &NamespaceView<'_>, event: &Event) -> ObjectRef {
-    view.about(&event.involved_object.kind, &event.involved_object.name)
+    view.object_ref(&event.involved_object.kind, &event.involved_object.name)
 }
 
 /// Whether an Event adds to the other diagnoses. Those read the state of built-in kinds, which is newer than their
@@ -95,6 +95,7 @@ fn is_unexplained(view: &NamespaceView<'_>, event: &Event) -> bool {
         && (event.reason == CONNECTION_DROPPED || is_after_ready)
 }
 
+/// Converts a Warning Event into a hint about its object.
 fn describe(about: &ObjectRef, event: &Event) -> Trouble {
     if event.reason == CONNECTION_DROPPED {
         let next = format!(

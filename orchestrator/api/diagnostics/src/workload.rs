@@ -128,14 +128,16 @@ pub(crate) fn group_pod_problems<'g>(
 
 /// Diagnoses a workload. The result is never empty, and the most severe diagnosis comes first.
 pub(crate) fn examine(view: &NamespaceView<'_>, kind: &str, workload: &Workload) -> Vec<Trouble> {
-    let about = view.about(kind, workload.name());
+    let about = view.object_ref(kind, workload.name());
     let mut troubles = match kind {
         "CronJob" => diagnose_cron_job(view, &about, workload),
         "Job" => diagnose_job(view, &about, workload),
         _ => diagnose_long_running(view, &about, workload),
     };
-    let set = find_current_set(view, &about);
-    let (source_kind, source) = set.as_ref().map_or((kind, workload), |set| ("ReplicaSet", set));
+    // A Deployment's pods are created by its current ReplicaSet.
+    let replica_set = find_current_set(view, &about);
+    let (source_kind, source) =
+        replica_set.as_ref().map_or((kind, workload), |replica_set| ("ReplicaSet", replica_set));
     let mut pods = list_owned(view.pods(), source_kind, source.name()).iter();
     let running_pod =
         pods.find(|pod| pod.is_active()).and_then(|pod| view.parse_within_budget(pod));
@@ -188,12 +190,13 @@ fn find_manual_update(workload: &Workload) -> Option<Finding> {
     Some(Finding::new(Reason::Paused, because, "Delete the other pods, one at a time"))
 }
 
-/// After an automatic rollback, the pods are healthy, but do not run what was applied.
+/// Returns a hint if the workload was rolled back automatically: its pods are healthy, but do not run what was applied.
 fn find_rollback(
     view: &NamespaceView<'_>,
     about: &ObjectRef,
     workload: &Workload,
 ) -> Option<Trouble> {
+    // Only workloads with this annotation are rolled back.
     workload.annotation(podium_types::feature_annotations::ROLL_BACK)?;
     let event = view.latest_event(&workload.json, "RolledBack")?;
     let finding = Finding::new(
@@ -234,7 +237,7 @@ fn check_next_pod(
     let needs_pods = match kind {
         "CronJob" => !object.spec.suspend,
         "DaemonSet" => object.status.desired_number_scheduled > 0,
-        // A Job is not meant to outlast its pods, and a Deployment stands for itself only if it has no pods.
+        // A Job is not meant to outlast its pods, and a Deployment is checked through its ReplicaSet.
         "Job" | "Deployment" => false,
         _ => object.spec.replicas > 0,
     };
@@ -255,10 +258,10 @@ fn drop_waiting_if_broken(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
 
 /// Diagnoses a pod owner whose kind is not a known workload, using only its pods.
 fn diagnose_unknown_owner(view: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
-    let about = view.about(kind, name);
+    let about = view.object_ref(kind, name);
     let troubles = diagnose_pods(view, &about, list_owned(view.pods(), kind, name).iter());
     if troubles.is_empty() {
-        vec![about.fine("has no problems with its pods")]
+        vec![about.report_healthy("has no problems with its pods")]
     } else {
         drop_waiting_if_broken(troubles)
     }
@@ -310,16 +313,16 @@ fn diagnose_long_running(
         _ => workload.spec.replicas,
     };
     let mut pods = Vec::new();
-    let mut refusal = None;
+    let mut creation_failure = None;
     if about.kind == "Deployment" {
         for set in list_owned(view.replica_sets(), "Deployment", &about.name) {
             let set_pods = list_owned(view.pods(), "ReplicaSet", set.name());
             let missing = set.spec.replicas.saturating_sub(count_active(set_pods));
             if missing > 0
-                && refusal.is_none()
+                && creation_failure.is_none()
                 && let Some(set) = view.parse_within_budget(set)
             {
-                refusal = check_pod_creation(view, about, &set, missing);
+                creation_failure = check_pod_creation(view, about, &set, missing);
             }
             pods.extend(set_pods);
         }
@@ -327,13 +330,13 @@ fn diagnose_long_running(
         let owned_pods = list_owned(view.pods(), &about.kind, &about.name);
         let missing = desired.saturating_sub(count_active(owned_pods));
         if missing > 0 {
-            refusal = check_pod_creation(view, about, workload, missing);
+            creation_failure = check_pod_creation(view, about, workload, missing);
         }
         pods.extend(owned_pods);
     }
     let ready = pods.iter().filter(|pod| pod.is_ready()).count();
     let mut troubles = diagnose_pods(view, about, pods.into_iter());
-    troubles.extend(refusal);
+    troubles.extend(creation_failure);
     if troubles.iter().all(|trouble| trouble.severity >= Severity::Waiting) {
         troubles.extend(check_rollout(about, workload, desired));
     }
@@ -353,7 +356,7 @@ fn diagnose_long_running(
 fn describe_readiness(about: &ObjectRef, ready: usize, desired: usize) -> Trouble {
     let state = format!("has {ready} of {desired} pods ready");
     if ready >= desired {
-        return about.fine(&state);
+        return about.report_healthy(&state);
     }
     let finding = Finding::waiting(Reason::Starting, "the others are about to be created");
     Trouble {
@@ -397,7 +400,7 @@ fn diagnose_job(view: &NamespaceView<'_>, about: &ObjectRef, job: &Workload) -> 
     let pods = list_owned(view.pods(), "Job", job.name());
     let conditions = &job.status.conditions;
     if conditions.is_true("Complete") || conditions.is_true("SuccessCriteriaMet") {
-        return vec![about.fine("has completed")];
+        return vec![about.report_healthy("has completed")];
     }
     if let Some(failed) = conditions.find_true("Failed").or(conditions.find_true("FailureTarget")) {
         let finding =
@@ -417,7 +420,7 @@ fn diagnose_job(view: &NamespaceView<'_>, about: &ObjectRef, job: &Workload) -> 
     if missing > 0 {
         troubles.extend(check_pod_creation(view, about, job, missing));
     }
-    if troubles.is_empty() { vec![about.fine("is running")] } else { troubles }
+    if troubles.is_empty() { vec![about.report_healthy("is running")] } else { troubles }
 }
 
 /// Explains a failed Job by its newest unhealthy pod, if that has failed. `message` is from the Job's condition.
@@ -452,7 +455,7 @@ fn diagnose_cron_job(
     }
     let jobs = list_owned(view.jobs(), "CronJob", &about.name);
     let Some(newest) = jobs.iter().max_by_key(|job| job.created()) else {
-        return vec![about.fine("is waiting for its next scheduled run")];
+        return vec![about.report_healthy("is waiting for its next scheduled run")];
     };
     let Some(newest_job) = view.parse_within_budget(newest) else { return Vec::new() };
     let mut troubles = diagnose_job(view, about, &newest_job);

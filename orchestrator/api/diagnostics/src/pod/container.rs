@@ -172,12 +172,12 @@ fn check_crash_loop(pod: PodView<'_, '_>, status: &ContainerStatus) -> Option<Po
     Some((activity, finding.since(first_back_off)))
 }
 
-/// Diagnoses a container exit. Uses the reason `otherwise` if only the exit code is known.
+/// Diagnoses a container exit. Uses `fallback_reason` if only the exit code is known.
 fn diagnose_exit(
     pod: PodView<'_, '_>,
     status: &ContainerStatus,
     exit: &TerminatedState,
-    otherwise: Reason,
+    fallback_reason: Reason,
 ) -> Finding {
     if exit.reason == "StartError" {
         return explain_start_error(pod, status, &exit.message);
@@ -188,7 +188,7 @@ fn diagnose_exit(
     } else {
         probes::examine_kill(pod, status, exit)
             .or_else(|| find_hook_failure(pod, status, exit))
-            .unwrap_or_else(|| explain_exit_code(pod, status, exit, otherwise))
+            .unwrap_or_else(|| explain_exit_code(pod, status, exit, fallback_reason))
     };
     finding.with_log(Some(pod.log_of(status, is_previous)))
 }
@@ -255,6 +255,7 @@ fn explain_exit_code(
     Finding::new(reason, because, format!("Check the container's logs: `{command}`"))
 }
 
+/// Explains an OOM kill by the memory limit of the container or pod or, without a limit, by its node's memory.
 fn explain_oom_kill(pod: PodView<'_, '_>, status: &ContainerStatus) -> Finding {
     let name = &status.name;
     let container_limit = pod.spec_of(status).resources.find_limit("memory");

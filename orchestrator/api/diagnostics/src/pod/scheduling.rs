@@ -44,22 +44,26 @@ struct LastingTaint {
     effect: String,
 }
 
-/// Reports a pod that no node would accept because of labels or lasting taints, whatever its load and state.
+/// Reports a pod that no node would accept, whatever its load and state: no node has the required labels, or each that
+/// does has a permanent taint that the pod does not tolerate.
 pub(crate) fn check_placement(view: &NamespaceView<'_>, object: &Pod) -> Option<Finding> {
     let spec = &object.spec;
     if !spec.node_name.is_empty()
-        || spec.scheduler_name.as_ref().is_some_and(|name| name != DEFAULT_SCHEDULER)
+        || spec
+            .scheduler_name
+            .as_ref()
+            .is_some_and(|visible_name| visible_name != DEFAULT_SCHEDULER)
     {
         return None;
     }
-    let mut obstacle = None;
+    let mut taint_finding = None;
     for node in list_selected_nodes(PodView { view, object }) {
-        // One selected node without an untolerated taint is enough.
+        // If the pod tolerates all taints of this node, it can be placed, and there is nothing to report.
         let taint = node.lasting_taints.iter().find(|taint| !is_tolerated(spec, taint))?;
-        let name = view.cache.context.sees_all.then_some(node.name.as_str());
-        obstacle.get_or_insert_with(|| explain_taint(&taint.key, &taint.value, name));
+        let visible_name = view.cache.context.sees_all.then_some(node.name.as_str());
+        taint_finding.get_or_insert_with(|| explain_taint(&taint.key, &taint.value, visible_name));
     }
-    Some(obstacle.unwrap_or_else(|| explain_selection(spec)))
+    Some(taint_finding.unwrap_or_else(|| explain_selection(spec)))
 }
 
 fn is_tolerated(spec: &PodSpec, taint: &LastingTaint) -> bool {
@@ -424,6 +428,8 @@ impl NodeLabelsAndTaints {
     }
 }
 
+/// Extracts what decides whether a node accepts a pod. Its lasting taints are those that block scheduling and that
+/// neither Kubernetes nor Podium manages.
 fn read_labels_and_taints(node: &ObjectSummary<'_>) -> NodeLabelsAndTaints {
     let labels =
         node.metadata.labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));

@@ -18,7 +18,8 @@ pub(super) fn examine(view: &NamespaceView<'_>, pod: &Pod) -> Option<PodProblem>
     let (service, mut finding) = read(pod, PORT_CLOSED)?;
     // The ports of all the Service's pods tell more. Nodes of earlier releases do not report them.
     if pod.status.conditions.is_true(LISTENING) {
-        finding = service::ports::check(view, &service)?.closed?.with_severity(Severity::Warning);
+        finding =
+            service::ports::check(view, &service)?.refusing_pod?.with_severity(Severity::Warning);
     }
     Some((PodActivity { singular: "refuses connections", plural: "refuse connections" }, finding))
 }
@@ -46,7 +47,8 @@ fn find(view: &NamespaceView<'_>, kind: &'static str, subject: &str) -> Option<F
     findings.get(subject).cloned()
 }
 
-/// Returns the name of the PVC or Service that a condition is about, and the finding.
+/// Converts the pod's condition of type `kind`, if it is true, into a finding. Returns it with the name of the PVC or
+/// Service that the condition is about.
 fn read(pod: &Pod, kind: &str) -> Option<(String, Finding)> {
     let condition = pod.status.conditions.find_true(kind)?;
     let message = &condition.message;

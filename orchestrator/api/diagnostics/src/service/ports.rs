@@ -21,7 +21,7 @@ pub(crate) struct Listener {
 /// What the sockets say about a Service.
 pub(crate) struct PortReport {
     /// Set if some pods accept no connection of the Service at all.
-    pub(crate) closed: Option<Finding>,
+    pub(crate) refusing_pod: Option<Finding>,
     /// The ports that are closed on every pod, by their name in the Service. Those that may be optional have the
     /// severity `Waiting`.
     pub(crate) closed_ports: BTreeMap<String, Finding>,
@@ -45,10 +45,10 @@ pub(crate) fn check(view: &NamespaceView<'_>, service: &str) -> Option<PortRepor
         let first = *observed.first()?;
         let (refusing, accepting): (Vec<ObservedEndpoint<'_>>, Vec<_>) =
             observed.iter().partition(|observed| observed.refuses_all());
-        let is_complete = observed.len() == summary.endpoints.len();
-        let closed = refusing.first().and_then(|refusing| {
+        let are_all_observed = observed.len() == summary.endpoints.len();
+        let refusing_pod = refusing.first().and_then(|refusing| {
             let finding = explain_refusal(view, service, *refusing, &accepting)?;
-            let is_down = accepting.is_empty() && is_complete;
+            let is_down = accepting.is_empty() && are_all_observed;
             Some(if is_down { finding.with_severity(Severity::Critical) } else { finding })
         });
         let closed_targets = first.endpoint.targets.iter().filter(|target| {
@@ -63,7 +63,7 @@ pub(crate) fn check(view: &NamespaceView<'_>, service: &str) -> Option<PortRepor
             };
             (target.name.clone(), finding.with_severity(severity))
         });
-        Some(PortReport { closed, closed_ports: closed_ports.collect() })
+        Some(PortReport { refusing_pod, closed_ports: closed_ports.collect() })
     })
 }
 
@@ -71,7 +71,7 @@ fn index_listeners<'a>(view: &NamespaceView<'a>) -> Listeners<'a> {
     let listeners = view.pods().values().flatten().filter_map(|pod| {
         let ports = pod.listening_ports()?;
         let (kind, name) = pod.workload().unwrap_or(("Pod", pod.name()));
-        Some((pod.name(), Listener { ports, workload: view.about(kind, name).to_string() }))
+        Some((pod.name(), Listener { ports, workload: view.object_ref(kind, name).to_string() }))
     });
     listeners.collect()
 }
@@ -151,8 +151,9 @@ fn describe(
     finding.with_log(view.pod(&observed.endpoint.pod).as_ref().and_then(pod::find_main_log))
 }
 
-/// Tells a wrong port from an optional one that is turned off. An optional port is usually declared, and its program is
-/// not running.
+/// Whether a closed target port looks like a mistake: it is open only on loopback or with the other transport, or it is
+/// undeclared while a declared, open port is not used by the Service. Otherwise it may be an optional port that is
+/// turned off.
 fn is_mistaken(view: &NamespaceView<'_>, observed: ObservedEndpoint<'_>, target: &Target) -> bool {
     if observed.find_exposure(target) == Some(Exposure::LoopbackOnly) {
         return true;

@@ -15,9 +15,8 @@ use podium_types::kinds::core::node::BEHIND_NAT;
 use podium_types::namespace::DEFAULT;
 use podium_types::object;
 
-use super::Outcome::{Ends, Partly};
 use super::limits::apply_limits;
-use super::{PathTrace, Stage, format_names};
+use super::{Outcome, PathTrace, Stage, format_names};
 use crate::objects::pod::Pod;
 
 /// An endpoint that receives connections.
@@ -75,7 +74,8 @@ impl<'a> PathTrace<'a> {
         }
     }
 
-    /// Returns the endpoint by which policies decide on the API: an allowed one, if there is any.
+    /// Returns at most one endpoint of the Service `kubernetes`, to evaluate policies against. The API is reachable if
+    /// they allow any of its endpoints, so an allowed one is preferred.
     fn select_api_endpoint(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
         let node = self.client_node();
         self.record_pass(
@@ -159,7 +159,7 @@ impl<'a> PathTrace<'a> {
             let next = format!(
                 "Run one of the Service's pods on {node}, or set internalTrafficPolicy to Cluster"
             );
-            self.record(Stage::Endpoints, Ends, message, next);
+            self.record(Stage::Endpoints, Outcome::Ends, message, next);
             return;
         }
         let message = if endpoints.is_empty() {
@@ -170,7 +170,7 @@ impl<'a> PathTrace<'a> {
         let service = &self.objects.service;
         let next =
             format!("Run `podium why service/{} -n {}`", service.name(), service.namespace());
-        self.record(Stage::Endpoints, Ends, message, next);
+        self.record(Stage::Endpoints, Outcome::Ends, message, next);
     }
 
     /// Finds the pod behind an endpoint, by its address and by its name if the endpoint has one.
@@ -210,7 +210,8 @@ impl<'a> PathTrace<'a> {
         ConnectionEnd::pod(&pod.json, &self.namespace(pod.namespace()), address)
     }
 
-    /// Returns the endpoints that the egress or ingress policies allow.
+    /// Evaluates the egress or ingress policies for each endpoint, and records the outcome. Returns the endpoints that
+    /// they allow.
     fn check_policies(
         &mut self,
         stage: Stage,
@@ -226,14 +227,14 @@ impl<'a> PathTrace<'a> {
         let mut denied = Vec::new();
         let mut allowing_policies = Vec::new();
         let mut denying_policies = Vec::new();
-        let mut over_limit = None;
+        let mut omitted_rule = None;
         for server in servers {
             let verdict = self.evaluate(&self.policies, &server, source);
             match if stage == Stage::Egress { verdict.egress } else { verdict.ingress } {
                 PolicyDecision::Open => passing.push(server),
                 PolicyDecision::Allowed(policy) => {
-                    over_limit =
-                        over_limit.or_else(|| self.find_omission(stage, &server, source, &policy));
+                    omitted_rule = omitted_rule
+                        .or_else(|| self.find_omission(stage, &server, source, &policy));
                     allowing_policies.push(policy);
                     passing.push(server);
                 }
@@ -247,19 +248,24 @@ impl<'a> PathTrace<'a> {
             policies.sort();
             policies.dedup();
         }
-        if let Some(omission) = &over_limit {
+        if let Some(omission) = &omitted_rule {
             let message = format!(
                 "networkpolicy {} allows it, but is not fully applied: {omission}",
                 omission.policy
             );
-            self.record(stage, Partly, message, LIMIT_REMEDY.to_owned());
+            self.record(stage, Outcome::Partly, message, LIMIT_REMEDY.to_owned());
         }
         if !denied.is_empty() {
             let (message, next) = self.describe_denial(stage, &denying_policies, &denied);
-            self.record(stage, if passing.is_empty() { Ends } else { Partly }, message, next);
+            self.record(
+                stage,
+                if passing.is_empty() { Outcome::Ends } else { Outcome::Partly },
+                message,
+                next,
+            );
         } else if allowing_policies.is_empty() {
             self.record_pass(stage, "no policy restricts this traffic".to_owned());
-        } else if over_limit.is_none() {
+        } else if omitted_rule.is_none() {
             self.record_pass(
                 stage,
                 format!("networkpolicy {} allows it", format_names(&allowing_policies)),
@@ -268,7 +274,8 @@ impl<'a> PathTrace<'a> {
         passing
     }
 
-    /// Returns the omission that affects a connection which `policy` allows, unless a fully applied rule allows it too.
+    /// A node omits rules that exceed its limits. If that blocks a connection which `policy` allows, returns the
+    /// omission. Returns `None` if the rules that the node applies allow the connection.
     fn find_omission(
         &self,
         stage: Stage,
@@ -332,7 +339,8 @@ impl<'a> PathTrace<'a> {
         for server in servers {
             *server_counts.entry(&server.node).or_default() += 1;
         }
-        if server_counts.remove("").is_some() {
+        let has_external_servers = server_counts.remove("").is_some();
+        if has_external_servers {
             let message = format!(
                 "endpoints that are not on a node are reached through the routing table of {client_node}"
             );
@@ -354,8 +362,11 @@ impl<'a> PathTrace<'a> {
         let mut healthy_nodes = Vec::new();
         for (node, affected) in [(client_node, remote_count)].into_iter().chain(server_counts) {
             if let Some(NodeFault { blocks_all_traffic, message }) = self.find_fault(node) {
-                let outcome =
-                    if blocks_all_traffic && affected == servers.len() { Ends } else { Partly };
+                let outcome = if blocks_all_traffic && affected == servers.len() {
+                    Outcome::Ends
+                } else {
+                    Outcome::Partly
+                };
                 self.record(Stage::Node, outcome, message, format!("Run `podium why node/{node}`"));
             } else if node != client_node {
                 healthy_nodes.push(node);

@@ -26,6 +26,7 @@ pub(super) fn apply_limits(
     let mut pods: Vec<&Pod> = earlier_pods.chain([pod]).collect();
     pods.sort_by_key(|pod| pod.uid());
     let identities: Vec<Identity> = pods.iter().map(|pod| Identity::of(&pod.json)).collect();
+    // `pod` sorts last, so the last list of omissions is its own.
     let omissions = find_omissions(&policies, &identities).pop().unwrap_or_default();
     for omission in &omissions {
         let affected = policies.iter_mut().filter(|policy| policy.name == omission.policy);

@@ -8,8 +8,7 @@ use podium_types::k8s::api::core::v1::ServicePort;
 use podium_types::namespace::SYSTEM;
 use podium_types::object::{self, list_at};
 
-use super::Outcome::Ends;
-use super::{PathTrace, Stage, format_names};
+use super::{Outcome, PathTrace, Stage, format_names};
 
 /// Formats a port as kubectl does.
 fn format_port(port: &ServicePort) -> String {
@@ -17,7 +16,7 @@ fn format_port(port: &ServicePort) -> String {
 }
 
 impl PathTrace<'_> {
-    /// Checks that the client pod has a network.
+    /// Records whether the client pod is running and has an address. Returns false if the trace cannot continue.
     pub(super) fn check_client(&mut self) -> bool {
         let pod = &self.objects.client;
         let name = pod.name();
@@ -25,7 +24,7 @@ impl PathTrace<'_> {
         if addresses.is_empty() || pod.has_terminated() {
             let state = if pod.has_terminated() { "has terminated" } else { "has no address yet" };
             let next = format!("Run `podium why pod/{name} -n {}`", pod.namespace());
-            self.record(Stage::Pod, Ends, format!("pod/{name} {state}"), next);
+            self.record(Stage::Pod, Outcome::Ends, format!("pod/{name} {state}"), next);
             return false;
         }
         let message =
@@ -53,7 +52,7 @@ impl PathTrace<'_> {
             );
             self.record(
                 Stage::Name,
-                Ends,
+                Outcome::Ends,
                 message,
                 "Give the pod `dnsPolicy: ClusterFirstWithHostNet`".to_owned(),
             );
@@ -63,7 +62,7 @@ impl PathTrace<'_> {
                 format_names(&policies)
             );
             let next = "Add an egress rule for UDP and TCP port 53 to the pods `k8s-app: kube-dns` in kube-system";
-            self.record(Stage::Name, Ends, message, next.to_owned());
+            self.record(Stage::Name, Outcome::Ends, message, next.to_owned());
         } else {
             let answer = match service.spec.cluster_ip.as_str() {
                 _ if is_alias => {
@@ -111,7 +110,12 @@ impl PathTrace<'_> {
                 "Add the port to the Service, or connect to an existing one: {}",
                 format_names(&ports.iter().map(format_port).collect::<Vec<_>>())
             );
-            self.record(Stage::Port, Ends, format!("the Service has no port {requested}"), next);
+            self.record(
+                Stage::Port,
+                Outcome::Ends,
+                format!("the Service has no port {requested}"),
+                next,
+            );
         }
         selected
     }
@@ -126,7 +130,7 @@ impl PathTrace<'_> {
                 format!("{} is IPv6-only, and the pod has no IPv6 address", format_port(port));
             self.record(
                 Stage::Port,
-                Ends,
+                Outcome::Ends,
                 message,
                 "Recreate the pod: it was created before IPv6 was enabled in the cluster"
                     .to_owned(),
