@@ -42,6 +42,8 @@ pub fn admit(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
     check_host_ports(spec, node)
 }
 
+/// Rejects a pod if the node is at its pod limit or cannot satisfy one of its requests. Extended resources are not
+/// checked here.
 fn check_resources(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
     let max_pods = node.allocatable.get("pods");
     let pods = i64::try_from(node.used.pods).unwrap_or(i64::MAX);

@@ -75,6 +75,7 @@ impl PodLifecycle {
         let disrupted = self
             .disruption()
             .map(|cause| (DISRUPTED, ConditionState::because(BY_NODE, &cause.message)));
+        // `OWNED` lists the condition types in the order of `owned`.
         let states: Vec<_> = OWNED
             .into_iter()
             .zip(owned)
@@ -82,6 +83,7 @@ impl PodLifecycle {
             .chain(self.find_restart_of_all())
             .chain(disrupted)
             .collect();
+        // Forget the transition times of conditions that no longer exist.
         self.transitions.0.retain(|recorded, _| states.iter().any(|(type_, _)| type_ == recorded));
         states
             .into_iter()
@@ -115,7 +117,7 @@ impl PodLifecycle {
                 message: None,
             };
         }
-        let incomplete = self.names(|container| !container.is_initialized());
+        let incomplete = self.container_names(|container| !container.is_initialized());
         if incomplete.is_empty() {
             ConditionState::yes()
         } else {
@@ -131,7 +133,7 @@ impl PodLifecycle {
             Phase::Failed => return ConditionState::no("PodFailed", None),
             Phase::Pending | Phase::Running => {}
         }
-        let unready = self.names(|container| {
+        let unready = self.container_names(|container| {
             matches!(container.role, ContainerRole::Main | ContainerRole::Sidecar)
                 && !container.readiness().ready
         });
@@ -186,7 +188,7 @@ impl PodLifecycle {
         })
     }
 
-    fn names(&self, predicate: fn(&Container) -> bool) -> Vec<&str> {
+    fn container_names(&self, predicate: fn(&Container) -> bool) -> Vec<&str> {
         self.containers
             .iter()
             .filter(|container| predicate(container))

@@ -137,22 +137,22 @@ pub(super) struct Container {
     /// True once a sidecar has started in this sandbox. Later containers then no longer wait for it, even if it exits.
     pub(super) has_started: bool,
     /// The attempt number that the container's next instance gets.
-    pub(super) next: u32,
+    pub(super) next_attempt: u32,
     /// The attempt number of the container's latest instance that has started or exited. This is the restart count.
-    pub(super) newest: u32,
+    pub(super) latest_attempt: u32,
     /// The restart delay that has elapsed since the latest exit, if any. The status shows it until the next instance
     /// runs.
     pub(super) elapsed_backoff: Option<Duration>,
     /// The termination of the latest instance, unless it is running.
-    pub(super) ended: Option<Termination>,
+    pub(super) termination: Option<Termination>,
     /// The termination of the previous instance.
-    pub(super) previous: Option<Termination>,
+    pub(super) previous_termination: Option<Termination>,
     pub(super) image: Option<ImageInfo>,
     /// The resources applied to the latest instance's cgroup.
-    pub(super) size: Option<core::ResourceRequirements>,
-    pub(super) crash: BackOff,
-    pub(super) pull: BackOff,
-    pub(super) create: BackOff,
+    pub(super) applied_resources: Option<core::ResourceRequirements>,
+    pub(super) crash_backoff: BackOff,
+    pub(super) pull_backoff: BackOff,
+    pub(super) create_backoff: BackOff,
 }
 
 impl Container {
@@ -162,45 +162,46 @@ impl Container {
             role,
             state: State::Waiting,
             has_started: false,
-            next: 0,
-            newest: 0,
+            next_attempt: 0,
+            latest_attempt: 0,
             elapsed_backoff: None,
-            ended: None,
-            previous: None,
+            termination: None,
+            previous_termination: None,
             image: None,
-            size: spec.resources.clone(),
-            crash: BackOff::new(RESTART),
-            pull: BackOff::new(RESTART),
-            create: BackOff::new(RESTART),
+            applied_resources: spec.resources.clone(),
+            crash_backoff: BackOff::new(RESTART),
+            pull_backoff: BackOff::new(RESTART),
+            create_backoff: BackOff::new(RESTART),
         }
     }
 
     /// Restores the attempt history from a record. The caller determines the current state.
     pub(super) fn restore(&mut self, record: ContainerRecord, now: Now) {
-        self.next = record.next;
-        self.newest = record.ended.as_ref().map_or(0, |end| end.attempt);
-        self.ended = record.ended;
-        self.previous = record.previous;
+        self.next_attempt = record.next;
+        self.latest_attempt = record.ended.as_ref().map_or(0, |end| end.attempt);
+        self.termination = record.ended;
+        self.previous_termination = record.previous;
         self.image = record.image;
         if let Some((milliseconds, raised_at)) = record.back_off {
             let raised_at = monotonic_of(raised_at, now);
-            self.crash.resume(Duration::from_millis(milliseconds), raised_at);
+            self.crash_backoff.resume(Duration::from_millis(milliseconds), raised_at);
         }
         if record.done {
             self.state = State::Done;
         }
     }
 
+    /// Returns the container's state for the pod's on-disk record.
     pub(super) fn record(&self, now: Now) -> ContainerRecord {
         ContainerRecord {
             running: self.attempt(),
-            next: self.next,
+            next: self.next_attempt,
             done: matches!(self.state, State::Done),
             crash_looping: matches!(self.state, State::CrashLoop { .. }),
-            ended: self.ended.clone(),
-            previous: self.previous.clone(),
+            ended: self.termination.clone(),
+            previous: self.previous_termination.clone(),
             image: self.image.clone(),
-            back_off: self.crash.current().map(|(delay, raised_at)| {
+            back_off: self.crash_backoff.current().map(|(delay, raised_at)| {
                 let milliseconds = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
                 (milliseconds, wall_of(raised_at, now))
             }),
@@ -209,7 +210,7 @@ impl Container {
 
     /// Applies the pod's restart backoff bounds, including to a wait in progress.
     pub(super) fn set_crash_bounds(&mut self, bounds: Bounds) {
-        self.crash.set_bounds(bounds);
+        self.crash_backoff.set_bounds(bounds);
         if let State::CrashLoop { failed_at, until, delay } = &mut self.state {
             *delay = bounds.longest.min(*delay);
             *until = failed_at.saturating_add(*delay);
@@ -282,7 +283,7 @@ impl Container {
     /// Whether the container terminated successfully.
     pub(super) fn succeeded(&self) -> bool {
         matches!(self.state, State::Done)
-            && self.ended.as_ref().is_some_and(|end| end.exit.code == 0)
+            && self.termination.as_ref().is_some_and(|end| end.exit.code == 0)
     }
 
     /// Whether the container failed and will not restart.
@@ -330,9 +331,9 @@ impl Container {
 
     /// Clears every backoff and ends a wait in progress.
     pub(super) fn reset_back_offs(&mut self) {
-        self.crash.reset();
-        self.pull.reset();
-        self.create.reset();
+        self.crash_backoff.reset();
+        self.pull_backoff.reset();
+        self.create_backoff.reset();
         if matches!(
             self.state,
             State::CrashLoop { .. }

@@ -29,36 +29,40 @@ impl PodLifecycle {
         if self.is_halted(index) && !self.should_restart(index, code, true) {
             return Some(SHUT_DOWN);
         }
-        let is_evicted = self.verdict.as_ref().is_some_and(|verdict| verdict.reason == EVICTED);
+        let is_evicted = self.failure.as_ref().is_some_and(|verdict| verdict.reason == EVICTED);
         (is_evicted && code == 0).then_some(EVICTED)
     }
 
     /// Fails the pod if the node interrupted one of its containers, even if that happened before the node process
     /// restarted.
     pub(super) fn fail_if_disrupted(&mut self) {
-        if self.verdict.is_some() {
+        if self.failure.is_some() {
             return;
         }
-        let reported =
-            self.pod.status.iter().filter(|status| status.reason.as_deref() == Some(EVICTED));
-        let reported =
-            reported.map(|status| (EVICTED, status.message.as_deref().unwrap_or_default()));
+        let from_status = match &self.pod.status {
+            Some(status) if status.reason.as_deref() == Some(EVICTED) => {
+                Some((EVICTED, status.message.as_deref().unwrap_or_default()))
+            }
+            _ => None,
+        };
         let regular =
             self.containers.iter().filter(|container| container.role != ContainerRole::Ephemeral);
-        let recorded =
-            regular.filter_map(|container| match container.ended.as_ref()?.reason.as_str() {
+        let mut from_containers =
+            regular.filter_map(|container| match container.termination.as_ref()?.reason.as_str() {
                 SHUT_DOWN => Some((TERMINATED, "The node was shut down while the pod ran.")),
                 EVICTED => Some((EVICTED, "The pod was evicted because of its disk usage.")),
                 _ => None,
             });
-        let Some((reason, message)) = reported.chain(recorded).next() else { return };
-        self.verdict = Some(Rejection { reason: reason.to_owned(), message: message.to_owned() });
+        let Some((reason, message)) = from_status.or_else(|| from_containers.next()) else {
+            return;
+        };
+        self.failure = Some(Rejection { reason: reason.to_owned(), message: message.to_owned() });
         self.intent = self.intent.max(Intent::Finish);
     }
 
     /// The termination reason, if the cause lies with the node and not the pod.
     pub(super) fn disruption(&self) -> Option<&Rejection> {
-        self.verdict
+        self.failure
             .as_ref()
             .filter(|verdict| verdict.reason == TERMINATED || eviction::is_node_pressure(verdict))
     }

@@ -143,42 +143,41 @@ pub struct Evictions {
 }
 
 impl Evictions {
-    /// Selects the pods to evict at this monotonic time. `residents` are all pods that hold disk space. Their usage
+    /// Selects the pods to evict at this monotonic time. `pods` are all those that hold disk space. Their usage
     /// must have been measured if they have storage limits or the node has disk pressure.
     pub fn decide(
         &mut self,
         now: Duration,
         disk: Disk,
-        residents: &[PodDiskUsage<'_>],
+        pods: &[PodDiskUsage<'_>],
     ) -> Vec<Eviction> {
-        self.evicting.retain(|uid, _| residents.iter().any(|resident| uid_of(resident.pod) == uid));
-        let is_evictable = |resident: &&PodDiskUsage<'_>| {
-            !is_critical(resident.pod) && !self.evicting.contains_key(uid_of(resident.pod))
+        self.evicting.retain(|uid, _| pods.iter().any(|usage| uid_of(usage.pod) == uid));
+        let is_evictable = |usage: &&PodDiskUsage<'_>| {
+            !is_critical(usage.pod) && !self.evicting.contains_key(uid_of(usage.pod))
         };
-        let candidates: Vec<_> = residents.iter().filter(is_evictable).collect();
-        let mut decided: Vec<_> = candidates
+        let candidates: Vec<_> = pods.iter().filter(is_evictable).collect();
+        let mut evictions: Vec<_> = candidates
             .iter()
-            .filter_map(|resident| Some(eviction(resident.pod, describe_exceeded_limit(resident)?)))
+            .filter_map(|usage| Some(eviction(usage.pod, describe_exceeded_limit(usage)?)))
             .collect();
         // Disk pressure evicts one pod, and only while no other eviction may still free space.
         let is_cleaning_up = |since: &Duration| now.saturating_sub(*since) < CLEANUP_TIMEOUT;
         if let Some(scarce) = disk.shortage()
-            && decided.is_empty()
+            && evictions.is_empty()
             && !self.evicting.values().any(is_cleaning_up)
         {
             let usage_min = match scarce {
                 DiskResource::Bytes => percent_of(disk.bytes, MIN_USAGE_PERCENT),
                 DiskResource::Files => percent_of(disk.files, MIN_USAGE_PERCENT),
             };
-            let large =
-                candidates.into_iter().filter(|resident| usage_of(resident, scarce) >= usage_min);
-            if let Some(victim) = large.min_by_key(|resident| rank(resident, scarce)) {
+            let large = candidates.into_iter().filter(|usage| usage_of(usage, scarce) >= usage_min);
+            if let Some(victim) = large.min_by_key(|usage| rank(usage, scarce)) {
                 self.last_eviction_at = Some(now);
-                decided.push(eviction(victim.pod, shortage_message(victim, disk, scarce)));
+                evictions.push(eviction(victim.pod, shortage_message(victim, disk, scarce)));
             }
         }
-        self.evicting.extend(decided.iter().map(|eviction| (eviction.uid.clone(), now)));
-        decided
+        self.evicting.extend(evictions.iter().map(|eviction| (eviction.uid.clone(), now)));
+        evictions
     }
 
     /// Whether the pressure transition period after an eviction is still running.

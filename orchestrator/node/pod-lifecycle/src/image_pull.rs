@@ -64,6 +64,7 @@ impl PodLifecycle {
         }
     }
 
+    /// Records the Event for a successful pull, and makes the container ready to start.
     pub(super) fn on_pulled(
         &mut self,
         container: &str,
@@ -84,7 +85,7 @@ impl PodLifecycle {
                 image.requested, image.size_bytes
             ),
         ));
-        container.pull.reset();
+        container.pull_backoff.reset();
         container.fetched(image);
     }
 
@@ -115,7 +116,7 @@ impl PodLifecycle {
         let shown_for = match failure {
             PullFailure::InvalidName => RECHECK_INTERVAL,
             PullFailure::Failed => {
-                container.pull.raise(now.monotonic, now.monotonic);
+                container.pull_backoff.raise(now.monotonic, now.monotonic);
                 FAILURE_SHOWN
             }
         };
@@ -131,7 +132,8 @@ impl PodLifecycle {
             && *until <= now.monotonic
         {
             let message = format!("Back-off pulling image \"{image}\": ErrImagePull: {message}");
-            let (delay, since) = container.pull.current().unwrap_or((RESTART.first, now.monotonic));
+            let (delay, since) =
+                container.pull_backoff.current().unwrap_or((RESTART.first, now.monotonic));
             out.push(container.normal("BackOff", format!("Back-off pulling image \"{image}\"")));
             out.push(container.warning("Failed", "Error: ImagePullBackOff".to_owned()));
             container.state = State::PullBackOff { message, retry_at: since.saturating_add(delay) };

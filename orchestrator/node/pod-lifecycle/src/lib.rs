@@ -127,7 +127,7 @@ pub struct PodLifecycle {
     /// True if the Pod no longer exists in the API.
     removed: bool,
     /// A pod-level failure that overrides the phase derived from the containers.
-    verdict: Option<Rejection>,
+    failure: Option<Rejection>,
     containers: Vec<Container>,
     addresses: Vec<IpAddr>,
     started_at: Timestamp,
@@ -143,7 +143,7 @@ pub struct PodLifecycle {
     /// Whether the sandbox is running and attached to the pod network.
     sandbox_ready: bool,
     /// Whether the status in the API is final and must not be written again.
-    frozen: bool,
+    is_status_final: bool,
     /// The time at which to retry a failed write of the pod's on-disk record.
     persist_at: Option<Duration>,
     /// The time at which containers with an outdated image are stopped.
@@ -194,7 +194,7 @@ impl PodLifecycle {
         now: Now,
         out: &mut Vec<PodCommand>,
     ) -> Self {
-        let mut machine = Self::blank(pod, settings, now);
+        let mut machine = Self::before_setup(pod, settings, now);
         machine.apply_admission(admission, out);
         machine.settle(now, out);
         machine
@@ -210,7 +210,7 @@ impl PodLifecycle {
         now: Now,
         out: &mut Vec<PodCommand>,
     ) -> Self {
-        let mut machine = Self::blank(pod, settings, now);
+        let mut machine = Self::before_setup(pod, settings, now);
         machine.take_over(record, sandbox, now, out);
         machine.settle(now, out);
         machine
@@ -224,19 +224,19 @@ impl PodLifecycle {
         now: Now,
         out: &mut Vec<PodCommand>,
     ) -> Self {
-        let mut machine = Self::blank(Arc::new(record.object()), settings, now);
+        let mut machine = Self::before_setup(Arc::new(record.object()), settings, now);
         machine.stage = Stage::Teardown(TeardownStep::first());
         machine.intent = Intent::Delete;
         machine.removed = true;
         // There is no object to report a status to.
         machine.phase = Phase::Failed;
-        machine.frozen = true;
+        machine.is_status_final = true;
         machine.settle(now, out);
         machine
     }
 
     /// Creates the state of a pod that has not started setup, with the phase and conditions of its current status.
-    fn blank(pod: Arc<Pod>, settings: Settings, now: Now) -> Self {
+    fn before_setup(pod: Arc<Pod>, settings: Settings, now: Now) -> Self {
         let spec = pod.spec.as_ref();
         let init = spec.and_then(|spec| spec.init_containers.as_deref()).unwrap_or_default();
         let main = spec.map(|spec| spec.containers.as_slice()).unwrap_or_default();
@@ -257,7 +257,7 @@ impl PodLifecycle {
             stage: Stage::Setup(SetupStep::first()),
             intent: Intent::Run,
             removed: false,
-            verdict: None,
+            failure: None,
             containers,
             addresses: Vec::new(),
             started_at,
@@ -265,7 +265,7 @@ impl PodLifecycle {
             node_limit: None,
             retries: back_off::BackOff::new(back_off::SETUP),
             sandbox_ready: false,
-            frozen: Phase::of(status).is_terminal(),
+            is_status_final: Phase::of(status).is_terminal(),
             persist_at: None,
             image_restart_at: None,
             pod,
@@ -413,7 +413,7 @@ impl PodLifecycle {
     /// teardown.
     #[must_use]
     pub fn holds_resources(&self) -> bool {
-        !self.is_at_rest() && (self.alive() || !self.phase.is_terminal())
+        !self.is_at_rest() && (self.has_live_container() || !self.phase.is_terminal())
     }
 
     /// The running instance of a container, which exec and attach connect to.
@@ -427,7 +427,8 @@ impl PodLifecycle {
     #[must_use]
     pub fn newest_attempt(&self, name: &str) -> Option<u32> {
         let container = self.containers.iter().find(|container| container.name == name)?;
-        (container.attempt().is_some() || container.next > 0).then_some(container.newest)
+        (container.attempt().is_some() || container.next_attempt > 0)
+            .then_some(container.latest_attempt)
     }
 
     /// Advances the state machine until it needs another event, then reports any status change.
@@ -452,10 +453,12 @@ impl PodLifecycle {
             }
             Stage::Active => {
                 self.tick_containers(now, out);
-                if self.drive_restart_of_all(now, out) {
+                let are_containers_exiting = self.drive_restart_of_all(now, out);
+                if are_containers_exiting {
                     return false;
                 }
-                if self.drive_resize(now, out) {
+                let may_start_containers = self.drive_resize(now, out);
+                if may_start_containers {
                     self.drive_containers(now, out);
                 }
                 self.check_finished();
@@ -463,7 +466,7 @@ impl PodLifecycle {
             }
             Stage::Stopping(_) => self.drive_stop(now, out),
             Stage::Teardown(_) => self.drive_teardown(now, out),
-            Stage::Finished | Stage::Halted => self.leave_rest(now),
+            Stage::Finished | Stage::Halted => self.begin_deletion_at_rest(now),
             Stage::Deleting { again_at } => {
                 let due = *again_at <= now.monotonic;
                 self.drive_deletion(due, now, out)
@@ -483,7 +486,7 @@ impl PodLifecycle {
                 container.reset_back_offs();
             }
         }
-        self.take_object(pod);
+        self.set_pod(pod);
         if is_metadata_changed && setup::has_downward_api_volume(&self.pod) {
             self.refresh_volumes(out);
         }
@@ -543,10 +546,10 @@ impl PodLifecycle {
     /// Fails the pod once its `activeDeadlineSeconds` has passed.
     fn check_deadline(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         let past = self.deadline.is_some_and(|deadline| deadline <= now.monotonic);
-        if past && self.intent < Intent::Finish && self.verdict.is_none() {
+        if past && self.intent < Intent::Finish && self.failure.is_none() {
             let message = "Pod was active on the node longer than the specified deadline";
             out.push(events::warning("DeadlineExceeded", message.to_owned()));
-            self.verdict = Some(Rejection {
+            self.failure = Some(Rejection {
                 reason: "DeadlineExceeded".to_owned(),
                 message: message.to_owned(),
             });
@@ -561,7 +564,7 @@ impl PodLifecycle {
         }
         out.push(events::warning_named(rejection.reason.clone(), rejection.message.clone()));
         let message = format!("Pod was rejected: {}", rejection.message);
-        self.verdict = Some(Rejection { reason: rejection.reason, message });
+        self.failure = Some(Rejection { reason: rejection.reason, message });
         self.intent = self.intent.max(Intent::Finish);
         self.stage = Stage::Finished;
     }

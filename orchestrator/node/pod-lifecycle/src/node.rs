@@ -66,7 +66,7 @@ pub struct NodePods {
     /// See [`Self::returned`].
     returned: Vec<Arc<Pod>>,
     /// True once the first pod list has been applied.
-    complete: bool,
+    has_pod_list: bool,
     /// True during node shutdown, when no new pods are accepted.
     stopping: bool,
 }
@@ -80,7 +80,7 @@ struct Entry {
     /// The objects that the pod's spec references.
     references: References,
     /// The Pod, if it was treated as removed but turned out to exist. It is added again after teardown.
-    returning: Option<Arc<Pod>>,
+    pod_to_readd: Option<Arc<Pod>>,
     quarantine: Option<Box<Quarantine>>,
     /// Whether the lifecycle now only tears the pod down, without seeing its spec again, which may have caused a panic.
     is_abandoned: bool,
@@ -95,7 +95,7 @@ impl NodePods {
             allocatable,
             pods: BTreeMap::new(),
             returned: Vec::new(),
-            complete: false,
+            has_pod_list: false,
             stopping: false,
         }
     }
@@ -125,6 +125,7 @@ impl NodePods {
         for pod in others {
             self.desire(now, pod, out);
         }
+        // The remaining records have no Pod, so their pods are torn down.
         for (record, _) in on_disk.into_values() {
             let mut commands = Vec::new();
             let lifecycle =
@@ -132,7 +133,7 @@ impl NodePods {
             self.insert(Entry::new(lifecycle), commands, out);
         }
         self.admit_resizes(now, out);
-        self.complete = true;
+        self.has_pod_list = true;
     }
 
     /// Applies the current version of a Pod bound to this node.
@@ -254,7 +255,7 @@ impl NodePods {
     /// Whether the first pod list has been applied.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.complete
+        self.has_pod_list
     }
 
     /// The pods that a node shutdown must still wait for.
@@ -335,7 +336,8 @@ impl NodePods {
     /// Evaluates pending resizes in priority order. Resources that one pod frees can go to another.
     fn admit_resizes(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
         let mut any_granted = true;
-        while std::mem::take(&mut any_granted) {
+        while any_granted {
+            any_granted = false;
             let active = self.pods.values().filter(|entry| entry.quarantine.is_none());
             let resizes = active.filter_map(|entry| entry.lifecycle.requested_resize());
             let mut resizes: Vec<_> = resizes.cloned().collect();
@@ -362,13 +364,16 @@ impl NodePods {
     /// Passes an event to one pod, retries or tears it down if it is quarantined, and drops it once it is gone.
     fn deliver(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
         let Some(entry) = self.pods.get_mut(uid) else { return };
+        // A pod that was treated as removed but still exists is added again after its teardown.
         if let PodEvent::Desired(pod) = &event {
-            entry.returning = entry.lifecycle.removed.then(|| Arc::clone(pod));
+            entry.pod_to_readd = entry.lifecycle.removed.then(|| Arc::clone(pod));
         } else if matches!(event, PodEvent::Removed) {
-            entry.returning = None;
+            entry.pod_to_readd = None;
         }
-        let is_retry_due =
-            entry.quarantine.as_ref().is_some_and(|quarantine| quarantine.is_ended_by(&event));
+        let is_retry_due = entry
+            .quarantine
+            .as_ref()
+            .is_some_and(|quarantine| quarantine.is_retry_triggered_by(&event));
         entry.handle_event(now, event, out);
         if is_retry_due {
             self.retry(now, uid, out);
@@ -410,7 +415,7 @@ impl NodePods {
     fn drop_if_gone(&mut self, uid: &str) {
         let gone = |entry: &Entry| entry.lifecycle.is_gone() && entry.queue.is_idle();
         if self.pods.get(uid).is_some_and(gone) {
-            self.returned.extend(self.pods.remove(uid).and_then(|entry| entry.returning));
+            self.returned.extend(self.pods.remove(uid).and_then(|entry| entry.pod_to_readd));
         }
     }
 }
@@ -422,7 +427,7 @@ impl Entry {
             wake: lifecycle.next_wake(),
             lifecycle,
             queue: CommandQueue::default(),
-            returning: None,
+            pod_to_readd: None,
             quarantine: None,
             is_abandoned: false,
         }

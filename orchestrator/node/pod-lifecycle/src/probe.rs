@@ -62,7 +62,7 @@ impl Probe {
     }
 
     /// Records one result. Returns true if the state changed.
-    fn count(&mut self, success: bool) -> bool {
+    fn record(&mut self, success: bool) -> bool {
         self.streak =
             if self.last_succeeded == success { self.streak.saturating_add(1) } else { 1 };
         self.last_succeeded = success;
@@ -163,7 +163,8 @@ impl Probes {
         eligible.iter().filter(|probe| !probe.in_flight).map(|probe| probe.next_at).min()
     }
 
-    /// Records a probe result.
+    /// Records a probe result, and returns whether the container must restart. A successful startup probe starts the
+    /// other probes.
     pub(super) fn record_result(
         &mut self,
         kind: ProbeKind,
@@ -181,15 +182,15 @@ impl Probes {
             ProbeOutcome::Failure(_) => false,
             ProbeOutcome::Unknown(_) => return ProbeAction::None,
         };
-        let changed = probe.count(success);
+        let has_state_changed = probe.record(success);
         match (kind, success) {
             (ProbeKind::Startup, true) => {
-                if changed {
+                if has_state_changed {
                     self.run_others_at_once(now);
                 }
                 ProbeAction::None
             }
-            (ProbeKind::Startup | ProbeKind::Liveness, false) if changed => {
+            (ProbeKind::Startup | ProbeKind::Liveness, false) if has_state_changed => {
                 ProbeAction::Restart(kind)
             }
             (ProbeKind::Startup | ProbeKind::Liveness | ProbeKind::Readiness, _) => {

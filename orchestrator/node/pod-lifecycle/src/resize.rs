@@ -98,20 +98,23 @@ impl PodLifecycle {
 
     /// Takes over a new version of the Pod, but keeps the currently allocated resources. Changed resources become a
     /// pending resize.
-    pub(super) fn take_object(&mut self, pod: Arc<Pod>) {
+    pub(super) fn set_pod(&mut self, pod: Arc<Pod>) {
         let pending = self.resize.requested_resize.as_ref();
-        let is_same_request = pending.is_some_and(|pending| sizes(pending).eq(sizes(&pod)));
+        let is_same_request = pending
+            .is_some_and(|pending| container_resources(pending).eq(container_resources(&pod)));
         if !is_same_request {
             self.resize.rejection = None;
         }
-        if sizes(&pod).eq(sizes(&self.pod)) {
+        if container_resources(&pod).eq(container_resources(&self.pod)) {
             self.resize.requested_resize = None;
             self.pod = pod;
             return;
         }
         let mut granted = Pod::clone(&pod);
-        for (container, size) in containers_mut(&mut granted).zip(sizes(&self.pod)) {
-            container.resources = size.cloned();
+        for (container, resources) in
+            containers_mut(&mut granted).zip(container_resources(&self.pod))
+        {
+            container.resources = resources.cloned();
         }
         self.pod = Arc::new(granted);
         self.resize.requested_resize = Some(pod);
@@ -126,7 +129,7 @@ impl PodLifecycle {
         for ((spec, container), status) in specs.zip(&mut self.containers).zip(statuses.flatten()) {
             if status.resources.is_some() {
                 spec.resources.clone_from(&status.resources);
-                container.size.clone_from(&status.resources);
+                container.applied_resources.clone_from(&status.resources);
             }
         }
         // The cgroups may have values that were never reported and have since been reverted in the spec.
@@ -136,7 +139,7 @@ impl PodLifecycle {
         if was_under_way || generations.is_some_and(|(observed, newest)| observed < newest) {
             self.resize.step = Step::Due;
         }
-        self.take_object(object);
+        self.set_pod(object);
     }
 
     /// Starts a resize that the node has admitted, or records why it stays pending.
@@ -162,8 +165,8 @@ impl PodLifecycle {
         }
     }
 
-    /// Applies the allocated resources. Returns false while containers must not start because the sandbox still has the
-    /// old values.
+    /// Advances a resize that is due: stops the containers that need a restart for it, and then applies the allocated
+    /// resources. Returns whether containers may start, which they must not while one is stopping for the resize.
     pub(super) fn drive_resize(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         if self.resize_wake().is_some_and(|at| at <= now.monotonic) {
             self.resize.step = Step::Due;
@@ -197,9 +200,10 @@ impl PodLifecycle {
             return false;
         };
         spec.resize_policy.iter().flatten().any(|policy| {
-            let amounts_in = |size| amounts(size, &policy.resource_name);
+            let amounts_in = |resources| amounts(resources, &policy.resource_name);
             policy.restart_policy == "RestartContainer"
-                && amounts_in(container.size.as_ref()) != amounts_in(spec.resources.as_ref())
+                && amounts_in(container.applied_resources.as_ref())
+                    != amounts_in(spec.resources.as_ref())
         })
     }
 
@@ -221,8 +225,10 @@ impl PodLifecycle {
             self.resize.step =
                 Step::Failed { again_at: now.monotonic.saturating_add(RETRY_INTERVAL) };
         } else {
-            for (container, size) in self.containers.iter_mut().zip(sizes(&self.pod)) {
-                container.size = size.cloned();
+            for (container, resources) in
+                self.containers.iter_mut().zip(container_resources(&self.pod))
+            {
+                container.applied_resources = resources.cloned();
             }
             self.resize.step = Step::Settled;
             self.refresh_volumes(out);
@@ -257,7 +263,7 @@ impl PodLifecycle {
 }
 
 /// Each container's resources, in the state machine's order.
-fn sizes(pod: &Pod) -> impl Iterator<Item = Option<&ResourceRequirements>> {
+fn container_resources(pod: &Pod) -> impl Iterator<Item = Option<&ResourceRequirements>> {
     let containers = pod
         .spec
         .iter()
@@ -272,7 +278,8 @@ fn containers_mut(pod: &mut Pod) -> impl Iterator<Item = &mut core::Container> {
 }
 
 /// The parsed request and limit of one resource.
-fn amounts(size: Option<&ResourceRequirements>, name: &str) -> [i64; 2] {
-    let lists = size.map_or([None, None], |size| [size.requests.as_ref(), size.limits.as_ref()]);
+fn amounts(resources: Option<&ResourceRequirements>, name: &str) -> [i64; 2] {
+    let lists = resources
+        .map_or([None, None], |resources| [resources.requests.as_ref(), resources.limits.as_ref()]);
     lists.map(|list| list.map_or(0, |list| Resources::from(list).get(name)))
 }

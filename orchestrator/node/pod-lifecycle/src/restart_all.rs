@@ -49,7 +49,7 @@ impl PodLifecycle {
             if matches!(container.state, State::Done) {
                 container.state = State::Waiting;
             }
-            if let Some(termination) = &mut container.ended {
+            if let Some(termination) = &mut container.termination {
                 RESTARTING.clone_into(&mut termination.reason);
             }
         }
@@ -84,6 +84,6 @@ impl PodLifecycle {
 
 impl Container {
     pub(super) fn ended_with(&self, reason: &str) -> bool {
-        self.ended.as_ref().is_some_and(|termination| termination.reason == reason)
+        self.termination.as_ref().is_some_and(|termination| termination.reason == reason)
     }
 }

@@ -200,7 +200,7 @@ impl PodLifecycle {
             Stage::Active | Stage::Setup(SetupStep { stage: SetupStage::Network, .. }) => {}
             Stage::Setup(SetupStep {
                 stage: SetupStage::Volumes | SetupStage::Sandbox, ..
-            }) if self.alive() => {}
+            }) if self.has_live_container() => {}
             Stage::Stopping(_) => {
                 self.end_all_alive(LossCause::Sandbox, now, out);
                 return;
@@ -218,10 +218,10 @@ impl PodLifecycle {
 
     /// Recreates the sandbox. Init containers run again, because their effects may have been lost with the old one.
     fn rebuild(&mut self, out: &mut Vec<PodCommand>) {
-        let main_left = self.containers.iter().any(|container| {
+        let has_unfinished_container = self.containers.iter().any(|container| {
             container.role == super::ContainerRole::Main && !matches!(container.state, State::Done)
         });
-        if self.intent != Intent::Run || !main_left {
+        if self.intent != Intent::Run || !has_unfinished_container {
             return;
         }
         for container in &mut self.containers {
@@ -230,7 +230,7 @@ impl PodLifecycle {
                 container.state = State::Waiting;
             }
         }
-        if self.containers.iter().any(|container| container.next > 0) {
+        if self.containers.iter().any(|container| container.next_attempt > 0) {
             let text = "Pod sandbox changed, it will be killed and re-created.";
             out.push(events::normal("SandboxChanged", text.to_owned()));
         }
@@ -332,21 +332,22 @@ impl PodLifecycle {
             probes.inherit(reported.started == Some(true), reported.ready);
         }
         if let Some(container) = self.containers.get_mut(index) {
-            container.newest = run.attempt;
-            container.previous = container.ended.take().or(container.previous.take());
+            container.latest_attempt = run.attempt;
+            container.previous_termination =
+                container.termination.take().or(container.previous_termination.take());
             container.state = State::Running { run, probes };
         }
     }
 
     /// Resumes a restart backoff that was in progress when the node process exited.
     fn resume_crash_loop(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
-        let end = self.containers.get(index).and_then(|container| container.ended.clone());
+        let end = self.containers.get(index).and_then(|container| container.termination.clone());
         if let Some(end) = end {
             let failed_at = monotonic_of(end.exit.finished_at, now);
             let inputs = RestartInputs {
                 code: end.exit.code,
                 failed_at,
-                fault: ExitCause::Container,
+                exit_cause: ExitCause::Container,
                 ran_well: false,
                 stopped: false,
             };
@@ -354,7 +355,7 @@ impl PodLifecycle {
         }
     }
 
-    pub(super) fn alive(&self) -> bool {
+    pub(super) fn has_live_container(&self) -> bool {
         self.containers.iter().any(super::Container::is_alive)
     }
 

@@ -29,7 +29,7 @@ pub(super) enum ExitCause {
 pub(super) struct InstanceExit {
     pub(super) exit: Exit,
     pub(super) reason: &'static str,
-    pub(super) fault: ExitCause,
+    pub(super) exit_cause: ExitCause,
 }
 
 /// Inputs of the restart decision.
@@ -42,7 +42,7 @@ pub(super) struct RestartInputs {
     pub(super) ran_well: bool,
     /// True if the instance was stopped before finishing, regardless of its exit code.
     pub(super) stopped: bool,
-    pub(super) fault: ExitCause,
+    pub(super) exit_cause: ExitCause,
 }
 
 impl PodLifecycle {
@@ -100,7 +100,7 @@ impl PodLifecycle {
             } else if let State::CrashLoop { failed_at, until, delay } = &container.state
                 && *until <= now.monotonic
             {
-                container.crash.raise(*failed_at, now.monotonic);
+                container.crash_backoff.raise(*failed_at, now.monotonic);
                 container.elapsed_backoff = Some(*delay);
                 container.state = State::Waiting;
             } else {
@@ -113,10 +113,12 @@ impl PodLifecycle {
     fn launch(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
         let size = self.container_spec(index).and_then(|spec| spec.resources.clone());
         let Some(container) = self.containers.get_mut(index) else { return };
-        let instance = Instance { container: container.name.clone(), attempt: container.next };
-        container.state = State::Starting { attempt: container.next, created: false, issued: true };
-        container.size = size;
-        container.next = container.next.saturating_add(1);
+        let instance =
+            Instance { container: container.name.clone(), attempt: container.next_attempt };
+        container.state =
+            State::Starting { attempt: container.next_attempt, created: false, issued: true };
+        container.applied_resources = size;
+        container.next_attempt = container.next_attempt.saturating_add(1);
         self.persist(now, out);
         out.push(PodCommand::RunInstance(instance));
     }
@@ -160,9 +162,10 @@ impl PodLifecycle {
         let Some(container) = self.containers.get_mut(index) else { return };
         let State::Starting { attempt, .. } = container.state else { return };
         let run = RunningInstance { attempt, started_at };
-        container.newest = attempt;
-        container.create.reset();
-        container.previous = container.ended.take().or(container.previous.take());
+        container.latest_attempt = attempt;
+        container.create_backoff.reset();
+        container.previous_termination =
+            container.termination.take().or(container.previous_termination.take());
         out.push(container.normal("Started", "Container started".to_owned()));
         container.state = if has_hook && self.intent == Intent::Run {
             out.push(PodCommand::RunHook { instance: instance.clone(), hook: Hook::PostStart });
@@ -200,21 +203,23 @@ impl PodLifecycle {
                 };
                 self.record_exit(
                     index,
-                    InstanceExit { exit, reason: "StartError", fault: ExitCause::Container },
+                    InstanceExit { exit, reason: "StartError", exit_cause: ExitCause::Container },
                     now,
                     out,
                 );
                 return;
             }
         };
-        container.create.raise(now.monotonic, now.monotonic);
-        let delay = container.create.current().map_or(RESTART.first, |(delay, _)| delay);
-        container.next = attempt;
+        container.create_backoff.raise(now.monotonic, now.monotonic);
+        let delay = container.create_backoff.current().map_or(RESTART.first, |(delay, _)| delay);
+        // No instance was created, so its attempt number is used again.
+        container.next_attempt = attempt;
         container.state =
             State::CreateFailed { reason, message, retry_at: now.monotonic.saturating_add(delay) };
         self.persist(now, out);
     }
 
+    /// Records the exit of an instance, with the reason that the kubelet would report.
     pub(super) fn on_exited(
         &mut self,
         instance: &Instance,
@@ -229,9 +234,9 @@ impl PodLifecycle {
             (false, _) => "Error",
         };
         // An exit during node shutdown is not a crash.
-        let fault =
+        let exit_cause =
             if self.intent == Intent::Halt { ExitCause::Node } else { ExitCause::Container };
-        self.record_exit(index, InstanceExit { exit, reason, fault }, now, out);
+        self.record_exit(index, InstanceExit { exit, reason, exit_cause }, now, out);
     }
 
     /// Records and persists the current instance's exit, then decides whether to restart.
@@ -242,45 +247,51 @@ impl PodLifecycle {
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
-        let InstanceExit { mut exit, reason, fault } = instance_exit;
+        let InstanceExit { mut exit, reason, exit_cause } = instance_exit;
         let reason = self.disruption_reason(index, exit.code).unwrap_or(reason);
         let is_halted = self.is_halted(index);
         let restarts_all = self.may_start() && self.restarts_all(index, exit.code);
         let Some(container) = self.containers.get_mut(index) else { return };
         let Some(instance) = container.instance() else { return };
-        let cause =
+        let stop_cause =
             if let State::Stopping { cause, .. } = &container.state { Some(*cause) } else { None };
         if let State::Stopping { run, .. } | State::PostStart { run } | State::Running { run, .. } =
             &container.state
         {
             exit.started_at = exit.started_at.or(Some(run.started_at));
         }
-        if let Some(earlier) = container.ended.take() {
-            container.previous = Some(earlier);
+        if let Some(earlier) = container.termination.take() {
+            container.previous_termination = Some(earlier);
         }
-        container.newest = instance.attempt;
+        container.latest_attempt = instance.attempt;
         container.elapsed_backoff = None;
         let failed_at = monotonic_of(exit.finished_at, now);
         let run_time = exit.started_at.map(|at| failed_at.saturating_sub(monotonic_of(at, now)));
-        let ran_well = cause.is_none() && run_time >= Some(HEALTHY_RUN);
+        let ran_well = stop_cause.is_none() && run_time >= Some(HEALTHY_RUN);
         let stopped =
-            is_halted || matches!(cause, Some(StopCause::Probe(_) | StopCause::PostStart));
-        let inputs = RestartInputs { code: exit.code, failed_at, ran_well, stopped, fault };
+            is_halted || matches!(stop_cause, Some(StopCause::Probe(_) | StopCause::PostStart));
+        let inputs = RestartInputs { code: exit.code, failed_at, ran_well, stopped, exit_cause };
+        // A stop that the node planned does not trigger a rule that restarts all containers.
         let is_planned = matches!(
-            cause,
+            stop_cause,
             Some(StopCause::Definition | StopCause::Resize | StopCause::RestartAll)
         );
         let reason = if restarts_all && !is_planned { restart_all::PENDING } else { reason };
-        container.ended =
+        container.termination =
             Some(Termination { attempt: instance.attempt, exit, reason: reason.to_owned() });
         container.state = State::Waiting;
-        match cause {
+        match stop_cause {
             Some(StopCause::Definition) => self.restart(index, inputs, now, out),
             Some(StopCause::RestartAll) if container.role == ContainerRole::Ephemeral => {
                 container.state = State::Done;
             }
             Some(StopCause::Resize | StopCause::RestartAll) => {
-                self.restart(index, RestartInputs { fault: ExitCause::Node, ..inputs }, now, out);
+                self.restart(
+                    index,
+                    RestartInputs { exit_cause: ExitCause::Node, ..inputs },
+                    now,
+                    out,
+                );
             }
             Some(StopCause::Probe(_) | StopCause::PostStart | StopCause::Pod) | None => {
                 self.apply_restart_policy(index, inputs, now, out);
@@ -305,7 +316,8 @@ impl PodLifecycle {
         }
     }
 
-    /// Whether the container restarts, according to its `restartPolicyRules`, then its own policy, then the pod's.
+    /// Whether the container restarts after an exit with `code`, according to its `restartPolicyRules`, then its own
+    /// policy, then the pod's. `stopped` means that it was stopped before it finished, which counts as a failure.
     pub(super) fn should_restart(&self, index: usize, code: i32, stopped: bool) -> bool {
         let (Some(container), Some(spec)) =
             (self.containers.get(index), self.container_spec(index))
@@ -339,19 +351,20 @@ impl PodLifecycle {
         let is_terminating = self.intent != Intent::Run
             || matches!(self.stage, Stage::Stopping(_) | Stage::Teardown(_));
         let Some(container) = self.containers.get_mut(index) else { return };
-        if inputs.fault == ExitCause::Node {
+        if inputs.exit_cause == ExitCause::Node {
             container.state = State::Waiting;
             return;
         }
         if inputs.ran_well {
-            container.crash.reset_after_healthy_run(now.monotonic);
+            container.crash_backoff.reset_after_healthy_run(now.monotonic);
             container.state = State::Waiting;
             return;
         }
         let failed_at = inputs.failed_at;
-        match container.crash.wait_until(failed_at).filter(|until| *until > now.monotonic) {
+        match container.crash_backoff.wait_until(failed_at).filter(|until| *until > now.monotonic) {
             Some(until) => {
-                let delay = container.crash.current().map_or(RESTART.first, |(delay, _)| delay);
+                let delay =
+                    container.crash_backoff.current().map_or(RESTART.first, |(delay, _)| delay);
                 if !is_terminating {
                     let text = format!(
                         "Back-off restarting failed container {} in pod {title}",
@@ -362,7 +375,7 @@ impl PodLifecycle {
                 container.state = State::CrashLoop { failed_at, until, delay };
             }
             None => {
-                container.crash.raise(failed_at, now.monotonic);
+                container.crash_backoff.raise(failed_at, now.monotonic);
                 container.state = State::Waiting;
             }
         }

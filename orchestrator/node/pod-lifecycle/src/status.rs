@@ -187,7 +187,10 @@ impl PodLifecycle {
 
     /// Reports the pod status if it has changed since the last report.
     pub(super) fn report(&mut self, now: Now, out: &mut Vec<PodCommand>) {
-        if self.frozen || self.awaits_resize_admission() || matches!(self.stage, Stage::Gone) {
+        if self.is_status_final
+            || self.awaits_resize_admission()
+            || matches!(self.stage, Stage::Gone)
+        {
             return;
         }
         let status = self.status(now);
@@ -201,15 +204,15 @@ impl PodLifecycle {
     fn status(&mut self, now: Now) -> PodStatus {
         // A pod is not over while its sidecars run.
         let phase = self.current_phase();
-        if !phase.is_terminal() || !self.alive() {
+        if !phase.is_terminal() || !self.has_live_container() {
             self.phase = self.phase.max(phase);
         }
         let conditions = self.conditions(now);
         let ip = |address: &IpAddr| address.to_string();
         PodStatus {
             phase: Some(self.phase.as_str().to_owned()),
-            reason: self.verdict.as_ref().map(|verdict| verdict.reason.clone()),
-            message: self.verdict.as_ref().map(|verdict| verdict.message.clone()),
+            reason: self.failure.as_ref().map(|failure| failure.reason.clone()),
+            message: self.failure.as_ref().map(|failure| failure.message.clone()),
             conditions: Some(conditions),
             host_ip: self.settings.host_addresses.first().map(ip),
             host_ips: Some(
@@ -235,11 +238,13 @@ impl PodLifecycle {
 
     /// The phase derived from the container states.
     fn current_phase(&self) -> Phase {
-        if self.verdict.is_some() && self.intent >= Intent::Finish && !self.alive() {
+        if self.failure.is_some() && self.intent >= Intent::Finish && !self.has_live_container() {
             return Phase::Failed;
         }
         if self.containers.iter().any(|container| {
-            container.role == ContainerRole::Init && container.failed() && container.ended.is_some()
+            container.role == ContainerRole::Init
+                && container.failed()
+                && container.termination.is_some()
         }) {
             return Phase::Failed;
         }
@@ -265,12 +270,13 @@ impl PodLifecycle {
         (!statuses.is_empty()).then_some(statuses)
     }
 
+    /// Builds a container's entry in the pod status.
     fn container_status(&self, container: &Container) -> ContainerStatus {
         let spec = container_named(&self.pod, &container.name);
         let spec = spec.as_deref();
         let readiness = container.readiness();
         let (state, last_state) = self.container_states(container);
-        let newest = container.reported_attempt();
+        let reported_attempt = container.reported_attempt();
         let image = spec.and_then(|spec| spec.image.clone()).unwrap_or_default();
         let allocated = if self.phase.is_terminal() {
             None
@@ -281,15 +287,15 @@ impl PodLifecycle {
             name: container.name.clone(),
             image: container.image.as_ref().map_or(image, |info| info.name.clone()),
             image_id: container.image.as_ref().map(|info| info.id.clone()).unwrap_or_default(),
-            container_id: newest.map(|attempt| self.id_of(container, attempt)),
+            container_id: reported_attempt.map(|attempt| self.id_of(container, attempt)),
             ready: readiness.ready && container.role != ContainerRole::Ephemeral,
             started: Some(readiness.started),
-            restart_count: i32::try_from(container.newest).unwrap_or(i32::MAX),
+            restart_count: i32::try_from(container.latest_attempt).unwrap_or(i32::MAX),
             state: Some(state),
             last_state: Some(last_state),
             allocated_resources: allocated.and_then(|allocated| allocated.requests.clone()),
             resources: if container.is_alive() {
-                container.size.clone()
+                container.applied_resources.clone()
             } else {
                 allocated.cloned()
             },
@@ -306,7 +312,7 @@ impl PodLifecycle {
         &self,
         container: &Container,
     ) -> (core::ContainerState, core::ContainerState) {
-        let ended = container.ended.as_ref();
+        let ended = container.termination.as_ref();
         let to_last_state = |end: Option<&Termination>| {
             end.map(|end| self.terminated(container, end)).unwrap_or_default()
         };
@@ -326,7 +332,7 @@ impl PodLifecycle {
         }
         match &container.state {
             State::PostStart { run } | State::Running { run, .. } | State::Stopping { run, .. } => {
-                (running(run), to_last_state(container.previous.as_ref()))
+                (running(run), to_last_state(container.previous_termination.as_ref()))
             }
             State::PullFailed { reason, message, .. }
             | State::CreateFailed { reason, message, .. } => {
@@ -342,9 +348,10 @@ impl PodLifecycle {
             | State::Starting { .. }
             | State::CrashLoop { .. }
             | State::Done => match ended {
-                Some(end) => {
-                    (self.terminated(container, end), to_last_state(container.previous.as_ref()))
-                }
+                Some(end) => (
+                    self.terminated(container, end),
+                    to_last_state(container.previous_termination.as_ref()),
+                ),
                 None if matches!(container.state, State::Done) && self.had_all_started() => {
                     (status_unknown(), core::ContainerState::default())
                 }
@@ -355,7 +362,7 @@ impl PodLifecycle {
 
     /// Whether all containers had started. If so, a container without an exit record must have been lost.
     fn had_all_started(&self) -> bool {
-        self.phase >= Phase::Running && self.verdict.is_none() && self.initialized()
+        self.phase >= Phase::Running && self.failure.is_none() && self.initialized()
     }
 
     fn waiting_reason(&self, container: &Container) -> &'static str {
@@ -369,6 +376,7 @@ impl PodLifecycle {
         }
     }
 
+    /// Converts a recorded termination to the container state `terminated`.
     fn terminated(&self, container: &Container, end: &Termination) -> core::ContainerState {
         let time = |time: Timestamp| Time(whole_seconds(time));
         core::ContainerState {
@@ -406,13 +414,13 @@ impl Container {
             | State::CreateFailed { .. }
             | State::CrashLoop { .. } => false,
         };
-        !has_run && self.ended.is_none()
+        !has_run && self.termination.is_none()
     }
 
     /// The attempt that `containerID` names. An instance replaces its predecessor in the status only when it has
     /// started.
     fn reported_attempt(&self) -> Option<u32> {
-        let ended = self.ended.as_ref().map(|end| end.attempt);
+        let ended = self.termination.as_ref().map(|end| end.attempt);
         if let State::Starting { attempt, created, .. } = self.state {
             return ended.or(created.then_some(attempt));
         }

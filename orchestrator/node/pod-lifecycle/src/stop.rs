@@ -23,7 +23,7 @@ const SHORTEST_GRACE: Duration = Duration::from_secs(2);
 const KILL_RETRY: Duration = Duration::from_secs(10);
 
 /// Delay after the last container's SIGKILL before the entire sandbox is killed.
-const SLACK: Duration = Duration::from_secs(5);
+const SANDBOX_KILL_DELAY: Duration = Duration::from_secs(5);
 
 /// Grace period for disk eviction, as in the kubelet.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
@@ -35,25 +35,25 @@ const IMAGE_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// The state of a pod's termination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stop {
-    began: Duration,
-    gate: DrainGate,
+    started_at: Duration,
+    drain: EndpointDrain,
     /// The deadline at which the sandbox is killed unconditionally.
-    limit: Duration,
+    kill_sandbox_at: Duration,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum DrainGate {
+enum EndpointDrain {
     /// The pod's endpoints are being drained. Traffic may still arrive, at most until `until`.
-    Withdrawing { until: Duration },
+    InProgress { until: Duration },
     /// Containers are being stopped.
-    Open,
+    Done,
 }
 
 impl Stop {
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        Some(match self.gate {
-            DrainGate::Withdrawing { until } => until.min(self.limit),
-            DrainGate::Open => self.limit,
+        Some(match self.drain {
+            EndpointDrain::InProgress { until } => until.min(self.kill_sandbox_at),
+            EndpointDrain::Done => self.kill_sandbox_at,
         })
     }
 }
@@ -67,17 +67,17 @@ impl PodLifecycle {
         let grace = self.pod_grace();
         let drain_timeout =
             self.settings.drain_timeout.min(grace.checked_div(2).unwrap_or_default());
-        let gate = if self.is_ready() && !drain_timeout.is_zero() {
+        let drain = if self.is_ready() && !drain_timeout.is_zero() {
             out.push(PodCommand::WithdrawEndpoint);
-            DrainGate::Withdrawing { until: now.monotonic.saturating_add(drain_timeout) }
+            EndpointDrain::InProgress { until: now.monotonic.saturating_add(drain_timeout) }
         } else {
-            DrainGate::Open
+            EndpointDrain::Done
         };
-        let limit = now
+        let kill_sandbox_at = now
             .monotonic
             .saturating_add(grace)
             .saturating_add(SHORTEST_GRACE)
-            .saturating_add(SLACK);
+            .saturating_add(SANDBOX_KILL_DELAY);
         for container in &mut self.containers {
             let is_preparing = matches!(
                 container.state,
@@ -87,25 +87,26 @@ impl PodLifecycle {
                 container.state = State::Waiting;
             }
         }
-        self.stage = Stage::Stopping(Stop { began: now.monotonic, gate, limit });
+        self.stage = Stage::Stopping(Stop { started_at: now.monotonic, drain, kill_sandbox_at });
         true
     }
 
-    /// Stops running containers, and proceeds to teardown when none is left.
+    /// Stops the running containers once the pod's endpoints are drained. Proceeds to teardown when none is left or the
+    /// time is up, and returns whether it did.
     pub(super) fn drive_stop(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         let Stage::Stopping(stop) = &mut self.stage else { return false };
-        if let DrainGate::Withdrawing { until } = stop.gate
+        if let EndpointDrain::InProgress { until } = stop.drain
             && until <= now.monotonic
         {
-            stop.gate = DrainGate::Open;
+            stop.drain = EndpointDrain::Done;
         }
         let stop = *stop;
         for index in 0..self.containers.len() {
-            let running = stop.gate == DrainGate::Open
+            let must_stop = stop.drain == EndpointDrain::Done
                 && self.containers.get(index).is_some_and(|container| {
                     matches!(container.state, State::Running { .. } | State::PostStart { .. })
                 });
-            if running {
+            if must_stop {
                 self.begin_stop(index, StopCause::Pod, None, now, out);
             }
             self.tick_stop(index, now, out);
@@ -115,7 +116,9 @@ impl PodLifecycle {
                 container.run_due_probes(now, out);
             }
         }
-        if self.containers.iter().any(Container::is_waited_for) && stop.limit > now.monotonic {
+        if self.containers.iter().any(Container::is_waited_for)
+            && stop.kill_sandbox_at > now.monotonic
+        {
             return false;
         }
         self.stage = Stage::Teardown(TeardownStep::first());
@@ -135,11 +138,11 @@ impl PodLifecycle {
 
     /// Evicts the pod unless it is already finishing.
     pub(super) fn on_evicted(&mut self, verdict: Rejection, now: Now, out: &mut Vec<PodCommand>) {
-        if self.intent >= Intent::Finish || self.verdict.is_some() {
+        if self.intent >= Intent::Finish || self.failure.is_some() {
             return;
         }
         out.push(events::warning_named(verdict.reason.clone(), verdict.message.clone()));
-        self.verdict = Some(verdict);
+        self.failure = Some(verdict);
         self.intent = Intent::Finish;
         let grace = self.node_limit.map_or(EVICTION_GRACE, |limit| limit.min(EVICTION_GRACE));
         self.node_limit = Some(grace);
@@ -148,7 +151,7 @@ impl PodLifecycle {
 
     pub(super) fn on_withdrawn(&mut self) {
         if let Stage::Stopping(stop) = &mut self.stage {
-            stop.gate = DrainGate::Open;
+            stop.drain = EndpointDrain::Done;
         }
     }
 
@@ -162,13 +165,13 @@ impl PodLifecycle {
         out: &mut Vec<PodCommand>,
     ) {
         let grace = grace.unwrap_or_else(|| self.pod_grace());
-        let began =
-            if let Stage::Stopping(stop) = &self.stage { stop.began } else { now.monotonic };
+        let started_at =
+            if let Stage::Stopping(stop) = &self.stage { stop.started_at } else { now.monotonic };
         let spec = self.container_spec(index);
         let lifecycle = spec.as_ref().and_then(|spec| spec.lifecycle.as_ref());
         let runs_hook =
             lifecycle.is_some_and(|lifecycle| lifecycle.pre_stop.is_some()) && !grace.is_zero();
-        let is_held = self.is_sidecar_needed(index) && !grace.is_zero();
+        let is_needed_sidecar = self.is_sidecar_needed(index) && !grace.is_zero();
         let Some(container) = self.containers.get_mut(index) else { return };
         let probes =
             if let (State::Running { probes, .. }, StopCause::Pod) = (&container.state, cause) {
@@ -182,11 +185,11 @@ impl PodLifecycle {
         let run = run.clone();
         out.push(container.normal("Killing", format_killing_message(cause, &container.name)));
         let instance = Instance { container: container.name.clone(), attempt: run.attempt };
-        let deadline = began.saturating_add(grace);
+        let deadline = started_at.saturating_add(grace);
         let step = if runs_hook {
             out.push(PodCommand::RunHook { instance, hook: Hook::PreStop });
             StopStep::PreStop
-        } else if is_held {
+        } else if is_needed_sidecar {
             StopStep::Held
         } else {
             send_stop_signal(instance, deadline, grace, now, out)
@@ -196,7 +199,7 @@ impl PodLifecycle {
 
     /// Advances a container's stop sequence when its timer expires.
     pub(super) fn tick_stop(&mut self, index: usize, now: Now, out: &mut Vec<PodCommand>) {
-        let is_held = self.is_sidecar_needed(index);
+        let is_needed_sidecar = self.is_sidecar_needed(index);
         let Some(container) = self.containers.get_mut(index) else { return };
         let name = container.name.clone();
         let State::Stopping { run: RunningInstance { attempt, .. }, step, deadline, .. } =
@@ -213,7 +216,7 @@ impl PodLifecycle {
                 now,
                 out,
             ),
-            StopStep::Held if !is_held || *deadline <= now.monotonic => {
+            StopStep::Held if !is_needed_sidecar || *deadline <= now.monotonic => {
                 let kill_at = (*deadline).max(now.monotonic.saturating_add(SHORTEST_GRACE));
                 send_stop_signal(instance, kill_at, SHORTEST_GRACE, now, out)
             }
@@ -250,10 +253,12 @@ impl PodLifecycle {
     pub(super) fn shorten_stops(&mut self, now: Now) {
         let grace = self.pod_grace();
         let Stage::Stopping(stop) = &mut self.stage else { return };
-        let end = stop.began.saturating_add(grace).max(now.monotonic);
-        stop.limit = stop.limit.min(end.saturating_add(SHORTEST_GRACE).saturating_add(SLACK));
+        let end = stop.started_at.saturating_add(grace).max(now.monotonic);
+        stop.kill_sandbox_at = stop
+            .kill_sandbox_at
+            .min(end.saturating_add(SHORTEST_GRACE).saturating_add(SANDBOX_KILL_DELAY));
         if grace.is_zero() {
-            stop.gate = DrainGate::Open;
+            stop.drain = EndpointDrain::Done;
         }
         for container in &mut self.containers {
             if let State::Stopping { step, deadline, .. } = &mut container.state {
@@ -303,7 +308,7 @@ impl PodLifecycle {
                 && loss == LossCause::Sandbox
             {
                 // The shim never reported the creation, so the attempt number is still unused.
-                container.next = *attempt;
+                container.next_attempt = *attempt;
                 container.state = State::Waiting;
                 self.persist(now, out);
             } else if container.is_alive() {
@@ -339,7 +344,7 @@ pub(super) enum LossCause {
 
 impl LossCause {
     fn to_exit(self, now: Now) -> InstanceExit {
-        let (code, message, reason, fault) = match self {
+        let (code, message, reason, exit_cause) = match self {
             Self::Sandbox => {
                 (137, Some("The pod's sandbox was lost".to_owned()), "Error", ExitCause::Container)
             }
@@ -347,7 +352,7 @@ impl LossCause {
         };
         let exit =
             Exit { code, oom_killed: false, started_at: None, finished_at: now.wall, message };
-        InstanceExit { exit, reason, fault }
+        InstanceExit { exit, reason, exit_cause }
     }
 }
 
@@ -370,6 +375,7 @@ fn kill(instance: Instance, now: Now, out: &mut Vec<PodCommand>) -> StopStep {
     StopStep::Killed { again_at: now.monotonic.saturating_add(KILL_RETRY) }
 }
 
+/// Returns the message of the `Killing` Event.
 fn format_killing_message(cause: StopCause, container: &str) -> String {
     match cause {
         StopCause::Pod | StopCause::RestartAll => format!("Stopping container {container}"),

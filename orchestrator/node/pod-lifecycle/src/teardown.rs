@@ -127,6 +127,7 @@ impl PodLifecycle {
         }
     }
 
+    /// Records an Event for a failed teardown step, and schedules a retry with backoff.
     pub(super) fn on_teardown_failed(
         &mut self,
         message: &str,
@@ -144,7 +145,7 @@ impl PodLifecycle {
     }
 
     /// Starts the deletion of a pod that had finished or was stopped for node shutdown, once it is deleted in the API.
-    pub(super) fn leave_rest(&mut self, now: Now) -> bool {
+    pub(super) fn begin_deletion_at_rest(&mut self, now: Now) -> bool {
         if self.intent < Intent::Delete {
             return false;
         }
@@ -157,18 +158,18 @@ impl PodLifecycle {
         true
     }
 
-    /// Requests the object's deletion if that is `due`, and drops the pod once the object is gone. Returns false: no
+    /// Requests the object's deletion if `is_due`, and drops the pod once the object is gone. Returns false: no
     /// further step can follow.
     pub(super) fn drive_deletion(
         &mut self,
-        due: bool,
+        is_due: bool,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) -> bool {
         if self.removed {
             out.push(PodCommand::Forget);
             self.stage = Stage::Gone;
-        } else if due {
+        } else if is_due {
             self.stage = Stage::Deleting { again_at: now.monotonic.saturating_add(DELETE_RETRY) };
             self.report(now, out);
             out.push(PodCommand::DeleteObject);

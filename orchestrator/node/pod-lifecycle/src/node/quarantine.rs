@@ -44,7 +44,7 @@ pub(super) struct Quarantine {
 impl Quarantine {
     /// Whether this event should trigger a retry of the quarantined pod. A status update does not, because a retry may
     /// itself cause one.
-    pub(super) fn is_ended_by(&self, event: &PodEvent) -> bool {
+    pub(super) fn is_retry_triggered_by(&self, event: &PodEvent) -> bool {
         let PodEvent::Desired(pod) = event else {
             return matches!(
                 event,
@@ -97,7 +97,11 @@ impl NodePods {
         panic: &Panic,
         out: &mut Vec<NodeCommand>,
     ) {
-        let mut entry = Entry::new(PodLifecycle::blank(identity(&pod), self.settings.clone(), now));
+        let mut entry = Entry::new(PodLifecycle::before_setup(
+            strip_to_identity(&pod),
+            self.settings.clone(),
+            now,
+        ));
         let quarantine = entry.suspend(now, panic, out);
         quarantine.pod = pod;
         quarantine.recovered = recovered;
@@ -169,7 +173,7 @@ impl Entry {
         if let PodEvent::Desired(pod) = &mut event
             && self.is_abandoned
         {
-            *pod = identity(pod);
+            *pod = strip_to_identity(pod);
         }
         let snapshot =
             panic_containment::is_enabled().then(|| (self.lifecycle.clone(), event.clone()));
@@ -234,13 +238,13 @@ impl Entry {
         let removed =
             old.removed || quarantine.events.iter().any(|event| matches!(event, PodEvent::Removed));
         let as_eviction = |event: &PodEvent| match event {
-            PodEvent::Evicted(verdict) => Some(verdict.clone()),
+            PodEvent::Evicted(failure) => Some(failure.clone()),
             _ => None,
         };
-        let verdict =
-            old.verdict.clone().or_else(|| quarantine.events.iter().find_map(as_eviction));
+        let failure =
+            old.failure.clone().or_else(|| quarantine.events.iter().find_map(as_eviction));
         let is_deleted = removed || quarantine.pod.metadata.deletion_timestamp.is_some();
-        if !is_deleted && verdict.is_none() {
+        if !is_deleted && failure.is_none() {
             return;
         }
         let message = "The pod was killed because the node hit an internal error (a panic) while handling it.".to_owned();
@@ -248,9 +252,13 @@ impl Entry {
             stage: Stage::Teardown(TeardownStep::first()),
             intent: if is_deleted { Intent::Delete } else { Intent::Finish },
             removed,
-            frozen: removed || Phase::of(quarantine.pod.status.as_ref()).is_terminal(),
-            verdict: Some(verdict.unwrap_or(Rejection { reason: PANICKED.to_owned(), message })),
-            ..PodLifecycle::blank(identity(&quarantine.pod), old.settings.clone(), now)
+            is_status_final: removed || Phase::of(quarantine.pod.status.as_ref()).is_terminal(),
+            failure: Some(failure.unwrap_or(Rejection { reason: PANICKED.to_owned(), message })),
+            ..PodLifecycle::before_setup(
+                strip_to_identity(&quarantine.pod),
+                old.settings.clone(),
+                now,
+            )
         };
         self.queue.cancel_waiting();
         for command in &quarantine.commands {
@@ -280,7 +288,7 @@ impl Entry {
 }
 
 /// Returns a copy of the pod with only its identity, and so without any field that may have caused the panic.
-fn identity(pod: &Pod) -> Arc<Pod> {
+fn strip_to_identity(pod: &Pod) -> Arc<Pod> {
     let from = &pod.metadata;
     let mut bare = Pod::default();
     bare.metadata.uid.clone_from(&from.uid);
