@@ -230,7 +230,7 @@ pub async fn withdrawn(
     let mut slices = Informer::new(Arc::clone(&store), prefix(resources::ENDPOINT_SLICES));
     let mut endpoints = PodEndpoints::new(&object);
     // Register early, so that progress arrives as soon as it is known.
-    let mut waiting = None;
+    let mut drain_waiter = None;
     loop {
         match slices.next().await {
             InformerEvent::All(records) => {
@@ -252,15 +252,16 @@ pub async fn withdrawn(
         }
         let view = store.local();
         let services = prefix(resources::SERVICES);
+        // `Open`: a Service still sends connections to the pod. `Withdrawn`: none does as of that revision.
         match endpoints.verdict(view.range(&services).map(|service| &*service.value)) {
             EndpointState::Absent => return,
             EndpointState::Open => {
-                waiting.get_or_insert_with(|| DrainWaiter::new(progress));
+                drain_waiter.get_or_insert_with(|| DrainWaiter::new(progress));
             }
             EndpointState::Withdrawn(revision) => {
-                waiting.get_or_insert_with(|| DrainWaiter::new(progress));
+                drain_waiter.get_or_insert_with(|| DrainWaiter::new(progress));
                 // Cannot fail, because the sender is borrowed.
-                let _ = progress.everywhere().wait_for(|everywhere| *everywhere >= revision).await;
+                let _ = progress.everywhere().wait_for(|programmed| *programmed >= revision).await;
                 return;
             }
         }

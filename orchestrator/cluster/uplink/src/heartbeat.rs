@@ -254,28 +254,29 @@ pub async fn serve<S: Session>(
     table: &HeartbeatTable,
 ) -> Result<(), FrameError> {
     let time_limit = table.timings.alone;
-    let limit = if is_voter { VOTER_FRAME_BYTES } else { FRAME_BYTES };
+    let frame_bytes_max = if is_voter { VOTER_FRAME_BYTES } else { FRAME_BYTES };
     let (mut incoming, mut outgoing) = split(session);
-    let mut everywhere = table.progress.everywhere();
+    // The revision of the Service rules that all nodes have programmed. It is sent while the node drains a pod.
+    let mut cluster_revision = table.progress.everywhere();
     let mut is_draining = false;
-    everywhere.mark_changed();
+    cluster_revision.mark_changed();
     loop {
         // A partly read frame must survive the other branch.
-        let mut receiving = pin!(frame::receive(&mut incoming, limit, time_limit));
+        let mut receiving = pin!(frame::receive(&mut incoming, frame_bytes_max, time_limit));
         let received = loop {
             tokio::select! {
-                Ok(()) = everywhere.changed(), if is_draining => {
-                    let progress = HeartbeatAck::Services { everywhere: *everywhere.borrow_and_update() };
+                Ok(()) = cluster_revision.changed(), if is_draining => {
+                    let progress = HeartbeatAck::Services { everywhere: *cluster_revision.borrow_and_update() };
                     frame::send(&mut outgoing, &progress, time_limit).await?;
                 }
                 received = &mut receiving => break received,
             }
         };
         match received {
-            Ok(HeartbeatMessage::V1 { ready, hears }) => {
+            Ok(HeartbeatMessage::V1 { ready, hears: contact_ages_ms }) => {
                 let mut contacts = BTreeMap::new();
                 if is_voter {
-                    contacts = hears
+                    contacts = contact_ages_ms
                         .into_iter()
                         .map(|(name, age)| (name, Duration::from_millis(age)))
                         .collect();
@@ -285,6 +286,7 @@ pub async fn serve<S: Session>(
                 frame::send(&mut outgoing, &HeartbeatAck::V1, time_limit).await?;
             }
             Ok(HeartbeatMessage::Services(status)) => {
+                // Record the revision that this node has programmed.
                 table.progress.told(node, status.programmed);
                 is_draining = status.waiting > 0;
             }
@@ -313,7 +315,8 @@ pub struct HeartbeatSender {
 }
 
 impl HeartbeatSender {
-    /// Sends heartbeats forever.
+    /// Sends heartbeats forever, over one session per voter. In a large cluster, a worker skips some ticks. A worker
+    /// also reports when no voter responds.
     pub async fn run(mut self) -> ! {
         let timings = self.board.timings();
         let (heartbeats, _) = watch::channel(None::<Heartbeat>);
@@ -322,20 +325,20 @@ impl HeartbeatSender {
         let mut ticks = interval(timings.beat);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let started = self.board.now();
-        let mut skipped = 0_u32;
+        let mut ticks_since_sent = 0_u32;
         loop {
             ticks.tick().await;
             let voters = self.voters.borrow_and_update().clone();
-            let others = voters.iter().filter(|name| *name != self.board.name());
-            let others: BTreeSet<String> = others.cloned().collect();
+            let other_voters = voters.iter().filter(|name| *name != self.board.name());
+            let other_voters: BTreeSet<String> = other_voters.cloned().collect();
             sessions.retain(|name, session| {
-                let stays = others.contains(name);
-                if !stays {
+                let is_voter = other_voters.contains(name);
+                if !is_voter {
                     session.abort();
                 }
-                stays
+                is_voter
             });
-            for name in &others {
+            for name in &other_voters {
                 sessions.entry(name.clone()).or_insert_with(|| {
                     let table = Arc::clone(&self.board);
                     let dialer = Arc::clone(&self.reach);
@@ -344,11 +347,12 @@ impl HeartbeatSender {
             }
             while tasks.try_join_next().is_some() {}
             // Build the heartbeat even if it is skipped, or the tracker would consider this node stalled.
-            let beat = self.board.beat(*self.ready.borrow());
-            skipped = skipped.saturating_add(1);
-            if skipped >= self.board.progress.beats_apart() || voters.contains(self.board.name()) {
-                heartbeats.send_replace(Some(beat));
-                skipped = 0;
+            let heartbeat = self.board.beat(*self.ready.borrow());
+            ticks_since_sent = ticks_since_sent.saturating_add(1);
+            let ticks_per_heartbeat = self.board.progress.beats_apart();
+            if ticks_since_sent >= ticks_per_heartbeat || voters.contains(self.board.name()) {
+                heartbeats.send_replace(Some(heartbeat));
+                ticks_since_sent = 0;
             }
             let is_starting = self.board.now().saturating_sub(started) < timings.silence;
             if !is_starting && !voters.contains(self.board.name()) {

@@ -51,28 +51,29 @@ pub type MachineDirectory = BTreeMap<String, Entry>;
 /// Watches Machines and the voter set, and publishes the directory.
 pub fn follow(store: Arc<dyn StoreHandle>, voters: &Voters) -> watch::Receiver<MachineDirectory> {
     let (sender, receiver) = watch::channel(MachineDirectory::new());
-    let mut keys = voters.subscribe();
+    let mut voter_keys = voters.subscribe();
     podium_tasks::spawn(async move {
         let mut machines = Informer::new(store, ObjectKey::prefix(&resources::MACHINES, None));
         while !sender.is_closed() {
-            let first = tokio::select! {
+            let first_event = tokio::select! {
                 event = machines.next() => Some(event),
-                Ok(()) = keys.changed() => None,
+                Ok(()) = voter_keys.changed() => None,
             };
-            let has_other_voters = first.is_none();
-            let more = std::iter::from_fn(|| machines.next().now_or_never());
-            let events: Vec<InformerEvent> = first.into_iter().chain(more).collect();
-            let voters = keys.borrow().clone();
+            let have_voters_changed = first_event.is_none();
+            let queued_events = std::iter::from_fn(|| machines.next().now_or_never());
+            let events: Vec<InformerEvent> = first_event.into_iter().chain(queued_events).collect();
+            let voters = voter_keys.borrow().clone();
             let has_changed = sender.send_if_modified(|directory| {
-                let mut has_changed = has_other_voters && mark_voters(directory, &voters);
+                let mut has_changed = have_voters_changed && mark_voters(directory, &voters);
                 for event in &events {
                     has_changed |= apply_events(directory, event, &voters);
                 }
                 has_changed
             });
-            let count = u32::try_from(sender.borrow().len()).unwrap_or(u32::MAX);
+            let machine_count = u32::try_from(sender.borrow().len()).unwrap_or(u32::MAX);
+            // Batch further changes: the pause grows with the size of the directory.
             if has_changed {
-                tokio::time::sleep(PAUSE_EACH.saturating_mul(count)).await;
+                tokio::time::sleep(PAUSE_EACH.saturating_mul(machine_count)).await;
             }
         }
     });

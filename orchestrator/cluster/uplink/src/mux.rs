@@ -195,11 +195,12 @@ struct MuxDriver<S> {
 }
 
 impl<S: Session> MuxDriver<S> {
-    /// Reads all available data. [`Self::send`] must follow in the same poll.
+    /// Reads all available data, and calls `on_open` for each stream that the peer opens. [`Self::send`] must follow in
+    /// the same poll.
     fn receive(
         &mut self,
         context: &mut Context<'_>,
-        opened: &mut impl FnMut(SessionKind, MuxStream),
+        on_open: &mut impl FnMut(SessionKind, MuxStream),
     ) -> io::Result<()> {
         self.streams.suspend_wakeups();
         let mut buffer = [MaybeUninit::uninit(); READ_BYTES];
@@ -212,7 +213,7 @@ impl<S: Session> MuxDriver<S> {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             for (purpose, stream) in self.streams.receive(bytes.filled())? {
-                opened(purpose, stream);
+                on_open(purpose, stream);
             }
         }
     }

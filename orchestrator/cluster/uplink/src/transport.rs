@@ -92,7 +92,7 @@ pub struct MuxTransport {
 /// Connection state for one voter. Only the task that holds its lock dials.
 #[derive(Default)]
 struct VoterConnection {
-    trunk: Option<MuxConnection>,
+    mux: Option<MuxConnection>,
     /// The time and error of the last failed dial.
     failure: Option<(Instant, DialError)>,
 }
@@ -106,30 +106,31 @@ impl MuxTransport {
         Self { connect, silence, voters: Mutex::default() }
     }
 
+    /// Opens a stream on the voter's multiplexed connection. Dials if there is none, or if it is unresponsive; in that
+    /// case the old connection is kept if it responds first.
     async fn open_stream(&self, voter: &[u8], purpose: SessionKind) -> OpenResult {
         let requested_at = Instant::now();
         let connection = self.find_connection(voter);
         let mut connection = connection.lock().await;
-        connection
-            .trunk
-            .take_if(|trunk| trunk.is_over() || trunk.unanswered_for() > STREAM_TIMEOUT);
+        connection.mux.take_if(|mux| mux.is_over() || mux.unanswered_for() > STREAM_TIMEOUT);
         let dial = || self.connect.connect(voter, Protocol::Trunk);
-        let dialled = match (&connection.trunk, &connection.failure) {
-            (Some(trunk), _) if trunk.unanswered_for() < self.silence => {
-                return trunk.open(purpose);
+        let dialled = match (&connection.mux, &connection.failure) {
+            (Some(mux), _) if mux.unanswered_for() < self.silence => {
+                return mux.open(purpose);
             }
             // Callers that waited for a failed dial share its error.
             (_, Some((failed_at, error))) if *failed_at > requested_at => return Err(error.clone()),
-            (Some(trunk), _) => tokio::select! {
-                () = trunk.answered() => return trunk.open(purpose),
+            (Some(mux), _) => tokio::select! {
+                () = mux.answered() => return mux.open(purpose),
                 dialled = dial() => dialled,
             },
             (None, _) => dial().await,
         };
         match dialled {
             Ok((Protocol::Trunk, session)) => {
-                connection.trunk.insert(MuxConnection::start(session)).open(purpose)
+                connection.mux.insert(MuxConnection::start(session)).open(purpose)
             }
+            // An older voter needs one connection per session, with the protocol for its purpose.
             Ok((negotiated, session)) if negotiated == purpose.protocol() => Ok(session),
             Ok(_) => Ok(self.connect.connect(voter, purpose.protocol()).await?.1),
             Err(error) => {

@@ -46,37 +46,40 @@ async fn run_session(
     let time_limit = table.timings.silence;
     let (mut incoming, mut outgoing) = split(session);
     // Whether a heartbeat on the connection is unanswered.
-    let is_waiting = watch::Sender::new(false);
+    let awaits_ack = watch::Sender::new(false);
     let send = async {
         let mut negotiation = pin!(negotiate(table, dialer, voter).fuse());
-        let mut datagrams = None;
-        let mut progress = table.progress.news();
+        let mut datagram_sender = None;
+        let mut drain_reports = table.progress.news();
         heartbeats.mark_changed();
         loop {
-            let is_prompt = table.progress.beats_apart() == 1;
-            let (mut beat, drain_status) = tokio::select! {
+            // In a large cluster, the drain status is sent only together with a heartbeat.
+            let reports_drain_at_once = table.progress.beats_apart() == 1;
+            let (mut pending_heartbeat, drain_status) = tokio::select! {
                 changed = heartbeats.changed() => match changed {
-                    Ok(()) => (heartbeats.borrow_and_update().clone(), progress.now()),
+                    Ok(()) => (heartbeats.borrow_and_update().clone(), drain_reports.now()),
                     Err(_) => return FrameError::Closed,
                 },
-                drain_status = progress.next(), if is_prompt => (None, Some(drain_status)),
+                drain_status = drain_reports.next(), if reports_drain_at_once => (None, Some(drain_status)),
                 sender = &mut negotiation, if table.progress.machines() >= MACHINES_MIN => {
-                    datagrams = sender;
+                    datagram_sender = sender;
                     continue;
                 }
             };
-            if let (Some(sender), Some(heartbeat)) = (&mut datagrams, &beat)
+            // A heartbeat that the voter has acknowledged over UDP is not sent on the connection.
+            if let (Some(sender), Some(heartbeat)) = (&mut datagram_sender, &pending_heartbeat)
                 && sender.send(heartbeat.ready).await
             {
                 table.record_contact(voter);
-                beat = None;
+                pending_heartbeat = None;
             }
-            if beat.is_some() {
-                is_waiting.send_if_modified(|waits| !std::mem::replace(waits, true));
+            if pending_heartbeat.is_some() {
+                awaits_ack.send_if_modified(|waits| !std::mem::replace(waits, true));
             }
-            for message in [drain_status.map(HeartbeatMessage::Services), beat.map(to_message)]
-                .into_iter()
-                .flatten()
+            for message in
+                [drain_status.map(HeartbeatMessage::Services), pending_heartbeat.map(to_message)]
+                    .into_iter()
+                    .flatten()
             {
                 if let Err(error) = frame::send(&mut outgoing, &message, time_limit).await {
                     return error;
@@ -91,7 +94,7 @@ async fn run_session(
             {
                 Ok(HeartbeatAck::V1) => {
                     table.record_contact(voter);
-                    is_waiting.send_replace(false);
+                    awaits_ack.send_replace(false);
                 }
                 Ok(HeartbeatAck::Services { everywhere }) => {
                     table.progress.record_cluster_revision(everywhere);
@@ -103,7 +106,7 @@ async fn run_session(
     tokio::select! {
         error = send => error,
         error = receive => error,
-        () = wait_for_timeout(is_waiting.subscribe(), time_limit) => FrameError::Slow(time_limit),
+        () = wait_for_timeout(awaits_ack.subscribe(), time_limit) => FrameError::Slow(time_limit),
     }
 }
 

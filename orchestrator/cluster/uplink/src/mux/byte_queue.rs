@@ -26,6 +26,8 @@ impl ByteQueue {
         self.length == 0
     }
 
+    /// Appends bytes, in chunks of at most [`CHUNK_BYTES`]. A chunk gets its full capacity once it exceeds
+    /// [`SMALL_BYTES`].
     pub(super) fn extend(&mut self, mut bytes: &[u8]) {
         self.length += bytes.len();
         while !bytes.is_empty() {

@@ -1,7 +1,7 @@
 //! Streams of a multiplexed connection: framing, buffering and flow control.
 //!
 //! Invariant: whatever the peer does, buffering is bounded by one window and one chunk per stream, plus twice
-//! [`OUT_BYTES`]. An idle stream holds almost no buffer.
+//! [`SEND_BUFFER_BYTES`]. An idle stream holds almost no buffer.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,9 +27,9 @@ pub(super) const STREAMS_MAX: usize = 256;
 const HEARTBEAT_STREAMS: usize = 2;
 /// Send buffer size at which writers block. The buffer reaches twice this size only if a peer opens and closes streams
 /// without reading.
-const OUT_BYTES: usize = 1024 * 1024;
+const SEND_BUFFER_BYTES: usize = 1024 * 1024;
 
-const HEAD_BYTES: usize = 7;
+const HEADER_BYTES: usize = 7;
 const OPEN_CALLS: u8 = 0;
 const OPEN_BEATS: u8 = 1;
 const DATA: u8 = 2;
@@ -45,12 +45,12 @@ struct State {
     by_id: BTreeMap<u32, StreamState>,
     last_id: u32,
     /// The partially received frame header.
-    head: Vec<u8>,
+    header: Vec<u8>,
     /// The payload bytes of the current frame that have not arrived yet.
     payload_left: usize,
     /// The stream of the current frame, if it is a data frame.
     payload_stream: Option<u32>,
-    out: ByteQueue,
+    send_buffer: ByteQueue,
     driver: Option<Waker>,
     /// When data was first sent after the last receipt, if it has been.
     unanswered_since: Option<Instant>,
@@ -78,6 +78,7 @@ pub(super) struct MuxStream {
 }
 
 impl MuxStreams {
+    /// Opens a stream with the next unused ID, and queues the frame that announces it to the peer.
     pub(super) fn open(&self, purpose: SessionKind) -> Result<MuxStream, DialError> {
         let mut state = self.lock();
         if state.is_over {
@@ -123,11 +124,11 @@ impl MuxStreams {
     ) -> Poll<io::Result<()>> {
         let mut state = self.lock();
         state.driver = Some(context.waker().clone());
-        while !state.out.is_empty() {
-            let was_full = state.out.len() >= OUT_BYTES;
-            match ready!(session.as_mut().poll_write(context, state.out.front()))? {
+        while !state.send_buffer.is_empty() {
+            let was_full = state.send_buffer.len() >= SEND_BUFFER_BYTES;
+            match ready!(session.as_mut().poll_write(context, state.send_buffer.front()))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => state.out.consume(written),
+                written => state.send_buffer.consume(written),
             }
             if was_full {
                 state.by_id.values_mut().for_each(|stream| wake(&mut stream.writer));
@@ -139,7 +140,7 @@ impl MuxStreams {
     pub(super) fn close_all(&self) {
         let mut state = self.lock();
         state.is_over = true;
-        state.out = ByteQueue::default();
+        state.send_buffer = ByteQueue::default();
         state.driver = None;
         state.by_id.values_mut().for_each(StreamState::close);
     }
@@ -172,13 +173,15 @@ impl State {
     }
 
     fn queue_frame(&mut self, kind: u8, id: u32, bytes: &[u8]) {
-        self.out.extend(&[kind]);
-        self.out.extend(&id.to_le_bytes());
-        self.out.extend(&(bytes.len() as u16).to_le_bytes());
-        self.out.extend(bytes);
+        self.send_buffer.extend(&[kind]);
+        self.send_buffer.extend(&id.to_le_bytes());
+        self.send_buffer.extend(&(bytes.len() as u16).to_le_bytes());
+        self.send_buffer.extend(bytes);
         wake(&mut self.driver);
     }
 
+    /// Parses bytes from the connection, which may end within a frame, and passes payloads to their streams. Returns
+    /// the type and ID of each stream that the peer has opened.
     fn receive(&mut self, mut bytes: &[u8]) -> io::Result<Vec<(SessionKind, u32)>> {
         self.unanswered_since = None;
         wake(&mut self.response_waker);
@@ -186,7 +189,7 @@ impl State {
         while !bytes.is_empty() {
             let is_in_payload = self.payload_left > 0;
             let expected =
-                if is_in_payload { self.payload_left } else { HEAD_BYTES - self.head.len() };
+                if is_in_payload { self.payload_left } else { HEADER_BYTES - self.header.len() };
             let (taken, rest) = bytes.split_at(expected.min(bytes.len()));
             bytes = rest;
             if is_in_payload {
@@ -197,10 +200,10 @@ impl State {
                 }
                 continue;
             }
-            self.head.extend(taken);
-            if let [kind, id_0, id_1, id_2, id_3, length_0, length_1] = self.head[..] {
+            self.header.extend(taken);
+            if let [kind, id_0, id_1, id_2, id_3, length_0, length_1] = self.header[..] {
                 let id = u32::from_le_bytes([id_0, id_1, id_2, id_3]);
-                self.head.clear();
+                self.header.clear();
                 self.payload_left = u16::from_le_bytes([length_0, length_1]).into();
                 self.payload_stream = (kind == DATA).then_some(id);
                 if let Some(purpose) = self.handle_header(kind, id)? {
@@ -208,7 +211,7 @@ impl State {
                 }
             }
         }
-        match self.out.len() > 2 * OUT_BYTES {
+        match self.send_buffer.len() > 2 * SEND_BUFFER_BYTES {
             true => Err(io::Error::other("the peer is not reading from the connection")),
             false => Ok(opened),
         }
@@ -265,6 +268,7 @@ fn wake(waker: &mut Option<Waker>) {
 }
 
 impl AsyncRead for MuxStream {
+    /// Reads buffered data, and returns flow-control credit to the peer for each half window that has been read.
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -290,13 +294,14 @@ impl AsyncRead for MuxStream {
 }
 
 impl AsyncWrite for MuxStream {
+    /// Queues one data frame. Waits while the stream's flow-control window or the connection's send buffer is full.
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let mut state = self.streams.lock();
-        let is_full = state.out.len() >= OUT_BYTES;
+        let is_full = state.send_buffer.len() >= SEND_BUFFER_BYTES;
         let Some(stream) = state.by_id.get_mut(&self.id).filter(|stream| !stream.is_closed) else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
@@ -343,7 +348,7 @@ mod tests {
             state.queue_frame(kind, 7, if kind == DATA { b"body" } else { b"" });
         }
         podium_formats::Format::new("peer-trunk", 1)
-            .bytes("frames", state.out.front())
+            .bytes("frames", state.send_buffer.front())
             .bytes("window", (WINDOW_BYTES as u64).to_le_bytes())
             .check();
     }

@@ -21,7 +21,8 @@ const PACKED_BYTES_MIN: usize = 1024;
 const PLAIN_BYTES: usize = FRAME_BYTES / 4;
 
 impl WatchMessage {
-    /// Encodes a batch as ordered messages.
+    /// Encodes a batch as ordered messages. Large parts that several nodes share are sent compressed, and other changes
+    /// uncompressed. The last message carries the revision.
     pub(super) fn packed(batch: &WatchBatch) -> Vec<Self> {
         let mut messages = Vec::new();
         let mut plain = Vec::new();

@@ -151,6 +151,7 @@ async fn handle_limited(
     }
 }
 
+/// Answers one request of a worker, with the permissions of its node.
 async fn handle(
     call: WorkerRequest,
     service: &NodeService,
@@ -183,6 +184,7 @@ async fn get(pipeline: &Pipeline, user: &User, key: &ObjectKey) -> VoterResponse
     }
 }
 
+/// Issues a token for a ServiceAccount. `request` is a TokenRequest in JSON.
 async fn issue_token(
     pipeline: &Pipeline,
     user: &User,

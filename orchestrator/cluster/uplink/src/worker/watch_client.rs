@@ -27,16 +27,17 @@ pub async fn follow(
     cache: WatchCache,
     mut members: impl FnMut(MemberList) + Send,
 ) {
-    let mut was_answered = true;
+    let mut may_resume = true;
     loop {
         let ended = match dial.dial().await {
             Ok(session) => {
-                // An older voter closes the session on a request to resume.
+                // An older voter closes the session on a request to resume, so that is tried only if the previous
+                // session got a response.
                 let resumes =
-                    std::mem::take(&mut was_answered) && cache.local().bytes() >= CACHE_BYTES_MIN;
+                    std::mem::take(&mut may_resume) && cache.local().bytes() >= CACHE_BYTES_MIN;
                 let request = if resumes { WorkerRequest::Resume } else { WorkerRequest::Follow };
                 let mut receive_members = |list| {
-                    was_answered = true;
+                    may_resume = true;
                     members(list);
                 };
                 match run_session(session, &request, &cache, &mut receive_members).await {
@@ -111,6 +112,7 @@ async fn run_session(
     }
 }
 
+/// Replaces the cache's contents with a full list at `revision`. Fails if the list contains a deletion.
 fn apply_list(
     writer: &mut CacheWriter,
     changes: Vec<Change>,

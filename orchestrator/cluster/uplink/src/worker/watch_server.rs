@@ -29,7 +29,7 @@ struct Subscriber<'a, W> {
     detail: NodeDetail,
     members: watch::Receiver<MemberList>,
     /// The maximum interval between messages that was last announced to the node.
-    pause: Duration,
+    idle_interval: Duration,
 }
 
 /// Streams a node's watch until the node disconnects or the watch ends. [`NodeDetail::Whole`] is for older workers,
@@ -44,48 +44,50 @@ pub(super) async fn stream_watch(
     let (mut incoming, outgoing) = split(stream);
     let members = service.members.clone();
     let mut subscriber =
-        Subscriber { outgoing, service, detail, members, pause: HEARTBEAT_INTERVAL };
+        Subscriber { outgoing, service, detail, members, idle_interval: HEARTBEAT_INTERVAL };
     let permit = tokio::select! {
-        permit = subscriber.queue() => permit?,
+        permit = subscriber.wait_for_list_permit() => permit?,
         _ = incoming.read_u8() => return Ok(()),
     };
-    let feed =
+    let node_watch =
         Box::pin(permit.run(subscriber.begin(node, resumes.then_some(&mut incoming)))).await?;
     tokio::select! {
-        ended = subscriber.follow(feed) => ended,
+        ended = subscriber.follow(node_watch) => ended,
         // The node sends nothing more, so this read detects a disconnect immediately.
         _ = incoming.read_u8() => Ok(()),
     }
 }
 
 impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
-    async fn follow(&mut self, mut feed: NodeWatch) -> Result<(), ServeError> {
+    /// Sends the node's watch batches and changes of the Raft membership, until an error occurs. The wait for a batch
+    /// ends after the idle interval, or when the membership changes.
+    async fn follow(&mut self, mut node_watch: NodeWatch) -> Result<(), ServeError> {
         loop {
             self.send_idle_interval().await?;
-            let pause = self.pause;
+            let idle_interval = self.idle_interval;
             let members = &mut self.members;
-            let mut has_other_members = false;
-            let pause = async {
+            let mut have_members_changed = false;
+            let stop_waiting = async {
                 tokio::select! {
-                    () = sleep(pause) => {}
-                    Ok(()) = members.changed() => has_other_members = true,
+                    () = sleep(idle_interval) => {}
+                    Ok(()) = members.changed() => have_members_changed = true,
                 }
             };
-            let batch = feed.next(pause).await?;
+            let batch = node_watch.next(stop_waiting).await?;
             if batch.bytes() > LARGE_BYTES {
                 let permit = self.acquire_permit().await?;
                 Box::pin(permit.run(self.send_large(batch))).await?;
             } else {
                 self.send_batch(batch).await?;
             }
-            if has_other_members || self.members.has_changed().unwrap_or_default() {
+            if have_members_changed || self.members.has_changed().unwrap_or_default() {
                 self.send_members().await?;
             }
         }
     }
 
     /// Waits for the permit to build the initial list, so that waiting nodes use no memory and do not fall behind.
-    async fn queue(&mut self) -> Result<Permit<'a>, FrameError> {
+    async fn wait_for_list_permit(&mut self) -> Result<Permit<'a>, FrameError> {
         self.send_members().await?;
         self.acquire_permit().await
     }
@@ -96,13 +98,13 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
         node: &str,
         incoming: Option<&mut (impl AsyncRead + Unpin)>,
     ) -> Result<NodeWatch, ServeError> {
-        let mut feed = self.service.feeds.open(node, self.detail).await?;
-        let mut snapshot = feed.next(std::future::pending()).await?;
+        let mut node_watch = self.service.feeds.open(node, self.detail).await?;
+        let mut snapshot = node_watch.next(std::future::pending()).await?;
         if let Some(incoming) = incoming {
             omit_held_pages(incoming, &mut self.outgoing, &mut snapshot).await?;
         }
         self.send_large(snapshot).await?;
-        Ok(feed)
+        Ok(node_watch)
     }
 
     /// Waits for a transfer permit, sending keepalives meanwhile.
@@ -143,10 +145,10 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
     async fn send_idle_interval(&mut self) -> Result<(), FrameError> {
         let times = self.service.feeds.followers().div_ceil(BOOKMARKS_MAX).max(1);
         let pause = HEARTBEAT_INTERVAL.saturating_mul(u32::try_from(times).unwrap_or(u32::MAX));
-        if self.detail == NodeDetail::Whole || pause == self.pause {
+        if self.detail == NodeDetail::Whole || pause == self.idle_interval {
             return Ok(());
         }
-        self.pause = pause;
+        self.idle_interval = pause;
         let seconds = u16::try_from(pause.as_secs()).unwrap_or(u16::MAX);
         frame::send(&mut self.outgoing, &WatchMessage::Pause { seconds }, STREAM_TIMEOUT).await
     }

@@ -87,6 +87,7 @@ impl Receiver {
         Some(grant)
     }
 
+    /// Binds the UDP socket, and starts a thread that serves it until the heartbeat table is dropped. Returns the port.
     fn listen(&self) -> io::Result<u16> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, self.configured_port))?;
         socket.set_nonblocking(true)?;
