@@ -32,7 +32,8 @@ fn parse_realtime(name: &str, base_name: &str, direction: i32, base_number: i32)
     if suffix.is_empty() {
         return Some(base_number);
     }
-    let offset = i32::from(suffix.get(1..)?.parse::<u8>().ok()?);
+    let digits = suffix.strip_prefix(if direction > 0 { '+' } else { '-' })?;
+    let offset = i32::from(digits.parse::<u8>().ok()?);
     let number = base_number.saturating_add(direction.saturating_mul(offset));
     (34..=64).contains(&number).then_some(number)
 }
@@ -59,6 +60,7 @@ mod tests {
         }
         assert_eq!(number("SIGNONSENSE"), None);
         assert_eq!(number("SIGRTMIN+2147483647"), None);
+        assert_eq!(number("SIGRTMIN-3"), None);
         assert_eq!(number("99"), None);
     }
 }
