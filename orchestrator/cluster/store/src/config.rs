@@ -18,10 +18,11 @@ pub struct Config {
     pub log: LogLimits,
     /// Encryption at rest for the log and snapshots.
     pub encryption: Option<Encryption>,
-    /// The highest store format version (feature level) that this member can read. Only tests override [`FeatureLevel::SUPPORTED`].
+    /// The highest store format version (feature level) that this member can read. Only tests override
+    /// [`FeatureLevel::SUPPORTED`].
     pub supports: FeatureLevel,
-    /// The store format version (feature level) that this member announces to the cluster. Only tests override [`FeatureLevel::OFFERED`],
-    /// to emulate other versions.
+    /// The store format version (feature level) that this member announces to the cluster. Only tests override
+    /// [`FeatureLevel::OFFERED`], to emulate other versions.
     pub offers: FeatureLevel,
 }
 
@@ -46,10 +47,12 @@ impl Config {
 pub struct Timings {
     /// Leader heartbeat interval.
     pub heartbeat: Duration,
-    /// How long a candidate waits for votes. Also the lower bound of the random delay before a failed election is retried.
+    /// How long a candidate waits for votes. Also the lower bound of the random delay before a failed election is
+    /// retried.
     pub election_min: Duration,
-    /// Upper bound of the election retry delay. Also the leader lease: a member that heard from the leader within this time rejects other
-    /// candidates. After the lease expires, voters start elections in a fixed order (`store::election_order`).
+    /// Upper bound of the election retry delay. Also the leader lease: a member that heard from the leader within this
+    /// time rejects other candidates. After the lease expires, voters start elections in a fixed order
+    /// (`store::election_order`).
     pub election_max: Duration,
     /// Timeout for one snapshot chunk.
     pub snapshot_part: Duration,
@@ -64,9 +67,10 @@ pub struct Timings {
 }
 
 impl Default for Timings {
-    /// With these defaults, a leader is replaced after six missed heartbeats. Writes resume within a second, yet neither a CPU stall of a
-    /// third of a second nor a TCP retransmission (200 ms) causes an election. A vote takes two fsyncs, which fit in 500 ms even on slow
-    /// disks. History retention is Kubernetes' compaction default of 5 minutes.
+    /// With these defaults, a leader is replaced after six missed heartbeats. Writes resume within a second, yet
+    /// neither a CPU stall of a third of a second nor a TCP retransmission (200 ms) causes an election. A vote takes
+    /// two fsyncs, which fit in 500 ms even on slow disks. History retention is Kubernetes' compaction default of 5
+    /// minutes.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
@@ -98,9 +102,9 @@ impl LogLimits {
     /// Up to this state size, the limits are not scaled.
     const SMALL_STATE_BYTES: u64 = 8 * 1024 * 1024;
 
-    /// Scales the limits to the state size. With the defaults, a snapshot is taken when the log reaches half the state's size. Snapshots
-    /// thus write about twice the changed bytes at any state size. The in-memory log adds at most half the state's size, and less where log
-    /// and state share values.
+    /// Scales the limits to the state size. With the defaults, a snapshot is taken when the log reaches half the
+    /// state's size. Snapshots thus write about twice the changed bytes at any state size. The in-memory log adds at
+    /// most half the state's size, and less where log and state share values.
     #[must_use]
     pub fn for_state(self, state_bytes: u64) -> Self {
         let grown = |limit: u64| {

@@ -116,7 +116,8 @@ pub(crate) fn membership(membership: &RaftMembership) -> Membership {
     Membership { members, voters: membership.get_joint_config().clone() }
 }
 
-/// Converts a membership to openraft's type. A voter missing from the member list, which no leader would write, is added with an empty key.
+/// Converts a membership to openraft's type. A voter missing from the member list, which no leader would write, is
+/// added with an empty key.
 pub(crate) fn raft_membership(membership: &Membership) -> RaftMembership {
     let mut members = membership.members.clone();
     for id in membership.voters.iter().flatten() {

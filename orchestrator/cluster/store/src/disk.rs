@@ -1,12 +1,15 @@
 //! Disk abstraction for the store: one flat directory of files.
 //!
-//! [`os`] is the real implementation. The simulator's implementation tears, delays and corrupts unsynced data. Both follow this contract:
+//! [`os`] is the real implementation. The simulator's implementation tears, delays and corrupts unsynced data. Both
+//! follow this contract:
 //!
-//! - Writes are durable once [`DiskFile::sync`] on that file returns `Ok`. Before that, any subset of the bytes may survive a power loss.
+//! - Writes are durable once [`DiskFile::sync`] on that file returns `Ok`. Before that, any subset of the bytes may
+//!   survive a power loss.
 //! - Creating, renaming or removing a file is durable once [`Disk::sync_directory`] returns. Renames are atomic.
 //! - An open file stays readable after it is removed or replaced.
-//! - A transient error ([`passes`]) leaves existing data untouched, although the file may have been extended with zeros. Lack of space is
-//!   [`std::io::ErrorKind::StorageFull`] (or `QuotaExceeded`); descriptor exhaustion carries its errno.
+//! - A transient error ([`passes`]) leaves existing data untouched, although the file may have been extended with
+//!   zeros. Lack of space is [`std::io::ErrorKind::StorageFull`] (or `QuotaExceeded`); descriptor exhaustion carries
+//!   its errno.
 //! - A sync error is never transient: whatever the cause, the file's contents are unknown afterwards.
 
 pub mod memory;
@@ -51,7 +54,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
     /// Writes all bytes at `offset`, growing the file as far as needed.
     fn write(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, io::Result<()>>;
 
-    /// Preallocates the file with zeros up to `length`, so that writes below `length` cannot run out of space. Never shrinks the file.
+    /// Preallocates the file with zeros up to `length`, so that writes below `length` cannot run out of space. Never
+    /// shrinks the file.
     fn reserve(&self, length: u64) -> BoxFuture<'_, io::Result<()>>;
 
     fn truncate(&self, length: u64) -> BoxFuture<'_, io::Result<()>>;
@@ -70,8 +74,8 @@ pub trait DiskFile: Send + Sync + fmt::Debug + 'static {
 
 /// `ENFILE`: the system-wide open file limit is reached.
 const ENFILE: i32 = 23;
-/// `EMFILE`: the process's open file limit is reached. The value is the same on all Linux architectures, and the standard library has no
-/// name for it.
+/// `EMFILE`: the process's open file limit is reached. The value is the same on all Linux architectures, and the
+/// standard library has no name for it.
 pub(crate) const EMFILE: i32 = 24;
 
 /// Whether an error is transient resource exhaustion rather than a disk failure.

@@ -1,9 +1,10 @@
 //! Evidence that two members have different histories. Does no I/O.
 //!
-//! Raft assumes that no member forgets what it has acknowledged. After disks are rolled back or copied, two members can have different
-//! entries at the same term and index, or a leader can lack committed entries. Transaction IDs show that while both logs have the entries.
-//! For older ones, each member keeps hashes of its state: for each of the last [`DENSE`] entries, and ever fewer before them. All members
-//! keep the same indices, so a branch is found unless it is shorter than about 1 % of the distance by which the other member is ahead.
+//! Raft assumes that no member forgets what it has acknowledged. After disks are rolled back or copied, two members can
+//! have different entries at the same term and index, or a leader can lack committed entries. Transaction IDs show that
+//! while both logs have the entries. For older ones, each member keeps hashes of its state: for each of the last
+//! [`DENSE`] entries, and ever fewer before them. All members keep the same indices, so a branch is found unless it is
+//! shorter than about 1 % of the distance by which the other member is ahead.
 
 use std::collections::BTreeMap;
 
@@ -85,7 +86,8 @@ pub(crate) fn summarize_entry(entry: &Entry) -> (v1::Position, u128) {
     (position(&entry.log_id).into(), id)
 }
 
-/// Summarizes the entries up to the asker's applied index, up to the end of the shorter log, and at the end of each term in between.
+/// Summarizes the entries up to the asker's applied index, up to the end of the shorter log, and at the end of each
+/// term in between.
 pub(crate) fn summarize_log(log: &LogCache, applied: u64, last: u64) -> Vec<(v1::Position, u128)> {
     let last = last.min(log.last().unwrap_or_default().index);
     let find_term = |index: u64| log.get(index).map(|entry| position(&entry.log_id).term);

@@ -1,5 +1,5 @@
-//! Encryption at rest for the store: each Raft member encrypts its log and snapshots with its own keys (ChaCha20-Poly1305, RFC 8439). The
-//! diagram shows a key rotation.
+//! Encryption at rest for the store: each Raft member encrypts its log and snapshots with its own keys
+//! (ChaCha20-Poly1305, RFC 8439). The diagram shows a key rotation.
 //!
 //! ```text
 //!   one key ── a new key is durable ──► two keys: all writes use the new one
@@ -7,12 +7,12 @@
 //!      └──── overwrite the old key ◄──────┘ (`store::key_rotation`)
 //! ```
 //!
-//! Keys never leave the member's disk; replicated data is protected only by the transport. The keys are stored in one small file that is
-//! overwritten in place, so erasing a key also makes freed disk blocks unreadable. The underlying disk protects that file against theft
-//! (docs/security/encryption-at-rest.md).
+//! Keys never leave the member's disk; replicated data is protected only by the transport. The keys are stored in one
+//! small file that is overwritten in place, so erasing a key also makes freed disk blocks unreadable. The underlying
+//! disk protects that file against theft (docs/security/encryption-at-rest.md).
 //!
-//! Invariants: a key is durable before it is used. It is overwritten only when no live file needs it. No nonce is reused, because each
-//! process counts up from a random one.
+//! Invariants: a key is durable before it is used. It is overwritten only when no live file needs it. No nonce is
+//! reused, because each process counts up from a random one.
 
 pub(crate) mod file;
 
@@ -39,8 +39,8 @@ const OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 pub struct Encryption {
     /// Source of cryptographic randomness: [`Encryption::system_random`], or the simulator's.
     pub random: fn(&mut [u8]) -> io::Result<()>,
-    /// If set, a member with an empty disk creates a key dated at this Unix time before its first write. Otherwise it writes plaintext,
-    /// which versions before [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) can read, until
+    /// If set, a member with an empty disk creates a key dated at this Unix time before its first write. Otherwise it
+    /// writes plaintext, which versions before [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) can read, until
     /// [`Store::rotate_key`](crate::Store::rotate_key) is called.
     pub begins_seconds: Option<u64>,
 }
@@ -201,8 +201,8 @@ impl Keys {
         postcard::from_bytes(self.numbered(entry.key)?.decrypt(ENTRY, &mut bytes)?).ok()
     }
 
-    /// Adds a new current key, numbered at least `least`. Does nothing while the previous key still exists. `blank` means that there are no
-    /// files to re-encrypt.
+    /// Adds a new current key, numbered at least `least`. Does nothing while the previous key still exists. `blank`
+    /// means that there are no files to re-encrypt.
     pub(crate) async fn add(&self, least: u64, made_seconds: u64, blank: bool) -> io::Result<()> {
         let file = self.file.lock().await;
         let (Some(file), Some(encryption)) = (&*file, &self.encryption) else {
@@ -255,7 +255,8 @@ fn place(written: &v3::Keys) -> Bytes {
     frame.into()
 }
 
-/// Erases a stopped member's disk. The keys are overwritten first, so that freed blocks are unreadable. Must be repeated if interrupted.
+/// Erases a stopped member's disk. The keys are overwritten first, so that freed blocks are unreadable. Must be
+/// repeated if interrupted.
 pub async fn erase(disk: &dyn Disk) -> io::Result<()> {
     if let Some(keys) = disk.open(NAME).await? {
         keys.write_synced(0, vec![0; keys.length().await? as usize].into()).await?;

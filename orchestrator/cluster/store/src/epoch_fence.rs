@@ -1,12 +1,13 @@
-//! Recovery epochs, which keep the members of an old cluster out of the store after quorum recovery (a forced restart from one surviving
-//! member).
+//! Recovery epochs, which keep the members of an old cluster out of the store after quorum recovery (a forced restart
+//! from one surviving member).
 //!
-//! The epoch is the upper half of the Raft term. Only quorum recovery on a survivor starts a new one (see `store::force_new_cluster`), so
-//! all new writes order after all old ones. A member never adopts a later epoch from a message. Such a message means that the cluster was
-//! recovered without this member, which then stops participating, persists that fact and can rejoin only with an empty store.
+//! The epoch is the upper half of the Raft term. Only quorum recovery on a survivor starts a new one (see
+//! `store::force_new_cluster`), so all new writes order after all old ones. A member never adopts a later epoch from a
+//! message. Such a message means that the cluster was recovered without this member, which then stops participating,
+//! persists that fact and can rejoin only with an empty store.
 //!
-//! Voters of an old epoch that restart together could elect a leader before they learn of the new one. A starting voter therefore probes
-//! its peers first, and until then it neither votes nor accepts entries: see `store::peer_probe`.
+//! Voters of an old epoch that restart together could elect a leader before they learn of the new one. A starting voter
+//! therefore probes its peers first, and until then it neither votes nor accepts entries: see `store::peer_probe`.
 
 use std::cmp::Ordering;
 use std::sync::Mutex;
@@ -21,10 +22,12 @@ use crate::format::v1;
 use crate::member::MemberId;
 use crate::planted_bugs::{self, Bug};
 
-/// Number of low bits of a Raft term that count elections. The high bits are the recovery epoch, which each quorum recovery raises.
+/// Number of low bits of a Raft term that count elections. The high bits are the recovery epoch, which each quorum
+/// recovery raises.
 const ELECTION_BITS: u32 = 32;
-/// Range of the amount by which a quorum recovery raises the epoch. The amount derives from the random member ID, so two partitioned
-/// survivors that are both recovered almost always get different epochs, and one yields when they reconnect.
+/// Range of the amount by which a quorum recovery raises the epoch. The amount derives from the random member ID, so
+/// two partitioned survivors that are both recovered almost always get different epochs, and one yields when they
+/// reconnect.
 const STEPS: u64 = 1 << 16;
 
 /// Returns the recovery epoch of a Raft term. Each quorum recovery starts a higher epoch.
@@ -51,7 +54,8 @@ pub(crate) enum SenderEpoch {
 
 /// Tracks this member's recovery epoch, and whether a later quorum recovery has excluded the member.
 pub(crate) struct EpochFence {
-    /// This member's recovery epoch. `None` for a member without data, which adopts the epoch of the first message that it receives.
+    /// This member's recovery epoch. `None` for a member without data, which adopts the epoch of the first message that
+    /// it receives.
     own: Mutex<Option<u64>>,
     /// Whether a later recovery epoch has been seen, which means that the cluster was recovered without this member.
     superseded: AtomicBool,
@@ -136,7 +140,8 @@ impl EpochFence {
         }
     }
 
-    /// Resolves with `true` when this member learns that the cluster was recovered without it, or with `false` when the fence is dropped.
+    /// Resolves with `true` when this member learns that the cluster was recovered without it, or with `false` when the
+    /// fence is dropped.
     pub(crate) fn until_superseded(&self) -> BoxFuture<'static, bool> {
         let notified = self.notified.clone();
         async move { notified.await.is_ok() }.boxed()

@@ -8,8 +8,8 @@ use crate::record::Revision;
 
 /// A store error.
 ///
-/// [`StoreError::outcome_is_unknown`] identifies the errors after which a transaction may still have committed. All others mean that
-/// nothing changed.
+/// [`StoreError::outcome_is_unknown`] identifies the errors after which a transaction may still have committed. All
+/// others mean that nothing changed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
     /// Only the leader accepts writes.
@@ -35,8 +35,8 @@ pub enum StoreError {
     /// The request timed out. A write may have committed.
     #[error("the store did not answer in time")]
     Timeout,
-    /// The log cannot grow, because the disk is full or no file can be opened. New writes are rejected meanwhile; an in-flight write may
-    /// have committed.
+    /// The log cannot grow, because the disk is full or no file can be opened. New writes are rejected meanwhile; an
+    /// in-flight write may have committed.
     #[error("the store cannot write for now: its disk is full, or too many files are open")]
     DiskFull {
         /// Whether the write was already in flight.
@@ -91,7 +91,8 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the transaction may have committed despite this error. If so, retry it with the same ID instead of reporting failure.
+    /// Whether the transaction may have committed despite this error. If so, retry it with the same ID instead of
+    /// reporting failure.
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
         match self {
@@ -119,7 +120,8 @@ impl StoreError {
 /// Why a watch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WatchError {
-    /// The watcher fell behind the retained history, or a snapshot replaced the history. List again and watch from that revision.
+    /// The watcher fell behind the retained history, or a snapshot replaced the history. List again and watch from that
+    /// revision.
     #[error("the watch fell behind, and the events that it missed have been compacted")]
     TooOld,
     /// The store has stopped.

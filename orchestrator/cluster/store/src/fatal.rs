@@ -1,7 +1,7 @@
 //! Aborts the process if store code panics while it runs on a caller's thread.
 //!
-//! The caller may catch panics and continue, but the store's state cannot be trusted after a panic. A new process rebuilds the state from
-//! the log.
+//! The caller may catch panics and continue, but the store's state cannot be trusted after a panic. A new process
+//! rebuilds the state from the log.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -5,11 +5,12 @@
 //!   u8 kind │ u8 version │ payload: postcard encoding of the type for (kind, version)
 //! ```
 //!
-//! All integers are little-endian. Postcard is not self-describing, so a released type never changes. A new layout is a new version,
-//! written only once the cluster's feature level (the newest format that all members have announced) allows it. `tests/golden` holds bytes
-//! of every version, which must always decode.
+//! All integers are little-endian. Postcard is not self-describing, so a released type never changes. A new layout is a
+//! new version, written only once the cluster's feature level (the newest format that all members have announced)
+//! allows it. `tests/golden` holds bytes of every version, which must always decode.
 //!
-//! Invariant: only the types in [`v1`], [`v2`], [`v3`] and [`history`] are serialised, never openraft's types or the crate's working types.
+//! Invariant: only the types in [`v1`], [`v2`], [`v3`] and [`history`] are serialised, never openraft's types or the
+//! crate's working types.
 
 pub(crate) mod convert;
 #[cfg(test)]

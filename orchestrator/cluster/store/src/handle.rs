@@ -12,30 +12,31 @@ use crate::watch::Watch;
 pub trait StoreHandle: Send + Sync {
     /// Executes a transaction. Works only on the leader.
     ///
-    /// A failed guard is an [`Outcome`], not an error. After an error for which [`StoreError::outcome_is_unknown`] holds, retrying with the
-    /// same ID is idempotent.
+    /// A failed guard is an [`Outcome`], not an error. After an error for which [`StoreError::outcome_is_unknown`]
+    /// holds, retrying with the same ID is idempotent.
     fn transact(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>>;
 
-    /// Like [`StoreHandle::transact`], but from any member: forwards the transaction to the leader and retries with the same ID until it
-    /// gets a result or times out.
+    /// Like [`StoreHandle::transact`], but from any member: forwards the transaction to the leader and retries with the
+    /// same ID until it gets a result or times out.
     fn submit(&self, transaction: Transaction) -> BoxFuture<'_, Result<Outcome, StoreError>> {
         self.transact(transaction)
     }
 
-    /// Like [`StoreHandle::transact`], but proposes only while this member is the leader in `term`, so that a leader's decisions do not
-    /// outlive its term. Otherwise fails with [`StoreError::NotLeader`].
+    /// Like [`StoreHandle::transact`], but proposes only while this member is the leader in `term`, so that a leader's
+    /// decisions do not outlive its term. Otherwise fails with [`StoreError::NotLeader`].
     fn transact_in(
         &self,
         term: u64,
         transaction: Transaction,
     ) -> BoxFuture<'_, Result<Outcome, StoreError>>;
 
-    /// Linearizable read (ReadIndex): returns a view with every transaction acknowledged before the call. Works on any member that can
-    /// reach a leader with a quorum.
+    /// Linearizable read (ReadIndex): returns a view with every transaction acknowledged before the call. Works on any
+    /// member that can reach a leader with a quorum.
     fn read(&self) -> BoxFuture<'_, Result<View, StoreError>>;
 
-    /// Like [`StoreHandle::read`], but a leader may skip the round trip to its followers, and then also returns its term. Such a view is
-    /// linearizable only if [`StoreHandle::submit_in`] or [`StoreHandle::confirm_term`] later succeeds for that term.
+    /// Like [`StoreHandle::read`], but a leader may skip the round trip to its followers, and then also returns its
+    /// term. Such a view is linearizable only if [`StoreHandle::submit_in`] or [`StoreHandle::confirm_term`] later
+    /// succeeds for that term.
     fn read_unconfirmed(&self) -> BoxFuture<'_, Result<(View, Option<u64>), StoreError>> {
         Box::pin(async move { Ok((self.read().await?, None)) })
     }
@@ -45,8 +46,8 @@ pub trait StoreHandle: Send + Sync {
         Box::pin(std::future::ready(false))
     }
 
-    /// Like [`StoreHandle::transact_in`], but it asks the next leader for the result if the term ends. `None` means that the transaction has
-    /// changed nothing and never will.
+    /// Like [`StoreHandle::transact_in`], but it asks the next leader for the result if the term ends. `None` means
+    /// that the transaction has changed nothing and never will.
     fn submit_in(
         &self,
         term: u64,
@@ -58,14 +59,15 @@ pub trait StoreHandle: Send + Sync {
     /// Returns the locally applied state without waiting. It may be stale, but is monotonic within a process.
     fn local(&self) -> View;
 
-    /// The keys that start with `prefix`, as they were at a revision that is still in the history. Other keys may be newer.
+    /// The keys that start with `prefix`, as they were at a revision that is still in the history. Other keys may be
+    /// newer.
     ///
     /// # Errors
     /// [`StoreError::TooOld`] or [`StoreError::Future`].
     fn view_at(&self, prefix: &str, revision: Revision) -> Result<View, StoreError>;
 
-    /// Watches every event with a revision above `after` and a key that starts with `prefix`, in order and without a gap. `after` may be
-    /// ahead of the locally applied revision.
+    /// Watches every event with a revision above `after` and a key that starts with `prefix`, in order and without a
+    /// gap. `after` may be ahead of the locally applied revision.
     ///
     /// # Errors
     /// [`StoreError::TooOld`].
@@ -77,7 +79,8 @@ pub trait StoreHandle: Send + Sync {
     /// Returns the leadership part of [`StoreHandle::status`] cheaply.
     fn standing(&self) -> LeaderState;
 
-    /// Waits until the leadership state differs from `seen` and returns it. Never resolves after the member has stopped.
+    /// Waits until the leadership state differs from `seen` and returns it. Never resolves after the member has
+    /// stopped.
     fn standing_other_than(&self, seen: LeaderState) -> BoxFuture<'static, LeaderState>;
 }
 
@@ -111,7 +114,8 @@ pub enum Role {
     Candidate,
     /// Replicates the log without voting.
     Learner,
-    /// A member that lost part of its log to corruption. Replicates, but neither votes nor leads until a leader has repaired it.
+    /// A member that lost part of its log to corruption. Replicates, but neither votes nor leads until a leader has
+    /// repaired it.
     Damaged,
     /// Excluded by quorum recovery. No longer participates and must be added again.
     Superseded,

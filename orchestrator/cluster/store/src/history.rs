@@ -1,10 +1,12 @@
 //! Recent event history of one member (the counterpart of etcd's MVCC history).
 //!
-//! It serves watches and views at past revisions. It is bounded by size here, and by age through the leader's `Compact`. It is not
-//! replicated: a member restored from a snapshot has a shorter history and returns `TooOld` sooner.
+//! It serves watches and views at past revisions. It is bounded by size here, and by age through the leader's
+//! `Compact`. It is not replicated: a member restored from a snapshot has a shorter history and returns `TooOld`
+//! sooner.
 //!
-//! Events are accounted by *partition*: the first three directories of the key, which name an API resource. At the size limit, the largest
-//! partition loses its oldest event, so churn in one resource does not expire the watches and continue tokens of a quieter one.
+//! Events are accounted by *partition*: the first three directories of the key, which name an API resource. At the size
+//! limit, the largest partition loses its oldest event, so churn in one resource does not expire the watches and
+//! continue tokens of a quieter one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,7 +17,8 @@ use crate::watch::WatchEvent;
 
 /// Memory overhead of an event, excluding the value that it retains.
 const EVENT_BYTES: usize = 224;
-/// The history may use up to the state's size divided by this number, because write rate and relist cost both grow with the cluster size.
+/// The history may use up to the state's size divided by this number, because write rate and relist cost both grow with
+/// the cluster size.
 const PART_OF_STATE: usize = 4;
 
 /// History retention limits.
@@ -165,8 +168,8 @@ impl History {
     }
 }
 
-/// Returns a prefix such as `/registry/apps/deployments/`. Keys with fewer directories share the partition with the empty name, and so do
-/// address claims: the slash in a CIDR would give every node a partition.
+/// Returns a prefix such as `/registry/apps/deployments/`. Keys with fewer directories share the partition with the
+/// empty name, and so do address claims: the slash in a CIDR would give every node a partition.
 fn partition_name(key: &str) -> &str {
     if key.starts_with("/claims/") {
         return "";

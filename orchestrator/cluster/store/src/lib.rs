@@ -1,8 +1,8 @@
 //! Replicated key-value store (the counterpart of etcd): Raft, write-ahead log, snapshots, revisions and watches.
 //!
-//! It is the cluster's only source of state. A few members replicate one log and apply it deterministically to a key-value map with a
-//! cluster-wide revision. Clients use [`StoreHandle`]: transactions with preconditions (guards), linearizable reads, views of recent
-//! revisions and gap-free watches.
+//! It is the cluster's only source of state. A few members replicate one log and apply it deterministically to a
+//! key-value map with a cluster-wide revision. Clients use [`StoreHandle`]: transactions with preconditions (guards),
+//! linearizable reads, views of recent revisions and gap-free watches.
 //!
 //! ```text
 //!        StoreHandle                       Transport (TLS, or the simulator's network)
@@ -25,8 +25,8 @@
 //! - A recovered store never mixes with members of the old cluster: `epoch_fence`.
 //! - No openraft type is serialized: `format` defines stable types, with golden bytes in `tests/golden`.
 //!
-//! The store has no clock, randomness or threads of its own. It runs on openraft's `AsyncRuntime`, over an injected [`Disk`] and
-//! [`Transport`]. Production uses [`TokioRuntime`] and [`disk::os::OsDisk`]; the simulator has its own.
+//! The store has no clock, randomness or threads of its own. It runs on openraft's `AsyncRuntime`, over an injected
+//! [`Disk`] and [`Transport`]. Production uses [`TokioRuntime`] and [`disk::os::OsDisk`]; the simulator has its own.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

@@ -8,12 +8,14 @@
 //!     vote file (two slots)                              all jobs that arrived during the last sync
 //! ```
 //!
-//! Reads never touch the disk: entries are in memory and share their values with the state. [`recover`] reads the disk once, at startup.
+//! Reads never touch the disk: entries are in memory and share their values with the state. [`recover`] reads the disk
+//! once, at startup.
 //!
-//! The vote does not queue behind entries, so a member with a full log can still vote. openraft waits for the vote before it appends
-//! entries of the new term, so no entry overtakes its vote. However, openraft assumes that a durable vote implies that all entries of older
-//! terms are durable, which does not hold here. [`Log::reaches`] is therefore awaited before entries are acknowledged to a leader. Only the
-//! very first vote waits for the initial membership entry, because a vote without it would prevent the member from ever being initialised.
+//! The vote does not queue behind entries, so a member with a full log can still vote. openraft waits for the vote
+//! before it appends entries of the new term, so no entry overtakes its vote. However, openraft assumes that a durable
+//! vote implies that all entries of older terms are durable, which does not hold here. [`Log::reaches`] is therefore
+//! awaited before entries are acknowledged to a leader. Only the very first vote waits for the initial membership
+//! entry, because a vote without it would prevent the member from ever being initialised.
 
 mod free_space;
 pub(crate) mod recover;
@@ -242,8 +244,8 @@ impl<R: AsyncRuntime> Log<R> {
         synced.await.map_err(|_| std::io::Error::other("the Raft log can no longer be written"))
     }
 
-    /// Starts a new segment. The receiver gets the index to pass to [`Log::remove_files`] to remove all older segments, unless the writer
-    /// has stopped.
+    /// Starts a new segment. The receiver gets the index to pass to [`Log::remove_files`] to remove all older segments,
+    /// unless the writer has stopped.
     pub(crate) fn cut(&self) -> oneshot::Receiver<u64> {
         let (done, cut) = oneshot::channel();
         let _ = self.send(Job::Cut { done });

@@ -1,5 +1,5 @@
-//! Raft membership types: member IDs and public keys, voters, learners, and feature levels (the store format versions that members
-//! support).
+//! Raft membership types: member IDs and public keys, voters, learners, and feature levels (the store format versions
+//! that members support).
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -45,11 +45,11 @@ impl Membership {
     }
 }
 
-/// A format version of the store's records and commands. The cluster's level is replicated state and rises only when every member has
-/// announced it.
+/// A format version of the store's records and commands. The cluster's level is replicated state and rises only when
+/// every member has announced it.
 ///
-/// A release reads [`FeatureLevel::SUPPORTED`] and announces [`FeatureLevel::OFFERED`], which the two previous releases also read. Each
-/// member can therefore roll back two releases after a level is in use.
+/// A release reads [`FeatureLevel::SUPPORTED`] and announces [`FeatureLevel::OFFERED`], which the two previous releases
+/// also read. Each member can therefore roll back two releases after a level is in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct FeatureLevel(pub u32);
 
@@ -58,13 +58,13 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// Adds [`Guard::Bytes`](crate::Guard::Bytes).
     pub const BYTE_LIMIT: Self = Self(2);
-    /// Adds the ability to read encrypted disks. Each member enables encryption by itself, even if the cluster is not at this level; see
-    /// [`Encryption`](crate::Encryption).
+    /// Adds the ability to read encrypted disks. Each member enables encryption by itself, even if the cluster is not
+    /// at this level; see [`Encryption`](crate::Encryption).
     pub const ENCRYPTED: Self = Self(3);
     /// Adds [revision bumps](crate::Store::leap), in the same release as encryption.
     pub const LEAP: Self = Self(3);
-    /// Gives each event of a transaction its own revision, and keeps large records out of the cache of outcomes. No encoding changes, but
-    /// an earlier release would compute a different state from the same log.
+    /// Gives each event of a transaction its own revision, and keeps large records out of the cache of outcomes. No
+    /// encoding changes, but an earlier release would compute a different state from the same log.
     pub const EVENT_REVISIONS: Self = Self(4);
     /// The highest level that this release understands.
     pub const SUPPORTED: Self = Self::EVENT_REVISIONS;

@@ -12,13 +12,15 @@ use crate::state::Position;
 
 /// The leader's interface to the Raft membership.
 pub trait MembershipAdmin: Send + Sync {
-    /// Returns the membership and the members that have caught up with the log, or `None` if this member is not the leader.
+    /// Returns the membership and the members that have caught up with the log, or `None` if this member is not the
+    /// leader.
     fn roll(&self) -> Option<MembershipSnapshot>;
 
     /// Applies one change. Returns once it is committed, without waiting for a new member to catch up.
     ///
-    /// Fails with [`StoreError::Membership`] if another change has happened since the membership was read or is in progress, or with
-    /// [`StoreError::NotLeader`]. After [`StoreError::Timeout`] the change may be fully or partly applied.
+    /// Fails with [`StoreError::Membership`] if another change has happened since the membership was read or is in
+    /// progress, or with [`StoreError::NotLeader`]. After [`StoreError::Timeout`] the change may be fully or partly
+    /// applied.
     fn change<'a>(
         &'a self,
         roll: &'a MembershipSnapshot,

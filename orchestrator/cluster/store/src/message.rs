@@ -10,8 +10,8 @@ use crate::state::Command;
 use crate::transport::{Message, MessageKind};
 
 impl Message {
-    /// Wraps received bytes. Checks only the kind; the checksum is verified when the message is handled. Returns `None` for an unknown
-    /// message.
+    /// Wraps received bytes. Checks only the kind; the checksum is verified when the message is handled. Returns `None`
+    /// for an unknown message.
     #[must_use]
     pub fn from_bytes(bytes: Bytes) -> Option<Self> {
         let kind = match Kind::from_byte(*bytes.get(HEAD_BYTES)?)? {
@@ -40,8 +40,8 @@ impl Message {
         Some(Self { kind, bytes })
     }
 
-    /// Builds the reply that rejects a Raft message from a sender that is not a member. If the sender has missed a quorum recovery, the
-    /// reply carries the current term, which makes the sender stop.
+    /// Builds the reply that rejects a Raft message from a sender that is not a member. If the sender has missed a
+    /// quorum recovery, the reply carries the current term, which makes the sender stop.
     #[must_use]
     pub fn reject_non_member(&self, term: u64) -> Self {
         let theirs = match self.kind {

@@ -1,6 +1,7 @@
 //! Keeps the files of a damaged store under other names, so that a repair destroys no data.
 //!
-//! A file becomes `damaged-N-NAME`, where `N` counts the incidents. The files stay until their encryption key is retired.
+//! A file becomes `damaged-N-NAME`, where `N` counts the incidents. The files stay until their encryption key is
+//! retired.
 
 use std::io;
 

@@ -1,4 +1,5 @@
-//! Store data model: records, guards (preconditions), transactions and outcomes (the counterpart of etcd's KeyValue, Compare and Txn).
+//! Store data model: records, guards (preconditions), transactions and outcomes (the counterpart of etcd's KeyValue,
+//! Compare and Txn).
 //!
 //! These types are never serialized directly: [`crate::format`] defines the stable encodings and conversions.
 
@@ -81,8 +82,9 @@ pub enum Guard {
     At(Arc<str>, Revision),
     /// The key exists.
     Exists(Arc<str>),
-    /// After the transaction, the total size of keys and values is at most this many bytes or has not grown. This must be the last guard.
-    /// It always passes until all members support [`FeatureLevel::BYTE_LIMIT`](crate::FeatureLevel::BYTE_LIMIT).
+    /// After the transaction, the total size of keys and values is at most this many bytes or has not grown. This must
+    /// be the last guard. It always passes until all members support
+    /// [`FeatureLevel::BYTE_LIMIT`](crate::FeatureLevel::BYTE_LIMIT).
     Bytes(u64),
 }
 
@@ -115,7 +117,8 @@ impl Operation {
         }
     }
 
-    /// Returns the requested revision if this operation is a revision bump, which makes the store skip ahead to that revision.
+    /// Returns the requested revision if this operation is a revision bump, which makes the store skip ahead to that
+    /// revision.
     pub(crate) fn leap(&self) -> Option<Revision> {
         match self {
             Self::Put { key, value } if **key == *LEAP_KEY => {
@@ -217,7 +220,8 @@ pub enum Outcome {
     Refused {
         /// Index of the first failed precondition in the transaction's `guards`.
         guard: usize,
-        /// The current record of the key that the failed precondition checks, if any. The outcome of a retry omits a large record.
+        /// The current record of the key that the failed precondition checks, if any. The outcome of a retry omits a
+        /// large record.
         current: Option<Arc<Record>>,
     },
 }

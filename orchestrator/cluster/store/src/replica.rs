@@ -1,10 +1,10 @@
-//! One Raft member's in-memory copy of the store, and everything that reads it: views, the event history, watchers, and callers that wait
-//! for a log index.
+//! One Raft member's in-memory copy of the store, and everything that reads it: views, the event history, watchers, and
+//! callers that wait for a log index.
 //!
 //! Each applied entry takes one short, non-blocking critical section.
 //!
-//! Invariants: the history has every matching event from a watcher's `cursor` on, or `lost` is set. No matching event between a watcher's
-//! start and its cursor was skipped. `history.oldest()` ≤ the state's revision.
+//! Invariants: the history has every matching event from a watcher's `cursor` on, or `lost` is set. No matching event
+//! between a watcher's start and its cursor was skipped. `history.oldest()` ≤ the state's revision.
 
 mod decided;
 
@@ -178,7 +178,8 @@ impl Replica {
         inner.trim();
     }
 
-    /// Replaces the state with a newer one. The history restarts, and watchers that start before the new revision lose events.
+    /// Replaces the state with a newer one. The history restarts, and watchers that start before the new revision lose
+    /// events.
     pub(crate) fn install(&self, state: State) {
         let mut inner = self.lock();
         let before = inner.state.view.revision;
@@ -343,8 +344,8 @@ impl Inner {
         }
     }
 
-    /// Appends events to the history and wakes matching watchers. A caught-up watcher skips other events at once, so that it has no backlog
-    /// to scan.
+    /// Appends events to the history and wakes matching watchers. A caught-up watcher skips other events at once, so
+    /// that it has no backlog to scan.
     fn publish(&mut self, events: &[Arc<WatchEvent>]) {
         let previous_end = self.history.end();
         for event in events {
@@ -372,7 +373,8 @@ impl Inner {
         self.history.skip_to(self.state.compacted);
     }
 
-    /// Moves a watcher's cursor to its next matching event and returns it. Returns `None` if the watcher has lost an event.
+    /// Moves a watcher's cursor to its next matching event and returns it. Returns `None` if the watcher has lost an
+    /// event.
     fn advance(&mut self, id: u64) -> Option<Arc<WatchEvent>> {
         let watcher = self.watchers.get_mut(&id).filter(|watcher| !watcher.lost)?;
         for (cursor, event) in self.history.events_from(watcher.cursor) {

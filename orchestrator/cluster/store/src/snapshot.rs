@@ -4,9 +4,10 @@
 //!   head (position, members, revision, counts) │ blocks of records │ blocks of outcomes │ end (checksum)
 //! ```
 //!
-//! Each block is a [`crate::format`] frame with its own checksum. The last holds a checksum of the whole file, which detects missing
-//! blocks. A snapshot is written to a temporary file, synced and renamed, so a complete one always exists. With encryption it is wrapped in
-//! [`crate::encryption::file`]. `docs/internals/decisions/0001-own-snapshot-file.md` explains why no database is used.
+//! Each block is a [`crate::format`] frame with its own checksum. The last holds a checksum of the whole file, which
+//! detects missing blocks. A snapshot is written to a temporary file, synced and renamed, so a complete one always
+//! exists. With encryption it is wrapped in [`crate::encryption::file`].
+//! `docs/internals/decisions/0001-own-snapshot-file.md` explains why no database is used.
 
 pub(crate) mod read;
 #[cfg(test)]
@@ -137,7 +138,8 @@ impl Snapshots {
         snapshot.key == self.keys.current().map(|key| key.number())
     }
 
-    /// Durably writes a state as the current snapshot, unless the current one is newer. A full disk leaves the current one intact.
+    /// Durably writes a state as the current snapshot, unless the current one is newer. A full disk leaves the current
+    /// one intact.
     pub(crate) async fn write(&self, state: &State) -> io::Result<Snapshot> {
         let _changing = self.changing.lock().await;
         let stays = |current: &Snapshot| {

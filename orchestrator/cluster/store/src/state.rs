@@ -1,7 +1,7 @@
 //! Replicated state machine, which every member computes identically from the log.
 //!
-//! [`State::apply`] is deterministic: it uses no clock, randomness or hash order. The maps are persistent data structures, so cloning for a
-//! reader or snapshot is O(1).
+//! [`State::apply`] is deterministic: it uses no clock, randomness or hash order. The maps are persistent data
+//! structures, so cloning for a reader or snapshot is O(1).
 //!
 //! The unreplicated history and watchers are in [`crate::replica`], and serialization is in [`crate::format`].
 
@@ -39,10 +39,11 @@ pub struct Position {
 /// A command in the Raft log, which the replicated state machine applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Command {
-    /// Executes a transaction. `basis` is a log index that had been applied on some member before the first attempt: see [`Outcomes`].
+    /// Executes a transaction. `basis` is a log index that had been applied on some member before the first attempt:
+    /// see [`Outcomes`].
     Transact { transaction: Transaction, basis: u64 },
-    /// Compacts the history up to and including this revision. The leader chooses the revision by its own clock, so applying the command
-    /// needs no clock.
+    /// Compacts the history up to and including this revision. The leader chooses the revision by its own clock, so
+    /// applying the command needs no clock.
     Compact { before: Revision },
     /// Announces the feature level (store format version) that a member supports.
     Announce { member: MemberId, knows: FeatureLevel },
@@ -62,7 +63,8 @@ impl fmt::Display for Command {
 }
 
 impl Command {
-    /// Returns the cluster feature level required to log this command. A new command must return the level of the release that adds it.
+    /// Returns the cluster feature level required to log this command. A new command must return the level of the
+    /// release that adds it.
     pub(crate) fn level(&self) -> FeatureLevel {
         match self {
             Self::Transact { transaction, .. } if transaction.byte_limit().is_some() => {
@@ -125,8 +127,8 @@ impl State {
         self.applied.map_or(0, |position| position.index)
     }
 
-    /// Applies a membership entry. A quorum recovery entry also skips revisions, so that those the old cluster may have issued are never
-    /// reused.
+    /// Applies a membership entry. A quorum recovery entry also skips revisions, so that those the old cluster may have
+    /// issued are never reused.
     pub(crate) fn apply_membership(&mut self, at: Position, members: Arc<Membership>) {
         if self.applied.is_some_and(|before| era(before.term) < era(at.term)) {
             self.view.revision = Revision(self.view.revision.0.saturating_add(RECOVERY_GAP));

@@ -1,8 +1,8 @@
 //! A running Raft store member and its interface. Reads and writes are in [`requests`].
 //!
-//! Submodules cover startup ([`open`], [`load`]), RPC handlers ([`serve`]), membership changes ([`membership_admin`]), probes ([`peer_probe`]),
-//! quorum recovery ([`force_new_cluster`]), election order ([`election_order`]) and background work ([`maintenance`], [`repair`],
-//! [`key_rotation`]).
+//! Submodules cover startup ([`open`], [`load`]), RPC handlers ([`serve`]), membership changes ([`membership_admin`]),
+//! probes ([`peer_probe`]), quorum recovery ([`force_new_cluster`]), election order ([`election_order`]) and background
+//! work ([`maintenance`], [`repair`], [`key_rotation`]).
 
 mod election_order;
 mod force_new_cluster;
@@ -62,7 +62,8 @@ use snapshot_receiver::SnapshotReceiver;
 
 /// A store member on runtime `R`. Clones refer to the same member.
 ///
-/// A member dropped without [`Store::shutdown`] may keep running for a while, and a transport that holds the store keeps it alive.
+/// A member dropped without [`Store::shutdown`] may keep running for a while, and a transport that holds the store
+/// keeps it alive.
 pub struct Store<R: AsyncRuntime> {
     core: Arc<Core<R>>,
 }
@@ -106,7 +107,8 @@ impl<R: AsyncRuntime> Store<R> {
     /// Loads the disk and starts the member. With an empty disk, it waits to be initialised or added to a cluster.
     ///
     /// # Errors
-    /// [`StoreError::Damaged`] if acknowledged data is lost and no peer can restore it; [`StoreError::TooNew`]; [`StoreError::Disk`].
+    /// [`StoreError::Damaged`] if acknowledged data is lost and no peer can restore it; [`StoreError::TooNew`];
+    /// [`StoreError::Disk`].
     pub async fn open(
         config: Config,
         disk: Arc<dyn Disk>,
@@ -115,8 +117,8 @@ impl<R: AsyncRuntime> Store<R> {
         open::open(config, disk, transport).await
     }
 
-    /// Initialises a cluster with these voters. Call it on one of them, or on all with the same set. The membership is durable when it
-    /// returns.
+    /// Initialises a cluster with these voters. Call it on one of them, or on all with the same set. The membership is
+    /// durable when it returns.
     ///
     /// # Errors
     /// [`StoreError::Membership`] if this member is already initialised or is not in the set.
@@ -179,8 +181,8 @@ impl<R: AsyncRuntime> Store<R> {
         self.core.probe_peers().await
     }
 
-    /// Returns, for each other reachable voter, whether it is a leader that a quorum has just confirmed. The caller can thus tell whether
-    /// only this member is stuck, or the cluster has no leader.
+    /// Returns, for each other reachable voter, whether it is a leader that a quorum has just confirmed. The caller can
+    /// thus tell whether only this member is stuck, or the cluster has no leader.
     pub async fn led(&self) -> BTreeMap<MemberId, bool> {
         self.core.led().await
     }
@@ -196,12 +198,12 @@ impl<R: AsyncRuntime> Store<R> {
         self.core.log.shared.memory().last().unwrap_or_default()
     }
 
-    /// Stops this member and marks it for quorum recovery: at the next open it becomes the sole member, with its own data. Other members
-    /// can rejoin only with empty disks, and entries that only they had are lost.
+    /// Stops this member and marks it for quorum recovery: at the next open it becomes the sole member, with its own
+    /// data. Other members can rejoin only with empty disks, and entries that only they had are lost.
     ///
     /// # Errors
-    /// [`StoreError::Membership`] if it is not a voter, [`StoreError::Superseded`], [`StoreError::Disk`]. The member may have stopped
-    /// anyway.
+    /// [`StoreError::Membership`] if it is not a voter, [`StoreError::Superseded`], [`StoreError::Disk`]. The member
+    /// may have stopped anyway.
     pub async fn force_new_cluster(&self) -> Result<(), StoreError> {
         self.core.request_recovery().await
     }
@@ -213,12 +215,14 @@ impl<R: AsyncRuntime> Store<R> {
         (state.membership_position.unwrap_or_default(), state.membership)
     }
 
-    /// Sets the feature level that this member announces. Call it once no rollback needs a lower one: the cluster's level never falls.
+    /// Sets the feature level that this member announces. Call it once no rollback needs a lower one: the cluster's
+    /// level never falls.
     pub fn offer(&self, level: FeatureLevel) {
         *self.core.offer.lock_unpoisoned() = Some(level);
     }
 
-    /// Raises the cluster's store format version (feature level) if every member has announced support for it. Call it on the leader.
+    /// Raises the cluster's store format version (feature level) if every member has announced support for it. Call it
+    /// on the leader.
     ///
     /// # Errors
     /// [`StoreError::NotKnownByAll`], and those of a write.
@@ -248,8 +252,8 @@ impl<R: AsyncRuntime> Store<R> {
         self.core.shut_down().await;
     }
 
-    /// Waits until the member stops unexpectedly and returns the reason. It does not restart: the caller must reopen it, preferably in a
-    /// new process.
+    /// Waits until the member stops unexpectedly and returns the reason. It does not restart: the caller must reopen
+    /// it, preferably in a new process.
     pub fn failure(&self) -> BoxFuture<'static, String> {
         let core = self.core.clone();
         async move {
@@ -347,8 +351,8 @@ impl<R: AsyncRuntime> StoreHandle for Store<R> {
     }
 }
 
-/// Derives the leadership state from openraft's metrics. They report the last durable vote, so a new leader is reported only once its vote
-/// is durable.
+/// Derives the leadership state from openraft's metrics. They report the last durable vote, so a new leader is reported
+/// only once its vote is durable.
 fn standing<R: AsyncRuntime>(
     metrics: &impl WatchReceiver<R::Watch, RaftServerMetrics<TypeConfig<R>>>,
 ) -> LeaderState {

@@ -1,7 +1,8 @@
 //! Transport abstraction for Raft messages between members.
 //!
-//! The store encodes and decodes messages; a transport only carries bytes. It may drop, delay, duplicate or reorder messages, because each
-//! is self-contained. It must not alter them and must authenticate the sender, because votes are counted by sender.
+//! The store encodes and decodes messages; a transport only carries bytes. It may drop, delay, duplicate or reorder
+//! messages, because each is self-contained. It must not alter them and must authenticate the sender, because votes are
+//! counted by sender.
 //!
 //! The receiving side passes each message to [`crate::Store::serve`] and returns the reply.
 
@@ -12,7 +13,8 @@ use futures::future::BoxFuture;
 
 use crate::member::MemberId;
 
-/// The message type. Transports may separate kinds so that snapshots do not delay heartbeats, and the simulator may drop a single kind.
+/// The message type. Transports may separate kinds so that snapshots do not delay heartbeats, and the simulator may
+/// drop a single kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MessageKind {
     /// AppendEntries from a leader. Empty for a heartbeat.

@@ -1,8 +1,8 @@
-//! A file that keeps two copies (slots) of one small, critical record, so that the record survives a torn write or corruption. It is used
-//! for the Raft vote and the encryption keys.
+//! A file that keeps two copies (slots) of one small, critical record, so that the record survives a torn write or
+//! corruption. It is used for the Raft vote and the encryption keys.
 //!
-//! A record is written and synced to the first slot, then to the second, and only then counts as saved. If one slot is torn or corrupt, the
-//! other holds a record at least as new as the last saved one.
+//! A record is written and synced to the first slot, then to the second, and only then counts as saved. If one slot is
+//! torn or corrupt, the other holds a record at least as new as the last saved one.
 
 use std::io;
 use std::sync::Arc;
@@ -58,7 +58,8 @@ pub(crate) async fn save(file: &dyn DiskFile, frame: Bytes) -> io::Result<()> {
     file.write_synced(SLOT_BYTES, frame).await
 }
 
-/// Writes the newest frame to any slot that lacks it. A matching slot is left untouched, because it may be the only valid one.
+/// Writes the newest frame to any slot that lacks it. A matching slot is left untouched, because it may be the only
+/// valid one.
 pub(crate) async fn repair(file: &dyn DiskFile, frame: Bytes) -> io::Result<()> {
     for offset in [0, SLOT_BYTES] {
         if file.read(offset, frame.len()).await? != frame {

@@ -1,7 +1,7 @@
 //! Store watches (the counterpart of etcd's Watch).
 //!
-//! A watcher is a cursor into the shared history and has no queue, so a slow watcher uses no memory and blocks no one. If an undelivered
-//! event is evicted, the watch fails and ends.
+//! A watcher is a cursor into the shared history and has no queue, so a slow watcher uses no memory and blocks no one.
+//! If an undelivered event is evicted, the watch fails and ends.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -64,13 +64,15 @@ impl Watch {
     }
 
     /// Whether several matching events may have the start revision, because they were written below
-    /// [`FeatureLevel::EVENT_REVISIONS`](crate::FeatureLevel). A client that resumes after one of them would miss the others.
+    /// [`FeatureLevel::EVENT_REVISIONS`](crate::FeatureLevel). A client that resumes after one of them would miss the
+    /// others.
     #[must_use]
     pub fn is_start_ambiguous(&self) -> bool {
         self.replica.is_start_ambiguous(self.id)
     }
 
-    /// Returns the revision up to which all events have been delivered. It advances even without events, and is what a bookmark reports.
+    /// Returns the revision up to which all events have been delivered. It advances even without events, and is what a
+    /// bookmark reports.
     #[must_use]
     pub fn progress(&self) -> Revision {
         self.replica.watch_progress(self.id)

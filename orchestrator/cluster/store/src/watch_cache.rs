@@ -1,12 +1,13 @@
-//! A worker node's read-only cache of the store objects that it needs (the counterpart of an informer cache). Workers are not Raft members
-//! and have no replica of the store.
+//! A worker node's read-only cache of the store objects that it needs (the counterpart of an informer cache). Workers
+//! are not Raft members and have no replica of the store.
 //!
-//! Selection and transport of the subset are handled elsewhere. The cache stores records verbatim and implements the read side of
-//! [`StoreHandle`], so the same consumers run on voters and workers.
+//! Selection and transport of the subset are handled elsewhere. The cache stores records verbatim and implements the
+//! read side of [`StoreHandle`], so the same consumers run on voters and workers.
 //!
 //! A voter sends [`CacheUpdate`], which a [`CacheWriter`] checks for ordering and applies.
 //!
-//! Invariants: the revision never decreases. Every change is one watch event, including changes found by a relist after reconnecting.
+//! Invariants: the revision never decreases. Every change is one watch event, including changes found by a relist after
+//! reconnecting.
 
 mod ingest;
 
@@ -59,8 +60,8 @@ impl WatchCache {
         self.synced.load(Ordering::Relaxed)
     }
 
-    /// Replaces the contents with a full list at a revision, emitting events for the differences. Returns false and changes nothing if the
-    /// revision is older than the cache's.
+    /// Replaces the contents with a full list at a revision, emitting events for the differences. Returns false and
+    /// changes nothing if the revision is older than the cache's.
     pub fn reset(&self, revision: Revision, records: Vec<Record>) -> bool {
         let present = self.replica.view();
         let kept: BTreeSet<Arc<str>> =
@@ -68,8 +69,8 @@ impl WatchCache {
         let gone = present.range("").filter(|record| !kept.contains(&record.key));
         let mut changes: Vec<CacheChange> =
             gone.map(|record| CacheChange::Delete(Arc::clone(&record.key))).collect();
-        // Compare values too: one voter may send a trimmed object, with the revision at which it saw the change, and another the full
-        // object.
+        // Compare values too: one voter may send a trimmed object, with the revision at which it saw the change, and
+        // another the full object.
         let new = records.into_iter().filter(|record| {
             present.get(&record.key).is_none_or(|known| {
                 known.mod_revision < record.mod_revision || known.value != record.value
@@ -81,7 +82,8 @@ impl WatchCache {
 
     /// Applies the changes after the cache's revision, up to and including `revision`.
     ///
-    /// All changes of one revision must arrive together. Returns false for an older revision, or for the same revision with changes.
+    /// All changes of one revision must arrive together. Returns false for an older revision, or for the same revision
+    /// with changes.
     pub fn apply(&self, revision: Revision, changes: Vec<CacheChange>) -> bool {
         let present = self.replica.view().revision();
         if revision < present || (revision == present && !changes.is_empty()) {

@@ -1,5 +1,5 @@
-//! Public interface of the node agent (the counterpart of the kubelet). Consumes object changes, and serves node status, logs, exec, attach
-//! and port forwarding.
+//! Public interface of the node agent (the counterpart of the kubelet). Consumes object changes, and serves node
+//! status, logs, exec, attach and port forwarding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -172,8 +172,8 @@ impl Agent {
         }
     }
 
-    /// Stops all pods in order, with grace periods capped at `limit`. Returns the number of pods that have still not stopped shortly after
-    /// the limit. The Pod objects remain, and the pods restart with the node.
+    /// Stops all pods in order, with grace periods capped at `limit`. Returns the number of pods that have still not
+    /// stopped shortly after the limit. The Pod objects remain, and the pods restart with the node.
     pub async fn shutdown(&self, limit: Duration) -> usize {
         const SLACK: Duration = Duration::from_secs(10);
         self.pods.decide(|node, now, out| node.stop(now, limit, out));
@@ -185,9 +185,10 @@ impl Agent {
         still_running.len()
     }
 
-    /// Cuts this node's pods off from a volume (fencing): permanently terminates all pods that use the volume, and releases it. On success,
-    /// all their processes have been sent SIGKILL, and no new process starts on the volume as it is currently opened. Blocks, but never on
-    /// the API or on the volume. Must be called in the async runtime's context.
+    /// Cuts this node's pods off from a volume (fencing): permanently terminates all pods that use the volume, and
+    /// releases it. On success, all their processes have been sent SIGKILL, and no new process starts on the volume as
+    /// it is currently opened. Blocks, but never on the API or on the volume. Must be called in the async runtime's
+    /// context.
     ///
     /// # Errors
     /// Fails if the kernel returns an error.
@@ -266,14 +267,15 @@ impl Agent {
         &self.host.config
     }
 
-    /// Returns the pod inventory for metrics. Blocks for microseconds per pod, plus at most one second for volume drivers to respond.
+    /// Returns the pod inventory for metrics. Blocks for microseconds per pod, plus at most one second for volume
+    /// drivers to respond.
     #[must_use]
     pub fn census(&self) -> PodInventory {
         self.stats_collector.inventory()
     }
 
-    /// References of the images that this node's pods use or are about to use. `None` until all pods are known, because no image can be
-    /// considered unused before then.
+    /// References of the images that this node's pods use or are about to use. `None` until all pods are known, because
+    /// no image can be considered unused before then.
     #[must_use]
     pub fn images_in_use(&self) -> Option<BTreeSet<String>> {
         self.pods.images_in_use()
@@ -309,7 +311,8 @@ impl Agent {
         Ok(logs::open(log, options, self.exit_check(&runtime.name, instance)))
     }
 
-    /// Opens a log of the most recently deleted pod with this name. The stream is empty if this node has not retained such a log.
+    /// Opens a log of the most recently deleted pod with this name. The stream is empty if this node has not retained
+    /// such a log.
     ///
     /// # Errors
     /// Fails if the container is ambiguous.

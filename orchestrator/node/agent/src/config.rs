@@ -61,7 +61,8 @@ pub struct AgentConfig {
     pub pods_max: u32,
     /// Maximum number of processes and threads in one pod. `None` selects the default.
     pub pod_pids_max: Option<u64>,
-    /// Maximum concurrent container and sandbox starts. Starts are CPU- and disk-bound, so more concurrency only slows each one.
+    /// Maximum concurrent container and sandbox starts. Starts are CPU- and disk-bound, so more concurrency only slows
+    /// each one.
     pub max_concurrent_starts: usize,
     /// Maximum concurrent image pulls.
     pub max_concurrent_pulls: usize,

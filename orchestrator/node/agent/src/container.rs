@@ -1,5 +1,5 @@
-//! Sandbox and container configuration for the shim, the process that runs a pod's containers (compare the kubelet's CRI configs). Merges
-//! the pod spec, the image config and node defaults.
+//! Sandbox and container configuration for the shim, the process that runs a pod's containers (compare the kubelet's
+//! CRI configs). Merges the pod spec, the image config and node defaults.
 
 pub(crate) mod annotations;
 pub(crate) mod signals;
@@ -90,8 +90,8 @@ impl InstancePaths {
     }
 }
 
-/// Directory of the files mounted into all of a pod's containers: `<state>/<uid>/etc`. Containers may write to them, so they are on disk
-/// and count as the pod's ephemeral storage. On tmpfs they could exhaust node memory.
+/// Directory of the files mounted into all of a pod's containers: `<state>/<uid>/etc`. Containers may write to them, so
+/// they are on disk and count as the pod's ephemeral storage. On tmpfs they could exhaust node memory.
 pub(crate) fn etc_dir(config: &AgentConfig, uid: &str) -> PathBuf {
     config.pod_dir(uid).join("etc")
 }
@@ -268,7 +268,8 @@ fn volume_mount(
         read_only: mount.read_only == Some(true) || volume.read_only,
         volume: mount.name.clone(),
         recursive_read_only: podium_pod_lifecycle::is_recursively_read_only(mount),
-        // The termination log needs a mount point in the node's `/dev`, which runc too creates before it makes that read-only.
+        // The termination log needs a mount point in the node's `/dev`, which runc too creates before it makes that
+        // read-only.
         allow_mount_points: volume.pod_owned
             || (volume.path == Path::new("/dev") && same_path(&mount.mount_path, "/dev")),
         propagation: match mount.mount_propagation.as_deref() {
@@ -377,7 +378,8 @@ fn security(
     })
 }
 
-/// Resolves the seccomp profile. The default is `RuntimeDefault`: nodes have no shell, so a weaker default would have no benefit.
+/// Resolves the seccomp profile. The default is `RuntimeDefault`: nodes have no shell, so a weaker default would have
+/// no benefit.
 fn seccomp(profile: Option<&SeccompProfile>) -> Result<Seccomp, ContainerConfigError> {
     match profile.map(|profile| profile.type_.as_str()) {
         None | Some("RuntimeDefault") => Ok(Seccomp::RuntimeDefault),
@@ -433,8 +435,8 @@ pub(crate) fn memory_limit(pod: &Pod) -> Option<u64> {
     pod_resources(pod).memory_max_bytes
 }
 
-/// Computes the pod-level cgroup values. The CPU weight covers all containers, and a limit is set only if the pod or every container has
-/// one. Ephemeral containers have no limits other than these.
+/// Computes the pod-level cgroup values. The CPU weight covers all containers, and a limit is set only if the pod or
+/// every container has one. Ephemeral containers have no limits other than these.
 pub(crate) fn pod_resources(pod: &Pod) -> Resources {
     let spec = podium_types::to_value(&pod.spec).unwrap_or_default();
     let limits = RequirementKind::Limits.of_pod(&spec);

@@ -1,14 +1,18 @@
 //! Device manager (the counterpart of the kubelet's device manager and DRA manager).
 //!
-//! A pod gets devices from [`plugins`], as extended resources, and from [`dra`] drivers, as ResourceClaims. Both describe a device as
-//! container edits, directly or by naming an entry of a [`cdi`] spec. [`pod_resources`] reports the assignments to monitoring agents.
-//! The machine config's extended resources need no plugin; see [`configured`]. [`slice_cleanup`] withdraws a stopped driver's devices.
+//! A pod gets devices from [`plugins`], as extended resources, and from [`dra`] drivers, as ResourceClaims. Both
+//! describe a device as container edits, directly or by naming an entry of a [`cdi`] spec. [`pod_resources`] reports
+//! the assignments to monitoring agents. The machine config's extended resources need no plugin; see [`configured`].
+//! [`slice_cleanup`] withdraws a stopped driver's devices.
 //!
 //! # Invariants
 //!
-//! - A pod's devices are in its [`record`] before any of its containers is created, and a claim is recorded before its driver is called.
-//! - A pod keeps its devices across a process restart without contacting the API or a plugin. After a reboot they are prepared again.
-//! - Calls for one pod are sequential. No lock that other pods need is held while a plugin works, except that of a shared claim.
+//! - A pod's devices are in its [`record`] before any of its containers is created, and a claim is recorded before its
+//!   driver is called.
+//! - A pod keeps its devices across a process restart without contacting the API or a plugin. After a reboot they are
+//!   prepared again.
+//! - Calls for one pod are sequential. No lock that other pods need is held while a plugin works, except that of a
+//!   shared claim.
 
 mod cdi;
 mod configured;
@@ -141,7 +145,8 @@ impl DeviceManager {
         manager
     }
 
-    /// Opens the sockets for device plugins and monitoring agents. A failure, as on a full disk, must not keep other pods from running.
+    /// Opens the sockets for device plugins and monitoring agents. A failure, as on a full disk, must not keep other
+    /// pods from running.
     pub(crate) fn serve(self: &Arc<Self>, root: &Path, pods: Weak<Pods>) {
         let plugin_dir = root.join("device-plugins");
         for (directory, handler) in [
@@ -228,7 +233,8 @@ impl DeviceManager {
         written.await?
     }
 
-    /// Returns the lock of a pod or a claim. That of a claim keeps one pod from preparing it while another unprepares it.
+    /// Returns the lock of a pod or a claim. That of a claim keeps one pod from preparing it while another unprepares
+    /// it.
     fn find_lock(&self, uid: &str) -> Arc<tokio::sync::Mutex<()>> {
         let locks = &mut self.state().locks;
         locks.retain(|_, lock| lock.strong_count() > 0);

@@ -169,7 +169,8 @@ pub(crate) fn check_hostname(pod: &Pod, cluster_domain: &str) -> Result<(), Host
     Err(HostnameTooLong { name })
 }
 
-/// Generates a pod's `/etc/hosts`. The first line matches the kubelet's, because applications and tests recognize the file by it.
+/// Generates a pod's `/etc/hosts`. The first line matches the kubelet's, because applications and tests recognize the
+/// file by it.
 pub(crate) fn hosts(pod: &Pod, addresses: &[IpAddr], cluster_domain: &str) -> String {
     let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
     let mut text = String::from(if on_host {

@@ -1,4 +1,5 @@
-//! The downward API: resolves `fieldRef` and `resourceFieldRef` to the values of a pod's fields and its containers' resources.
+//! The downward API: resolves `fieldRef` and `resourceFieldRef` to the values of a pod's fields and its containers'
+//! resources.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

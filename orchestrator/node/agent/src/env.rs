@@ -1,7 +1,8 @@
 //! Container environment variables and command line.
 //!
-//! Later sources override earlier ones: the image, the namespace's Services, `envFrom`, then `env`. `$(NAME)` in `env` values, the command
-//! and the arguments expands to the variables defined so far. An unknown name is left unchanged, and `$$` is a literal dollar sign.
+//! Later sources override earlier ones: the image, the namespace's Services, `envFrom`, then `env`. `$(NAME)` in `env`
+//! values, the command and the arguments expands to the variables defined so far. An unknown name is left unchanged,
+//! and `$$` is a literal dollar sign.
 
 mod sources;
 mod variables;

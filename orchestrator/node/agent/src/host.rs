@@ -69,8 +69,8 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// Creates the shared state. `refreshes` receives the UIDs of pods whose certificates changed or whose PVC volumes or devices became
-    /// available.
+    /// Creates the shared state. `refreshes` receives the UIDs of pods whose certificates changed or whose PVC volumes
+    /// or devices became available.
     pub(crate) fn new(
         config: AgentConfig,
         env: AgentEnv,

@@ -1,4 +1,5 @@
-//! HTTP GET client for probes and lifecycle hooks. Like the kubelet's prober, it follows redirects only to the same host.
+//! HTTP GET client for probes and lifecycle hooks. Like the kubelet's prober, it follows redirects only to the same
+//! host.
 
 use std::io;
 use std::net::IpAddr;

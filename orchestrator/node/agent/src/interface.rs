@@ -51,7 +51,8 @@ impl fmt::Display for PodRef {
 /// An object change for the agent, delivered in API order.
 #[derive(Debug, Clone)]
 pub enum Change {
-    /// The full list of pods bound to this node. Sent first, and again after every watch restart. Unlisted pods no longer exist in the API.
+    /// The full list of pods bound to this node. Sent first, and again after every watch restart. Unlisted pods no
+    /// longer exist in the API.
     AllPods(Vec<Arc<Pod>>),
     /// A pod on this node was created or updated.
     Pod(Arc<Pod>),
@@ -141,8 +142,8 @@ pub struct NetworkError(pub String);
 
 /// The agent's interface to the pod network (the counterpart of CNI). All methods are idempotent.
 pub trait PodNetwork: Send + Sync + 'static {
-    /// Attaches a network namespace (`/proc/<pid>/ns/net`) to the pod network and returns the pod IPs, reusing any that the pod had. A
-    /// repeated call for the same namespace only returns the IPs.
+    /// Attaches a network namespace (`/proc/<pid>/ns/net`) to the pod network and returns the pod IPs, reusing any that
+    /// the pod had. A repeated call for the same namespace only returns the IPs.
     fn attach<'a>(
         &'a self,
         pod: &'a PodRef,
@@ -201,22 +202,24 @@ pub enum ImageError {
 
 /// Container images of this node.
 pub trait ImageStore: Send + Sync + 'static {
-    /// Returns the image if it is completely present and a pod with these `credentials` (see [`ImageStore::pull`]) may use it.
+    /// Returns the image if it is completely present and a pod with these `credentials` (see [`ImageStore::pull`]) may
+    /// use it.
     fn get<'a>(
         &'a self,
         reference: &'a str,
         credentials: &'a [String],
     ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>>;
 
-    /// Gets the image from its registry; `credentials` are the pod's `.dockerconfigjson` documents, to be tried in order.
+    /// Gets the image from its registry; `credentials` are the pod's `.dockerconfigjson` documents, to be tried in
+    /// order.
     fn pull<'a>(
         &'a self,
         reference: &'a str,
         credentials: &'a [String],
     ) -> BoxFuture<'a, Result<PulledImage, ImageError>>;
 
-    /// Returns the stop signal of a locally stored image. It is meant for containers that are already running, so it performs no access
-    /// checks and reads no layers.
+    /// Returns the stop signal of a locally stored image. It is meant for containers that are already running, so it
+    /// performs no access checks and reads no layers.
     fn stop_signal(&self, reference: &str) -> Option<String>;
 
     /// Lists all images for the Node status: references and digests, and size in bytes.

@@ -1,19 +1,23 @@
-//! Node agent (the counterpart of the kubelet). Executes the commands of the pure pod state machine ([`podium_pod_lifecycle`]).
+//! Node agent (the counterpart of the kubelet). Executes the commands of the pure pod state machine
+//! ([`podium_pod_lifecycle`]).
 //!
-//! The agent receives the pods bound to this node as [`Change`]s, passes them to [`podium_pod_lifecycle::NodePods`], executes the resulting
-//! commands, and reports statuses and Events. It starts and controls one shim (supervisor process) per pod, pulls images, prepares volumes,
-//! files and environments, runs probes and hooks, and serves logs and exec streams.
+//! The agent receives the pods bound to this node as [`Change`]s, passes them to [`podium_pod_lifecycle::NodePods`],
+//! executes the resulting commands, and reports statuses and Events. It starts and controls one shim (supervisor
+//! process) per pod, pulls images, prepares volumes, files and environments, runs probes and hooks, and serves logs and
+//! exec streams.
 //!
-//! Out of scope: decisions (the state machine), namespaces and processes (the shim), packets (the data path, through [`PodNetwork`]), and
-//! API access (the node implements [`StatusSink`], [`EventSink`] and [`ObjectReader`]).
+//! Out of scope: decisions (the state machine), namespaces and processes (the shim), packets (the data path, through
+//! [`PodNetwork`]), and API access (the node implements [`StatusSink`], [`EventSink`] and [`ObjectReader`]).
 //!
 //! # Invariants
 //!
-//! - The agent may be killed at any point. Its state is in the pod records, the shims or the API, and [`Agent::start`] recovers it before
-//!   handling the first change.
-//! - Setup and teardown commands of one pod run sequentially. Different pods run concurrently, within the limits of [`AgentConfig`].
+//! - The agent may be killed at any point. Its state is in the pod records, the shims or the API, and [`Agent::start`]
+//!   recovers it before handling the first change.
+//! - Setup and teardown commands of one pod run sequentially. Different pods run concurrently, within the limits of
+//!   [`AgentConfig`].
 //! - If a shim dies, all processes of its pod are killed before any container restarts.
-//! - Removal never crosses a mount point (`filesystem::remove_dir`), and every mount is recorded first (`volumes`, `volume_manager`).
+//! - Removal never crosses a mount point (`filesystem::remove_dir`), and every mount is recorded first (`volumes`,
+//!   `volume_manager`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 

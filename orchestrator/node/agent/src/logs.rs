@@ -1,7 +1,8 @@
 //! Container log reader for `kubectl logs`.
 //!
-//! A log is `<pod log directory>/<container>/<attempt>.log` in the CRI format, with rotated files `.1`, `.2` and so on. The shim writes and
-//! rotates them. A follower keeps its file open, so rotation loses nothing: at EOF of a rotated file it continues with the newer files.
+//! A log is `<pod log directory>/<container>/<attempt>.log` in the CRI format, with rotated files `.1`, `.2` and so on.
+//! The shim writes and rotates them. A follower keeps its file open, so rotation loses nothing: at EOF of a rotated
+//! file it continues with the newer files.
 
 pub(crate) mod attempts;
 pub(crate) mod deleted_pods;

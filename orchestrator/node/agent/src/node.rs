@@ -103,7 +103,8 @@ impl Capacity {
         sizing::EVICTION_THRESHOLD_BYTES.on(machine) as u64
     }
 
-    /// The per-pod PID limit. By default it is half of the limit for all pods, so that one pod cannot starve the others.
+    /// The per-pod PID limit. By default it is half of the limit for all pods, so that one pod cannot starve the
+    /// others.
     pub(crate) fn pod_pids(&self, config: &AgentConfig) -> Option<u64> {
         let all = (self.pids / 10).saturating_mul(9);
         (all > 0).then_some(config.pod_pids_max.unwrap_or(all / 2))

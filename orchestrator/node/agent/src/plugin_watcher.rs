@@ -1,5 +1,5 @@
-//! Plugin registration (the kubelet's plugin watcher, `pluginregistration/v1`) for CSI drivers, DRA drivers and device plugins. A plugin is
-//! registered while its socket exists in or below the registration directory.
+//! Plugin registration (the kubelet's plugin watcher, `pluginregistration/v1`) for CSI drivers, DRA drivers and device
+//! plugins. A plugin is registered while its socket exists in or below the registration directory.
 //!
 //! ```text
 //!   socket created ──▶ GetInfo ──▶ volume manager or device manager ──▶ NotifyRegistrationStatus
@@ -31,8 +31,8 @@ use crate::volume_manager::CsiRegistrationError;
 /// The registration directory, relative to the kubelet root.
 const SOCKETS: &str = "plugins_registry";
 
-/// Initial and maximum backoff for plugin registration. A socket may exist shortly before its plugin listens, or remain from an earlier
-/// boot.
+/// Initial and maximum backoff for plugin registration. A socket may exist shortly before its plugin listens, or remain
+/// from an earlier boot.
 pub(crate) const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Timeout for plugin registration calls. They do no work, so only an overloaded node comes near it.

@@ -1,5 +1,5 @@
-//! Command executor for one pod (compare the kubelet's pod worker). Runs each command as a task and sends the result to the pod state
-//! machine.
+//! Command executor for one pod (compare the kubelet's pod worker). Runs each command as a task and sends the result to
+//! the pod state machine.
 //!
 //! Commands are ordered before they reach this module ([`podium_pod_lifecycle::Dispatch`]).
 
@@ -59,7 +59,8 @@ pub(crate) struct PodEffects {
     reporter: StatusReporter,
     start: PendingSince,
     results: ResultSender,
-    /// Task that forwards shim events. Only the sandbox start and stop commands replace it, and they never run concurrently.
+    /// Task that forwards shim events. Only the sandbox start and stop commands replace it, and they never run
+    /// concurrently.
     listener: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -185,7 +186,8 @@ impl PodEffects {
     }
 }
 
-/// Runs a command's blocking work on another thread. A panic is re-raised in the command's task, which quarantines the pod.
+/// Runs a command's blocking work on another thread. A panic is re-raised in the command's task, which quarantines the
+/// pod.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {

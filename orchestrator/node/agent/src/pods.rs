@@ -1,8 +1,8 @@
-//! Pod manager (compare the kubelet's sync loop). Passes pod changes and command results to the pod state machines in [`NodePods`], and
-//! immediately starts the commands that they return.
+//! Pod manager (compare the kubelet's sync loop). Passes pod changes and command results to the pod state machines in
+//! [`NodePods`], and immediately starts the commands that they return.
 //!
-//! All inputs go through one lock, and the resulting commands start under that lock. A pod's commands therefore start in the order in which
-//! they were issued.
+//! All inputs go through one lock, and the resulting commands start under that lock. A pod's commands therefore start
+//! in the order in which they were issued.
 
 pub(crate) mod adopt;
 pub(crate) mod records;
@@ -41,7 +41,8 @@ struct Table {
 }
 
 impl Table {
-    /// Passes the Pod with its allocated resources to the command executor. The API's version may contain a resize that does not fit.
+    /// Passes the Pod with its allocated resources to the command executor. The API's version may contain a resize that
+    /// does not fit.
     fn sync_pod(&self, uid: &str) {
         if let (Some(effects), Some(lifecycle)) = (self.effects.get(uid), self.node.get(uid)) {
             effects.runtime.set_pod(Arc::clone(lifecycle.pod()));

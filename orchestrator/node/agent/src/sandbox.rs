@@ -1,5 +1,5 @@
-//! Pod sandbox management: starts and stops the shim (the process that owns a pod's namespaces and supervises its containers), and cleans
-//! up after it.
+//! Pod sandbox management: starts and stops the shim (the process that owns a pod's namespaces and supervises its
+//! containers), and cleans up after it.
 
 pub(crate) mod runtime_class;
 pub(crate) mod user_namespaces;
@@ -124,8 +124,9 @@ fn remove_shim_files(dir: &Path) -> Result<(), SandboxError> {
     Ok(())
 }
 
-/// Lists the mounts left by a killed shim. A shim in the host mount namespace mounts container roots and volumes there, including host
-/// directories. The pod configuration, written before the shim started, shows whether it used that namespace.
+/// Lists the mounts left by a killed shim. A shim in the host mount namespace mounts container roots and volumes there,
+/// including host directories. The pod configuration, written before the shim started, shows whether it used that
+/// namespace.
 fn list_shim_mounts(dir: &Path) -> io::Result<Vec<Mount>> {
     let config: Option<PodConfig> = record::read(&paths::pod_config(dir)).ok().flatten();
     if config.is_none_or(|config| !config.host_mounts) {

@@ -1,7 +1,7 @@
 //! Asynchronous client for a pod's shim, the process that supervises its containers (compare the kubelet's CRI client).
 //!
-//! Each request uses a new connection, which is local and cheap and avoids head-of-line blocking. `podium-shim-protocol` defines the
-//! protocol, including the use of a connection after `Subscribe` and `Exec`.
+//! Each request uses a new connection, which is local and cheap and avoids head-of-line blocking.
+//! `podium-shim-protocol` defines the protocol, including the use of a connection after `Subscribe` and `Exec`.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -17,8 +17,8 @@ use thiserror::Error;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
 
-/// Timeout after which the shim is considered hung. Most requests need a few system calls at most. Creating a container takes tens of
-/// milliseconds, or a second under emulation.
+/// Timeout after which the shim is considered hung. Most requests need a few system calls at most. Creating a container
+/// takes tens of milliseconds, or a second under emulation.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A failed shim request.

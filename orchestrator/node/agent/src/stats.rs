@@ -1,6 +1,7 @@
 //! Resource usage of the node, pods and containers (the kubelet's Summary API).
 //!
-//! Statistics are read on demand. Only each cgroup's CPU time is sampled periodically, so that a rate is available immediately.
+//! Statistics are read on demand. Only each cgroup's CPU time is sampled periodically, so that a rate is available
+//! immediately.
 
 mod cgroup;
 pub(crate) mod inventory;
@@ -30,8 +31,8 @@ use crate::volume_manager::usage::PodVolumeUsage;
 
 pub(crate) use cgroup::{unreclaimable_bytes, working_set_bytes};
 
-/// The CPU sampling interval, which is also the shortest window over which a usage rate is computed. It spans 50 CPU quota periods, so a
-/// partial period causes an error of 2%.
+/// The CPU sampling interval, which is also the shortest window over which a usage rate is computed. It spans 50 CPU
+/// quota periods, so a partial period causes an error of 2%.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The sample time and cumulative CPU time of each cgroup.

@@ -109,8 +109,8 @@ pub type Input = Pin<Box<dyn AsyncWrite + Send>>;
 /// The standard output or standard error of a process in a container.
 pub type Output = Pin<Box<dyn AsyncRead + Send>>;
 
-/// A process in a container, and the client's ends of its streams. Dropping [`ExecSession::exit`] kills an exec'd process, but only
-/// detaches from an attached one.
+/// A process in a container, and the client's ends of its streams. Dropping [`ExecSession::exit`] kills an exec'd
+/// process, but only detaches from an attached one.
 pub struct ExecSession {
     /// Standard input, if requested.
     pub stdin: Option<Input>,

@@ -45,7 +45,8 @@ fn read_tail(path: &Path, bytes_max: u64) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// Returns the text of the log's last lines. Reads eight times the size limit, to allow for each entry's timestamp and stream prefix.
+/// Returns the text of the log's last lines. Reads eight times the size limit, to allow for each entry's timestamp and
+/// stream prefix.
 fn end_of_log(log: &Path) -> Option<String> {
     let bytes = read_tail(log, u64::try_from(LOG_BYTES_MAX * 8).unwrap_or(u64::MAX))?;
     let entries: Vec<_> =

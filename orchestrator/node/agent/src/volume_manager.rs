@@ -6,14 +6,14 @@
 //!   PVC, PV and driver changes ───┘                                      └──▶ on-disk record; Node.status.volumesInUse
 //! ```
 //!
-//! A pod only registers its desired volumes and waits for a limited time. [`state`] selects each volume's next step, and its [`reconciler`]
-//! executes it whether or not a pod is waiting. The controllers and the driver's own controller decide which node may open a volume, and
-//! provision, attach and delete it.
+//! A pod only registers its desired volumes and waits for a limited time. [`state`] selects each volume's next step,
+//! and its [`reconciler`] executes it whether or not a pod is waiting. The controllers and the driver's own controller
+//! decide which node may open a volume, and provision, attach and delete it.
 //!
 //! # Invariants
 //!
-//! - A volume is staged only after reading a Node that lists it as both in use and attached. It stays listed as in use until it is
-//!   unstaged.
+//! - A volume is staged only after reading a Node that lists it as both in use and attached. It stays listed as in use
+//!   until it is unstaged.
 //! - A volume is written to its [`record`] before it is listed, staged or published.
 //! - A pod starts only after a pending expansion of its volumes has finished, or the driver has ruled it out.
 //! - An unresponsive driver blocks one thread and that volume's pods, but never an async runtime thread or shutdown.
@@ -61,7 +61,8 @@ pub(crate) use state::BlockReason;
 use state::{Step, VolumeState};
 pub use storage_api::{StorageApi, StorageError};
 
-/// Time that a pod waits for a pending volume operation before the delay is reported. The pod's other commands are blocked meanwhile.
+/// Time that a pod waits for a pending volume operation before the delay is reported. The pod's other commands are
+/// blocked meanwhile.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the volume manager handles this pod volume.
@@ -90,7 +91,8 @@ pub(crate) struct VolumeManager {
 #[derive(Default)]
 struct Table {
     volumes: BTreeMap<VolumeId, Entry>,
-    /// For each pod UID, the objects that were read during a failed volume lookup. A change to one of them triggers a retry.
+    /// For each pod UID, the objects that were read during a failed volume lookup. A change to one of them triggers a
+    /// retry.
     pending_lookups: BTreeMap<String, BTreeSet<ObjectKey>>,
 }
 
@@ -179,7 +181,8 @@ impl VolumeManager {
             .collect())
     }
 
-    /// Releases all managed volumes of a pod whose processes have exited, and waits with a timeout. The caller retries on error.
+    /// Releases all managed volumes of a pod whose processes have exited, and waits with a timeout. The caller retries
+    /// on error.
     pub(crate) async fn release(&self, uid: &str) -> Result<(), BlockReason> {
         {
             let mut table = self.table();
@@ -209,7 +212,8 @@ impl VolumeManager {
         self.progress.send_replace(true);
     }
 
-    /// Resolves a volume in a pod spec to its record: the one that the pod already uses, or else a new one built from the API objects.
+    /// Resolves a volume in a pod spec to its record: the one that the pod already uses, or else a new one built from
+    /// the API objects.
     fn locate(&self, requester: &PodContext, volume: &Value) -> Result<Record, BlockReason> {
         let (uid, name) = (&requester.pod.uid, source::name_of(volume));
         let is_used_by_pod = |record: &&Record| {

@@ -1,11 +1,13 @@
-//! Volumes that live and end with their pod, such as emptyDir, ConfigMap and Secret (the kubelet's in-tree volume plugins), with one driver
-//! per volume type. See [`crate::volume_manager`] for PVC, CSI and NFS volumes.
+//! Volumes that live and end with their pod, such as emptyDir, ConfigMap and Secret (the kubelet's in-tree volume
+//! plugins), with one driver per volume type. See [`crate::volume_manager`] for PVC, CSI and NFS volumes.
 //!
-//! A volume's resources are recorded on disk ([`record`]) before they are created. Teardown uses only that record, so neither a deleted Pod
-//! nor a process restart leaks anything. Unrecorded mounts under a pod's directories are left in place ([`crate::filesystem::remove_dir`]).
+//! A volume's resources are recorded on disk ([`record`]) before they are created. Teardown uses only that record, so
+//! neither a deleted Pod nor a process restart leaks anything. Unrecorded mounts under a pod's directories are left in
+//! place ([`crate::filesystem::remove_dir`]).
 //!
-//! emptyDir is on the node's disk or a tmpfs. ConfigMap and downward API files are on disk. Secret and projected volumes, which may hold
-//! secrets, are under the tmpfs runtime directory. Unsupported types are rejected with an error that names the type.
+//! emptyDir is on the node's disk or a tmpfs. ConfigMap and downward API files are on disk. Secret and projected
+//! volumes, which may hold secrets, are under the tmpfs runtime directory. Unsupported types are rejected with an error
+//! that names the type.
 
 mod atomic_writer;
 mod budget;

@@ -1,5 +1,5 @@
-//! Keeps several AppendEntries requests in flight to one follower. With only one, each write would wait a round trip for the previous
-//! request, which is often just the notice of the previous commit.
+//! Keeps several AppendEntries requests in flight to one follower. With only one, each write would wait a round trip
+//! for the previous request, which is often just the notice of the previous commit.
 
 use std::task::{Context, Poll};
 
@@ -45,8 +45,9 @@ struct Pipeline<'a, Response> {
 
 /// Returns the responses in the order of the requests, up to the first that is not [`Verdict::Accepted`].
 ///
-/// A request that overtakes an earlier one gets a conflict. openraft would conclude that the follower has lost acknowledged entries, so the
-/// stream ends without such a response. openraft then sends the request again, as the first of a new stream.
+/// A request that overtakes an earlier one gets a conflict. openraft would conclude that the follower has lost
+/// acknowledged entries, so the stream ends without such a response. openraft then sends the request again, as the
+/// first of a new stream.
 pub(super) fn send<'a, Response: Send + 'a>(
     requests: BoxStream<'a, Request<'a, Response>>,
 ) -> BoxStream<'a, Response> {

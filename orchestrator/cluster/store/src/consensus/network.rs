@@ -28,8 +28,8 @@ use crate::transport::{Message, MessageKind, Transport, TransportError};
 
 /// Chunk size for snapshot transfers.
 const PART_BYTES: usize = 256 * 1024;
-/// The timeout for a snapshot's last chunk grows by one chunk timeout per this many bytes, because a receiver of release 0.2.0 reads
-/// the whole snapshot twice before it replies.
+/// The timeout for a snapshot's last chunk grows by one chunk timeout per this many bytes, because a receiver of
+/// release 0.2.0 reads the whole snapshot twice before it replies.
 const INSTALL_BYTES: u64 = 16 * 1024 * 1024;
 /// Timeouts grow with the size of a message, so that a link of this speed still makes progress.
 const BYTES_PER_MILLISECOND_MIN: u64 = 256;
@@ -127,8 +127,8 @@ impl Connection {
         self.exchange::<R>(Message::encode(kind, request), time_limit).await
     }
 
-    /// Sends a message, unless a quorum recovery has excluded this member. A reply from a member that took part in a later recovery never
-    /// reaches Raft.
+    /// Sends a message, unless a quorum recovery has excluded this member. A reply from a member that took part in a
+    /// later recovery never reaches Raft.
     async fn exchange<R: AsyncRuntime>(
         &self,
         message: Message,
@@ -140,8 +140,8 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Sends a heartbeat, and a copy after each heartbeat interval until one is answered. openraft has one heartbeat in flight, so waiting
-    /// for a distant member must not make a lost message stop the heartbeats.
+    /// Sends a heartbeat, and a copy after each heartbeat interval until one is answered. openraft has one heartbeat in
+    /// flight, so waiting for a distant member must not make a lost message stop the heartbeats.
     async fn send_heartbeat<R: AsyncRuntime>(
         &self,
         message: Message,

@@ -1,8 +1,8 @@
 //! Tie-breaking between pre-votes that cross on the network.
 //!
-//! If the latency exceeds the random part of the election timeout, two candidates grant each other's pre-vote and then split the vote, term
-//! after term. The member with the lower ID therefore refuses a rival to which its own pre-vote is in flight. It does so once per term,
-//! in case it cannot win itself.
+//! If the latency exceeds the random part of the election timeout, two candidates grant each other's pre-vote and then
+//! split the vote, term after term. The member with the lower ID therefore refuses a rival to which its own pre-vote is
+//! in flight. It does so once per term, in case it cannot win itself.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};

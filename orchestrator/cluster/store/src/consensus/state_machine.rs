@@ -1,7 +1,7 @@
 //! Raft state machine for openraft: applies committed entries, and serves and installs snapshots.
 //!
-//! The maintenance task in [`crate::store`] writes snapshots, because it can wait out a full disk. When openraft asks for a snapshot, it
-//! gets the one that is already durable.
+//! The maintenance task in [`crate::store`] writes snapshots, because it can wait out a full disk. When openraft asks
+//! for a snapshot, it gets the one that is already durable.
 
 use std::fmt;
 use std::io;

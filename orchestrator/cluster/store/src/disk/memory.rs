@@ -1,7 +1,8 @@
 //! In-memory disk for tests, which tracks what has been synced.
 //!
-//! [`MemoryDisk::after_power_cut`] keeps only synced data; torn writes are left to the simulator's disk. [`MemoryDisk::set_capacity`]
-//! simulates a full disk, [`MemoryDisk::refuse_files`] fails file creation, and [`MemoryDisk::break_down`] fails the disk permanently.
+//! [`MemoryDisk::after_power_cut`] keeps only synced data; torn writes are left to the simulator's disk.
+//! [`MemoryDisk::set_capacity`] simulates a full disk, [`MemoryDisk::refuse_files`] fails file creation, and
+//! [`MemoryDisk::break_down`] fails the disk permanently.
 
 use std::collections::BTreeMap;
 use std::io;

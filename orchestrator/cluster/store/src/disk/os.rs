@@ -1,7 +1,7 @@
 //! File-system implementation of the store's disk, with dedicated I/O threads.
 //!
-//! `fdatasync` can block indefinitely, so no file I/O runs on the caller's thread. One thread handles the log and the vote, which determine
-//! commit latency. Another handles snapshots, whose syncs are slow.
+//! `fdatasync` can block indefinitely, so no file I/O runs on the caller's thread. One thread handles the log and the
+//! vote, which determine commit latency. Another handles snapshots, whose syncs are slow.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -4,8 +4,9 @@
 //!   header: key number │ nonce, 4 KiB, tag │ nonce, 4 KiB, tag │ … │ nonce, the rest, tag
 //! ```
 //!
-//! Callers see plaintext at plaintext offsets, so snapshot transfer is the same with or without encryption. Each block is bound to its file
-//! and position. Reads end before the first block that fails to decrypt, so the snapshot appears truncated and is treated as corrupt.
+//! Callers see plaintext at plaintext offsets, so snapshot transfer is the same with or without encryption. Each block
+//! is bound to its file and position. Reads end before the first block that fails to decrypt, so the snapshot appears
+//! truncated and is treated as corrupt.
 
 use std::io;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::format::{self, Frame, v3};
 
 /// Space reserved for the header frame.
 const HEAD_BYTES: u64 = 64;
-/// Size of an encrypted block. It is small so that the first block, which holds the membership, survives corruption elsewhere.
+/// Size of an encrypted block. It is small so that the first block, which holds the membership, survives corruption
+/// elsewhere.
 const BLOCK_BYTES: u64 = 4096;
 const WRITTEN_BYTES: u64 = BLOCK_BYTES + OVERHEAD_BYTES as u64;
 
@@ -38,8 +40,8 @@ impl Keys {
         Ok(EncryptedFile::opened(file, key, &head))
     }
 
-    /// Wraps a file to decrypt it on reading. A plaintext file is returned unchanged. So is a file whose key is missing, which then fails
-    /// to parse.
+    /// Wraps a file to decrypt it on reading. A plaintext file is returned unchanged. So is a file whose key is
+    /// missing, which then fails to parse.
     pub(crate) async fn open_file(&self, file: Arc<dyn DiskFile>) -> io::Result<OpenedFile> {
         if self.current().is_none() {
             return Ok((file, None));

@@ -1,6 +1,7 @@
 //! Conversions between the versioned serialization types and the crate's working types.
 //!
-//! Encoding always succeeds. In decoding, only numbers can be out of range, which is treated like any undecodable payload.
+//! Encoding always succeeds. In decoding, only numbers can be out of range, which is treated like any undecodable
+//! payload.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Golden-file tests for every version of every store record and message.
 //!
-//! The files must always decode, and current output must match the newest version. Setting `PODIUM_WRITE_GOLDEN` writes missing files for a
-//! new version. Existing files are never changed.
+//! The files must always decode, and current output must match the newest version. Setting `PODIUM_WRITE_GOLDEN` writes
+//! missing files for a new version. Existing files are never changed.
 
 use std::fmt::Debug;
 use std::path::PathBuf;

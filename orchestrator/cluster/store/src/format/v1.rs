@@ -1,5 +1,5 @@
-//! Serialization types of format version 1. Nothing here may change, including field and variant order, or existing disks and
-//! `tests/golden` would no longer decode.
+//! Serialization types of format version 1. Nothing here may change, including field and variant order, or existing
+//! disks and `tests/golden` would no longer decode.
 //!
 //! Each type is named after the working type that it encodes.
 
@@ -101,7 +101,8 @@ pub(crate) enum Outcome {
     Refused { guard: u32, current: Option<Record> },
 }
 
-// Log records. In each, `durable` is the offset in its segment up to which all data was synced before the record was written.
+// Log records. In each, `durable` is the offset in its segment up to which all data was synced before the record was
+// written.
 
 /// The first record of a log segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
-//! Serialization types of the store's format version 2, which adds transactions with a limit on the total size of all records. They are
-//! written only when all members support them (feature level 2), and only for data that version 1 cannot represent. As in [`super::v1`],
-//! they must never change.
+//! Serialization types of the store's format version 2, which adds transactions with a limit on the total size of all
+//! records. They are written only when all members support them (feature level 2), and only for data that version 1
+//! cannot represent. As in [`super::v1`], they must never change.
 
 use serde::{Deserialize, Serialize};
 

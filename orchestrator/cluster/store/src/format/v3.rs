@@ -1,5 +1,5 @@
-//! Serialization types of the store's format version 3 (feature level 3), which adds encrypted files ([`crate::encryption`]). They are
-//! never sent over the network. As in [`super::v1`], they must never change.
+//! Serialization types of the store's format version 3 (feature level 3), which adds encrypted files
+//! ([`crate::encryption`]). They are never sent over the network. As in [`super::v1`], they must never change.
 
 use std::fmt;
 

@@ -1,14 +1,16 @@
 //! WAL recovery: replays the log and distinguishes a torn tail from corruption.
 //!
-//! A power loss may tear the last write. That write was never acknowledged, so it is truncated. Any other record that fails its checksum
-//! was acknowledged and counts as corruption: a member that silently dropped it could help elect a leader that also lacks it.
+//! A power loss may tear the last write. That write was never acknowledged, so it is truncated. Any other record that
+//! fails its checksum was acknowledged and counts as corruption: a member that silently dropped it could help elect a
+//! leader that also lacks it.
 //!
-//! Every record stores the offset in its segment that was synced before it was written. A bad record was therefore durable if a later valid
-//! record has a higher synced offset, or if there is a later segment. The writer appends a commit marker, so that an idle member's last
-//! write is covered too.
+//! Every record stores the offset in its segment that was synced before it was written. A bad record was therefore
+//! durable if a later valid record has a higher synced offset, or if there is a later segment. The writer appends a
+//! commit marker, so that an idle member's last write is covered too.
 //!
-//! Corruption in entries that the snapshot covers is skipped ([`anchor`]). Otherwise a marker file is written first, and the log is then set
-//! aside from the bad record on. A member that starts with the marker must not vote until a leader has repaired its log (`store::repair`).
+//! Corruption in entries that the snapshot covers is skipped ([`anchor`]). Otherwise a marker file is written first,
+//! and the log is then set aside from the bad record on. A member that starts with the marker must not vote until a
+//! leader has repaired its log (`store::repair`).
 
 mod anchor;
 
@@ -88,7 +90,8 @@ impl std::fmt::Display for Corruption {
     }
 }
 
-/// Reads the whole log, and syncs it. `covered` is the last entry of the snapshot. Modifies only unacknowledged data on disk.
+/// Reads the whole log, and syncs it. `covered` is the last entry of the snapshot. Modifies only unacknowledged data on
+/// disk.
 pub(crate) async fn recover(
     disk: &dyn Disk,
     keys: &Keys,
@@ -198,7 +201,8 @@ async fn any_record(disk: &dyn Disk, sequences: &[u64]) -> Result<bool, StoreErr
     Ok(false)
 }
 
-/// Whether the invalid record at offset `bad` is corruption and not a torn write: a valid later record shows that it had been synced.
+/// Whether the invalid record at offset `bad` is corruption and not a torn write: a valid later record shows that it
+/// had been synced.
 fn is_damage(bytes: &[u8], bad: usize) -> bool {
     !planted_bugs::active(Bug::TornTailKept)
         && (bad + 1..bytes.len())
@@ -220,8 +224,8 @@ struct Reader<'a> {
     keys: &'a Keys,
     member: MemberId,
     recovered: RecoveredLog,
-    /// Set when a truncation reaches into a deleted segment, so only the index of the preceding entry is known. A snapshot covers that
-    /// segment, so the next position read is used instead.
+    /// Set when a truncation reaches into a deleted segment, so only the index of the preceding entry is known. A
+    /// snapshot covers that segment, so the next position read is used instead.
     unanchored: bool,
 }
 
@@ -230,7 +234,8 @@ impl Reader<'_> {
         self.recovered.memory.last().map_or(0, |last| last.index.saturating_add(1))
     }
 
-    /// Replays a segment from an offset. Returns the end of its valid data and whether invalid data follows, or `None` if it is all valid.
+    /// Replays a segment from an offset. Returns the end of its valid data and whether invalid data follows, or `None`
+    /// if it is all valid.
     fn replay(
         &mut self,
         sequence: u64,
@@ -351,7 +356,8 @@ impl Reader<'_> {
         self.recovered.tail = (offset > 0).then_some(Tail { file, sequence, offset, reserved });
     }
 
-    /// Zeroes the remains of a torn write, so that they cannot later be mistaken for records, and removes unwritten segments.
+    /// Zeroes the remains of a torn write, so that they cannot later be mistaken for records, and removes unwritten
+    /// segments.
     async fn truncate_torn(
         &mut self,
         disk: &dyn Disk,

@@ -1,7 +1,7 @@
 //! Durable Raft vote, stored in a file with two redundant slots ([`crate::two_slot_file`]).
 //!
-//! A granted vote must never be lost, or reverted by a bit flip. If both slots are corrupt, the vote is lost and the member ID can no
-//! longer be used.
+//! A granted vote must never be lost, or reverted by a bit flip. If both slots are corrupt, the vote is lost and the
+//! member ID can no longer be used.
 
 use std::io;
 use std::sync::Arc;

@@ -1,12 +1,12 @@
 //! WAL writer with group commit: all jobs that arrive during one sync go out in order, in one write and one sync.
 //!
-//! A transient error ([`passes`]: a full disk, too many open files) blocks the writer but not the member. The writer signals
-//! [`SpaceMonitor`](super::SpaceMonitor), so that callers get an error, and retries until it succeeds. Nothing is acknowledged meanwhile,
-//! and unsynced data is rewritten. Any other disk error is fatal: contents are unknown after a failed sync, so nothing is acknowledged
-//! again.
+//! A transient error ([`passes`]: a full disk, too many open files) blocks the writer but not the member. The writer
+//! signals [`SpaceMonitor`](super::SpaceMonitor), so that callers get an error, and retries until it succeeds. Nothing
+//! is acknowledged meanwhile, and unsynced data is rewritten. Any other disk error is fatal: contents are unknown after
+//! a failed sync, so nothing is acknowledged again.
 //!
-//! Invariants: a segment is preallocated and its header is durable before it takes entries. A segment is closed only when fully durable.
-//! Segments are deleted oldest first, each durably before the next.
+//! Invariants: a segment is preallocated and its header is durable before it takes entries. A segment is closed only
+//! when fully durable. Segments are deleted oldest first, each durably before the next.
 
 use std::collections::VecDeque;
 use std::io;
@@ -242,8 +242,8 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Buffers a record, starting a new segment if it does not fit. The closure builds the record from the number of bytes of its segment
-    /// that have been synced.
+    /// Buffers a record, starting a new segment if it does not fit. The closure builds the record from the number of
+    /// bytes of its segment that have been synced.
     async fn put<T: format::StableFormat>(&mut self, record: impl Fn(u64) -> T) -> io::Result<()> {
         let start = self.buffer.len();
         format::write(&record(self.synced), &mut self.buffer);
@@ -329,8 +329,8 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Appends a commit marker without syncing. Losing the marker is harmless. If present, it lets a restart apply the log immediately, and
-    /// proves that earlier records were durable.
+    /// Appends a commit marker without syncing. Losing the marker is harmless. If present, it lets a restart apply the
+    /// log immediately, and proves that earlier records were durable.
     async fn write_commit_marker(&mut self) {
         if let Some(job) = self.queue.next().now_or_never().flatten() {
             // The next write will include the marker.
@@ -376,7 +376,8 @@ impl<R: AsyncRuntime> Writer<R> {
         Ok(())
     }
 
-    /// Reports the disk as full and sleeps. Purges run meanwhile, because they may free space; other jobs keep their order.
+    /// Reports the disk as full and sleeps. Purges run meanwhile, because they may free space; other jobs keep their
+    /// order.
     async fn wait_for_space(&mut self, error: &io::Error) -> io::Result<()> {
         if !self.shared.space.is_full() {
             tracing::warn!(%error, "cannot extend the Raft log on disk; retrying");

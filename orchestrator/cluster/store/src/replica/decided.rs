@@ -1,8 +1,8 @@
 //! The IDs of the transactions that this member has recently applied.
 //!
-//! Below [`FeatureLevel::EVENT_REVISIONS`](crate::FeatureLevel), conflicts on a large record empty the replicated cache of outcomes, and
-//! unrelated transactions expire. All members must evict alike, so the cache cannot change. This list is local, and lets the leader prove
-//! that an expired transaction never ran and can be proposed again.
+//! Below [`FeatureLevel::EVENT_REVISIONS`](crate::FeatureLevel), conflicts on a large record empty the replicated cache
+//! of outcomes, and unrelated transactions expire. All members must evict alike, so the cache cannot change. This list
+//! is local, and lets the leader prove that an expired transaction never ran and can be proposed again.
 
 use std::collections::VecDeque;
 

@@ -14,8 +14,8 @@ use crate::view::View;
 /// Size of one read from the file. Larger blocks are still read in full.
 const READ_BYTES: usize = 256 * 1024;
 
-/// Returns a file's state and length. Records found in `known` are shared with that view, so that a lagging member does not hold the state
-/// twice.
+/// Returns a file's state and length. Records found in `known` are shared with that view, so that a lagging member does
+/// not hold the state twice.
 pub(crate) async fn read(
     file: &Arc<dyn DiskFile>,
     known: &View,

@@ -1,9 +1,10 @@
 //! Deduplication cache of recent transaction outcomes, which makes retries idempotent.
 //!
-//! It is bounded by count and size, never by time, so all members evict the same entries at the same log index. Eviction must not let a
-//! late retry execute twice, so each transaction carries a *basis*: a log index that some member had applied before the transaction was
-//! first sent. Any earlier execution of the transaction has a higher index. If no outcome after the basis has been evicted, a transaction
-//! whose ID is not in the cache is new. Otherwise the transaction is rejected as expired.
+//! It is bounded by count and size, never by time, so all members evict the same entries at the same log index.
+//! Eviction must not let a late retry execute twice, so each transaction carries a *basis*: a log index that some
+//! member had applied before the transaction was first sent. Any earlier execution of the transaction has a higher
+//! index. If no outcome after the basis has been evicted, a transaction whose ID is not in the cache is new. Otherwise
+//! the transaction is rejected as expired.
 
 use std::sync::Arc;
 
@@ -12,8 +13,8 @@ use imbl::{OrdMap, Vector};
 use crate::member::FeatureLevel;
 use crate::record::{Outcome, Record, Revision, TransactionId};
 
-/// Number of cached transaction outcomes, which take about 0.5 MiB. They cover half a second at peak throughput, or hours in a quiet
-/// cluster. A leader change evicts none, because the log does not grow meanwhile.
+/// Number of cached transaction outcomes, which take about 0.5 MiB. They cover half a second at peak throughput, or
+/// hours in a quiet cluster. A leader change evicts none, because the log does not grow meanwhile.
 pub(crate) const CAPACITY: usize = 8192;
 /// Maximum total size of the records held by the cached outcomes of transactions whose preconditions failed.
 const REFUSED_BYTES: usize = 2 * 1024 * 1024;

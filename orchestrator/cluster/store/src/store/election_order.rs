@@ -1,16 +1,16 @@
 //! Shortens Raft leader failover by letting the voters start elections in a fixed order.
 //!
-//! After the leader's lease expires, openraft waits a random time to avoid split votes, which would dominate write downtime. Here voters
-//! instead campaign in ID order, timed from the last heartbeat, which all received at nearly the same time. The first live voter with a
-//! complete log wins.
+//! After the leader's lease expires, openraft waits a random time to avoid split votes, which would dominate write
+//! downtime. Here voters instead campaign in ID order, timed from the last heartbeat, which all received at nearly the
+//! same time. The first live voter with a complete log wins.
 //!
 //! ```text
 //!  last heartbeat      lease expires    1st   2nd   3rd voter               openraft's random timeout
 //!  ───┼──────────────────────┼───────────┼─────┼─────┼──── … ───────────────┼──────────────────────────┼──►
 //! ```
 //!
-//! This module only chooses the time. openraft runs a pre-vote, which changes nothing until a majority reports neither a live leader nor a
-//! longer log. Its random timeout remains the fallback.
+//! This module only chooses the time. openraft runs a pre-vote, which changes nothing until a majority reports neither
+//! a live leader nor a longer log. Its random timeout remains the fallback.
 
 use std::sync::Weak;
 
@@ -34,7 +34,8 @@ pub(super) async fn campaign_in_order<R: AsyncRuntime>(core: Weak<Core<R>>) {
     }
 }
 
-/// Campaigns until term 1 has a leader or is over. Each voter votes for itself when it initialises, so that election usually fails.
+/// Campaigns until term 1 has a leader or is over. Each voter votes for itself when it initialises, so that election
+/// usually fails.
 pub(super) async fn resolve_split_vote<R: AsyncRuntime>(core: Weak<Core<R>>) {
     while let Some(pause) = core.upgrade().map(|core| core.config.timings.heartbeat) {
         R::sleep(pause).await;
@@ -72,7 +73,8 @@ impl<R: AsyncRuntime> Core<R> {
         heard + timings.election_max + timings.heartbeat / 2 * slots
     }
 
-    /// Starts an election, once per leader timeout. If no leader is known, an election is already running and is left to openraft.
+    /// Starts an election, once per leader timeout. If no leader is known, an election is already running and is left
+    /// to openraft.
     async fn campaign(&self) {
         self.record_leader_contact();
         let may_lead =

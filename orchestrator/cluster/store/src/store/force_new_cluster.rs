@@ -1,11 +1,13 @@
-//! Quorum recovery: forces a new single-member cluster from one survivor (the counterpart of etcd's --force-new-cluster).
+//! Quorum recovery: forces a new single-member cluster from one survivor (the counterpart of etcd's
+//! --force-new-cluster).
 //!
 //! ```text
 //!   durable recovery marker ──► next open: vote in a new epoch ──► single-member membership entry ──► marker removed
 //! ```
 //!
-//! All local entries are kept, committed or not, and later ones belong to a new recovery epoch ([`crate::epoch_fence`]). The marker is the
-//! commit point: a power loss before it is durable changes nothing, and afterwards every open resumes the recovery until it is done.
+//! All local entries are kept, committed or not, and later ones belong to a new recovery epoch
+//! ([`crate::epoch_fence`]). The marker is the commit point: a power loss before it is durable changes nothing, and
+//! afterwards every open resumes the recovery until it is done.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,9 +1,9 @@
 //! Compares this member's history with those of its peers; see [`crate::divergence`].
 //!
-//! A member compares before it takes anything from a leader: in each term, and after each pause in which a VM could have been rolled back.
-//! It also compares with all peers regularly. Members that conflict exchange neither entries nor votes. One that conflicts with a leader
-//! which has a quorum, or with so many voters that the rest has none, is *diverged*: it stops, and keeps its files until an administrator
-//! discards them or recovers the quorum from them.
+//! A member compares before it takes anything from a leader: in each term, and after each pause in which a VM could
+//! have been rolled back. It also compares with all peers regularly. Members that conflict exchange neither entries nor
+//! votes. One that conflicts with a leader which has a quorum, or with so many voters that the rest has none, is
+//! *diverged*: it stops, and keeps its files until an administrator discards them or recovers the quorum from them.
 
 use std::collections::BTreeSet;
 use std::sync::{MutexGuard, Weak};
@@ -173,8 +173,9 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Runs before a leader's snapshot is received. Without its hashes, this member could not recognize a branch from those entries.
-    /// A failure does not stop the snapshot: earlier releases have no hashes, and an empty member may not know the leader's key.
+    /// Runs before a leader's snapshot is received. Without its hashes, this member could not recognize a branch from
+    /// those entries. A failure does not stop the snapshot: earlier releases have no hashes, and an empty member may
+    /// not know the leader's key.
     pub(super) async fn copy_hashes(&self, leader: MemberId) {
         let request = Message::encode(
             MessageKind::Vote,

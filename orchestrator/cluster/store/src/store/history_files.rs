@@ -50,7 +50,8 @@ pub(super) async fn remove(disk: &dyn Disk, name: &str) -> io::Result<()> {
     disk.sync_directory().await
 }
 
-/// Sets a discarded history aside. The member then counts as damaged, so it votes again only once a leader has repaired it.
+/// Sets a discarded history aside. The member then counts as damaged, so it votes again only once a leader has repaired
+/// it.
 pub(super) async fn finish_discard(disk: &dyn Disk) -> Result<(), StoreError> {
     if !has_marker(disk, DISCARDED).await? {
         return Ok(());

@@ -1,7 +1,8 @@
-//! Encryption key rotation: rewrites data that uses the previous key or no key, then erases that key ([`crate::encryption`]).
+//! Encryption key rotation: rewrites data that uses the previous key or no key, then erases that key
+//! ([`crate::encryption`]).
 //!
-//! Only the key file records a rotation in progress. After a restart it starts over, and each step is idempotent. The in-memory log is
-//! untouched, so lagging members are unaffected.
+//! Only the key file records a rotation in progress. After a restart it starts over, and each step is idempotent. The
+//! in-memory log is untouched, so lagging members are unaffected.
 
 use std::io;
 
@@ -30,10 +31,11 @@ impl<R: AsyncRuntime> Store<R> {
         self.core.keys.status()
     }
 
-    /// Switches writes to a new key numbered at least `least`. The rotation then continues in the background until [`KeyStatus::alone`].
-    /// Does nothing while a rotation is in progress. `now_seconds` is Unix time.
+    /// Switches writes to a new key numbered at least `least`. The rotation then continues in the background until
+    /// [`KeyStatus::alone`]. Does nothing while a rotation is in progress. `now_seconds` is Unix time.
     ///
-    /// After the first key, only versions that support [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) can read this disk.
+    /// After the first key, only versions that support [`FeatureLevel::ENCRYPTED`](crate::FeatureLevel) can read this
+    /// disk.
     ///
     /// # Errors
     /// [`StoreError::Disk`], also if [`Config::encryption`](crate::Config) is unset.
@@ -44,7 +46,8 @@ impl<R: AsyncRuntime> Store<R> {
 }
 
 impl<R: AsyncRuntime> Core<R> {
-    /// Advances the rotation as far as possible. Never waits for disk space, because the caller is also responsible for freeing space.
+    /// Advances the rotation as far as possible. Never waits for disk space, because the caller is also responsible for
+    /// freeing space.
     pub(super) async fn rotate(&self, rotation: &mut Rotation) {
         let (key, applied) = (self.keys.status(), self.replica.state().applied);
         let (Some(KeyStatus { alone: false, .. }), Some(applied)) = (key, applied) else { return };

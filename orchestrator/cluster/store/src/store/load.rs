@@ -1,7 +1,7 @@
 //! Loads the vote, the snapshot and the log, and checks that they are consistent.
 //!
-//! If acknowledged data is missing, a member with peers sets the damaged files aside and starts as damaged ([`super::repair`]). A sole
-//! voter changes nothing and fails.
+//! If acknowledged data is missing, a member with peers sets the damaged files aside and starts as damaged
+//! ([`super::repair`]). A sole voter changes nothing and fails.
 
 use std::io;
 use std::sync::Arc;
@@ -72,7 +72,8 @@ pub(super) async fn load(
     memberships.retain(|members| !members.membership.voters.is_empty());
     let members = memberships.into_iter().max_by_key(|members| members.position);
     if let Some(what) = description {
-        // If the membership is lost too, a leader will supply it. Without a leader this member stays damaged, as its status shows.
+        // If the membership is lost too, a leader will supply it. Without a leader this member stays damaged, as its
+        // status shows.
         if members.as_ref().is_none_or(|members| !members.membership.is_alone(member)) {
             tracing::error!(
                 what,
@@ -123,7 +124,8 @@ fn is_whole_history(log: &RecoveredLog) -> bool {
     log.damage.is_none() && log.memory.previous.is_none() && !log.memory.entries.is_empty()
 }
 
-/// Drops entries that conflict with a snapshot installed just before a power loss, and clears a commit position that is not in the log.
+/// Drops entries that conflict with a snapshot installed just before a power loss, and clears a commit position that is
+/// not in the log.
 fn reconcile_log(recovered: &mut RecoveredLog, state: Option<&State>) {
     let memory = &mut recovered.memory;
     if let Some(applied) = state.and_then(|state| state.applied)

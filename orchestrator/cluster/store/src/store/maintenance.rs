@@ -1,5 +1,5 @@
-//! Periodic store maintenance: snapshots, erasing old encryption keys, history compaction, agreeing on the store format version (feature
-//! level), and detecting that Raft has stopped.
+//! Periodic store maintenance: snapshots, erasing old encryption keys, history compaction, agreeing on the store format
+//! version (feature level), and detecting that Raft has stopped.
 
 use std::sync::Weak;
 
@@ -93,7 +93,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Returns the feature level to announce. An offer of the newest level survives a restart, until another offer replaces it.
+    /// Returns the feature level to announce. An offer of the newest level survives a restart, until another offer
+    /// replaces it.
     fn offered_level(&self) -> FeatureLevel {
         let offer = *self.offer.lock_unpoisoned();
         let earlier = self
@@ -133,7 +134,8 @@ impl<R: AsyncRuntime> Core<R> {
         self.raft.trigger().snapshot().await.map_err(|fatal| stopped(&fatal))
     }
 
-    /// Purges the log covered by the snapshot, except for a tail kept for lagging members and bounded by count and size.
+    /// Purges the log covered by the snapshot, except for a tail kept for lagging members and bounded by count and
+    /// size.
     async fn purge(&self, marks: &mut MaintenanceState<R>) {
         let limits = self.limits();
         let Some(covered) = self.snapshots.current().and_then(|snapshot| snapshot.applied) else {

@@ -93,7 +93,8 @@ impl<R: AsyncRuntime> Core<R> {
         let follows = answers
             .map(|(id, _)| *id)
             .filter(|id| held(id).is_some_and(|held| held.index().saturating_add(LAG_MAX) >= last));
-        // An earlier release acknowledges entries of this level, and then stops when it applies them. It must not become a voter.
+        // An earlier release acknowledges entries of this level, and then stops when it applies them. It must not
+        // become a voter.
         let level = self.replica.level();
         let follows = follows.filter(|id| {
             level < FeatureLevel::EVENT_REVISIONS || self.replica.announced(*id) >= Some(level)

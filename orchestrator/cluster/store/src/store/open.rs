@@ -1,7 +1,7 @@
 //! Store startup: starts Raft and the background tasks on the state that [`super::load`] has read.
 //!
-//! A requested quorum recovery is carried out here ([`super::force_new_cluster`]). A voter that may have missed a quorum recovery probes its
-//! peers first ([`super::peer_probe`]).
+//! A requested quorum recovery is carried out here ([`super::force_new_cluster`]). A voter that may have missed a
+//! quorum recovery probes its peers first ([`super::peer_probe`]).
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
@@ -142,8 +142,8 @@ async fn create_first_key(
     added.map_err(|error| StoreError::disk("storing the first encryption key", error))
 }
 
-/// Returns the peers to ask at startup whether this member missed a quorum recovery. There are none for a learner, which affects no quorum,
-/// or for a sole voter, which no recovery can exclude.
+/// Returns the peers to ask at startup whether this member missed a quorum recovery. There are none for a learner,
+/// which affects no quorum, or for a sole voter, which no recovery can exclude.
 fn others(members: &Membership, me: MemberId) -> Vec<MemberId> {
     let asks = members.is_voter(me) && !members.is_alone(me);
     let others = members.members.keys().copied().filter(|id| asks && *id != me);
@@ -194,8 +194,8 @@ fn raft_config(config: &Config, elects: bool) -> Result<RaftConfig, StoreError> 
         enable_pre_vote: Some(true),
         // A damaged member restarts with a shorter log, and does not vote until it is repaired.
         allow_log_reversion: Some(true),
-        // Entries are replicated before they are synced locally. A leader that resumed its term without them would reuse their indices for
-        // different entries.
+        // Entries are replicated before they are synced locally. A leader that resumed its term without them would
+        // reuse their indices for different entries.
         enable_leader_restore: Some(false),
         backoff: Some(format!("{}ms", millis(timings.heartbeat).saturating_mul(2))),
         ..RaftConfig::default()

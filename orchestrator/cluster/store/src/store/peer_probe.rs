@@ -1,4 +1,5 @@
-//! Asks the other Raft members for their terms and log positions. The probes are Raft pre-vote requests, which have no side effects.
+//! Asks the other Raft members for their terms and log positions. The probes are Raft pre-vote requests, which have no
+//! side effects.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -19,13 +20,13 @@ use crate::transport::{Message, MessageKind};
 
 const SUPERSEDED: &str = "superseded";
 
-/// Time to wait for the remaining peers after the first response, in maximum election timeouts. All are probed concurrently, so live peers
-/// respond soon, even at 50% message loss.
+/// Time to wait for the remaining peers after the first response, in maximum election timeouts. All are probed
+/// concurrently, so live peers respond soon, even at 50% message loss.
 const PROBE_TIMEOUT_ELECTIONS: u32 = 8;
 
-/// Runs the startup probe, before which a voter does not participate. It ends when all peers have responded, when a leader with a quorum
-/// responds (that cluster proceeds regardless), or a timeout after the first contact. While no peer is reachable, this member's vote would
-/// be useless anyway.
+/// Runs the startup probe, before which a voter does not participate. It ends when all peers have responded, when a
+/// leader with a quorum responds (that cluster proceeds regardless), or a timeout after the first contact. While no
+/// peer is reachable, this member's vote would be useless anyway.
 pub(super) async fn inquire<R: AsyncRuntime>(core: Weak<Core<R>>, others: Vec<MemberId>) {
     let questions = others.iter().map(|other| probe_until_answered(core.clone(), *other));
     let mut asked: FuturesUnordered<_> = questions.collect();
@@ -74,7 +75,8 @@ async fn probe_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: Membe
     }
 }
 
-/// Persists that this member is superseded as soon as it is known, because the reporting peer may be down at the next start.
+/// Persists that this member is superseded as soon as it is known, because the reporting peer may be down at the next
+/// start.
 pub(super) async fn persist_superseded(disk: Arc<dyn Disk>, superseded: BoxFuture<'static, bool>) {
     if !superseded.await {
         return;

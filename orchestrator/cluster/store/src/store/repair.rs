@@ -1,9 +1,9 @@
 //! Repair of a member that has lost part of its log.
 //!
-//! The member must not vote: it may have helped commit the lost entries, and its vote could elect a leader that also lacks them. It still
-//! replicates and acknowledges entries normally. It is repaired once it durably holds the last log entry reported by a quorum-confirmed
-//! leader. That covers everything it acknowledged to that leader. The leader also has all entries committed under earlier leaders, because
-//! this member has not voted since the loss.
+//! The member must not vote: it may have helped commit the lost entries, and its vote could elect a leader that also
+//! lacks them. It still replicates and acknowledges entries normally. It is repaired once it durably holds the last log
+//! entry reported by a quorum-confirmed leader. That covers everything it acknowledged to that leader. The leader also
+//! has all entries committed under earlier leaders, because this member has not voted since the loss.
 //!
 //! The corruption marker survives restarts, and the leader is queried again after each.
 
@@ -16,7 +16,8 @@ use crate::member::Membership;
 use crate::snapshot::MembershipAt;
 use crate::state::Position;
 
-/// Number of failed checks before querying the leader again, because a later leader may have overwritten the target entry.
+/// Number of failed checks before querying the leader again, because a later leader may have overwritten the target
+/// entry.
 const CHECKS_MAX: u32 = 10;
 
 /// The progress of repairing a corrupt log from the leader.

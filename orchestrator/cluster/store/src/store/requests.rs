@@ -24,7 +24,8 @@ use crate::state::{Command, Reply};
 use crate::transport::{Message, MessageKind};
 use crate::view::View;
 
-/// Timeout for calls to the leader, as a multiple of the leader lease. After that, the leader is gone or the reply was lost.
+/// Timeout for calls to the leader, as a multiple of the leader lease. After that, the leader is gone or the reply was
+/// lost.
 const REPLY_TIMEOUT_LEASES: u32 = 3;
 
 impl<R: AsyncRuntime> Core<R> {
@@ -37,7 +38,8 @@ impl<R: AsyncRuntime> Core<R> {
         Ok(Command::Transact { transaction, basis: self.replica.applied_index() })
     }
 
-    /// Proposes a command on this member, without forwarding it. If `term` is given, this member must be the leader in that term.
+    /// Proposes a command on this member, without forwarding it. If `term` is given, this member must be the leader in
+    /// that term.
     pub(super) async fn propose(
         &self,
         command: Command,
@@ -54,7 +56,8 @@ impl<R: AsyncRuntime> Core<R> {
         let write = self.write(Arc::new(command), term);
         let write = pin!(R::timeout(self.config.timings.request, write));
         match select(write, pin!(self.log.shared.space.until_full())).await {
-            // The entry may have committed before the recovery, or only in the superseded log, so the outcome is unknown.
+            // The entry may have committed before the recovery, or only in the superseded log, so the outcome is
+            // unknown.
             Either::Left((Ok(_), _)) if self.fence.is_superseded() => Err(StoreError::Timeout),
             Either::Left((Ok(answer), _)) => answer,
             Either::Left((Err(_), _)) => Err(StoreError::Timeout),
@@ -62,8 +65,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Writes a command to the log. A leader without a recent quorum acknowledgement rejects writes but names no other leader, so this
-    /// retries until it regains a quorum or is replaced.
+    /// Writes a command to the log. A leader without a recent quorum acknowledgement rejects writes but names no other
+    /// leader, so this retries until it regains a quorum or is replaced.
     async fn write(
         &self,
         mut command: Arc<Command>,
@@ -149,8 +152,8 @@ impl<R: AsyncRuntime> Core<R> {
         })
     }
 
-    /// Retries until there is a result or the request times out. On a leader change it abandons the attempt, since the old leader may be
-    /// dead, and tries the new one immediately.
+    /// Retries until there is a result or the request times out. On a leader change it abandons the attempt, since the
+    /// old leader may be dead, and tries the new one immediately.
     async fn retry_on_leader<T: Send, F>(
         &self,
         attempt: impl Fn() -> F + Sync,

@@ -1,9 +1,9 @@
-//! Raises the store's revision, so that a store that replaces another continues after the old store's revisions (the counterpart of etcd's
-//! --bump-revision).
+//! Raises the store's revision, so that a store that replaces another continues after the old store's revisions (the
+//! counterpart of etcd's --bump-revision).
 //!
-//! The bump is an ordinary transaction on a special key. An older Podium version would apply it without raising its revision, so the
-//! cluster's store format version (feature level) is raised first. A member with such a version then stops, and the cluster cannot roll
-//! back to it.
+//! The bump is an ordinary transaction on a special key. An older Podium version would apply it without raising its
+//! revision, so the cluster's store format version (feature level) is raised first. A member with such a version then
+//! stops, and the cluster cannot roll back to it.
 
 use openraft::AsyncRuntime;
 
@@ -14,13 +14,13 @@ use crate::member::FeatureLevel;
 use crate::record::{LEAP_KEY, Operation, Revision, Transaction, TransactionId};
 use crate::state::{Command, Reply};
 
-/// Number of attempts to raise the feature level. One can fail if a member re-announces its own level between the announcement made on its
-/// behalf and the raise.
+/// Number of attempts to raise the feature level. One can fail if a member re-announces its own level between the
+/// announcement made on its behalf and the raise.
 const ATTEMPTS: usize = 8;
 
 impl<R: AsyncRuntime> Store<R> {
-    /// Raises the revision to at least `to` and compacts all earlier ones. The caller must ensure that all members run this version; any
-    /// that does not will stop. Fails like a write and may be retried.
+    /// Raises the revision to at least `to` and compacts all earlier ones. The caller must ensure that all members run
+    /// this version; any that does not will stop. Fails like a write and may be retried.
     pub async fn leap(&self, to: Revision, id: TransactionId) -> Result<(), StoreError> {
         let (level, mut behind) = (FeatureLevel::LEAP, None);
         for _ in 0..ATTEMPTS {

@@ -1,4 +1,5 @@
-//! A second copy of the applied membership. After damage to the snapshot or the log, it tells whether peers exist and which keys they have.
+//! A second copy of the applied membership. After damage to the snapshot or the log, it tells whether peers exist and
+//! which keys they have.
 
 use std::io;
 

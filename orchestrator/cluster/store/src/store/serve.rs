@@ -62,7 +62,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Voters that were rolled back can elect a second leader for a term. Raft cannot order the two, so this ends the term.
+    /// Voters that were rolled back can elect a second leader for a term. Raft cannot order the two, so this ends the
+    /// term.
     fn check_sole_leader(&self, leader: v1::Ballot) -> Result<(), v1::Reply> {
         let own = self.ballot();
         if own.committed && own.term == leader.term && own.voted_for != leader.voted_for {
@@ -83,7 +84,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// Rejects a sender that is not a member, because its state may be from before or after a different quorum recovery.
+    /// Rejects a sender that is not a member, because its state may be from before or after a different quorum
+    /// recovery.
     fn check_member(&self, from: MemberId) -> Result<(), v1::Reply> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -158,7 +160,8 @@ impl<R: AsyncRuntime> Core<R> {
         if self.is_damaged() {
             return Err(failed("this member lost a part of its log and may not vote yet"));
         }
-        // The message does not name the leader that authorized a transfer. It is the leader of the term before the candidate's.
+        // The message does not name the leader that authorized a transfer. It is the leader of the term before the
+        // candidate's.
         let current = self.ballot();
         let is_authorized = request.transfer && current.term.saturating_add(1) == request.vote.term;
         let rpc = VoteRequest::<TypeConfig<R>> {

@@ -4,8 +4,9 @@
 //!   first chunk ──► Receiving ── last chunk ──► Installing ──► the result, as the reply to the leader's next request
 //! ```
 //!
-//! A request may be cancelled at any point, and an interrupted transfer resumes at its offset. The installation is a task of its own, which
-//! the leader polls, so no timeout limits its duration. No other transfer starts until it ends, because it renames the received file.
+//! A request may be cancelled at any point, and an interrupted transfer resumes at its offset. The installation is a
+//! task of its own, which the leader polls, so no timeout limits its duration. No other transfer starts until it ends,
+//! because it renames the received file.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,8 +1,8 @@
 //! Stops Raft's periodic timer (ticks) while the cluster has only one member.
 //!
-//! On a leader, openraft runs a timer that sends the heartbeats. A sole member that leads does not need it, because
-//! it is always a quorum. Its ticks are stopped, so an idle single-machine cluster stays idle. They resume as soon as the effective
-//! membership includes another member, before that member can learn of it.
+//! On a leader, openraft runs a timer that sends the heartbeats. A sole member that leads does not need it, because it
+//! is always a quorum. Its ticks are stopped, so an idle single-machine cluster stays idle. They resume as soon as the
+//! effective membership includes another member, before that member can learn of it.
 
 use std::sync::Weak;
 

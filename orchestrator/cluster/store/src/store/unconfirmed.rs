@@ -1,7 +1,7 @@
 //! A read and a write in one round trip.
 //!
-//! The leader reads without asking its followers. If the write then commits in the same term, no other leader can have committed anything
-//! before the read. The lease only selects this path, so safety does not depend on clocks.
+//! The leader reads without asking its followers. If the write then commits in the same term, no other leader can have
+//! committed anything before the read. The lease only selects this path, so safety does not depend on clocks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,8 +1,8 @@
-//! Fills a worker node's watch cache from the messages of a voter (control-plane machine): first a full list in chunks, then changes. It is
-//! the counterpart of client-go's reflector.
+//! Fills a worker node's watch cache from the messages of a voter (control-plane machine): first a full list in chunks,
+//! then changes. It is the counterpart of client-go's reflector.
 //!
-//! There is one [`CacheWriter`] per voter session. Invariants: a list is applied only when complete, and data that is older than the cache
-//! is rejected, whichever voter sends it.
+//! There is one [`CacheWriter`] per voter session. Invariants: a list is applied only when complete, and data that is
+//! older than the cache is rejected, whichever voter sends it.
 
 use std::sync::atomic::Ordering;
 

@@ -10,11 +10,13 @@ use podium_types::k8s::api::core::v1::{Container, Pod, Volume};
 
 use crate::volumes::PublishedVolumes;
 
-/// `user` or `user:group`, in place of the image's `USER`. `runAsUser`, `runAsGroup` and `runAsNonRoot` apply as to that.
+/// `user` or `user:group`, in place of the image's `USER`. `runAsUser`, `runAsGroup` and `runAsNonRoot` apply as to
+/// that.
 const USER: &str = "podium.dev/user";
 /// A hostname that `hostnameOverride` rejects, because it has capitals or underscores.
 const HOSTNAME: &str = "podium.dev/hostname";
-/// A JSON object from a volume's name to its initial content: an absolute path in the image, or a projected volume with a tar archive.
+/// A JSON object from a volume's name to its initial content: an absolute path in the image, or a projected volume with
+/// a tar archive.
 const POPULATE: &str = "podium.dev/populate";
 
 #[derive(Debug, thiserror::Error)]

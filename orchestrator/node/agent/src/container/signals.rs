@@ -26,7 +26,8 @@ pub(crate) fn number(name: &str) -> Option<i32> {
         .or_else(|| parse_realtime(&full_name, "SIGRTMAX", -1, 64))
 }
 
-/// Parses a real-time signal such as `SIGRTMIN+3`. Its offset counts from `base_number` in `direction`, which is 1 or -1.
+/// Parses a real-time signal such as `SIGRTMIN+3`. Its offset counts from `base_number` in `direction`, which is 1 or
+/// -1.
 fn parse_realtime(name: &str, base_name: &str, direction: i32, base_number: i32) -> Option<i32> {
     let suffix = name.strip_prefix(base_name)?;
     if suffix.is_empty() {

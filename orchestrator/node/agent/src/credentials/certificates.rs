@@ -1,5 +1,5 @@
-//! Pod certificate manager (PodCertificateRequest client). Requests a certificate when a projected volume first needs it, caches it in
-//! memory, and renews it at the time that the signer specifies.
+//! Pod certificate manager (PodCertificateRequest client). Requests a certificate when a projected volume first needs
+//! it, caches it in memory, and renews it at the time that the signer specifies.
 //!
 //! ```text
 //!   volumes::projected ── get ──► Certificates ── one task per source ──► CertificateSource (API)
@@ -7,9 +7,10 @@
 //!           └──── refresh ◄── watch ───┘ new certificate or error
 //! ```
 //!
-//! A signer can take arbitrarily long, so volumes never wait: they get the current state and are notified of changes. Each certificate has
-//! its own private key, which is only ever written to the pod's volume. Renewal times count from the request ([`Deadline`]). A pod keeps
-//! its certificate until a replacement arrives, even across a restart of this process, which submits a new request.
+//! A signer can take arbitrarily long, so volumes never wait: they get the current state and are notified of changes.
+//! Each certificate has its own private key, which is only ever written to the pod's volume. Renewal times count from
+//! the request ([`Deadline`]). A pod keeps its certificate until a replacement arrives, even across a restart of this
+//! process, which submits a new request.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -28,8 +29,8 @@ use crate::interface::{
 };
 use crate::pods::Pods;
 
-/// Initial and maximum polling interval for a PodCertificateRequest. Starts short because most signers respond immediately and a pod is
-/// waiting.
+/// Initial and maximum polling interval for a PodCertificateRequest. Starts short because most signers respond
+/// immediately and a pod is waiting.
 const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
 /// Initial and maximum backoff for requests that did not reach a signer.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));

@@ -1,7 +1,8 @@
-//! Renewal deadline for expiring credentials. It passes as soon as either the monotonic clock or the wall clock reaches it.
+//! Renewal deadline for expiring credentials. It passes as soon as either the monotonic clock or the wall clock reaches
+//! it.
 //!
-//! The monotonic clock cannot be set back. The wall clock is needed as well, because servers check expiry against it and it jumps forward
-//! after a machine was suspended.
+//! The monotonic clock cannot be set back. The wall clock is needed as well, because servers check expiry against it
+//! and it jumps forward after a machine was suspended.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,5 +1,5 @@
-//! ServiceAccount token cache (the kubelet's token manager). Fetches a token when a projected volume needs it, and refreshes it well before
-//! expiry.
+//! ServiceAccount token cache (the kubelet's token manager). Fetches a token when a projected volume needs it, and
+//! refreshes it well before expiry.
 //!
 //! ```text
 //!   volumes::projected ── get ──► Tokens ── only if stale ──► TokenSource (API)
@@ -7,8 +7,9 @@
 //!           └──── refresh ◄── watch ─┘ 80% of the lifetime has passed
 //! ```
 //!
-//! The lifetime counts from receipt ([`Deadline`]), regardless of the machine's date. A token whose signing key was retired is stale
-//! immediately. While the API issues no replacement, a pod keeps its token, even one fetched before a process restart.
+//! The lifetime counts from receipt ([`Deadline`]), regardless of the machine's date. A token whose signing key was
+//! retired is stale immediately. While the API issues no replacement, a pod keeps its token, even one fetched before a
+//! process restart.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -26,8 +27,8 @@ use crate::host::Host;
 use crate::interface::{PodRef, PodToken, PodTokenRequest, TokenError, TokenSource};
 use crate::pods::Pods;
 
-/// Retry interval for a failed token refresh. Refreshing starts at 80% of the lifetime, which leaves two minutes for the shortest-lived
-/// token.
+/// Retry interval for a failed token refresh. Refreshing starts at 80% of the lifetime, which leaves two minutes for
+/// the shortest-lived token.
 const RETRY_INTERVAL: Duration = Duration::from_secs(20);
 /// Maximum token age before a refresh, regardless of lifetime, as in Kubernetes.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);

@@ -1,4 +1,5 @@
-//! Container Device Interface (CDI): resolves names such as `vendor.com/gpu=0` to container edits, and applies the edits.
+//! Container Device Interface (CDI): resolves names such as `vendor.com/gpu=0` to container edits, and applies the
+//! edits.
 //!
 //! Drivers write spec files while they prepare a device, so the files are read for each container that names a device.
 
@@ -17,7 +18,8 @@ use serde_json::Value;
 
 use crate::filesystem::disk_usage;
 
-/// The directory for device nodes that CDI specs define only by major and minor number. Other file systems are mounted with `nodev`.
+/// The directory for device nodes that CDI specs define only by major and minor number. Other file systems are mounted
+/// with `nodev`.
 const CREATED_NODES: &str = "/dev/cdi";
 
 /// A failure to add devices to a container's configuration.
@@ -114,13 +116,15 @@ pub(super) struct Hook {
 }
 
 struct SpecFile {
-    /// The index of the spec's directory. A device in a later directory replaces one of the same name in an earlier directory.
+    /// The index of the spec's directory. A device in a later directory replaces one of the same name in an earlier
+    /// directory.
     priority: usize,
     path: PathBuf,
     spec: Value,
 }
 
-/// Applies the container edits of the named CDI devices. The common edits of each spec that defines one of them are applied once.
+/// Applies the container edits of the named CDI devices. The common edits of each spec that defines one of them are
+/// applied once.
 pub(super) fn inject(
     directories: &[PathBuf],
     names: &[&String],
@@ -153,7 +157,8 @@ fn apply_edits(edits: &Value, config: &mut ContainerConfig) -> Result<(), EditEr
     Option::<ContainerEdits>::deserialize(edits)?.unwrap_or_default().apply(config)
 }
 
-/// Returns the readable CDI specs, and a description of the unreadable ones. One vendor's broken file does not affect other devices.
+/// Returns the readable CDI specs, and a description of the unreadable ones. One vendor's broken file does not affect
+/// other devices.
 fn read_specs(directories: &[PathBuf]) -> (Vec<SpecFile>, String) {
     let mut files = Vec::new();
     let mut errors = Vec::new();
@@ -209,7 +214,8 @@ fn resolve<'a>(
 }
 
 impl ContainerEdits {
-    /// Applies the edits. Each replaces an earlier variable of the same name, or an earlier device or mount at the same path.
+    /// Applies the edits. Each replaces an earlier variable of the same name, or an earlier device or mount at the same
+    /// path.
     pub(super) fn apply(self, config: &mut ContainerConfig) -> Result<(), EditError> {
         for entry in &self.env {
             let (name, value) =

@@ -1,8 +1,8 @@
 //! Devices of the machine config: extended resources without a plugin (compare generic-device-plugin).
 //!
-//! Each share of a device is one entry of a [`Resource`], and is assigned and recorded like the device of a plugin.
-//! The record has no nodes, because they change when a device is plugged in again. Instead, one task per pod passes the current nodes to
-//! its containers.
+//! Each share of a device is one entry of a [`Resource`], and is assigned and recorded like the device of a plugin. The
+//! record has no nodes, because they change when a device is plugged in again. Instead, one task per pod passes the
+//! current nodes to its containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,11 +17,14 @@ use super::plugins::Resource;
 use super::{DeviceManager, State};
 use crate::shim::{Shim, ShimError};
 
-/// The ID of a share is `PREFIX`, its number with three digits, `:` and the device's key. In their order, IDs alternate between devices.
+/// The ID of a share is `PREFIX`, its number with three digits, `:` and the device's key. In their order, IDs alternate
+/// between devices.
 const PREFIX: &str = "podium:";
-/// These nodes keep their paths, where libusb looks for them. They also appear before the node of a driver, which they must not stand in for.
+/// These nodes keep their paths, where libusb looks for them. They also appear before the node of a driver, which they
+/// must not stand in for.
 const RAW_USB_DIRECTORY: &str = "/dev/bus/usb/";
-/// Time for which a pod waits for its device before it takes another. A Coral TPU leaves the bus for a second or two to load its firmware.
+/// Time for which a pod waits for its device before it takes another. A Coral TPU leaves the bus for a second or two to
+/// load its firmware.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
 /// Interval of updates while a pod's device is missing, or after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -48,7 +51,8 @@ impl DeviceManager {
         for resource in resources {
             has_changed |= self.state().configure(resource);
         }
-        // A shim revokes a removed device by itself, so it needs the list even if the device has returned between two scans.
+        // A shim revokes a removed device by itself, so it needs the list even if the device has returned between two
+        // scans.
         self.pod_devices_changed.send_replace(());
         if has_changed {
             self.capacity_changed.notify_one();
@@ -278,7 +282,8 @@ impl State {
 }
 
 impl Resource {
-    /// Lists the healthy devices that are not taken. A share from before the config reduced their number counts as one of its device's.
+    /// Lists the healthy devices that are not taken. A share from before the config reduced their number counts as one
+    /// of its device's.
     pub(super) fn list_free(&self, taken: &BTreeSet<&str>) -> Vec<String> {
         let obsolete = taken.iter().filter(|id| !self.devices.contains_key(**id));
         let mut occupied: Vec<&str> = obsolete.filter_map(|id| parse_key(id)).collect();

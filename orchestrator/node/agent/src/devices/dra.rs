@@ -1,5 +1,5 @@
-//! Node side of Dynamic Resource Allocation (`dra/v1`): drivers prepare a pod's ResourceClaims before it starts, and unprepare each claim
-//! after the last pod on the node that uses it.
+//! Node side of Dynamic Resource Allocation (`dra/v1`): drivers prepare a pod's ResourceClaims before it starts, and
+//! unprepare each claim after the last pod on the node that uses it.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -115,8 +115,8 @@ impl DeviceManager {
         Ok(())
     }
 
-    /// Reads a ResourceClaim and checks that it is reserved for the pod, because `nodeName` bypasses the scheduler. Returns one record for
-    /// each driver.
+    /// Reads a ResourceClaim and checks that it is reserved for the pod, because `nodeName` bypasses the scheduler.
+    /// Returns one record for each driver.
     async fn read_claim(
         &self,
         pod: &PodRef,
@@ -175,8 +175,8 @@ impl DeviceManager {
         Ok(())
     }
 
-    /// Adds a claim to a pod's devices, unless another pod still holds a deleted claim of that name. After a force deletion, the
-    /// scheduler considers that claim's devices free while its driver still has them prepared.
+    /// Adds a claim to a pod's devices, unless another pod still holds a deleted claim of that name. After a force
+    /// deletion, the scheduler considers that claim's devices free while its driver still has them prepared.
     fn add_claim(&self, uid: &str, claim: PreparedClaim) -> Result<(), ClaimError> {
         let pods = &mut self.state().pods;
         let other_pods = pods.iter().filter(|(other_uid, _)| *other_uid != uid);
@@ -234,7 +234,8 @@ impl DeviceManager {
     }
 }
 
-/// Returns the name of the ResourceClaim for an entry of `spec.resourceClaims`, or `None` if the pod's status says that it needs none.
+/// Returns the name of the ResourceClaim for an entry of `spec.resourceClaims`, or `None` if the pod's status says that
+/// it needs none.
 fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, DraError> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));

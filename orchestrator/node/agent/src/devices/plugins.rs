@@ -1,4 +1,5 @@
-//! Device plugin API (`deviceplugin/v1beta1`): registration, device health, and the assignment of devices to containers.
+//! Device plugin API (`deviceplugin/v1beta1`): registration, device health, and the assignment of devices to
+//! containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -100,7 +101,8 @@ struct Request<'a> {
     count: usize,
     /// The pod's init containers that exit before this container starts, and whose devices it can therefore reuse.
     exited: &'a [&'a str],
-    /// The pod's containers that start after this one. Any devices assigned to them are from an earlier attempt or boot.
+    /// The pod's containers that start after this one. Any devices assigned to them are from an earlier attempt or
+    /// boot.
     later: &'a [&'a Container],
 }
 
@@ -158,8 +160,8 @@ impl DeviceManager {
         Ok(())
     }
 
-    /// Watches a plugin's device list. Reconnects for as long as the socket exists, and for at least a minute, because a plugin may
-    /// register before it listens.
+    /// Watches a plugin's device list. Reconnects for as long as the socket exists, and for at least a minute, because
+    /// a plugin may register before it listens.
     async fn follow(self: Arc<Self>, name: String, service: Service) {
         let mut backoff = BACKOFF_INITIAL;
         while backoff < BACKOFF_MAX || service.socket.exists() {
@@ -307,7 +309,8 @@ impl DeviceManager {
         Ok(())
     }
 
-    /// Checks that the container's configured devices are present, and calls PreStartContainer on the plugins that require it.
+    /// Checks that the container's configured devices are present, and calls PreStartContainer on the plugins that
+    /// require it.
     pub(crate) async fn pre_start(&self, uid: &str, container: &str) -> Result<(), PluginError> {
         if let Some(resource) = self.state().find_missing(uid, container) {
             return Err(PluginError::Unplugged { resource });
@@ -380,8 +383,8 @@ impl State {
         Ok(Candidates { held, free })
     }
 
-    /// Selects the devices for a container and records the assignment. A preferred device is skipped if another pod has taken it in the
-    /// meantime.
+    /// Selects the devices for a container and records the assignment. A preferred device is skipped if another pod has
+    /// taken it in the meantime.
     fn reserve(
         &mut self,
         request: &Request<'_>,

@@ -1,8 +1,8 @@
 //! Persistent device manager state (compare the kubelet's checkpoints).
 //!
-//! Each pod has a record on disk, and a marker file on tmpfs once its devices are ready in this boot. Each resource of a device plugin or
-//! the machine config has a marker file on disk, so that after a restart no pod starts without its devices, even if the resource has no
-//! provider any more.
+//! Each pod has a record on disk, and a marker file on tmpfs once its devices are ready in this boot. Each resource of
+//! a device plugin or the machine config has a marker file on disk, so that after a restart no pod starts without its
+//! devices, even if the resource has no provider any more.
 //!
 //! The encoding is not self-describing. Never change a released variant of [`VersionedRecord`]; add a new one.
 

@@ -1,8 +1,9 @@
-//! Deletes this node's ResourceSlices of a DRA driver that has stopped, so that the scheduler sends no more pods to its devices (the
-//! kubelet's `wipeResourceSlices`).
+//! Deletes this node's ResourceSlices of a DRA driver that has stopped, so that the scheduler sends no more pods to its
+//! devices (the kubelet's `wipeResourceSlices`).
 //!
-//! A driver counts as running while it is registered and accepts connections. After a process restart, the drivers of the existing slices
-//! get the same delay as a driver that has just stopped. A driver that returns publishes its slices again.
+//! A driver counts as running while it is registered and accepts connections. After a process restart, the drivers of
+//! the existing slices get the same delay as a driver that has just stopped. A driver that returns publishes its slices
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

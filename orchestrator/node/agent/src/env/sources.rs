@@ -1,4 +1,5 @@
-//! The ConfigMaps and Secrets of one container's environment. Each is decoded once, however often the container refers to it.
+//! The ConfigMaps and Secrets of one container's environment. Each is decoded once, however often the container refers
+//! to it.
 
 use std::collections::BTreeMap;
 

@@ -51,7 +51,8 @@ impl Environment {
         self.expand_with(text, |_| {})
     }
 
-    /// Expands `$(NAME)` and fails on unset or empty variables, because an empty subPath would expose the entire volume.
+    /// Expands `$(NAME)` and fails on unset or empty variables, because an empty subPath would expose the entire
+    /// volume.
     pub(crate) fn expand_all(&self, text: &str) -> Result<String, VariableError> {
         let mut missing = Vec::new();
         let expanded = self.expand_with(text, |name| {

@@ -1,9 +1,9 @@
 //! Ephemeral storage accounting: disk usage of the node and of each pod.
 //!
-//! The node's file system has no project quotas, so directories are walked, at the cost of one stat per file. Container-written content is
-//! untrusted and changes concurrently. The walk follows no symlinks, crosses no mounts, and is bounded in descriptors, files and memory. A
-//! pod that exceeds the bounds is flagged ([`DiskUsage::uncounted`]). Deleted files that are still open count towards the disk but not
-//! towards their pod.
+//! The node's file system has no project quotas, so directories are walked, at the cost of one stat per file.
+//! Container-written content is untrusted and changes concurrently. The walk follows no symlinks, crosses no mounts,
+//! and is bounded in descriptors, files and memory. A pod that exceeds the bounds is flagged
+//! ([`DiskUsage::uncounted`]). Deleted files that are still open count towards the disk but not towards their pod.
 
 use std::collections::HashSet;
 use std::fs;
@@ -19,7 +19,8 @@ use rustix::io::Errno;
 use crate::config::AgentConfig;
 use crate::interface::PodRef;
 
-/// Maximum depth of the directory walk. Each level holds an open descriptor, so that moving a directory cannot redirect the walk.
+/// Maximum depth of the directory walk. Each level holds an open descriptor, so that moving a directory cannot redirect
+/// the walk.
 const DEPTH_MAX: usize = 64;
 
 /// Maximum files scanned per pod, which takes a few seconds.

@@ -1,7 +1,7 @@
 //! Mount table access (proc_pid_mountinfo(5)) and unmounting of the agent's own mounts.
 //!
-//! A mount is identified by its path, file system type and source. This distinguishes the agent's mounts from foreign mounts at the same
-//! path, even after a process restart.
+//! A mount is identified by its path, file system type and source. This distinguishes the agent's mounts from foreign
+//! mounts at the same path, even after a process restart.
 
 use std::ffi::OsString;
 use std::fs;
@@ -57,12 +57,14 @@ pub(crate) fn below(folder: &Path) -> io::Result<Vec<Mount>> {
     Ok(all.filter(|mount| mount.path.starts_with(&folder)).collect())
 }
 
-/// Unmounts the given mounts if present. If a mount that is not in the list lies on or under one of them, both stay mounted.
+/// Unmounts the given mounts if present. If a mount that is not in the list lies on or under one of them, both stay
+/// mounted.
 pub(crate) fn unmount(ours: &[Mount]) -> io::Result<()> {
     if ours.is_empty() {
         return Ok(());
     }
-    // A bind mount may share a peer group with its source, so unmounts would propagate there. Make all mounts private first.
+    // A bind mount may share a peer group with its source, so unmounts would propagate there. Make all mounts private
+    // first.
     let mount_table = table()?;
     for entry in mount_table.iter().filter(|entry| ours.contains(&entry.mount)) {
         let is_mounted_over =

@@ -1,16 +1,17 @@
 //! Safe recursive directory removal. The agent removes directory trees only through this module.
 //!
-//! Pod directories contain container-written files, and may contain mounts of a disk or host directory that must not be deleted.
+//! Pod directories contain container-written files, and may contain mounts of a disk or host directory that must not be
+//! deleted.
 //!
 //! # Invariants
 //!
 //! - Symlinks are never followed.
-//! - Mount points are never entered, including bind mounts from the same device. The kernel enforces this at each step (`RESOLVE_NO_XDEV`,
-//!   openat2(2)), so there is no race with new mounts.
-//! - Mounts recorded by this node are unmounted first. Other mounts and their parent directories stay and are reported. The removal can be
-//!   retried.
-//! - Removal uses a few descriptors, no recursion and bounded memory at any depth. Directories deeper than [`LEVELS_MAX`] are moved up
-//!   first.
+//! - Mount points are never entered, including bind mounts from the same device. The kernel enforces this at each step
+//!   (`RESOLVE_NO_XDEV`, openat2(2)), so there is no race with new mounts.
+//! - Mounts recorded by this node are unmounted first. Other mounts and their parent directories stay and are reported.
+//!   The removal can be retried.
+//! - Removal uses a few descriptors, no recursion and bounded memory at any depth. Directories deeper than
+//!   [`LEVELS_MAX`] are moved up first.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString, OsStr};
@@ -31,8 +32,8 @@ use crate::filesystem::mounts::{self, Mount};
 /// Maximum subdirectories buffered per directory. A container may have created millions.
 const DIR_BATCH_SIZE: usize = 1024;
 
-/// Maximum traversal depth. A 4,096-byte path has at most this many components, so deeper nesting is malicious. A 10 GB disk fits half a
-/// million levels, whose names alone would fill a small machine's memory.
+/// Maximum traversal depth. A 4,096-byte path has at most this many components, so deeper nesting is malicious. A 10 GB
+/// disk fits half a million levels, whose names alone would fill a small machine's memory.
 const LEVELS_MAX: usize = 2048;
 
 /// The reason why a removal is incomplete.
@@ -55,8 +56,8 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(Errno) -> RemovalErr
     move |error| RemovalError::Io { action, path: path.to_owned(), source: error.into() }
 }
 
-/// Unmounts `ours` and removes a directory tree. A missing directory is a success. Continues past entries that cannot be removed, and
-/// returns the first error.
+/// Unmounts `ours` and removes a directory tree. A missing directory is a success. Continues past entries that cannot
+/// be removed, and returns the first error.
 pub(crate) fn remove(folder: &Path, ours: &[Mount]) -> Result<(), RemovalError> {
     mounts::unmount(ours).map_err(|source| RemovalError::Io {
         action: "unmount the mounts in",
@@ -148,8 +149,8 @@ impl Removal {
         }
     }
 
-    /// Moves a directory to the root of the tree being removed, where it is processed after the other entries. Fails for a mount point;
-    /// mounts below the directory move with it.
+    /// Moves a directory to the root of the tree being removed, where it is processed after the other entries. Fails
+    /// for a mount point; mounts below the directory move with it.
     fn move_up(&mut self, name: CString) {
         let Some(top) = &self.top else { return };
         let moved = loop {
@@ -165,7 +166,8 @@ impl Removal {
         }
     }
 
-    /// Removes the current directory's files and queues its subdirectories. Returns false if there are no subdirectories.
+    /// Removes the current directory's files and queues its subdirectories. Returns false if there are no
+    /// subdirectories.
     fn clear_files(&mut self) -> Result<bool, RemovalError> {
         let listed = Dir::read_from(&self.current).map_err(failed("list", &self.path))?;
         let mut subdirs = Vec::new();

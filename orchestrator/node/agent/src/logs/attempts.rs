@@ -1,6 +1,6 @@
-//! Retention of the logs of a container's earlier runs (before restarts). Some are kept in addition to the current and previous logs that
-//! `kubectl logs` reads, because the first crash usually shows the cause, and a log shipper reads late if its backend is down. All
-//! functions block.
+//! Retention of the logs of a container's earlier runs (before restarts). Some are kept in addition to the current and
+//! previous logs that `kubectl logs` reads, because the first crash usually shows the cause, and a log shipper reads
+//! late if its backend is down. All functions block.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,12 +10,15 @@ use std::time::SystemTime;
 use super::deleted_pods::RETENTION;
 use crate::filesystem::disk_usage::entries;
 
-/// Size budget for the logs of a container's earlier attempts. It is small, because they count towards the pod's ephemeral storage limit.
+/// Size budget for the logs of a container's earlier attempts. It is small, because they count towards the pod's
+/// ephemeral storage limit.
 const BUDGET_BYTES: u64 = 1 << 20;
-/// Minimum size that one attempt's log counts against the budget. This caps retention at 32 attempts, which is a few hours of a crash loop.
+/// Minimum size that one attempt's log counts against the budget. This caps retention at 32 attempts, which is a few
+/// hours of a crash loop.
 const MIN_CHARGE_BYTES: u64 = 32 << 10;
 
-/// Removes the logs of attempts before `keep_from` that are older than a day or exceed the budget. Newer attempts take priority.
+/// Removes the logs of attempts before `keep_from` that are older than a day or exceed the budget. Newer attempts take
+/// priority.
 pub(crate) fn prune(folder: &Path, keep_from: u32, now: SystemTime) {
     let mut attempts = BTreeMap::<u32, Vec<PathBuf>>::new();
     for (name, file) in entries(folder) {

@@ -1,7 +1,7 @@
 //! Log retention for deleted pods. Their log directories move to an archive, where log shippers do not read them again.
 //!
-//! A directory's mtime is the time of the move. Logs are removed after a day, or earlier, oldest first, if the archive exceeds its size
-//! limit. All are removed before a pod is evicted for disk pressure. All functions block.
+//! A directory's mtime is the time of the move. Logs are removed after a day, or earlier, oldest first, if the archive
+//! exceeds its size limit. All are removed before a pod is evicted for disk pressure. All functions block.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,8 +18,8 @@ use crate::filesystem::remove_dir;
 pub(super) const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 /// Size budget for the logs of all deleted pods: about one medium-sized container image.
 pub(crate) const BUDGET_BYTES: u64 = 128 << 20;
-/// Minimum size that one pod's logs count against the budget. This caps the archive at 2,048 pods, enough for one day of a CronJob that
-/// runs every minute.
+/// Minimum size that one pod's logs count against the budget. This caps the archive at 2,048 pods, enough for one day
+/// of a CronJob that runs every minute.
 const MIN_CHARGE_BYTES: u64 = 64 << 10;
 
 /// Moves a pod's logs to the archive unless they are empty. Keeps the two newest files of each log.

@@ -1,4 +1,5 @@
-//! Container log symlinks in `/var/log/containers`, for log shippers. Each link's name identifies the pod and container.
+//! Container log symlinks in `/var/log/containers`, for log shippers. Each link's name identifies the pod and
+//! container.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

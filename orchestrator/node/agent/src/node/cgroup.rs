@@ -1,7 +1,9 @@
-//! Pod cgroup management: controller delegation, and killing the processes of a pod whose shim (supervisor process) has died.
+//! Pod cgroup management: controller delegation, and killing the processes of a pod whose shim (supervisor process) has
+//! died.
 //!
-//! The hierarchy is `<cgroup2>/kubepods/pod<uid>/…`. A cgroup can use a controller only if every ancestor delegates it, and a delegating
-//! cgroup must not contain processes. The agent therefore writes `cgroup.subtree_control` from the root down before the first shim starts.
+//! The hierarchy is `<cgroup2>/kubepods/pod<uid>/…`. A cgroup can use a controller only if every ancestor delegates it,
+//! and a delegating cgroup must not contain processes. The agent therefore writes `cgroup.subtree_control` from the
+//! root down before the first shim starts.
 
 use std::fs;
 use std::io;
@@ -22,7 +24,8 @@ pub(crate) struct CgroupError {
     source: io::Error,
 }
 
-/// Creates the parent cgroup of all pods and delegates the controllers to it. Returns the controllers that the kernel lacks.
+/// Creates the parent cgroup of all pods and delegates the controllers to it. Returns the controllers that the kernel
+/// lacks.
 pub(crate) fn delegate(root: &Path, parent: &str) -> Result<Vec<&'static str>, CgroupError> {
     let parent = Path::new(parent);
     let mut cgroup = root.to_owned();
@@ -48,8 +51,8 @@ pub(crate) struct PodCgroupLimits {
     pub(crate) pids: u64,
 }
 
-/// Applies the limits to the parent cgroup created by [`delegate`], which contains no processes itself. Skips the controllers reported as
-/// missing.
+/// Applies the limits to the parent cgroup created by [`delegate`], which contains no processes itself. Skips the
+/// controllers reported as missing.
 pub(crate) fn limit(
     root: &Path,
     parent: &str,

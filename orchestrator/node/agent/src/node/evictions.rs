@@ -1,5 +1,5 @@
-//! Disk-pressure eviction loop (the kubelet's eviction manager). Measures disk usage, lets `podium_pod_lifecycle::eviction` select the
-//! victims, and evicts them.
+//! Disk-pressure eviction loop (the kubelet's eviction manager). Measures disk usage, lets
+//! `podium_pod_lifecycle::eviction` select the victims, and evicts them.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
@@ -18,8 +18,8 @@ use crate::pods::Pods;
 /// Interval between disk checks, as in the kubelet.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The pause between disk checks is at least the duration of a check times this factor. This bounds the CPU and disk load regardless of the
-/// number of files.
+/// The pause between disk checks is at least the duration of a check times this factor. This bounds the CPU and disk
+/// load regardless of the number of files.
 const IDLE_FACTOR: u32 = 10;
 
 /// Periodically removes old logs and evicts pods because of disk usage, until `pods` is dropped. A slow check lengthens

@@ -57,7 +57,8 @@ impl HugePages {
         pools.map(|((resource, name, _), bytes)| (resource, name, bytes))
     }
 
-    /// Limits the cgroup of a created container, and its pod's. A container gets no pages unless it or the pod has a limit.
+    /// Limits the cgroup of a created container, and its pod's. A container gets no pages unless it or the pod has a
+    /// limit.
     pub(crate) fn limit(
         self,
         root: &Path,

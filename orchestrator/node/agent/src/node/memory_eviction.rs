@@ -1,4 +1,5 @@
-//! Memory-pressure eviction loop. Measures the machine and its pods, and evicts the pod that `podium_pod_lifecycle::eviction::memory` selects.
+//! Memory-pressure eviction loop. Measures the machine and its pods, and evicts the pod that
+//! `podium_pod_lifecycle::eviction::memory` selects.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -42,7 +43,8 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
     }
 }
 
-/// Takes the lower of the kubelet's signals `memory.available` and `allocatableMemory.available`. Page cache counts as available.
+/// Takes the lower of the kubelet's signals `memory.available` and `allocatableMemory.available`. Page cache counts as
+/// available.
 fn measure_node(host: &Host) -> Option<NodeMemory> {
     let mut available_bytes = memory_field("MemAvailable:")?;
     let all_pods = host.config.cgroup_root.join(host.config.cgroup_parent.trim_start_matches('/'));

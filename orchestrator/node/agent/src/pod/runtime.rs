@@ -1,5 +1,5 @@
-//! Executes the lifecycle commands of one pod, such as creating its sandbox or starting a container, and holds the state that those
-//! commands share.
+//! Executes the lifecycle commands of one pod, such as creating its sandbox or starting a container, and holds the
+//! state that those commands share.
 
 mod etc_files;
 mod health;
@@ -289,7 +289,8 @@ impl PodRuntime {
         }
     }
 
-    /// Starts the shim unless it is running. Returns a subscription to its events, unless they are already being forwarded.
+    /// Starts the shim unless it is running. Returns a subscription to its events, unless they are already being
+    /// forwarded.
     pub(crate) async fn start_sandbox(
         self: &Arc<Self>,
         listening: bool,

@@ -1,5 +1,5 @@
-//! Pod status writer (the kubelet's status manager). Sends only the latest status, rate-limits writes, and retries while the API is
-//! unavailable.
+//! Pod status writer (the kubelet's status manager). Sends only the latest status, rate-limits writes, and retries
+//! while the API is unavailable.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use crate::host::Host;
 use crate::interface::{PodRef, SinkError};
 
-/// Minimum interval between status writes for one pod. The first change is sent immediately, and bursts such as pod startup are coalesced.
+/// Minimum interval between status writes for one pod. The first change is sent immediately, and bursts such as pod
+/// startup are coalesced.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Initial and maximum backoff while the API is unavailable. A leader election takes seconds.
@@ -20,7 +21,8 @@ const RETRY_LONGEST: Duration = Duration::from_secs(5);
 /// Updates to send to the API server.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct PendingStatus {
-    /// The latest status and a sequence number, which lets an unchanged status be sent again after the leader has marked the pod not ready.
+    /// The latest status and a sequence number, which lets an unchanged status be sent again after the leader has
+    /// marked the pod not ready.
     status: Option<(u64, PodStatus)>,
     /// Counts the requests to delete the Pod after its final status.
     deletions: u64,

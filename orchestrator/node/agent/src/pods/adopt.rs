@@ -1,7 +1,8 @@
 //! Pod recovery after a restart of the node process or a reboot.
 //!
-//! Before handling the first change, the agent scans for pod records on disk and for running shims (the per-pod supervisor processes). An
-//! unresponsive shim is treated as dead: all processes of its pod are killed here, once, so that no container runs twice later.
+//! Before handling the first change, the agent scans for pod records on disk and for running shims (the per-pod
+//! supervisor processes). An unresponsive shim is treated as dead: all processes of its pod are killed here, once, so
+//! that no container runs twice later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -67,8 +68,8 @@ fn kill_leftover_processes(config: &AgentConfig, uid: &str) {
     }
 }
 
-/// Adopts a recovered pod. Returns the pod's command executor, its recovered state and the subscription to its shim. `pod` is the Pod
-/// object, if it still exists in the API.
+/// Adopts a recovered pod. Returns the pod's command executor, its recovered state and the subscription to its shim.
+/// `pod` is the Pod object, if it still exists in the API.
 pub(crate) fn take_over(
     host: &Arc<Host>,
     uid: &str,

@@ -19,8 +19,8 @@ pub(crate) fn write(pod_dir: &Path, pod: &PodRecord) -> Result<(), RecordError> 
     record::write(&pod_dir.join(NAME), pod)
 }
 
-/// Lists the pod directories with their valid records. A corrupt record is not a node error: the pod is treated as new and its leftovers
-/// are cleaned up.
+/// Lists the pod directories with their valid records. A corrupt record is not a node error: the pod is treated as new
+/// and its leftovers are cleaned up.
 pub(crate) fn scan(state_dir: &Path) -> io::Result<Vec<(String, Option<PodRecord>)>> {
     let folders = match fs::read_dir(state_dir) {
         Ok(folders) => folders,

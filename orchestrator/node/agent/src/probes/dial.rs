@@ -1,4 +1,5 @@
-//! TCP connections for probes and lifecycle hooks. As with the kubelet, a host name is resolved on the node, not in the pod.
+//! TCP connections for probes and lifecycle hooks. As with the kubelet, a host name is resolved on the node, not in the
+//! pod.
 
 use std::fmt;
 use std::io;

@@ -1,4 +1,5 @@
-//! The gRPC health check (`grpc.health.v1.Health/Check`): one request over HTTP/2, whose two messages have one field each.
+//! The gRPC health check (`grpc.health.v1.Health/Check`): one request over HTTP/2, whose two messages have one field
+//! each.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

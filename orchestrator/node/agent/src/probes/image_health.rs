@@ -1,8 +1,8 @@
 //! The image's `HEALTHCHECK` as a probe.
 //!
-//! In a pod with the annotation [`ANNOTATION`], an exec probe whose command is that same name stands for the image's check. The image's
-//! interval is unknown when the pod is written, so such a probe has a short period, and repeats the last result until the check is due. A
-//! startup probe runs the check every time.
+//! In a pod with the annotation [`ANNOTATION`], an exec probe whose command is that same name stands for the image's
+//! check. The image's interval is unknown when the pod is written, so such a probe has a short period, and repeats the
+//! last result until the check is due. A startup probe runs the check every time.
 
 use std::time::{Duration, Instant};
 

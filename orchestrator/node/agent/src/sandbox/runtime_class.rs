@@ -38,8 +38,8 @@ pub fn runtime_handlers() -> Value {
     std::iter::once(handler("", true)).chain(external).collect()
 }
 
-/// Records the pod's runtime handler in the directory of a shim that is about to start. A missing handler is an error, and never falls back
-/// to another runtime.
+/// Records the pod's runtime handler in the directory of a shim that is about to start. A missing handler is an error,
+/// and never falls back to another runtime.
 pub(crate) fn select(
     objects: &dyn ObjectReader,
     pod: &Pod,

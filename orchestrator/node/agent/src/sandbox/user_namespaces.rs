@@ -1,8 +1,8 @@
 //! Host UID and GID range allocation for pods with user namespaces (`hostUsers: false`).
 //!
-//! Allocations are recorded only in the configuration files of the pods' shims (supervisor processes). Each file is written before the
-//! pod's first process starts and removed after the last exits. Volumes never store these IDs, so a pod's next shim may get a different
-//! range.
+//! Allocations are recorded only in the configuration files of the pods' shims (supervisor processes). Each file is
+//! written before the pod's first process starts and removed after the last exits. Volumes never store these IDs, so a
+//! pod's next shim may get a different range.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,8 +15,8 @@ use podium_std_ext::MutexExt as _;
 use podium_std_ext::format_chain;
 use rustix::rand::{GetRandomFlags, getrandom};
 
-/// The host UIDs and GIDs for user namespaces, enough for 4,096 pods. The range is above the IDs that manifests use without user namespaces
-/// (up to just over one billion), and below those that programs read as negative.
+/// The host UIDs and GIDs for user namespaces, enough for 4,096 pods. The range is above the IDs that manifests use
+/// without user namespaces (up to just over one billion), and below those that programs read as negative.
 const IDS: std::ops::Range<u32> = 0x7000_0000..0x8000_0000;
 
 /// A failure to allocate an ID range.
@@ -50,8 +50,8 @@ pub(crate) fn write_with_ids(run_dir: &Path, config: PodConfig) -> Result<(), Id
     Ok(record::write(&path, &PodConfig { first_host_id, ..config })?)
 }
 
-/// Returns the first ID of a free range. As in the kubelet, the choice is random, so that a pod cannot predict its host IDs and rarely
-/// inherits those of the previous pod.
+/// Returns the first ID of a free range. As in the kubelet, the choice is random, so that a pod cannot predict its host
+/// IDs and rarely inherits those of the previous pod.
 fn choose_range(taken: &BTreeSet<u32>, random: usize) -> Result<u32, IdRangeError> {
     let free: Vec<u32> =
         IDS.step_by(POD_IDS as usize).filter(|first| !taken.contains(first)).collect();

@@ -71,7 +71,8 @@ impl MemoryCounters {
     }
 }
 
-/// Estimates memory usage on hosts without the memory controller, as the anonymous memory of the processes in a cgroup and its descendants.
+/// Estimates memory usage on hosts without the memory controller, as the anonymous memory of the processes in a cgroup
+/// and its descendants.
 fn anonymous_bytes(group: &Path) -> u64 {
     let read_rss_bytes = |pid: &str| {
         let status = read_to_string(format!("/proc/{pid}/status")).ok()?;

@@ -4,7 +4,8 @@ use std::fs::read_to_string;
 
 use podium_types::kinds::metrics::summary::Network;
 
-/// Reads the traffic counters of a process's main interface: that of its first route, which is the default route if one exists.
+/// Reads the traffic counters of a process's main interface: that of its first route, which is the default route if one
+/// exists.
 pub(super) fn main(process: &str) -> Option<Network> {
     let read = |file| read_to_string(format!("/proc/{process}/net/{file}")).ok();
     let routes = read("route")?;

@@ -1,5 +1,5 @@
-//! Lets an exec'd process outlive its client, as with containerd. The shim kills a process whose connection closes, and a closed pipe or
-//! terminal would end it at its next write.
+//! Lets an exec'd process outlive its client, as with containerd. The shim kills a process whose connection closes, and
+//! a closed pipe or terminal would end it at its next write.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -21,7 +21,8 @@ const DISCARD_PAUSE: Duration = Duration::from_millis(20);
 const HOOK_OUTPUT_GRACE: Duration = Duration::from_millis(200);
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// Sets how long a command lives. A pre-backup hook ends with its client, so that it cannot take a lock after the post-backup hook.
+/// Sets how long a command lives. A pre-backup hook ends with its client, so that it cannot take a lock after the
+/// post-backup hook.
 pub(crate) fn set_lifetime(session: ExecSession, pod: &Pod, command: &[String]) -> ExecSession {
     if is_hook(pod, PRE_BACKUP_HOOK, command) {
         close_stderr_at_exit(session)

@@ -1,5 +1,5 @@
-//! Pod connections for `kubectl port-forward` and proxying. They originate inside the pod's network namespace and go to its loopback
-//! address or pod IP, so a client can only reach what the pod can.
+//! Pod connections for `kubectl port-forward` and proxying. They originate inside the pod's network namespace and go to
+//! its loopback address or pod IP, so a client can only reach what the pod can.
 
 use std::fs::File;
 use std::io;
@@ -38,8 +38,8 @@ async fn connect_to(socket: TcpSocket, address: IpAddr, port: u16) -> io::Result
     tokio::time::timeout(CONNECT_TIMEOUT, connected).await?
 }
 
-/// Creates an IPv4 and an IPv6 socket in a network namespace. A socket stays in the namespace where it was created, so only creation needs
-/// a dedicated thread, which is not reused afterwards.
+/// Creates an IPv4 and an IPv6 socket in a network namespace. A socket stays in the namespace where it was created, so
+/// only creation needs a dedicated thread, which is not reused afterwards.
 async fn sockets(namespace: File) -> io::Result<[io::Result<TcpSocket>; 2]> {
     let (made, sockets) = oneshot::channel();
     std::thread::Builder::new().name("pod-port".to_owned()).spawn(move || {

@@ -70,7 +70,8 @@ pub fn is_mount_point(path: &Path) -> Result<bool, DriverError> {
     Ok(mounts::options_at(path).map_err(DriverError::of("look for mounts on", path))?.is_some())
 }
 
-/// Bind-mounts a directory, file or device at `to`, unless that is already a mount point. Creates `to` but not its parent.
+/// Bind-mounts a directory, file or device at `to`, unless that is already a mount point. Creates `to` but not its
+/// parent.
 ///
 /// # Errors
 /// Fails if a system call fails.

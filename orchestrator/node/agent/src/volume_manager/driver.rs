@@ -10,12 +10,13 @@
 //!
 //! # Driver contract
 //!
-//! - Calls must be idempotent, and must complete an operation that a process restart or reboot interrupted. Tearing down a volume that was
-//!   never set up succeeds.
-//! - Calls for one volume are serialized, except for [`VolumeDriver::usage`]. Each runs on its own thread in the async runtime's context
-//!   and may block indefinitely: only users of that volume wait.
-//! - The agent records staging and publishing before the call, and retries teardown until it succeeds. Drivers need no records of their own
-//!   for this. The exception is a CSI driver's [final error](DriverError::is_final), which leaves nothing to tear down.
+//! - Calls must be idempotent, and must complete an operation that a process restart or reboot interrupted. Tearing
+//!   down a volume that was never set up succeeds.
+//! - Calls for one volume are serialized, except for [`VolumeDriver::usage`]. Each runs on its own thread in the async
+//!   runtime's context and may block indefinitely: only users of that volume wait.
+//! - The agent records staging and publishing before the call, and retries teardown until it succeeds. Drivers need no
+//!   records of their own for this. The exception is a CSI driver's [final error](DriverError::is_final), which leaves
+//!   nothing to tear down.
 //! - The agent handles ownership (`fsGroup`), `subPath` and access control.
 
 use std::collections::BTreeMap;
@@ -29,19 +30,20 @@ use thiserror::Error;
 
 use super::bind_mount;
 
-/// The built-in drivers, keyed by a PersistentVolume's `spec.csi.driver`. Their volumes need no attach step, and external drivers cannot
-/// register these names. `nfs.podium.dev` also handles the `nfs` source of pods and PersistentVolumes, with the attributes `server` and
-/// `share`.
+/// The built-in drivers, keyed by a PersistentVolume's `spec.csi.driver`. Their volumes need no attach step, and
+/// external drivers cannot register these names. `nfs.podium.dev` also handles the `nfs` source of pods and
+/// PersistentVolumes, with the attributes `server` and `share`.
 pub type BuiltInDrivers = BTreeMap<String, Arc<dyn VolumeDriver>>;
 
 /// The node side of a storage driver.
 pub trait VolumeDriver: Send + Sync + 'static {
-    /// Stages the volume by mounting its file system on the existing directory [`VolumeLocation::staging`]. A block volume's device is
-    /// placed at [`VolumeLocation::staged_device`] (see [`bind_mount`](super::bind_mount::bind_mount)).
+    /// Stages the volume by mounting its file system on the existing directory [`VolumeLocation::staging`]. A block
+    /// volume's device is placed at [`VolumeLocation::staged_device`] (see
+    /// [`bind_mount`](super::bind_mount::bind_mount)).
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError>;
 
-    /// Publishes the volume to one pod at [`PublishRequest::target`], whose parent directory exists. The default implementation bind-mounts
-    /// the staged volume.
+    /// Publishes the volume to one pod at [`PublishRequest::target`], whose parent directory exists. The default
+    /// implementation bind-mounts the staged volume.
     fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
         let location = &volume.location;
         let staged = if volume.block { location.staged_device() } else { location.staging.clone() };
@@ -53,8 +55,9 @@ pub trait VolumeDriver: Send + Sync + 'static {
         false
     }
 
-    /// Expands the volume online to [`NodeVolume::capacity_bytes`]. `target` is one of its publish paths. Called when the
-    /// PersistentVolume's capacity exceeds that in the PVC status, which is updated afterwards. A new pod waits for the call.
+    /// Expands the volume online to [`NodeVolume::capacity_bytes`]. `target` is one of its publish paths. Called when
+    /// the PersistentVolume's capacity exceeds that in the PVC status, which is updated afterwards. A new pod waits for
+    /// the call.
     fn expand(&self, volume: &NodeVolume, target: &Path) -> Result<(), DriverError>;
 
     /// Returns the volume's usage, or `None` if unknown. The default implementation queries the file system.
@@ -62,8 +65,8 @@ pub trait VolumeDriver: Send + Sync + 'static {
         bind_mount::usage(target)
     }
 
-    /// Unpublishes the volume from a pod whose processes have exited. The default implementation unmounts without accessing the file
-    /// system.
+    /// Unpublishes the volume from a pod whose processes have exited. The default implementation unmounts without
+    /// accessing the file system.
     fn unpublish(&self, _: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
         bind_mount::unmount_all(target)
     }
@@ -75,7 +78,8 @@ pub trait VolumeDriver: Send + Sync + 'static {
 /// A volume's handle and staging path. Teardown has only this information, because the API objects may be gone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VolumeLocation {
-    /// `spec.csi.volumeHandle`. Chosen by any user who can write PersistentVolumes, so it is unsafe as a path component.
+    /// `spec.csi.volumeHandle`. Chosen by any user who can write PersistentVolumes, so it is unsafe as a path
+    /// component.
     pub handle: String,
     /// The volume's staging directory.
     pub staging: PathBuf,

@@ -1,5 +1,5 @@
-//! Volume fencing: immediately cuts a node's pods off from a volume because another node may have taken it over. It never calls the API or
-//! waits for a pod.
+//! Volume fencing: immediately cuts a node's pods off from a volume because another node may have taken it over. It
+//! never calls the API or waits for a pod.
 
 use super::VolumeManager;
 use super::bind_mount::unmount_all;

@@ -1,7 +1,7 @@
 //! `fsGroup` ownership: makes a volume's files readable and writable by a pod's group.
 //!
-//! Volume content is untrusted, and another pod may modify it concurrently. Each file is opened once, without following symlinks or
-//! crossing mounts, and is changed through its descriptor.
+//! Volume content is untrusted, and another pod may modify it concurrently. Each file is opened once, without following
+//! symlinks or crossing mounts, and is changed through its descriptor.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
@@ -23,8 +23,8 @@ const FILE_BITS: u32 = 0o660;
 /// The permission bits added to directories: also search permission, and setgid so that new files inherit the group.
 const DIR_BITS: u32 = 0o2770;
 
-/// Applies `fsGroup` to a volume. With `OnRootMismatch`, nothing is done if the root directory already matches, which is safe because the
-/// root is changed last.
+/// Applies `fsGroup` to a volume. With `OnRootMismatch`, nothing is done if the root directory already matches, which
+/// is safe because the root is changed last.
 pub(super) fn apply(volume: &Path, group: u32, on_root_mismatch: bool) -> Result<(), DriverError> {
     let applied = open(volume, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).and_then(|root| {
         if on_root_mismatch && required_mode(&fstat(&root)?, group).is_none() {

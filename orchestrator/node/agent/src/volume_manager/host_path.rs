@@ -1,6 +1,7 @@
 //! Driver for `hostPath` and `local` PersistentVolumes.
 //!
-//! A directory, or the device of a block volume, is bind-mounted. A device in Filesystem mode is mounted and must already be formatted.
+//! A directory, or the device of a block volume, is bind-mounted. A device in Filesystem mode is mounted and must
+//! already be formatted.
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
@@ -11,7 +12,8 @@ use super::bind_mount::{MountOptions, bind_mount, is_mount_point};
 use super::driver::{DriverError, NodeVolume, PublishRequest, VolumeDriver, VolumeLocation};
 use crate::volumes::host_path;
 
-/// The driver name under which hostPath PersistentVolumes are recorded. It cannot collide with CSI driver names, which contain no `~`.
+/// The driver name under which hostPath PersistentVolumes are recorded. It cannot collide with CSI driver names, which
+/// contain no `~`.
 pub(super) const DRIVER: &str = "kubernetes.io~path";
 
 pub(super) struct PathDriver;

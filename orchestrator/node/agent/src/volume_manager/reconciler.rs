@@ -1,4 +1,5 @@
-//! Per-volume reconciler. Executes the steps from the volume's [`VolumeState`] sequentially until the volume is torn down.
+//! Per-volume reconciler. Executes the steps from the volume's [`VolumeState`] sequentially until the volume is torn
+//! down.
 
 mod expansion;
 mod maintenance;
@@ -26,8 +27,9 @@ pub(super) struct VolumeReconciler {
     id: VolumeId,
     /// The last record that this task wrote to disk.
     written: Option<Record>,
-    /// The staging and target paths that this task has added to the record, and that the driver has never set up. A final error takes
-    /// such a path out of the record again. As in the kubelet, a path that was recovered from disk always gets its teardown call.
+    /// The staging and target paths that this task has added to the record, and that the driver has never set up. A
+    /// final error takes such a path out of the record again. As in the kubelet, a path that was recovered from disk
+    /// always gets its teardown call.
     unconfirmed_paths: BTreeSet<PathBuf>,
     /// True if the driver cannot expand the volume while it is in use. Only the next mount tries again.
     is_expansion_deferred: bool,
@@ -193,8 +195,8 @@ impl VolumeReconciler {
         Ok(())
     }
 
-    /// Updates the mount progress. It is written to disk before it takes effect, so that no pod starts on state that a process restart
-    /// would lose.
+    /// Updates the mount progress. It is written to disk before it takes effect, so that no pod starts on state that a
+    /// process restart would lose.
     async fn update_progress(
         &self,
         change: impl FnOnce(&mut MountProgress),
@@ -248,7 +250,8 @@ impl VolumeManager {
     }
 }
 
-/// Removes a staging or target path and the directories created for it. A remaining mount or remaining data is an error.
+/// Removes a staging or target path and the directories created for it. A remaining mount or remaining data is an
+/// error.
 fn remove_mount_point(path: &Path, root: &Path) -> Result<(), DriverError> {
     match remove_if_empty(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -275,8 +278,8 @@ fn remove_mount_point(path: &Path, root: &Path) -> Result<(), DriverError> {
     Ok(())
 }
 
-/// Removes a path if it is empty. As in the kubelet, removal is never recursive: if a driver's mount did not propagate, the pod's data is
-/// in the underlying directory.
+/// Removes a path if it is empty. As in the kubelet, removal is never recursive: if a driver's mount did not propagate,
+/// the pod's data is in the underlying directory.
 fn remove_if_empty(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path)? {
         metadata if metadata.is_dir() => fs::remove_dir(path),

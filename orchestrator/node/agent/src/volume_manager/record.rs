@@ -1,7 +1,8 @@
 //! Persistent volume manager state, in two files per volume.
 //!
-//! A [`Record`] is written to disk before each operation and survives reboots: it lists what must be undone. [`MountProgress`] is written
-//! to tmpfs afterwards and, like mounts, is lost on reboot: it lists what need not be repeated.
+//! A [`Record`] is written to disk before each operation and survives reboots: it lists what must be undone.
+//! [`MountProgress`] is written to tmpfs afterwards and, like mounts, is lost on reboot: it lists what need not be
+//! repeated.
 //!
 //! The encoding is not self-describing. Never change a released variant of [`VersionedRecord`]; add a new one.
 

@@ -27,8 +27,8 @@ const ERROR_CONDITION: &str = "NodeResizeError";
 const RESIZE_CONDITIONS: [&str; 4] =
     ["Resizing", "ControllerResizeError", PENDING_CONDITION, ERROR_CONDITION];
 
-/// Whether a volume needs node expansion. An external resizer signals this on the PVC. For a built-in driver, the sizes of the PVC and the
-/// PersistentVolume are compared.
+/// Whether a volume needs node expansion. An external resizer signals this on the PVC. For a built-in driver, the sizes
+/// of the PVC and the PersistentVolume are compared.
 pub(super) fn is_due(claim: &Value, volume: &Value, is_built_in: bool) -> bool {
     let size = quantity::of(at(claim, &["status", "capacity", "storage"]));
     if is_built_in && size.is_some_and(|size| size.value() < storage::capacity(volume).value()) {
@@ -67,8 +67,8 @@ pub(super) fn finish(claim: &Value, size: &Value) -> Value {
     finished
 }
 
-/// Returns the PVC after a failed expansion to `size`. Only `NodeResizeInfeasible` lets the resizer start over with another size, so a
-/// repeated final error also leads there once the user has changed the request.
+/// Returns the PVC after a failed expansion to `size`. Only `NodeResizeInfeasible` lets the resizer start over with
+/// another size, so a repeated final error also leads there once the user has changed the request.
 pub(super) fn fail(claim: &Value, size: &Value, error: &DriverError, now: Timestamp) -> Value {
     if !error.is_final() {
         return claim.clone();

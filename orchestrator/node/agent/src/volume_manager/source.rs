@@ -1,5 +1,5 @@
-//! Resolves a volume in a pod spec to the driver, parameters and paths needed to mount it. Does no I/O: the caller supplies the API
-//! objects.
+//! Resolves a volume in a pod spec to the driver, parameters and paths needed to mount it. Does no I/O: the caller
+//! supplies the API objects.
 //!
 //! Paths match the kubelet's, because driver manifests mount its directories and some drivers parse the paths.
 
@@ -212,7 +212,8 @@ impl Source {
         }
     }
 
-    /// Whether no pod may write: the source is read-only, or the PVC is `ReadOnlyMany` and may be attached to many nodes.
+    /// Whether no pod may write: the source is read-only, or the PVC is `ReadOnlyMany` and may be attached to many
+    /// nodes.
     fn is_read_only(&self) -> bool {
         is_read_only(&self.volume["spec"]) || self.is_read_only_many()
     }
@@ -253,8 +254,8 @@ impl Source {
         terms.is_empty() || terms.iter().any(matches_term)
     }
 
-    /// Checks the CSIDriver's `volumeLifecycleModes`. Drivers must opt in to inline volumes, because any user who can create a pod controls
-    /// their attributes.
+    /// Checks the CSIDriver's `volumeLifecycleModes`. Drivers must opt in to inline volumes, because any user who can
+    /// create a pod controls their attributes.
     pub(super) fn check_lifecycle_mode(&self, csi_driver: &Value) -> Result<(), SourceError> {
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
         let is_supported = match list_at(csi_driver, &["spec", "volumeLifecycleModes"]) {
@@ -290,7 +291,8 @@ mod tests {
         PodRef { namespace: "ns".to_owned(), name: "db".to_owned(), uid: "u".to_owned() }
     }
 
-    /// Resolves a pod volume in a cluster that has the PVC `db-data` and its PV. The PVC's controller is the pod with UID `owner`.
+    /// Resolves a pod volume in a cluster that has the PVC `db-data` and its PV. The PVC's controller is the pod with
+    /// UID `owner`.
     fn found(volume: &Value, owner: &str, spec: Value) -> Result<Source, String> {
         let owners = json!([{"uid": owner, "controller": true}]);
         let claim = json!({"metadata": {"uid": "c", "ownerReferences": owners}, "spec": {"volumeName": "pv"}});

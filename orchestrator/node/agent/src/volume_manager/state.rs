@@ -1,6 +1,8 @@
-//! Per-volume state machine (compare the kubelet's desired and actual state of world). It does no I/O, and the caller supplies the time.
+//! Per-volume state machine (compare the kubelet's desired and actual state of world). It does no I/O, and the caller
+//! supplies the time.
 //!
-//! The next step is computed from the pods that want the volume and from its on-disk record. Steps are not stored, only their retry times.
+//! The next step is computed from the pods that want the volume and from its on-disk record. Steps are not stored, only
+//! their retry times.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,13 +14,13 @@ use tokio::time::Instant;
 use super::record::{MountProgress, Record};
 use super::source::PodContext;
 
-/// Initial and maximum backoff for a failed volume operation. It starts short because the driver may still be starting. Object changes
-/// trigger an immediate retry.
+/// Initial and maximum backoff for a failed volume operation. It starts short because the driver may still be starting.
+/// Object changes trigger an immediate retry.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// A volume operation, usually for the pod with a given UID. Due steps run in variant order, so that a terminating pod frees the volume for
-/// a new one.
+/// A volume operation, usually for the pod with a given UID. Due steps run in variant order, so that a terminating pod
+/// frees the volume for a new one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Step {
     /// Unpublish the volume from the pod.
@@ -94,8 +96,8 @@ pub(super) struct VolumeState {
     pub(super) done: MountProgress,
     /// The pods that have requested the volume, by UID.
     pub(super) wanted: BTreeMap<String, Arc<PodContext>>,
-    /// The UIDs of recorded pods that have released the volume. A recorded pod that is neither here nor in `wanted` has made no request
-    /// since this process started.
+    /// The UIDs of recorded pods that have released the volume. A recorded pod that is neither here nor in `wanted` has
+    /// made no request since this process started.
     leaving: BTreeSet<String>,
     retries: BTreeMap<Step, ScheduledRetry>,
     /// True if an object that the running operation depends on has changed since it started.

@@ -95,7 +95,8 @@ pub(super) async fn set_in_use(
     edit(api, &node_key(node), Some("status"), &change).await
 }
 
-/// Adds a driver to the Node and its CSINode, or removes it. Topology labels stay after removal, because volumes may reference them.
+/// Adds a driver to the Node and its CSINode, or removes it. Topology labels stay after removal, because volumes may
+/// reference them.
 pub(super) async fn set_driver(
     api: &dyn StorageApi,
     node: &str,

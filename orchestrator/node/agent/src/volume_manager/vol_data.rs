@@ -1,4 +1,5 @@
-//! The kubelet's `vol_data.json` files, which some CSI drivers and backup tools read to map a path to a volume. Podium never reads them.
+//! The kubelet's `vol_data.json` files, which some CSI drivers and backup tools read to map a path to a volume. Podium
+//! never reads them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -49,8 +50,8 @@ pub(super) fn is_block_staging(path: &Path) -> bool {
     path.parent().is_some_and(|it| it.ends_with("volumeDevices/staging"))
 }
 
-/// Returns the directory of a path's `vol_data.json`. For a mount point, the file is next to it. A block volume has one file for all pods,
-/// in `volumeDevices/<name>/data`.
+/// Returns the directory of a path's `vol_data.json`. For a mount point, the file is next to it. A block volume has one
+/// file for all pods, in `volumeDevices/<name>/data`.
 fn directory(path: &Path) -> Option<PathBuf> {
     let (parent, name) = (path.parent()?, path.file_name()?);
     if is_block_staging(path) {

@@ -1,10 +1,11 @@
 //! Atomic file updates for ConfigMap, Secret and projected volumes (Kubernetes' `AtomicWriter`).
 //!
-//! The files are in a separate directory that the symlink `..data` points to. Containers see symlinks through `..data`. An update fills a
-//! new directory and renames a new link over `..data`, so readers see either all old or all new files. Applications rely on this layout and
-//! watch it.
+//! The files are in a separate directory that the symlink `..data` points to. Containers see symlinks through `..data`.
+//! An update fills a new directory and renames a new link over `..data`, so readers see either all old or all new
+//! files. Applications rely on this layout and watch it.
 //!
-//! The shim adds mount points for nested mounts. Updates keep them, because removing one would detach the mount from the container.
+//! The shim adds mount points for nested mounts. Updates keep them, because removing one would detach the mount from
+//! the container.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -73,8 +74,8 @@ pub(crate) fn write(
     Ok(())
 }
 
-/// Moves the empty directories below `old` to `new`. Projected files never create an empty directory, so each is a mount point, and its
-/// mount follows the rename.
+/// Moves the empty directories below `old` to `new`. Projected files never create an empty directory, so each is a
+/// mount point, and its mount follows the rename.
 fn move_mount_points(old: &Path, new: &Path) -> io::Result<()> {
     for entry in fs::read_dir(old)? {
         let entry = entry?;

@@ -1,4 +1,5 @@
-//! Bounds the files that the node writes for one pod. Their memory is the node's, and a small spec can project a large key many times.
+//! Bounds the files that the node writes for one pod. Their memory is the node's, and a small spec can project a large
+//! key many times.
 
 use std::cell::Cell;
 use std::path::Path;

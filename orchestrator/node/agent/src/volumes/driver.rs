@@ -6,14 +6,15 @@
 //!                └───┘ whenever an object that the pod refers to has changed
 //! ```
 //!
-//! `prepare` and cleanup manage the volume on the node, such as creating a directory or checking and mounting a disk. `publish` and
-//! `unpublish` manage the files or mount that the pod sees. The pod's processes have exited before `unpublish`.
+//! `prepare` and cleanup manage the volume on the node, such as creating a directory or checking and mounting a disk.
+//! `publish` and `unpublish` manage the files or mount that the pod sees. The pod's processes have exited before
+//! `unpublish`.
 //!
 //! # Driver contract
 //!
 //! - Calls must be idempotent, and must complete an operation that a process restart interrupted.
-//! - Calls are serialized per pod and concurrent across pods. They may block on the disk, or on the store through the runtime handle.
-//!   Operations that can hang belong in [`crate::volume_manager`].
+//! - Calls are serialized per pod and concurrent across pods. They may block on the disk, or on the store through the
+//!   runtime handle. Operations that can hang belong in [`crate::volume_manager`].
 //! - Teardown can use only the record, because the Pod may be gone.
 //! - Drivers mount only through [`LocalVolume::mount`], which records the mount first.
 
@@ -89,8 +90,8 @@ pub(crate) struct PublishedVolume {
     pub(crate) path: PathBuf,
     /// Whether the volume is read-only for all containers.
     pub(crate) read_only: bool,
-    /// Whether the node created the volume for this pod alone. If so, the node may add mount points to it even if the pod mounts it
-    /// read-only.
+    /// Whether the node created the volume for this pod alone. If so, the node may add mount points to it even if the
+    /// pod mounts it read-only.
     pub(crate) pod_owned: bool,
     /// Whether the path is a block device, for `volumeDevices`.
     pub(crate) block: bool,

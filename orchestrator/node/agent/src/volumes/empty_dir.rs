@@ -69,7 +69,8 @@ impl Driver for EmptyDirDriver {
     }
 }
 
-/// Creates the directory unless it exists. An existing one is left as it is, because containers may change its owner and mode.
+/// Creates the directory unless it exists. An existing one is left as it is, because containers may change its owner
+/// and mode.
 fn create_volume_dir(path: &Path, group: Option<u32>) -> Result<(), VolumeError> {
     if path.is_dir() {
         return Ok(());
@@ -107,8 +108,8 @@ fn mount_in_memory(
     local.mount(&local.in_memory(), &file_system)
 }
 
-/// The tmpfs size: the lowest of `sizeLimit`, the pod's memory limit and allocatable memory. If none is known, the kernel uses half of the
-/// machine's memory.
+/// The tmpfs size: the lowest of `sizeLimit`, the pod's memory limit and allocatable memory. If none is known, the
+/// kernel uses half of the machine's memory.
 fn memory_size(source: &EmptyDirVolumeSource, request: &Request<'_>) -> Option<u64> {
     let limit = source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0).ok());
     let limit = limit.and_then(|limit| u64::try_from(limit.value()).ok());

@@ -43,8 +43,8 @@ pub(crate) fn provide(path: &Path, kind: &str) -> Result<(), VolumeError> {
     check(path, kind)
 }
 
-/// Creates a missing path if the hostPath `type` is empty or requests creation. Other processes may modify the parent, so existing entries
-/// are not changed and the path is not resolved again.
+/// Creates a missing path if the hostPath `type` is empty or requests creation. Other processes may modify the parent,
+/// so existing entries are not changed and the path is not resolved again.
 fn create_if_missing(path: &Path, kind: &str) -> Result<(), VolumeError> {
     let made = match kind {
         "" | "DirectoryOrCreate" => fs::DirBuilder::new().recursive(true).mode(0o755).create(path),

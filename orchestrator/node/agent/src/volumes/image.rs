@@ -1,7 +1,7 @@
 //! `image` volumes: the read-only contents of a container image (KEP-4639).
 //!
-//! The image is pulled before volume setup. The volume keeps that exact image until the node reboots, even if the tag moves, or the
-//! containers or the node process restart. The shim mounts the layers, so no teardown is needed.
+//! The image is pulled before volume setup. The volume keeps that exact image until the node reboots, even if the tag
+//! moves, or the containers or the node process restart. The shim mounts the layers, so no teardown is needed.
 
 use std::{fs, io};
 

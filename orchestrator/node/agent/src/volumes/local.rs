@@ -1,4 +1,5 @@
-//! Manages the directories and mounts of one volume that lives and ends with its pod, such as an emptyDir or a Secret volume.
+//! Manages the directories and mounts of one volume that lives and ends with its pod, such as an emptyDir or a Secret
+//! volume.
 
 use std::ffi::CString;
 use std::fs;

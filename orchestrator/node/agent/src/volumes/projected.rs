@@ -1,4 +1,5 @@
-//! `projected` volumes, which combine files from several sources. Secrets may be among them, so the files are never written to a disk.
+//! `projected` volumes, which combine files from several sources. Secrets may be among them, so the files are never
+//! written to a disk.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
-//! The on-disk list of a pod's local volumes and mounts, `<state>/<uid>/volumes.record`. Each is recorded before it is created, so that it
-//! can be cleaned up after a crash.
+//! The on-disk list of a pod's local volumes and mounts, `<state>/<uid>/volumes.record`. Each is recorded before it is
+//! created, so that it can be cleaned up after a crash.
 //!
-//! Written atomically and durably. The encoding is not self-describing: never change a released variant of [`VersionedRecord`]; add a new
-//! one.
+//! Written atomically and durably. The encoding is not self-describing: never change a released variant of
+//! [`VersionedRecord`]; add a new one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,7 +37,8 @@ pub(super) struct VolumeRecords {
 }
 
 impl VolumeRecords {
-    /// Loads the records. A corrupt file counts as empty, so existing mounts are treated as not the agent's and are left alone.
+    /// Loads the records. A corrupt file counts as empty, so existing mounts are treated as not the agent's and are
+    /// left alone.
     pub(super) fn open(pod_dir: &Path) -> Self {
         let file = pod_dir.join(NAME);
         let stored = record::read(&file).unwrap_or_else(|error| {

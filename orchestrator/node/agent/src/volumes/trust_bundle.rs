@@ -12,7 +12,8 @@ use podium_types::{LabelSelector, to_value};
 use super::VolumeError;
 use crate::interface::ObjectReader;
 
-/// Returns the content of the projected trust bundle file. It is empty if the source is optional and no ClusterTrustBundle matches.
+/// Returns the content of the projected trust bundle file. It is empty if the source is optional and no
+/// ClusterTrustBundle matches.
 pub(super) fn anchors(
     objects: &dyn ObjectReader,
     source: &ClusterTrustBundleProjection,

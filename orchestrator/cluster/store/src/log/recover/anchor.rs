@@ -1,7 +1,7 @@
 //! Finds where a corrupt log continues from the snapshot.
 //!
-//! An *anchor* is an offset at which the log provably ended with the snapshot's last entry. The snapshot replaces all records before it, so
-//! corruption there loses nothing.
+//! An *anchor* is an offset at which the log provably ended with the snapshot's last entry. The snapshot replaces all
+//! records before it, so corruption there loses nothing.
 
 use super::{Corruption, read_segment, record_at};
 use crate::disk::Disk;

@@ -69,8 +69,8 @@ impl Fixture {
         Self { signer, certificates, refresh_rx }
     }
 
-    /// Returns the pod's key after the signer has given this response for `seconds`. The paused clock advances only when all tasks are
-    /// idle.
+    /// Returns the pod's key after the signer has given this response for `seconds`. The paused clock advances only
+    /// when all tasks are idle.
     async fn after(&self, answer: Option<SignerResponse>, seconds: u64) -> Result<String, String> {
         let pod = PodRef { uid: "u".to_owned(), ..PodRef::default() };
         let get =

@@ -1,7 +1,8 @@
 //! The files that a pod's containers share in `/etc`: `hostname`, `hosts` and `resolv.conf`.
 //!
-//! They are bind-mounted, so they must be written in place, and a running container would see them empty meanwhile. They are therefore
-//! written only for a new sandbox or a new address, and not when a restarted agent adopts a pod. That also keeps the pod's own edits.
+//! They are bind-mounted, so they must be written in place, and a running container would see them empty meanwhile.
+//! They are therefore written only for a new sandbox or a new address, and not when a restarted agent adopts a pod.
+//! That also keeps the pod's own edits.
 
 use std::fs;
 use std::io;

@@ -99,8 +99,8 @@ impl PodRuntime {
         }
     }
 
-    /// Pulls the image of each image volume that has none yet, and pins the volume to it. Pod deletion cancels the pull, because teardown
-    /// would otherwise wait for it.
+    /// Pulls the image of each image volume that has none yet, and pins the volume to it. Pod deletion cancels the
+    /// pull, because teardown would otherwise wait for it.
     pub(super) async fn pin_volume_images(&self) -> Result<(), ImageVolumeError> {
         let (pod, folders) = (self.pod(), self.volume_dirs());
         for (name, source) in image_volumes::list(&pod) {

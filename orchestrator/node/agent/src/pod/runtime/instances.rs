@@ -1,4 +1,5 @@
-//! Starts, probes, stops and cleans up container instances. An instance is one run of a container; each restart creates a new one.
+//! Starts, probes, stops and cleans up container instances. An instance is one run of a container; each restart creates
+//! a new one.
 
 use std::fs;
 use std::io;
@@ -55,7 +56,8 @@ enum InstanceError {
 }
 
 impl PodRuntime {
-    /// Creates and starts a container instance, skipping the steps that the shim has already done. The start is reported by a shim event.
+    /// Creates and starts a container instance, skipping the steps that the shim has already done. The start is
+    /// reported by a shim event.
     pub(super) async fn run_instance(self: &Arc<Self>, instance: Instance) -> Option<PodEvent> {
         let Ok(_permit) = self.host.starts.acquire().await else { return None };
         let shim = self.shim();
@@ -114,7 +116,8 @@ impl PodRuntime {
         }
     }
 
-    /// Builds the configuration of an instance and creates its directories. `containers` are those that the shim already has.
+    /// Builds the configuration of an instance and creates its directories. `containers` are those that the shim
+    /// already has.
     async fn configure_instance(
         self: &Arc<Self>,
         instance: &Instance,
@@ -285,7 +288,8 @@ impl PodRuntime {
         }
     }
 
-    /// Adds `user` to the container statuses. A container that started before this process keeps the user that its status already has.
+    /// Adds `user` to the container statuses. A container that started before this process keeps the user that its
+    /// status already has.
     pub(crate) fn with_users(&self, mut status: PodStatus) -> PodStatus {
         let pod = self.pod();
         let lists = [

@@ -1,5 +1,5 @@
-//! In-place pod resize. The agent writes the new limits directly to the cgroups of the running pod; the shim (the pod's supervisor process)
-//! only sets the initial values.
+//! In-place pod resize. The agent writes the new limits directly to the cgroups of the running pod; the shim (the pod's
+//! supervisor process) only sets the initial values.
 
 use std::fs;
 use std::io;
@@ -56,8 +56,8 @@ impl PodRuntime {
     }
 }
 
-/// Applies the resize, or changes nothing if a limit would cause an OOM kill. The pod cgroup is last in the list but is written first, so
-/// that a growing container does not hit the old pod limit.
+/// Applies the resize, or changes nothing if a limit would cause an OOM kill. The pod cgroup is last in the list but is
+/// written first, so that a growing container does not hit the old pod limit.
 fn resize(groups: &[CgroupResize]) -> Result<(), ResizeError> {
     for CgroupResize { path, owner, size } in groups {
         if let Some(limit_bytes) = size.memory_max_bytes

@@ -1,6 +1,7 @@
 //! Node expansion (the kubelet's `NodeExpander`): the last step of a mount, and an operation on mounted volumes.
 //!
-//! Every write to the PVC is conditional on the version that was read before the driver's call, so it never reports on a newer resize.
+//! Every write to the PVC is conditional on the version that was read before the driver's call, so it never reports on
+//! a newer resize.
 
 use podium_plugin_api::Code;
 use podium_types::kind::resources;
@@ -61,7 +62,8 @@ impl VolumeReconciler {
         self.warn(requester, "VolumeResizeFailed", OPERATION, &error.clone().into());
         let failed = resize_status::fail(&pending.claim, size, &error, jiff::Timestamp::now());
         self.write_status(&pending.claim, failed).await?;
-        // In CSI, this code means that the driver cannot expand a volume that is in use. The pod runs with the old size.
+        // In CSI, this code means that the driver cannot expand a volume that is in use. The pod runs with the old
+        // size.
         self.is_expansion_deferred = error.code == Some(Code::FailedPrecondition);
         if self.is_expansion_deferred { Ok(()) } else { Err(error.into()) }
     }
@@ -98,7 +100,8 @@ impl VolumeReconciler {
         Ok(is_due.then_some(PendingExpansion { claim, volume }))
     }
 
-    /// Writes a PVC's status if it differs. A write triggers the next attempt at once, so repeating one would defeat the backoff.
+    /// Writes a PVC's status if it differs. A write triggers the next attempt at once, so repeating one would defeat
+    /// the backoff.
     async fn write_status(&self, before: &Value, after: Value) -> Result<(), StorageError> {
         if after == *before {
             return Ok(());

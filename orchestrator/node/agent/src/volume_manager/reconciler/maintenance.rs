@@ -1,5 +1,5 @@
-//! Operations on volumes that are already mounted: online expansion, and the repeated `NodePublishVolume` calls of CSI drivers with
-//! `requiresRepublish`.
+//! Operations on volumes that are already mounted: online expansion, and the repeated `NodePublishVolume` calls of CSI
+//! drivers with `requiresRepublish`.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use crate::volume_manager::source::{PodContext, Source};
 use crate::volume_manager::state::{BlockReason, Outcome};
 use crate::volume_manager::storage_api;
 
-/// Republish interval for `requiresRepublish` drivers. Equals the kubelet's sync period, and a tenth of the shortest token lifetime.
+/// Republish interval for `requiresRepublish` drivers. Equals the kubelet's sync period, and a tenth of the shortest
+/// token lifetime.
 const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 impl VolumeReconciler {

@@ -56,7 +56,8 @@ impl From<MountError> for BlockReason {
     }
 }
 
-/// The inputs of a publish call. They are gathered before the call is recorded, so that a missing Secret leaves nothing to undo.
+/// The inputs of a publish call. They are gathered before the call is recorded, so that a missing Secret leaves nothing
+/// to undo.
 pub(super) struct PublishCall {
     driver: Arc<dyn VolumeDriver>,
     volume: NodeVolume,
@@ -117,8 +118,8 @@ impl VolumeReconciler {
         self.update_record(|_| {}).await
     }
 
-    /// Handles the result of staging or publishing at `path`. After a final error, `forget` takes the step out of the record: a driver
-    /// that does not know the volume would reject the teardown call as well.
+    /// Handles the result of staging or publishing at `path`. After a final error, `forget` takes the step out of the
+    /// record: a driver that does not know the volume would reject the teardown call as well.
     async fn settle_setup(
         &mut self,
         path: &Path,
@@ -155,7 +156,8 @@ impl VolumeReconciler {
         if let Some(recorded) = state.record.users.get(uid) {
             pod_mount.target.clone_from(&recorded.target);
         } else if is_target_taken {
-            // An inline volume has the name of one of the pod's PersistentVolumes. Names are lowercase, so the prefix is unique.
+            // An inline volume has the name of one of the pod's PersistentVolumes. Names are lowercase, so the prefix
+            // is unique.
             let directory = format!("Second-{}", state.record.name);
             pod_mount.target = pod_mount.target.parent()?.with_file_name(directory).join("mount");
         }
