@@ -37,8 +37,7 @@ limits! {
     API_HANDSHAKES: "api-handshakes", 1 / 4, |machine| by_memory(machine, [96, 2048, 8192]);
     /// Memory for unauthenticated requests. More get 429.
     API_ANONYMOUS_BYTES: "api-anonymous-bytes", 1 / 4, |machine| by_memory(machine, [4, 32, 128]) * MIB;
-    /// Connections of ServiceAccounts and OIDC users. More get 429. Persons and administrators have the same number
-    /// again.
+    /// Connections of ServiceAccounts and OIDC users. More get 429. Persons and administrators have the same number again.
     API_CONNECTIONS: "api-connections", 3 / 4, |machine| by_memory(machine, [512, 8192, 65_536]);
     /// HTTPS connections with the identity of a node. More are closed.
     API_NODE_CONNECTIONS: "api-node-connections", 1 / 24, |machine| by_memory(machine, [192, 8192, 65_536]);
@@ -78,8 +77,7 @@ limits! {
     PEER_UNKNOWN_HANDSHAKES: "peer-unknown-handshakes", 1 / 4, |machine| by_memory(machine, [64, 256, 1024]);
     /// Handshakes from the addresses of machines. More wait; stalled ones are closed.
     PEER_HANDSHAKES: "peer-handshakes", 1 / 16, |machine| by_memory(machine, [256, 2048, 4096]);
-    /// Connections from other machines, such as logs and exec. More are closed. Raft and heartbeats have the same
-    /// number again.
+    /// Connections from other machines, such as logs and exec. More are closed. Raft and heartbeats have the same number again.
     PEER_CONNECTIONS: "peer-connections", 1 / 4, |machine| by_memory(machine, [1024, 16_384, 65_536]);
     /// Connections from workers to a voter, normally one each. More are closed.
     WORKER_CONNECTIONS: "worker-connections", 1 / 4096, |_| 32_768;
@@ -99,15 +97,13 @@ limits! {
     CONNTRACK_ENTRIES: "conntrack-entries", 1 / 1, |machine| (machine.cpus * 32_768).max(131_072);
     /// Memory of the gateway process.
     GATEWAY_BYTES: "gateway-bytes", 1 / 1, |machine| (machine.memory_bytes / 4).max(128 * MIB);
-    /// Client connections of the gateway, and half as many HTTP/2 streams and UDP sessions. The oldest of the busiest
-    /// client is closed.
+    /// Client connections of the gateway, and half as many HTTP/2 streams and UDP sessions. The oldest of the busiest client is closed.
     GATEWAY_CONNECTIONS: "gateway-connections", 1 / 1, |machine| (GATEWAY_BYTES.on(machine) / (128 << 10)).min(240_000);
     /// Threads of the gateway.
     GATEWAY_THREADS: "gateway-threads", 1 / 1, |machine| machine.cpus.min(16);
     /// Pods, unless `machine.maxPods` sets it. More stay Pending.
     PODS: "pods", 1 / 1, |machine| by_memory(machine, [110, 110, 250]);
-    /// Files in the ConfigMap, Secret, downward API and projected volumes of one pod, with a share per volume. The
-    /// mount fails.
+    /// Files in the ConfigMap, Secret, downward API and projected volumes of one pod, with a share per volume. The mount fails.
     POD_VOLUME_BYTES: "pod-volume-bytes", 1 / 4, |machine| by_memory(machine, [16, 128, 512]) * MIB;
     /// Use of `/run` from which only pods with at most 128 KiB of Secret and projected files can mount them.
     SECRET_VOLUME_BYTES: "secret-volume-bytes", 1 / 1, |machine| machine.memory_bytes / 10;
@@ -115,8 +111,7 @@ limits! {
     CONTAINER_STARTS: "container-starts", 1 / 1, |machine| (machine.cpus * 2).clamp(8, 64);
     /// Concurrent image pulls. More wait.
     IMAGE_PULLS: "image-pulls", 1 / 1, |machine| machine.cpus.clamp(4, by_memory(machine, [4, 4, 16]));
-    /// Buffers for a backup job, which then waits. The bucket may have one pack per 64 bytes of it; with more, the job
-    /// fails.
+    /// Buffers for a backup job, which then waits. The bucket may have one pack per 64 bytes of it; with more, the job fails.
     BACKUP_BUFFER_BYTES: "backup-buffer-bytes", 1 / 1, |machine| by_memory(machine, [16, 96, 192]) * MIB;
     /// Events that a node has yet to write. More are dropped.
     QUEUED_EVENTS: "queued-events", 1 / 1, |machine| by_memory(machine, [1024, 4096, 16_384]);
@@ -128,8 +123,7 @@ limits! {
     BLOCKING_THREADS: "blocking-threads", 1 / 1, |machine| by_memory(machine, [24, 128, 512]);
     /// Memory that is not allocatable, unless `machine.systemReserved` sets it.
     RESERVED_BYTES: "reserved-bytes", 1 / 1, |machine| reserve_for_system(machine);
-    /// What a voter reserves in addition. With `cluster.storeMiB` it is that amount, up to half of the memory above 256
-    /// MiB.
+    /// What a voter reserves in addition. With `cluster.storeMiB` it is that amount, up to half of the memory above 256 MiB.
     VOTER_RESERVED_BYTES: "voter-reserved-bytes", 1 / 1, |machine| reserve_for_store(machine, None);
     /// Available memory below which pods are evicted.
     EVICTION_THRESHOLD_BYTES: "eviction-threshold-bytes", 1 / 1, |machine| (machine.memory_bytes / 20).min(100 * MIB);
