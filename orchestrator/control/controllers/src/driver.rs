@@ -56,7 +56,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use podium_types::event_record::ExistingEvent;
 use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::autoscaling::metric_query::{MetricsRequest, MetricsResponse};
@@ -66,13 +65,14 @@ use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
 use crate::cache::{Cache, Change, ObjectEvent};
 use crate::controller::Controller;
 use crate::machines::node_health::{Heartbeat, NodeHealth, eviction_delays};
-use crate::object::{Event, Typed};
-use crate::plan::{Plan, Report, StepRef, Verb};
+use crate::object::Typed;
+use crate::plan::{Plan, Report, Verb};
 use crate::scheduler::device_selectors::{self, SelectorRequest, SelectorResponse};
 use crate::scheduler::extenders::{ExtenderRequest, ExtenderResponse};
 use crate::workloads::autoscaler::{MetricsPoller, Summaries};
 
 mod backlog;
+mod calls;
 mod quarantine;
 mod refusals;
 #[cfg(test)]
@@ -80,6 +80,7 @@ mod tests;
 mod work_queue;
 
 use backlog::BacklogPublisher;
+use calls::{is_done, link_prerequisites, record};
 use quarantine::Quarantine;
 use refusals::{Refusals, Write};
 
@@ -684,44 +685,4 @@ fn enqueue_keys(
             queue.ask(TaskKey { controller: index, key });
         }
     }
-}
-
-/// Whether the referenced API call succeeded or, in a batch of bindings, the referenced pod was bound.
-fn is_done(reference: StepRef, results: &[CallResult]) -> bool {
-    match results.get(reference.step) {
-        Some(CallResult::Done { .. }) => true,
-        Some(CallResult::Partly { refused, .. }) => !refused.contains(&reference.place),
-        Some(
-            CallResult::Refused { .. }
-            | CallResult::Unknown
-            | CallResult::Skipped
-            | CallResult::Panicked(_),
-        )
-        | None => false,
-    }
-}
-
-/// The call that creates or updates an Event.
-fn record(cache: &Cache, notice: &EventRecord, now: Now) -> Step {
-    let existing = cache.object(&notice.key()).and_then(|object| {
-        let count = Event::of(&object.view)?.count;
-        Some(ExistingEvent { uid: object.uid().to_owned(), count })
-    });
-    notice.record(existing.as_ref(), now)
-}
-
-/// Orders each call after the previous call on the same object.
-fn link_prerequisites(steps: Vec<Step>) -> Vec<Call> {
-    let mut last: BTreeMap<ObjectKey, usize> = BTreeMap::new();
-    let call = |(index, step): (usize, Step)| {
-        let after = match &step {
-            Step::Update { key, .. }
-            | Step::Patch { key, .. }
-            | Step::Delete { key, .. }
-            | Step::Evict { pod: key, .. } => last.insert(key.clone(), index),
-            Step::Create { .. } | Step::Bind { .. } => None,
-        };
-        Call { step, after }
-    };
-    steps.into_iter().enumerate().map(call).collect()
 }
