@@ -7,6 +7,7 @@ mod cidrs;
 mod console_status;
 mod crash_log;
 mod devices;
+mod directory_watches;
 mod expulsion;
 mod firewall;
 mod gateway;
@@ -59,7 +60,7 @@ use podium_node_network::overlay::{self, OverlayEndpoint};
 use podium_node_network::pod_network::{Network, SharedDataplane};
 use podium_node_network::service_proxy::{self, ThisNode};
 use podium_node_network::{api_proxy, dns};
-use podium_pki::ca::{ServerNames, ServingCertificate};
+use podium_pki::ca::ServingCertificate;
 use podium_pki::ca_discovery::CaDiscoveryHandler;
 use podium_pki::csr_signer::{self, Signer};
 use podium_pki::pod_certificates::PodCertificates;
@@ -70,7 +71,7 @@ use podium_uplink::endpoint_draining::DrainProgress;
 use podium_uplink::heartbeat::{HeartbeatSender, HeartbeatTable, KnownVoters};
 use podium_uplink::key_index::KeyIndex;
 use podium_uplink::large_cluster;
-use podium_uplink::machine_directory::{self, MachineDirectory};
+use podium_uplink::machine_directory::MachineDirectory;
 use podium_uplink::worker::NodeService;
 use tokio::sync::watch;
 
@@ -88,6 +89,7 @@ use crate::streams::proxy::PodStreamProxy;
 
 use cidrs::Ranges;
 use console_status::ReportedState;
+use directory_watches::watch_derived;
 use membership::{Membership, VoterParts};
 
 const STATE: &str = "/var/lib/podium";
@@ -589,32 +591,6 @@ impl NodeContext {
         Ok(agent)
     }
 
-    /// The API server addresses, updated as voters change.
-    fn servers(&self) -> watch::Receiver<Vec<IpAddr>> {
-        let name = self.name.clone();
-        watch_derived(&self.directory, &self.machine.addresses, move |directory, own| {
-            machine_directory::servers(directory, &name, own)
-        })
-    }
-
-    /// The names and addresses for this API server's certificate, updated as machines change.
-    fn server_names(&self) -> watch::Receiver<ServerNames> {
-        let node = self.name.clone();
-        let Ranges { kubernetes: service, node: pod_network_address, .. } = self.ranges;
-        watch_derived(&self.directory, &self.machine.addresses, move |directory, own_addresses| {
-            let others = || machine_directory::named(directory).filter(|(name, _)| **name != node);
-            let mut machine = own_addresses.to_vec();
-            machine.push(IpAddr::V4(pod_network_address));
-            ServerNames {
-                node: node.clone(),
-                machine,
-                others: others().map(|(name, _)| name.clone()).collect(),
-                other_addresses: others().flat_map(|(_, entry)| entry.addresses.clone()).collect(),
-                service,
-            }
-        })
-    }
-
     /// Starts a voter's API server with all its backends. It serves until `closed` becomes true.
     async fn start_server(
         &self,
@@ -674,34 +650,4 @@ async fn hand_over(store: &RaftStore) {
         let _ =
             tokio::time::timeout(SHUTDOWN_TIMEOUT, store.standing_other_than(leader_state)).await;
     }
-}
-
-/// Returns a watch channel whose value is recomputed whenever the machine directory or this machine's addresses change.
-fn watch_derived<T: PartialEq + Send + Sync + 'static>(
-    directory: &watch::Receiver<MachineDirectory>,
-    addresses: &watch::Receiver<Vec<IpAddr>>,
-    compute: impl Fn(&MachineDirectory, &[IpAddr]) -> T + Send + 'static,
-) -> watch::Receiver<T> {
-    let (mut directory, mut addresses) = (directory.clone(), addresses.clone());
-    let (sender, receiver) =
-        watch::channel(compute(&directory.borrow_and_update(), &addresses.borrow_and_update()));
-    podium_tasks::spawn(async move {
-        loop {
-            tokio::select! {
-                Ok(()) = directory.changed() => {}
-                Ok(()) = addresses.changed() => {}
-                () = sender.closed() => return,
-                else => return,
-            }
-            let new = compute(&directory.borrow_and_update(), &addresses.borrow_and_update());
-            sender.send_if_modified(|current| {
-                let is_changed = *current != new;
-                if is_changed {
-                    *current = new;
-                }
-                is_changed
-            });
-        }
-    });
-    receiver
 }
