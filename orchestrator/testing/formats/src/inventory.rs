@@ -43,6 +43,8 @@ const EXEMPT_TYPES: &[&str] = &[
     // Defined by Kubernetes APIs.
     "api_version, kind, name, uid, controller, block_owner_deletion",
     "None, Metadata, Request, RequestResponse",
+    "bound_volume_snapshot_content_name, ready_to_use, creation_time, restore_size, error",
+    "message, other",
     "RequestReceived, ResponseStarted, ResponseComplete, Panic",
     // Messages between PID 1 and children that run the same executable.
     "network, pins, hostname, time_servers, seed, cluster, is_another",
