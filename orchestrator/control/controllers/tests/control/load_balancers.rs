@@ -302,14 +302,17 @@ fn node_addresses_serve_only_the_ports_of_their_pool() {
         json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
     );
     cluster.settle();
-    assert_eq!(services.each_ref().map(|key| has(&cluster, key)), ["192.0.2.1", ""]);
+    assert_eq!(
+        services.each_ref().map(|key| has(&cluster, key)),
+        ["192.0.2.1", "AddressNotAvailable"]
+    );
     cluster.patch(
         &services[0],
         None,
         json!({"spec": {"ports": [{"port": 8082, "protocol": "TCP"}]}}),
     );
     cluster.settle();
-    assert_eq!(has(&cluster, &services[0]), "");
+    assert_eq!(has(&cluster, &services[0]), "AddressNotAvailable");
 }
 
 #[test]
