@@ -73,6 +73,8 @@ struct Flow<'a> {
 }
 
 impl<'a> Flow<'a> {
+    /// Parses a conntrack entry. The original tuple's destination is the Service, and the reply tuple's source is the
+    /// endpoint that it was translated to.
     fn parse(family: Family, message: &'a [u8]) -> Option<Self> {
         let original = attribute(message, ORIGINAL)?;
         let request = Tuple::parse(family, original)?;
@@ -161,9 +163,9 @@ enum Scan {
     Unanswered,
 }
 
-/// Deletes the disposable entries whose endpoint does not belong to their Service. That is harmless even if it is
-/// needless, because the next packet recreates the entry. Returns such endpoints of the other protocols' unanswered
-/// entries.
+/// Deletes the conntrack entries of UDP and untranslated SCTP flows whose endpoint does not belong to their Service. A
+/// needless deletion is harmless, because the next packet recreates the entry. Stale entries of other flows are kept;
+/// for those that never got a reply, it returns the Service and endpoint, to be cleaned later.
 pub(crate) fn delete_stale(
     socket: &NftSocket,
     family: Family,

@@ -100,7 +100,7 @@ pub struct Dataplane {
     ranges: Option<BTreeSet<Cidr>>,
     nodes: Option<BTreeSet<IpAddr>>,
     /// IP families that may have stale conntrack entries, possibly left by a previous process.
-    flows_due: BTreeSet<Family>,
+    conntrack_cleanup_due: BTreeSet<Family>,
     cleaner: FlowCleaner,
     /// The network namespaces of attached pods, by interface name. [`Dataplane::detach_pod`] releases the reference,
     /// which destroys the namespace if nothing else holds it.
@@ -122,7 +122,7 @@ impl Dataplane {
             services: None,
             ranges: None,
             nodes: None,
-            flows_due: BTreeSet::new(),
+            conntrack_cleanup_due: BTreeSet::new(),
             cleaner: FlowCleaner::open()?,
             pods: BTreeMap::new(),
         };
@@ -160,7 +160,7 @@ impl Dataplane {
                     config.pod_addresses().filter(|address| !in_use.contains(address)),
                 );
                 self.tables.insert(family, Table::open(&self.socket, config, ranges)?);
-                self.flows_due.insert(family);
+                self.conntrack_cleanup_due.insert(family);
             }
         }
         self.sync_ranges()?;
@@ -192,7 +192,7 @@ impl Dataplane {
                 continue;
             }
             if conntrack::may_be_stale(&service, services.get(&service), row.as_ref()) {
-                self.flows_due.insert(Family::of(service.address));
+                self.conntrack_cleanup_due.insert(Family::of(service.address));
             }
             self.cleaner.change_service(service, services.get(&service), row.as_ref());
             let before = match row {
@@ -204,6 +204,8 @@ impl Dataplane {
         self.sync_services(&previous).map(|()| previous.len())
     }
 
+    /// Programs the Services into each IP family's table, then deletes stale conntrack entries where a cleanup is due.
+    /// `previous` holds the old values of the changed entries.
     fn sync_services(&mut self, previous: &PreviousRows) -> Result<(), DataplaneError> {
         let Some(services) = &self.services else { return Ok(()) };
         // Update every table, even if an earlier one failed.
@@ -213,11 +215,11 @@ impl Dataplane {
         }
         result?;
         for family in self.tables.keys() {
-            if self.flows_due.contains(family) {
+            if self.conntrack_cleanup_due.contains(family) {
                 let unanswered = conntrack::delete_stale(&self.socket, *family, services)
                     .map_err(failed("delete stale conntrack entries"))?;
                 self.cleaner.add_endpoints(unanswered);
-                self.flows_due.remove(family);
+                self.conntrack_cleanup_due.remove(family);
             }
         }
         Ok(())

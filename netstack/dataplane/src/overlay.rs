@@ -277,6 +277,7 @@ impl Overlay {
         Ok(())
     }
 
+    /// Returns the overlay's MTU: that of the underlay, less the largest encapsulation overhead towards any peer.
     fn mtu_bytes(
         &self,
         uplink: &Link,

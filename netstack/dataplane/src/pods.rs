@@ -96,6 +96,7 @@ pub(crate) fn routed_services(
     let link = find(netlink, NODE_LINK)?.index;
     let configured = [config.services, LINK_LOCAL].map(Cidr::network);
     let routes = netlink.routes()?.into_iter().filter(|route| route.link == link);
+    // Skip the interface's other routes: to single addresses, to the cluster's pods, and to the configured ranges.
     let is_additional = |range: &Cidr| {
         Family::of(range.address) == config.family()
             && *range != host_prefix(range.address)
@@ -188,7 +189,7 @@ fn add_static_neighbour(
 }
 
 /// Sets the MTU on both ends of a pod's veth pair. The host end is changed last, so that a partial update is detected
-/// and retried.
+/// and retried. Returns whether the MTU changed.
 pub(crate) fn set_mtu(
     netlink: &mut Netlink,
     name: &str,

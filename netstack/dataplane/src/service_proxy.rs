@@ -100,7 +100,8 @@ impl Table {
     }
 
     /// Programs this IP family's Service entries in one transaction. If the kernel's state is known, only changed
-    /// entries are compared.
+    /// entries are compared. `previous` holds their old values. Entries with the same shape (client scope, endpoint
+    /// count and affinity) share one endpoint chain, and `shapes` counts the users of each.
     pub(crate) fn apply_services(
         &mut self,
         socket: &NftSocket,
@@ -135,6 +136,7 @@ impl Table {
             });
             *users += 1;
         }
+        // The chain for `loadBalancerSourceRanges` is written when a Service first needs it.
         let writes_guard = !self.has_guard && desired.has(Set::Guarded);
         if writes_guard {
             base_chains::write_guard(&mut transaction, family);

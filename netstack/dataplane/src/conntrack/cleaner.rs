@@ -108,6 +108,7 @@ impl FlowCleaner {
             delete_matching(&socket, family, scan, |flow| due.covers(flow))
                 .map_err(failed("delete conntrack entries"))?;
         }
+        // Work that was queued or rescheduled during the scan stays pending.
         let mut pending = self.0.pending.lock_unpoisoned();
         pending.local_pods.retain(|address| !due.local_pods.contains(address));
         pending.remote_pods.retain(|address| !due.remote_pods.contains(address));
@@ -141,7 +142,8 @@ impl FlowCleaner {
         });
     }
 
-    /// Queues the endpoints that a change removes from a TCP or SCTP Service, and withdraws those that it brings back.
+    /// Queues a conntrack cleanup for the endpoints that a change removes from a TCP or SCTP Service, and cancels it
+    /// for those that it brings back. UDP entries are deleted at once, by `delete_stale`.
     pub(crate) fn change_service(
         &self,
         service: ServiceAddress,

@@ -95,7 +95,9 @@ impl BaseChains<'_> {
         self.write_generation(generation);
     }
 
-    /// Rewrites the chains that depend on the rule generation, the conntrack mark of allowed connections.
+    /// Rewrites the chains that depend on the rule generation, the conntrack mark of allowed connections. The chains
+    /// `sender` and `receiver` check packets without a conntrack entry, `client` and `server` check connections, and
+    /// `judged` marks a connection that has passed.
     pub(super) fn write_generation(&mut self, generation: u32) {
         self.write_mark_chain(generation);
         let Some(node_pods) = self.node_pods() else { return };
@@ -155,7 +157,9 @@ impl BaseChains<'_> {
         chain.rule(|rule| rule.mark(generation));
     }
 
-    /// Flushes a chain and adds the rules that pods and the gateway share.
+    /// Flushes a chain and adds the rules that pods and the gateway share: accept a connection already marked as
+    /// allowed in this `generation`, and check access to the volume replication port and to the cloud metadata
+    /// services.
     fn policy_chain<'a>(&'a mut self, name: &'a str, generation: u32) -> Chain<'a> {
         let metadata_services = self.metadata_services();
         self.change.empty_chain(name);
@@ -174,7 +178,10 @@ impl BaseChains<'_> {
         chain
     }
 
+    /// Creates the fixed sets: the current rule generation, pods' interface and address pairs, node addresses, pods
+    /// with metadata access, and the maps from a pod address to its ingress and egress verdicts.
     fn write_sets(&mut self) {
+        // The nftables type of an interface name, which takes 16 bytes.
         const LINK_NAME: u32 = 41;
         let key = address_type(self.family);
         let link = DataType { id: data_type::joined(&[LINK_NAME, key.id]), bytes: 16 + key.bytes };
@@ -286,7 +293,9 @@ impl BaseChains<'_> {
         }
     }
 
-    /// Writes the rules for packets from pods and tunnels to the node itself.
+    /// Writes the rules for packets from pods and tunnels to the node itself. The chain `sender` applies the sending
+    /// pod's egress policy, `to-copies` guards the volume replication port, and `judged` marks a connection that has
+    /// passed.
     fn write_input(&mut self) {
         let family = self.family;
         let is_vxlan = self.networks.overlay == OverlayMode::Vxlan;

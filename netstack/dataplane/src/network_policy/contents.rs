@@ -82,6 +82,8 @@ fn group_name(group: Group) -> String {
 }
 
 impl Contents {
+    /// Compiles the rules of one IP family into set elements, chains and sets. Each local pod gets an element that ties
+    /// its address to its interface, and one verdict per direction: open, or a jump to the chain of its allow list.
     pub(super) fn from_rules(rules: &Rules, family: Family, names: &NameHasher) -> Self {
         let mut contents = Self {
             nodes: Arc::clone(&rules.nodes),
@@ -132,6 +134,7 @@ impl Contents {
         let has_new_set = self.sets.keys().any(|name| !other.sets.contains_key(name));
         for (partition, members) in &self.members {
             let others = other.members.get(partition).unwrap_or(&no_members);
+            // Members are stored in partitions, and an unchanged partition shares its allocation.
             if !has_new_set && Arc::ptr_eq(members, others) {
                 continue;
             }
@@ -216,6 +219,7 @@ impl TableDiff<'_> {
     /// Updates set elements and returns whether any were removed. Removals come first, because an address may move
     /// between pods.
     fn update_elements(&mut self, old: &Contents, new: &Contents) -> bool {
+        // Group members that have left a set which remains.
         let members = old.members_missing_from(new, new, self.family);
         let mut revokes = !members.is_empty();
         for (set, keys) in members {
@@ -243,9 +247,11 @@ impl TableDiff<'_> {
         revokes
     }
 
+    /// Creates a set: of addresses, of listeners (address, protocol and port), or of address ranges with its elements.
     fn add_set(&mut self, name: &str, set: &Set) {
         const INTERVAL: u32 = 4;
         let address = address_type(self.family);
+        // In a concatenated key, the protocol and the port take 4 bytes each.
         let listener = [address.id, data_type::PROTOCOL, data_type::PORT];
         let (key, flags) = match set {
             Set::Addresses => (address, 0),
@@ -260,7 +266,9 @@ impl TableDiff<'_> {
         }
     }
 
-    /// Encodes each range as two elements: its start and, unless it overflows, its exclusive end.
+    /// Encodes each range as two elements: its start and, unless it overflows, its exclusive end. Attribute numbers are
+    /// those of `nft_set_elem_list_attributes` (1 table, 2 set, 3 elements) and `nft_set_elem_attributes` (1 key, 3
+    /// flags).
     fn add_ranges(&mut self, set: &str, ranges: &[(IpAddr, IpAddr)]) {
         const INTERVAL_END: u32 = 1;
         let family = self.family;
@@ -283,6 +291,8 @@ impl TableDiff<'_> {
         }
     }
 
+    /// Writes the chain of one allow list: it returns for an allowed packet and drops the others. `peer` is the other
+    /// end of the pod's connection: the client for ingress, the server for egress.
     fn add_chain(&mut self, name: &str, peer: AddressField, allowed: &AllowList) {
         self.change.chain(name);
         let family = self.family;

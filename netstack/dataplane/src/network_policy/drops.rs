@@ -169,6 +169,8 @@ impl CounterElement {
     }
 }
 
+/// Dumps the elements of a counter set. The attributes are those of `nft_set_elem_list_attributes`: 1 table, 2 set, 3
+/// elements.
 fn read_counters(
     socket: &NftSocket,
     family: Family,
@@ -195,6 +197,8 @@ pub(super) fn write(change: &mut Transaction, family: Family) {
     let flow = DataType { id: data_type::joined(&parts), bytes: 2 * address.bytes + 12 };
     for (name, flags, key) in [(RECENT, DYNAMIC | TIMEOUT, flow), (TOTALS, DYNAMIC, DataType::MARK)]
     {
+        // `nft_set_attributes`: 1 table, 2 name, 3 flags, 4 key type, 5 key length, 9 description (1 size), 10 ID, 12
+        // garbage collection interval.
         change.batch.create(Kind::NewSet, |set| {
             set.string(1, table_of(family).name).string(2, name).number(3, flags);
             set.number(4, key.id).number(5, key.bytes).number(10, 1).nest(9, |description| {
@@ -209,6 +213,7 @@ pub(super) fn write(change: &mut Transaction, family: Family) {
     for reason in DropReason::ALL {
         change.chain(reason.chain());
         let mut chain = Chain { change: &mut *change, family, name: reason.chain() };
+        // Record the flow: with its destination port if the protocol has ports, and otherwise without.
         for protocol in with_ports {
             chain.rule(|rule| record(rule.carries(true, protocol), reason, true));
         }

@@ -48,7 +48,8 @@ pub fn apply(rules: &[HostRule], cluster: &BTreeSet<Cidr>) -> Result<(), Datapla
     Ok(())
 }
 
-/// Writes the chain that decides on packets to the ports of any rule.
+/// Writes the host firewall's chain for packets to a port that a rule protects. It accepts the cluster's own traffic,
+/// replies, DHCP and the rules' sources. `cluster` holds single machine addresses and pod CIDRs.
 fn write_allowed(
     change: &mut Transaction,
     family: Family,
@@ -98,6 +99,8 @@ fn write_allowed(
     chain.otherwise(Verdict::Drop);
 }
 
+/// Writes the base chains that send packets for protected ports to the chain `allowed`. A rule that also covers ports
+/// published by pods is checked in prerouting, because such packets are forwarded and never reach input.
 fn write_hooks(change: &mut Transaction, family: Family, rules: &[HostRule]) {
     for (name, hook, covers_published) in
         [("prerouting", Hook::Prerouting, true), ("input", Hook::Input, false)]

@@ -28,6 +28,9 @@ impl Table {
         Self { family, names: NameHasher::default(), generation, written: None }
     }
 
+    /// Brings the table in line with `rules` in one transaction, writing only the differences if its contents are
+    /// known. Allowed connections carry the generation as their conntrack mark, so a change that may revoke access
+    /// starts a new generation, and they are evaluated again.
     pub(super) fn apply(
         &mut self,
         socket: &NftSocket,
@@ -35,6 +38,7 @@ impl Table {
         rules: &Rules,
     ) -> Result<(), NftError> {
         let family = self.family;
+        // Skip 0, the mark of an unmarked connection.
         let next = self.generation.wrapping_add(1).max(1);
         let mut change = Transaction::new(table_of(family));
         // Changed ranges need a rewrite of the whole table.
@@ -68,11 +72,13 @@ impl Table {
         change.batch.delete(Kind::DeleteRule, |message| {
             message.string(1, table.name);
         });
+        // Attribute 2 is `NFTA_SET_NAME`.
         for name in sets.iter().filter_map(|set| string_attribute(set, 2)) {
             if ![drops::RECENT, drops::TOTALS].contains(&name) {
                 delete_set(change, self.family, name);
             }
         }
+        // Attribute 4 is `NFTA_CHAIN_HOOK`, which only base chains have, and 3 is `NFTA_CHAIN_NAME`.
         let unhooked = chains.iter().filter(|chain| attribute(chain, 4).is_none());
         unhooked
             .filter_map(|chain| string_attribute(chain, 3))

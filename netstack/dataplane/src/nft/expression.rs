@@ -117,7 +117,9 @@ impl Expressions<'_> {
         })
     }
 
-    /// Overwrites the port at `offset` of the transport header, and updates the checksum at `checksum_offset`.
+    /// Overwrites the port at `offset` of the transport header, and updates the checksum at `checksum_offset`. The
+    /// attributes are those of `nft_payload_attributes`: 5 source register, 2 base, 3 offset, 4 length, 6 checksum
+    /// type, 7 checksum offset.
     pub(crate) fn set_port(
         &mut self,
         from: Register,
@@ -262,7 +264,8 @@ impl Expressions<'_> {
     }
 
     /// Inserts a map entry with a timeout. An existing key keeps its value and has its timeout reset. Stops the rule if
-    /// the map is full.
+    /// the map is full. The attributes are those of `nft_dynset_attributes`: 1 set, 3 operation, 4 key register, 5
+    /// value register, 6 timeout.
     pub(crate) fn update_map(
         &mut self,
         map: &str,

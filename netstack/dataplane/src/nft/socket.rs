@@ -75,7 +75,8 @@ impl NftSocket {
         Ok(payloads)
     }
 
-    /// Like [`Self::dump`], without holding the whole dump in memory.
+    /// Sends a dump request and calls `visit` with the attributes of each reply, without holding the whole dump in
+    /// memory. A missing table or set counts as empty.
     pub(crate) fn dump_each(
         &self,
         request: &[u8],
@@ -95,6 +96,7 @@ impl NftSocket {
                             Err(NftError::Io(error))
                         };
                     }
+                    // Skip the 4-byte `nfgenmsg` header.
                     _ => visit(message.payload.get(4..).unwrap_or_default()),
                 }
             }

@@ -175,9 +175,12 @@ impl Transaction {
         });
     }
 
+    /// Creates a set, or a map if `set_type` has a value type.
     pub(crate) fn set(&mut self, name: &str, set_type: SetType) {
         const MAP: u32 = 8;
         let flags = set_type.flags | if set_type.value.is_some() { MAP } else { 0 };
+        // `nft_set_attributes`: 1 table, 2 name, 3 flags, 4 and 5 key type and length, 6 and 7 value type and length,
+        // 10 ID.
         self.batch.create(Kind::NewSet, |message| {
             message.string(1, self.table).string(2, name).number(3, flags);
             message.number(4, set_type.key.id).number(5, set_type.key.bytes);
@@ -221,6 +224,7 @@ impl Transaction {
     }
 }
 
+/// Encodes `nft_set_elem_list_attributes`: 1 table, 2 set, 3 elements. In an element, 1 is the key and 2 the value.
 fn write_elements<'a, K: AsRef<[u8]>>(
     message: &mut Attributes,
     table: &str,

@@ -69,7 +69,7 @@ impl LocalEndpoint<'_> {
     }
 
     /// Builds the route to one pod CIDR of the peer whose pod address is `node`, and adds the entries for its gateway
-    /// to `desired`.
+    /// to `desired`. Returns `None` if the peer has no machine address of the IP family that the mode needs.
     fn route(
         &self,
         peer: &OverlayPeer,

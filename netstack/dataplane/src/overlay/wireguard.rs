@@ -182,6 +182,7 @@ impl WireGuard {
         self.call(request, NLM_F_ACK, operation).map(drop)
     }
 
+    /// Sends a generic netlink request, and collects the replies up to the acknowledgement or the end of the dump.
     fn call<F>(
         &mut self,
         payload: F,
@@ -211,6 +212,7 @@ impl WireGuard {
                 let reply = NetlinkMessage::<GenlMessage<F>>::deserialize(rest)
                     .map_err(|_| WireGuardError::InvalidReply(operation))?;
                 let length = usize::try_from(reply.header.length).unwrap_or(usize::MAX);
+                // Messages are aligned to 4 bytes. Advance by at least one 16-byte header, so that the loop ends.
                 rest = rest.get(length.next_multiple_of(4).max(16)..).unwrap_or_default();
                 if reply.header.sequence_number != self.sequence {
                     continue;

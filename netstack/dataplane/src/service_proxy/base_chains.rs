@@ -117,11 +117,13 @@ fn write_snat(transaction: &mut Transaction, config: &FamilyConfig) {
     };
     // NF_IP_PRI_NAT_SRC.
     transaction.base_chain(CHAIN, "nat", Hook::Postrouting, 100);
+    // Hairpin traffic: a pod reaches itself through a Service.
     transaction.rule(CHAIN, |rule| {
         packet.address(rule, Source, FIRST);
         packet.address(rule, Destination, Register(packet.words()));
         snat_to_node(rule.in_set(HAIRPIN, FIRST));
     });
+    // A pod cannot reply to a loopback address.
     if family == Family::V4 {
         transaction.rule(CHAIN, |rule| {
             packet.within(rule.redirected(FIRST), Source, LOOPBACK, true);
@@ -141,6 +143,7 @@ fn write_snat(transaction: &mut Transaction, config: &FamilyConfig) {
             }
         });
     }
+    // Traffic into a tunnel or to a node keeps its source. Other pod traffic that leaves the cluster is masqueraded.
     for tunnel in [WIREGUARD_LINK, VXLAN_LINK] {
         transaction.rule(CHAIN, |rule| {
             rule.meta(FIRST, META_OIFNAME)
@@ -189,6 +192,7 @@ fn write_rejects(
 ) {
     let family = config.family();
     let packet = Packet(family);
+    // The hairpin set holds each existing pod's address twice, so it also tells whether a pod exists.
     let match_deleted_pod = |rule: &mut Expressions<'_>| {
         packet.within(rule, Destination, config.node_pods, true);
         packet.is(rule, Destination, config.node_address(), false);
@@ -218,8 +222,8 @@ fn write_rejects(
     }
 }
 
-/// The DNS address is local, so it would otherwise lead to every server of the machine, past policies that exclude the
-/// machines.
+/// Rejects packets to any port but 53 of the cluster DNS address. That address is local, so it would otherwise lead to
+/// every server of the machine, past policies that exclude the machines.
 fn refuse_other_dns_ports(transaction: &mut Transaction, config: &FamilyConfig) {
     const CHAIN: &str = "dns-filter";
     let Some(dns) = config.dns else { return };
@@ -271,6 +275,7 @@ fn translate_dns_port(transaction: &mut Transaction, config: &FamilyConfig) {
     const TCP_CHECKSUM: u32 = 16;
     const UDP_CHECKSUM: u32 = 6;
     let Some(dns) = config.dns else { return };
+    // Queries are rewritten after the other input chains, and responses before the other output chains.
     for (chain, hook, priority, field, port_offset, [from, to]) in [
         ("dns-input", Hook::Input, 400, Destination, 2, [53, DNS_LISTEN_PORT]),
         ("dns-output", Hook::Output, -350, Source, 0, [DNS_LISTEN_PORT, 53]),

@@ -175,6 +175,8 @@ impl Elements {
         self.0.entry(set).or_default().insert(key.concat(), value);
     }
 
+    /// Adds a Service's elements for one client scope: each endpoint under its index, each also as a valid target for
+    /// session affinity if that is on, and the element that selects the Service's endpoint chain.
     fn add_endpoints(
         &mut self,
         service: &ServiceAddress,

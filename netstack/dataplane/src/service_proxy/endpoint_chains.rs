@@ -67,6 +67,8 @@ impl EndpointChain {
         })
     }
 
+    /// Writes this chain, which translates a connection to one of `count` endpoints, and registers it in the verdict
+    /// map. Without endpoints, it drops packets in the external client scope and rejects the others.
     pub(super) fn add(self, transaction: &mut Transaction, family: Family) {
         let (chain, packet) = (self.chain(), Packet(family));
         transaction.chain(&chain);

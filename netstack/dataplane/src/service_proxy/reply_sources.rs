@@ -37,6 +37,8 @@ pub(super) fn write(transaction: &mut Transaction, config: &FamilyConfig) {
     write_protocol(transaction, config, Protocol::Sctp, "sctp");
 }
 
+/// Makes this machine's replies to a pod come from the address that the pod sent to. The map `servers` takes the client
+/// address, client port and server port to that address. `prefix` starts the names of the map and the chains.
 fn write_protocol(
     transaction: &mut Transaction,
     config: &FamilyConfig,
@@ -53,6 +55,7 @@ fn write_protocol(
     let value = Some(joined(family, &[&[address]]));
     transaction.set(&servers, SetType { key, value, flags: TIMEOUT_AND_FILLED_BY_PACKETS });
     write_remember(transaction, config, &remember, &servers);
+    // Requests from pods and replies to them both refresh the map.
     for (chain, hook, client, direction) in [
         (&input, Hook::Input, Source, ct::ORIGINAL),
         (&output, Hook::Output, Destination, ct::REPLY),
@@ -63,6 +66,7 @@ fn write_protocol(
             rule.in_direction(FIRST, direction).verdict(Verdict::Goto(&remember));
         });
     }
+    // If the kernel chose the node's pod address as a reply's source, replace it with the address from the map.
     let [client_port, server_port, server] = registers(packet);
     transaction.base_chain(&source, "filter", Hook::Output, BEFORE_CONNTRACK);
     transaction.rule(&source, |rule| {
