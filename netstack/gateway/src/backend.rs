@@ -149,7 +149,8 @@ impl Pool {
         Err(Failure::Broken)
     }
 
-    /// Sends a request to an endpoint in the request's HTTP version, and waits for the response headers.
+    /// Sends a request to an endpoint in the request's HTTP version, and waits for the response headers. Uses the
+    /// `preferred` endpoint while it is reachable. A request that is safe to repeat gets up to `ATTEMPTS` tries.
     pub(crate) async fn send(
         &self,
         mut request: Request<Body>,
@@ -269,10 +270,13 @@ impl Endpoint {
         Some(sender)
     }
 
+    /// Sends a request over an idle or a new HTTP/1 connection. The error holds the request if it may be retried.
     async fn send_http1(
         self: Arc<Self>,
         request: Request<Body>,
     ) -> Result<BackendResponse, RetryableRequest> {
+        // Uploads and tunnels use separate connections, without the timeout for unacknowledged data, because the
+        // endpoint may just be slow to read them.
         let is_small = request
             .body()
             .size_hint()

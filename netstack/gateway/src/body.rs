@@ -81,6 +81,7 @@ impl hyper::body::Body for Body {
             Self::Tracked(incoming, upload) => {
                 let poll = Pin::new(incoming).poll_frame(context).map_err(Error::from);
                 let mut upload = upload.lock_unpoisoned();
+                // `None` while waiting for the client, so that the wait does not count as the backend's silence.
                 upload.progressed_at = poll.is_ready().then(Instant::now);
                 if let Poll::Ready(Some(Ok(frame))) = &poll {
                     let bytes = frame.data_ref().map_or(0, Bytes::len);
@@ -149,6 +150,7 @@ impl hyper::body::Body for ResponseBody {
                 self.in_flight
                     .note(|entry| entry.bytes = entry.bytes.saturating_add(data.len() as u64));
             }
+            // Trailers or the end of the body: the backend connection can be reused. After an error it is dropped.
             Some(Ok(None)) | None => self.release(),
             Some(Err(_)) => self.lease = None,
         }

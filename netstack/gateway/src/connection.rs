@@ -115,6 +115,7 @@ impl Drop for InFlightRequest {
 
 /// Serves a connection until either side closes it or it times out. Connection errors are not logged.
 pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAddr, port: u16) {
+    // The port of an IngressClass with its own address is served only on the listed local addresses.
     if let Some(allowed) = shared.routing().private_ports.get(&port)
         && !stream.local_addr().is_ok_and(|local| allowed.contains(&local.ip().to_canonical()))
     {
@@ -145,6 +146,8 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAdd
     }
 }
 
+/// Reads the PROXY protocol header if the peer must send one, then serves the connection as its port requires: as plain
+/// TCP, TLS or HTTP. `forwarded_values` holds the client address and the public port for the forwarding headers.
 async fn open(mut client: Client, mut stream: MonitoredSocket) -> io::Result<()> {
     let has_header =
         policy::contains(&client.shared.routing().proxy_protocol_sources, client.address);
@@ -269,6 +272,7 @@ async fn serve_http(client: Arc<Client>, socket: Socket) -> io::Result<()> {
         async move { Ok::<_, Infallible>(request::answer(client, request).await) }
     });
     builder.serve_connection_with_upgrades(socket, service).await.map_err(io::Error::other)?;
+    // If a request switched protocols, the connection continues as a tunnel to the backend.
     let Some([downstream, upstream]) = client.upgrade.lock_unpoisoned().take() else {
         return Ok(());
     };

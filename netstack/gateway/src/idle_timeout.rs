@@ -13,14 +13,14 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 /// Seconds allowed for the TLS handshake and the first request's headers, regardless of progress.
-const FIRST: u32 = 10;
+const FIRST_REQUEST_SECONDS: u32 = 10;
 /// Seconds from a response to the end of the next request's headers. Longer than the 60 s idle timeout of cloud load
 /// balancers.
-const IDLE: u32 = 75;
+const KEEP_ALIVE_SECONDS: u32 = 75;
 /// Seconds without traffic while a request is in flight.
-const STALLED: u32 = 300;
+const STALLED_REQUEST_SECONDS: u32 = 300;
 /// Seconds without traffic on a WebSocket or TLS passthrough connection.
-const QUIET: u32 = 3600;
+const QUIET_TUNNEL_SECONDS: u32 = 3600;
 /// Seconds between checks.
 const STEP: u32 = 5;
 
@@ -86,8 +86,8 @@ impl Activity {
 #[derive(Debug, Default)]
 struct IdleTimeouts {
     has_served: bool,
-    without_request: u32,
-    without_byte: u32,
+    seconds_without_request: u32,
+    seconds_without_traffic: u32,
 }
 
 impl IdleTimeouts {
@@ -96,19 +96,24 @@ impl IdleTimeouts {
         let is_busy = activity.in_flight.load(Relaxed) > 0;
         if activity.has_worked.swap(false, Relaxed) || is_busy {
             self.has_served = true;
-            self.without_request = 0;
+            self.seconds_without_request = 0;
         }
         if activity.had_traffic.swap(false, Relaxed) {
-            self.without_byte = 0;
+            self.seconds_without_traffic = 0;
         }
-        self.without_request = self.without_request.saturating_add(STEP);
-        self.without_byte = self.without_byte.saturating_add(STEP);
+        self.seconds_without_request = self.seconds_without_request.saturating_add(STEP);
+        self.seconds_without_traffic = self.seconds_without_traffic.saturating_add(STEP);
         // The margin lets the route respond with 504 first.
         let route_seconds = activity.backend_seconds.load(Relaxed).saturating_add(2 * STEP);
         match (activity.is_tunnel.load(Relaxed), is_busy) {
-            (true, _) => self.without_byte <= QUIET.max(route_seconds),
-            (false, true) => self.without_byte <= STALLED.max(route_seconds),
-            (false, false) => self.without_request <= if self.has_served { IDLE } else { FIRST },
+            (true, _) => self.seconds_without_traffic <= QUIET_TUNNEL_SECONDS.max(route_seconds),
+            (false, true) => {
+                self.seconds_without_traffic <= STALLED_REQUEST_SECONDS.max(route_seconds)
+            }
+            (false, false) => {
+                self.seconds_without_request
+                    <= if self.has_served { KEEP_ALIVE_SECONDS } else { FIRST_REQUEST_SECONDS }
+            }
         }
     }
 }
@@ -186,13 +191,13 @@ mod tests {
     fn traffic_resets_request_timeout_but_not_header_timeout() {
         let trickles = |activity: &Activity| activity.had_traffic.store(true, Relaxed);
         let activity = Activity::default();
-        assert_eq!(lasts(&activity, trickles), FIRST);
+        assert_eq!(lasts(&activity, trickles), FIRST_REQUEST_SECONDS);
         activity.begin();
         assert_eq!(lasts(&activity, trickles), 1000 * STEP);
-        assert_eq!(lasts(&activity, |_| ()), STALLED);
+        assert_eq!(lasts(&activity, |_| ()), STALLED_REQUEST_SECONDS);
         activity.end();
-        assert_eq!(lasts(&activity, trickles), IDLE);
+        assert_eq!(lasts(&activity, trickles), KEEP_ALIVE_SECONDS);
         activity.tunnel();
-        assert_eq!(lasts(&activity, |_| ()), QUIET);
+        assert_eq!(lasts(&activity, |_| ()), QUIET_TUNNEL_SECONDS);
     }
 }

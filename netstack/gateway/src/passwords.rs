@@ -37,10 +37,9 @@ impl Users {
                 continue;
             }
             let mut fields = line.split(':');
-            let (user, hash) = fields
-                .next()
-                .zip(fields.next().filter(|hash| is_supported(hash)))
-                .ok_or(InvalidLine(index + 1))?;
+            let user = fields.next();
+            let supported_hash = fields.next().filter(|hash| is_supported(hash));
+            let (user, hash) = user.zip(supported_hash).ok_or(InvalidLine(index + 1))?;
             users.entry(user.to_owned()).or_insert_with(|| hash.to_owned());
         }
         Ok(Self(users))

@@ -55,6 +55,8 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
     runtime.block_on(serve(Arc::new(proxy), listener))
 }
 
+/// Accepts control connections from the node daemon, and runs periodic maintenance. Returns once the proxy has been
+/// unused for more than one round and has no connections, or after `LAST_ROUNDS` unused rounds in any case.
 async fn serve(proxy: Arc<Proxy>, listener: UnixListener) -> io::Result<()> {
     let listener = tokio::net::UnixListener::from_std(listener)?;
     let mut rounds = tokio::time::interval(ROUND);

@@ -8,8 +8,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const LINE_BYTES_MAX: usize = 107;
 
-/// Returns the client's address and the port that it connected to, or `None` for the proxy's own connection.
-/// Reads nothing beyond the header.
+/// Reads a PROXY protocol header of version 1 or 2, and nothing beyond it. Returns the client's address and the port
+/// that it connected to, or `None` for the proxy's own connection.
 pub(crate) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<(IpAddr, u16)>> {
@@ -21,6 +21,8 @@ pub(crate) async fn read(
         stream.read_exact(&mut addresses).await?;
         let read_port =
             |offset: usize| addresses.get(offset..)?.first_chunk().copied().map(u16::from_be_bytes);
+        // Version 2. The commands are LOCAL (0x20) and PROXY (0x21). The families are unspecified (0), TCP over IPv4
+        // (0x11) and TCP over IPv6 (0x21). The destination port follows both addresses and the source port.
         match (command, family) {
             (0x20, _) | (0x21, 0) => return Ok(None),
             (0x21, 0x11) => {

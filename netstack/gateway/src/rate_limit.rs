@@ -27,6 +27,9 @@ struct Usage {
 }
 
 impl RateLimiter {
+    /// Counts a client's request to a route. Returns a permit to hold while the request is in flight, or `None` if a
+    /// limit is exceeded. Rates follow the generic cell rate algorithm: `due` is when the next request would be on
+    /// schedule.
     pub(crate) fn admit(
         &mut self,
         route: &Arc<str>,
@@ -34,6 +37,7 @@ impl RateLimiter {
         limits: &Limits,
         now: Instant,
     ) -> Option<Permit> {
+        // Bound the memory: forget the clients that were not seen during the last generation.
         if self.current.len() >= CLIENTS_MAX {
             self.previous = std::mem::take(&mut self.current);
         }
@@ -42,6 +46,7 @@ impl RateLimiter {
                 .remove(key)
                 .unwrap_or_else(|| Usage { due: [now; 2], permits: Permit::default() })
         });
+        // Each request in flight holds a clone of `permits`, besides the one stored here.
         if limits.in_flight_max.is_some_and(|limit| Arc::strong_count(&usage.permits) > limit) {
             return None;
         }

@@ -52,6 +52,9 @@ struct MatchedRequest<'a> {
 
 type Outcome = Result<(Response<Body>, Option<PooledConnection>), StatusCode>;
 
+/// Serves one request: validates it, finds its route, and forwards it under the route's policy and timeout. A failure
+/// becomes an error response. The response body holds the backend connection (`lease`), the deadline and the access log
+/// entry until it ends.
 pub(crate) async fn answer(
     client: Arc<Client>,
     request: Request<Incoming>,
@@ -160,6 +163,8 @@ fn redirect_response(status: StatusCode, location: HeaderValue) -> Response<Body
 }
 
 impl MatchedRequest<'_> {
+    /// Carries out the matched action: selects a target by weight unless the policy has chosen one, applies the
+    /// filters, and redirects or forwards the request.
     async fn follow(
         &mut self,
         mut head: Parts,
@@ -221,6 +226,8 @@ impl MatchedRequest<'_> {
         Ok(())
     }
 
+    /// Sends the request to an endpoint of `backend`, and returns the response with its pooled connection (`lease`).
+    /// After a 101 response, both connections are left in `client.upgrade` to be joined as a tunnel.
     async fn send(
         &mut self,
         backend: &Backend,
@@ -261,6 +268,7 @@ fn error_response(status: StatusCode, is_grpc: bool) -> Response<Body> {
     let mut response = Response::new(Body::EMPTY);
     let reason = status.canonical_reason().unwrap_or_default();
     if is_grpc {
+        // UNIMPLEMENTED, DEADLINE_EXCEEDED, INTERNAL and UNAVAILABLE.
         let code = match status {
             StatusCode::NOT_FOUND => "12",
             StatusCode::GATEWAY_TIMEOUT => "4",

@@ -69,10 +69,12 @@ impl ResponseHistory {
         }
     }
 
-    /// Returns `None` for a route that has never failed, or has had no request since a failure some time ago.
+    /// Classifies the route by its latest responses. Returns `None` if it has never failed, or if it would count as
+    /// unhealthy but its last failure is no longer recent.
     pub(crate) fn judge(&self, now: Instant) -> Option<RouteHealth> {
         let (status, failed_at) = self.last_failure?;
         let is_recent = now.saturating_duration_since(failed_at) <= FAILURE_RELEVANCE;
+        // `failures` has one bit per response, the newest lowest. Count the runs of consecutive set bits.
         let failure_runs = (self.failures & !(self.failures << 1)).count_ones();
         let health = if !self.has_succeeded && self.failures & 1 == 0 {
             RouteHealth::NeverServed(status)

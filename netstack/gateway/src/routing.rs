@@ -204,7 +204,8 @@ impl Routing {
         self.default_tls_configs.get(&port)
     }
 
-    /// The TLS server config for this list of certificates.
+    /// Returns the TLS server config for this list of certificates. It requests a client certificate if any rule of the
+    /// virtual host checks one.
     pub(crate) fn tls_config(
         &self,
         virtual_host: &VirtualHost,
@@ -247,7 +248,7 @@ impl Routing {
         Some((Arc::clone(self.actions.get(rule.action)?), prefix.unwrap_or_default()))
     }
 
-    /// `decoded_text` is filled at its first use.
+    /// Whether a request meets one condition of a rule. `decoded_text` caches the percent-decoded path across calls.
     fn is_met<'a>(
         &self,
         condition: &Condition,

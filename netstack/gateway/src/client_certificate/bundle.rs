@@ -47,6 +47,7 @@ impl Bundle {
             .iter()
             .filter_map(|der| Some((der, x509_parser::parse_x509_certificate(der).ok()?.1)))
             .collect();
+        // A certificate is an intermediate if another one in the bundle issued it, and otherwise a trust anchor.
         for (der, certificate) in &parsed {
             let issuer = certificate.issuer().as_raw();
             if issuer != certificate.subject().as_raw()
@@ -79,6 +80,8 @@ impl Bundle {
             .is_some_and(|verifier| verifier.verify_client_cert(leaf, &intermediates, now).is_ok())
     }
 
+    /// Returns a verifier that trusts the anchors with these indexes. The last one built is reused for the same
+    /// indexes.
     fn build_verifier(&self, anchors: Vec<usize>) -> Option<Arc<dyn ClientCertVerifier>> {
         let mut last = self.last.lock_unpoisoned();
         if let Some((_, verifier)) = last.as_ref().filter(|(cached, _)| *cached == anchors) {

@@ -68,6 +68,7 @@ pub fn adapt_pattern(pattern: &str) -> String {
     let mut rest = pattern.as_bytes();
     let mut adapted = String::new();
     while let [first, others @ ..] = rest {
+        // A byte written as `%XX`, `\%XX` or `\xXX`, with the rest of the pattern. An escaped slash stays as it is.
         let escape = [&b"%"[..], br"\%", br"\x"].into_iter().find_map(|start| {
             let digits = rest.strip_prefix(start)?;
             Some((escaped(digits).filter(|byte| *byte != b'/')?, &digits[2..]))

@@ -72,6 +72,8 @@ impl Credentials {
 }
 
 impl CompiledPolicy {
+    /// Verifies the client's TLS certificate against `rule`, and passes the result to the backend in the `ssl-client-*`
+    /// headers of ingress-nginx. The error is the reply that rejects the request.
     pub(super) fn check_certificate(
         &self,
         rule: &ClientCertificate,
@@ -164,6 +166,7 @@ impl CompiledPolicy {
             return false;
         };
         let password = credentials.password().to_vec();
+        // Password hashes are slow to compute, so a digest of each verified pair is cached.
         let key = digest(&SHA256, &[hash.as_bytes(), b"\n", &password].concat()).as_ref().to_vec();
         if checker.verified.lock_unpoisoned().contains(&key) {
             return true;
@@ -188,7 +191,9 @@ impl CompiledPolicy {
 }
 
 impl ForwardAuth {
-    /// Returns the cookies that the server sets.
+    /// Asks the external authentication server whether to allow the request. On approval, copies the server's
+    /// configured response headers into `head` and returns the cookies that it sets. The error is the reply for the
+    /// client: a redirect to the sign-in page, the server's 401 or 403, or 500.
     pub(super) async fn check(
         &self,
         action: &Action,

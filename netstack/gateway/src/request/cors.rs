@@ -40,6 +40,8 @@ impl Cors {
         others.chain([(ACCESS_CONTROL_ALLOW_ORIGIN, origin)]).collect()
     }
 
+    /// Returns the value for `Access-Control-Allow-Origin`, or `None` if the request's origin is not allowed. A `*`
+    /// within an origin matches one DNS label in ingress-nginx, and several in Gateway API.
     fn find_origin(&self, head: &Parts) -> Option<HeaderValue> {
         if self.dialect == CorsDialect::Nginx && self.origins.iter().any(|allowed| allowed == "*") {
             return Some(HeaderValue::from_static("*"));

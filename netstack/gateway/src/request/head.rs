@@ -63,7 +63,8 @@ pub(super) struct Upgrade {
     pub(super) connection: OnUpgrade,
 }
 
-/// Removes hop-by-hop headers, and the scheme and host of the URI.
+/// Removes hop-by-hop headers, and the scheme and host of the URI. Returns the protocol upgrade that the client
+/// requests, unless the new protocol carries HTTP. Rejects CONNECT and transfer codings other than `chunked`.
 pub(super) fn normalize(head: &mut Parts) -> Result<Option<Box<Upgrade>>, StatusCode> {
     let mut codings = head.headers.get_all(TRANSFER_ENCODING).into_iter();
     if head.method == Method::CONNECT || codings.any(|value| !has_value(value, "chunked")) {
@@ -107,6 +108,8 @@ pub(super) fn with_path(uri: &Uri, path: &str) -> Result<Uri, StatusCode> {
     PathAndQuery::try_from(text).map(Uri::from).map_err(|_| StatusCode::BAD_REQUEST)
 }
 
+/// Removes the standard hop-by-hop headers and those that `Connection` lists, except `Host`. `Transfer-Encoding`
+/// overrides `Content-Length`, which is removed with it (RFC 9112, 6.3).
 pub(super) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     let mut names: Vec<HeaderName> =
         headers.keys().filter(|name| is_hop_by_hop(name.as_str())).cloned().collect();
@@ -143,12 +146,14 @@ pub(super) fn forward(head: &mut Parts, client: &Client) -> Result<Origin, Statu
     }
     let origin = read_origin(&head.headers, peer, &client.shared.routing().trusted_proxies)
         .ok_or(StatusCode::BAD_REQUEST)?;
+    // If the trusted proxy changed the scheme, assume that the client used the default port of its own.
     let port = match (peer.is_secure, origin.is_secure) {
         (false, true) => 443,
         (true, false) => 80,
         _ => client.public_port,
     };
     let address = origin.address.to_string().try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
+    // The trusted proxy's values for these headers replace those that `set_forwarded` derives.
     let public = ["x-forwarded-host", "x-forwarded-port"]
         .map(|header| Some((header, read_last_forwarded(&head.headers, header)?)));
     set_forwarded(&mut head.headers, &[address, port.into()], origin.is_secure);
@@ -246,7 +251,8 @@ pub(super) fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue
     headers.insert(UPGRADE, protocol);
 }
 
-/// Converts a request to the backend's HTTP version.
+/// Converts a request to the backend's HTTP version: moves the host into the URI for HTTP/2, or sets the body framing
+/// and joins the cookie headers for HTTP/1.1.
 pub(super) fn address(request: &mut Request<Body>, is_http2: bool) -> Result<(), StatusCode> {
     if is_http2 {
         let host = request.headers_mut().remove(HOST).ok_or(StatusCode::BAD_REQUEST)?;

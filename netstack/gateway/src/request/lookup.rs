@@ -14,10 +14,12 @@ use super::authentication::SUBREQUEST;
 use super::head::with_path;
 use crate::connection::Client;
 use crate::path;
-use crate::routing::Action;
+use crate::routing::{Action, Routing};
 use crate::table::{ClaimedPath, TlsMode};
 
-/// Returns the action and the length of the matched prefix.
+/// Returns the request's action and the length of the matched prefix, and sets the path in `head` to the one to
+/// forward. Backends disagree about `//`, `%2F`, `\` and `;`, so a path is rejected if another reading of it leads to a
+/// different route that restricts access.
 pub(super) fn find(
     client: &Client,
     host: &str,
@@ -26,28 +28,18 @@ pub(super) fn find(
     let normalized = path::normal(head.uri.path()).ok_or(StatusCode::BAD_REQUEST)?;
     let routing = client.shared.routing();
     let site = routing.virtual_host(client.port, host).ok_or(StatusCode::NOT_FOUND)?;
-    // Never serve a host under another host's certificate, or a TLS host in plaintext.
-    let is_right_connection = match (&client.server_name, &site.tls_mode) {
-        (Some(name), TlsMode::Terminate(_)) => {
-            name == host
-                || routing
-                    .virtual_host(client.port, name)
-                    .map_or(routing.default_tls_config(client.port).is_some(), |named_site| {
-                        named_site.tls_mode == site.tls_mode
-                    })
-        }
-        (None, TlsMode::Plain) => true,
-        _ => false,
-    };
-    if !is_right_connection {
+    if !is_right_connection(client, &routing, host, &site.tls_mode) {
         return Err(StatusCode::MISDIRECTED_REQUEST);
     }
+    // An authentication subrequest whose own rule is not served here must not reach a wider rule, which might approve
+    // it.
     if let Some(paths) = routing.contested_paths.get(host)
         && head.headers.contains_key(SUBREQUEST)
         && is_meant_for_dropped_rule(paths, &normalized, client.port)
     {
         return Err(StatusCode::INTERNAL_SERVER_ERROR);
     }
+    // Fast path: a path that needs no normalization has only one reading.
     if matches!(normalized, Cow::Borrowed(path) if !path.contains(';')) {
         return routing.find(site, host, head).ok_or(StatusCode::NOT_FOUND);
     }
@@ -64,6 +56,7 @@ pub(super) fn find(
     if others.any(|(other, _)| other.restricts_access() && other.route != action.route) {
         return Err(StatusCode::BAD_REQUEST);
     }
+    // Keep empty segments as they were sent, provided that the path then matches the same rule.
     let mut forwarded = &normalized;
     if let Some(as_sent) = &as_sent {
         let mut has_same_rule = |path: &str| {
@@ -80,6 +73,23 @@ pub(super) fn find(
     }
     head.uri = with_path(&head.uri, forwarded)?;
     Ok((action, prefix_bytes))
+}
+
+/// Whether the client's connection may carry a request for `host`. A host is never served under another host's
+/// certificate, nor a TLS host in plaintext.
+fn is_right_connection(client: &Client, routing: &Routing, host: &str, tls_mode: &TlsMode) -> bool {
+    match (&client.server_name, tls_mode) {
+        (Some(name), TlsMode::Terminate(_)) => {
+            name == host
+                || routing
+                    .virtual_host(client.port, name)
+                    .map_or(routing.default_tls_config(client.port).is_some(), |named_site| {
+                        named_site.tls_mode == *tls_mode
+                    })
+        }
+        (None, TlsMode::Plain) => true,
+        _ => false,
+    }
 }
 
 /// An application that answers every path must not stand in for an authentication server. A served path other than `/`

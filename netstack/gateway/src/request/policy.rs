@@ -107,6 +107,8 @@ impl CompiledPolicy {
         self.spec.allowed_sources.as_ref().is_some_and(|ranges| !contains(ranges, address))
     }
 
+    /// Serves a request under this policy, and adds the policy's CORS and response headers to the response, including a
+    /// rejection.
     pub(super) async fn apply(
         &self,
         matched: MatchedRequest<'_>,
@@ -144,6 +146,9 @@ impl CompiledPolicy {
         Ok((response, lease))
     }
 
+    /// Runs the policy's steps in order: access checks, direct answers, size and rate limits, authentication, backend
+    /// selection, rewriting and forwarding. Returns the response and the backend connection that it is read from. The
+    /// error is a reply from the gateway itself.
     async fn serve(
         &self,
         mut matched: MatchedRequest<'_>,
@@ -167,6 +172,7 @@ impl CompiledPolicy {
                 &policy.limits,
                 Instant::now().into_std(),
             );
+            // A rate-limited request does not count against the route's health.
             if permit.is_none() {
                 in_flight.note(|line| line.class = Some(ResponseClass::Ignored));
             }
@@ -191,6 +197,7 @@ impl CompiledPolicy {
         {
             response.headers_mut().extend(cookies);
         }
+        // Set the session cookie unless the endpoint that the request selected has served it.
         if let Some((cookie, endpoint)) = policy.sticky_cookie.as_ref().zip(matched.endpoint)
             && preferred != Some(endpoint)
         {
@@ -202,6 +209,8 @@ impl CompiledPolicy {
         Ok((response, lease))
     }
 
+    /// Returns the capture groups of the path pattern, for use as `$1` and so on in templates. Returns `None` if the
+    /// pattern or the path is invalid.
     fn capture_groups(&self, head: &Parts) -> Option<Vec<String>> {
         let Some(pattern) = &self.spec.path_pattern else { return Some(Vec::new()) };
         let regex =
@@ -221,6 +230,8 @@ impl CompiledPolicy {
         )
     }
 
+    /// Enforces HTTPS, the client certificate and the source address lists. With `satisfy: any`, a client that is not
+    /// on the allowlist may still authenticate later.
     fn check_connection(
         &self,
         matched: &MatchedRequest<'_>,
@@ -264,7 +275,8 @@ impl CompiledPolicy {
         ))
     }
 
-    /// Returns the cookies that the authentication server sets.
+    /// Applies basic and external authentication, and returns the cookies that the authentication server sets. With
+    /// `satisfy: any`, one of the allowlist, the password and the server suffices.
     async fn authenticate(
         &self,
         matched: &MatchedRequest<'_>,
@@ -285,6 +297,7 @@ impl CompiledPolicy {
         }
         let mut cookies = Vec::new();
         match &policy.forward_auth {
+            // The server is skipped, so the client must not supply the identity headers that it would set.
             Some(server) if is_satisfied => server
                 .response_headers
                 .iter()
@@ -329,6 +342,7 @@ impl CompiledPolicy {
                 break outcome;
             }
         };
+        // The body sets `bytes_left` to `None` when it exceeds the limit.
         if upload.lock_unpoisoned().bytes_left.is_none() {
             return Err(StatusCode::PAYLOAD_TOO_LARGE);
         }

@@ -20,7 +20,9 @@ const CANARY: usize = 1;
 const SESSIONS_MAX: usize = 16;
 
 impl CompiledPolicy {
-    /// Returns the index of the target and the endpoint, as far as the request determines them.
+    /// Returns the index of the target (primary or canary) and the endpoint, each `None` unless the request determines
+    /// it. A session cookie decides both. Otherwise the canary rules choose the target, and rendezvous hashing the
+    /// endpoint.
     pub(super) fn select(
         &self,
         action: &Action,
@@ -42,6 +44,8 @@ impl CompiledPolicy {
         (target, endpoint)
     }
 
+    /// Chooses the primary or the canary target by the request's header or else its cookie. Returns `None` to leave the
+    /// choice to the weights.
     fn select_canary(&self, action: &Action, head: &Parts) -> Option<usize> {
         let canary = self.spec.canary.as_ref()?;
         if list_endpoints(action, CANARY).is_empty() {
