@@ -104,6 +104,7 @@ impl Forwarder {
             let stubs =
                 upstreams.stubs.iter().map(|(domain, addresses)| (normalize(domain), addresses));
             let mut remotes = HashMap::new();
+            // The machine's own name servers are stored under the empty domain, for all names outside the stub domains.
             for (domain, addresses) in stubs.chain([(String::new(), &upstreams.machine)]) {
                 let previous = routes.remotes.get(&domain).map_or(&[][..], Vec::as_slice);
                 let mut servers: Vec<Arc<UpstreamServer>> = Vec::new();
@@ -128,6 +129,7 @@ impl Forwarder {
     pub(crate) fn resolve(&self, client: IpAddr, key: CacheKey, normalized: &str) -> ForwardResult {
         let routes = Arc::clone(&self.routes.lock_unpoisoned());
         let remotes = routes.remotes_of(normalized);
+        // Our own loop detection query has come back, or no upstream serves the name.
         if remotes.is_empty() || remotes.iter().any(|remote| remote.is_loop_probe(normalized)) {
             return ForwardResult::Now(Source::Cluster, Reply::of(ResponseCode::Refused));
         }
@@ -139,6 +141,7 @@ impl Forwarder {
         let Ok(permit) = self.in_flight.require(source(client), 1).map(Arc::new) else {
             return failure();
         };
+        // Share an identical query that is already in flight.
         if let Some(response) = queries.pending.get(&key) {
             return ForwardResult::Later(PendingQuery {
                 response: response.clone(),

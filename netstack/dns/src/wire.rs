@@ -175,6 +175,7 @@ impl DnsQuery {
             let is_asked_for = self.metadata.authentic_data || self.dnssec_flags().dnssec_ok;
             metadata.authentic_data = reply.is_authentic && is_asked_for;
             self.query.emit(encoder)?;
+            // Set the truncation flag only if a section that the client needs is cut short.
             for (records, count, is_needed) in [
                 (&reply.answers, &mut counts.answers, true),
                 (&reply.authorities, &mut counts.authorities, reply.answers.is_empty()),

@@ -109,6 +109,8 @@ impl Cache {
         (age.as_secs() < u64::from(response.ttl_seconds)).then(|| (response.clone(), age))
     }
 
+    /// Caches a response unless it has no TTL or is too large. Entries go into the young generation. When that is full,
+    /// it replaces the old one, whose entries are evicted.
     pub(super) fn put(&mut self, key: CacheKey, response: CachedResponse, received_at: Instant) {
         if response.ttl_seconds == 0 || response.bytes() > ANSWER_BYTES_MAX {
             return;

@@ -69,7 +69,8 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-/// The usable upstreams for a query, in order of preference.
+/// The usable upstreams for a query, in order of preference. Leaves out servers that forward back to this one, and
+/// silent servers, which keep the query for their next probe.
 pub(super) fn in_order(
     remotes: &[Arc<UpstreamServer>],
     key: &CacheKey,

@@ -22,6 +22,7 @@ impl CustomNames {
         }
         let wildcards = name.match_indices('.').map(|(dot, _)| format!("*{}", &name[dot..]));
         std::iter::once(name.to_owned()).chain(wildcards).find_map(|key| {
+            // Ignore an alias for the queried name itself, such as a wildcard that covers its own target.
             match self.aliases.get(&key).filter(|target| *target != name) {
                 Some(target) if kind == QueryType::Alias => {
                     Some(Answer::Records(vec![RecordData::Alias(target.clone())]))

@@ -139,6 +139,7 @@ impl Entry {
     }
 
     /// Looks up the name `{before}.{base}`. `base` is the Service's fully qualified name, and `prefix` may be empty.
+    /// `prefix` is the part of the queried name before `base`, the Service's name.
     pub(super) fn lookup(&self, prefix: &str, base: &str, kind: QueryType) -> Answer<'_> {
         match self {
             Self::Alias(_) if !prefix.is_empty() => Answer::NoSuchName,
