@@ -70,6 +70,7 @@ impl Server {
         ];
         let mut reply = self.reply(&request, lease, message_type);
         if message_type != DhcpMessageType::Nak {
+            // The last option, the host name, is left out if it is empty.
             let option_count = if lease.name.is_empty() { 2 } else { 3 };
             reply.additional_options = &options[..option_count];
         }

@@ -93,6 +93,7 @@ impl Fabric {
                 Output::Passed(to, frame) => self.send_over_link(now, from, to, &frame, out),
             }
         }
+        // Send to the learned port, and flood group and unknown destinations.
         let learned_port =
             if is_group(destination) { None } else { self.learned.get(&destination) };
         let ports = match learned_port {

@@ -331,6 +331,8 @@ impl Gateway {
         }
     }
 
+    /// Connects each TCP connection that a VM has established with the gateway to the host port behind that listener,
+    /// and stops tracking its socket as a listening one.
     fn accept_from_guests(&mut self) {
         for outside in &mut self.outside {
             outside.listening.retain(|handle| {
@@ -414,6 +416,7 @@ impl Gateway {
                 }
                 _ => {
                     if let Some(forward) = self.forwards.get_mut(connection.forward) {
+                        // Move the VM that answered to the front, so that the next connection tries it first.
                         forward.guests.sort_by_key(|guest| *guest != connection.guest);
                     }
                     self.flows.push(Flow::new(connection.handle, connection.host));

@@ -142,6 +142,8 @@ impl Relay {
         true
     }
 
+    /// Sends a VM's UDP datagram from the host socket of its flow. A new flow gets a socket, evicting the flow that
+    /// expires first if the table is full. On failure, the VM gets an ICMP port unreachable.
     fn receive_datagram(&mut self, now: Instant, packet: &Packet, route: Route) {
         let key = (packet.source, packet.destination);
         if !self.udp.contains_key(&key)
@@ -165,6 +167,8 @@ impl Relay {
         }
     }
 
+    /// Passes a VM's TCP segment to its connection, or opens one for a SYN if there is capacity. Any other segment is
+    /// answered with a reset.
     fn receive_segment(&mut self, now: Instant, packet: Packet, route: Route) {
         let key = (packet.source, packet.destination);
         if let Some(connection) =

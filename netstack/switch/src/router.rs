@@ -163,12 +163,17 @@ impl Router {
         Some(vec![Output::Own(from.port, reply)])
     }
 
+    /// Routes an IPv4 packet: to the gateway if it leaves the simulated network, and otherwise to its subnet, through
+    /// NAT where configured. Returns `None` to drop it.
     fn route(&mut self, now: Duration, from: Sender, packet: &[u8]) -> Option<Vec<Output>> {
         let mut packet = Ipv4Packet::new_checked(packet.to_vec()).ok()?;
         let source = packet.src_addr();
         let destination = packet.dst_addr();
         self.learn(source.into(), from);
-        packet.set_hop_limit(packet.hop_limit().checked_sub(1).filter(|left| *left > 0)?);
+        if packet.hop_limit() <= 1 {
+            return None;
+        }
+        packet.set_hop_limit(packet.hop_limit() - 1);
         let gateway_port = PortId(self.subnets.len() - 1);
         if from.port != gateway_port && !outbound::is_internal(self.gateway, destination) {
             packet.fill_checksum();
@@ -177,6 +182,7 @@ impl Router {
         }
         if from.port != gateway_port && destination != self.gateway {
             let is_behind_nat = |subnet: u8| self.routing.translated.contains(&subnet);
+            // A subnet behind NAT is reachable only through its external address.
             if self.subnet_of(destination.into()).is_some_and(is_behind_nat) {
                 return None;
             }

@@ -139,6 +139,7 @@ fn wait_for_response(
         let _ = poll(&mut fds, Some(&remaining));
         let Some(ready) = fds.iter().position(|fd| !fd.revents().is_empty()) else { continue };
         let length = pending.remove(ready).recv(&mut buffer).unwrap_or(0);
+        // Accept a response with the query's ID (the first two bytes), unless its response code reports a failure.
         if let response @ [high, low, _, flags, ..] = &buffer[..length]
             && query.starts_with(&[*high, *low])
             && ![SERVER_FAILURE, REFUSED].contains(&(flags & 0x0f))

@@ -76,6 +76,7 @@ impl Connection {
         }
         let State::Open(stack) = &mut self.state else { return true };
         let Stack { interface, sockets, device, flow } = &mut **stack;
+        // Supply the previous hop's MAC address, so that the stack need not send an ARP request.
         device.arriving.push_front(arp_reply(&self.syn));
         interface.poll(now, device, sockets);
         let socket = sockets.get_mut::<tcp::Socket<'_>>(flow.handle);
