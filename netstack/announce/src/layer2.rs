@@ -140,8 +140,9 @@ impl Responder {
         Ok(ports)
     }
 
-    /// Selects the proxy entries that this node may announce. While a majority of the control-plane machines is
-    /// unreachable, it probes whether another host answers for them.
+    /// Selects the proxy ARP and NDP entries that this node may announce: all while it reaches a majority of the
+    /// control-plane machines (`Sure`), none while another node may be taking over (`Paused`), and after that (`Alone`)
+    /// those for which no other host answered the last probe.
     fn allowed_entries(
         &mut self,
         proxy_entries: BTreeSet<OnLink>,
@@ -156,6 +157,8 @@ impl Responder {
         }
         if self.last_probe.as_ref().is_none_or(|probe| now >= probe.sent_at.saturating_add(SPACING))
         {
+            // Evaluate the previous probe: a target is unclaimed unless a MAC address of another host has answered for
+            // it.
             self.unclaimed = self.last_probe.take().map(|probe| probe.targets).unwrap_or_default();
             for (entry, mac) in self.netlink.reachable()? {
                 if ports.iter().all(|port| port.link.mac != Some(mac)) {

@@ -144,7 +144,8 @@ pub(super) fn notification(code: [u8; 2]) -> Vec<u8> {
     frame_message(NOTIFICATION, &[&code])
 }
 
-/// Builds an UPDATE that advertises `address` through `next_hop`, which must be of the same IP family.
+/// Builds an UPDATE that advertises `address` through `next_hop`, which must be of the same IP family. A route of last
+/// resort gets a longer AS path for an external peer, and a lower local preference for an internal one.
 pub(super) fn advertise(
     peer: &Peer,
     next_hop: IpAddr,
@@ -160,6 +161,7 @@ pub(super) fn advertise(
     }
     push_attribute(&mut attributes, attribute::ORIGIN, &[0]);
     let hops: u8 = if path.last_resort { 4 } else { 1 };
+    // Segment type 2 is AS_SEQUENCE.
     let sequence = [vec![2, hops], peer.local_asn.to_be_bytes().repeat(hops.into())].concat();
     push_attribute(&mut attributes, attribute::AS_PATH, if is_internal { &[] } else { &sequence });
     if address.is_ipv4() {

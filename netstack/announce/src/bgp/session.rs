@@ -143,7 +143,7 @@ impl Session {
                 self.state = State::Established { advertised: Routes::new() };
             }
             (State::Established { .. }, PeerMessage::Keepalive | PeerMessage::Other) => {}
-            // RFC 6608.
+            // Finite State Machine Error, with the subcode of the current state (RFC 6608).
             (State::OpenSent, _) => return Err(CloseReason::Malformed([5, 1])),
             (State::OpenConfirm, _) => return Err(CloseReason::Malformed([5, 2])),
             (State::Established { .. }, PeerMessage::Open(_)) => {
@@ -159,6 +159,7 @@ impl Session {
             return Err(CloseReason::BadPeerAs(asn));
         }
         if matches!(open.hold_seconds, 1 | 2) {
+            // OPEN Message Error, Unacceptable Hold Time (RFC 4271, 6.2).
             return Err(CloseReason::Malformed([2, 6]));
         }
         // A router without the multiprotocol capability supports IPv4 only.

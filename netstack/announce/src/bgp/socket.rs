@@ -43,6 +43,7 @@ pub async fn speak(
     clippy::arithmetic_side_effects,
     reason = "the wake time is at most one 16-bit hold time ahead"
 )]
+/// Connects to a BGP peer and keeps it supplied with `routes` until the session fails. Calls `on_established` once.
 async fn run_session(
     peer: Peer,
     routes: &mut watch::Receiver<Routes>,
@@ -60,6 +61,7 @@ async fn run_session(
     loop {
         let advanced = received
             .and_then(|()| session.advance(&routes.borrow_and_update(), started_at.elapsed()));
+        // Send before returning an error, because the output may hold the NOTIFICATION that reports it.
         let sent = timeout(io_timeout, stream.write_all(&session.take_output())).await;
         advanced?;
         sent.map_err(|_| CloseReason::HoldTimerExpired)??;
