@@ -167,6 +167,9 @@ impl Requests {
         requests
     }
 
+    /// Requests a certificate for each host of a Gateway or Ingress that its namespace may use, grouped by Secret. If
+    /// the object has the ACME account's thumbprint, the gateway also answers HTTP-01 challenges for its non-wildcard
+    /// hosts. The last problem becomes a warning.
     fn add(&mut self, requester: Requester<'_>, owners: &HostOwners, table: &mut Table) {
         let Requester { object, reference, hosts, challenge_port } = requester;
         let namespace = object::namespace(object);
@@ -205,6 +208,8 @@ impl Requests {
         }
     }
 
+    /// Adds the certificates to order, their issuer and the warnings to `plan`. A wildcard host is left out unless
+    /// DNS-01 is configured for it.
     pub(crate) fn plan(&self, cluster: &dyn Cluster, plan: &mut Plan) {
         plan.events.extend_from_slice(&self.warnings);
         if self.by_secret.is_empty() {

@@ -136,6 +136,7 @@ pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> 
             published.extend(service.list_load_balancer_addresses());
         }
     }
+    // Without a load balancer address, publish the nodes' external addresses, or else their internal ones.
     for address_type in ["ExternalIP", "InternalIP"] {
         if published.is_empty() {
             let addresses = nodes.iter().flat_map(|node| node.list_addresses(address_type));

@@ -88,12 +88,15 @@ impl TableBuilder<'_> {
     ) -> Option<Backend> {
         let port = self.backends.get(&backend.name)?.clone();
         let mut selected = None;
+        // A policy for this port precedes one for the whole Service, and among those the oldest wins. The others are
+        // resolved too, for their status.
         for section in [Some(port.port.clone()), None] {
             let indexes = self.policies.by_target.get(&(port.service.clone(), section));
             for (rank, index) in indexes.into_iter().flatten().enumerate() {
                 let policy = &mut self.policies.all[*index];
                 for gateway in gateways {
-                    *policy.ancestors.entry(*gateway).or_default() |= rank == 0;
+                    let is_oldest_for_a_target = policy.ancestors.entry(*gateway).or_default();
+                    *is_oldest_for_a_target |= rank == 0;
                 }
                 if policy.settings.is_none() {
                     let settings = policy.resolve(self.cluster).and_then(|settings| {

@@ -126,6 +126,7 @@ impl ClassAddress {
         Some([plain?, secure?])
     }
 
+    /// Returns why the class cannot serve its Ingresses: it is invalid, or its Service has no address yet.
     pub(crate) fn find_problem(&self) -> Option<RouteProblem> {
         let name = object::name(&self.class);
         if let Err(error) = validate_class(&self.class) {
@@ -145,6 +146,8 @@ impl ClassAddress {
         self.dedicated.addresses().is_empty().then_some(RouteProblem::new(NO_ADDRESS, message))
     }
 
+    /// Returns the API write that creates or updates the class's Service, or `None` if it is current or the class is
+    /// invalid. Newly allocated ports are added to `used`.
     pub(crate) fn write_service(&self, used: &mut BTreeSet<u16>) -> Option<Step> {
         validate_class(&self.class).ok()?;
         let read = |name| object::annotation(&self.class, name).map(str::trim);

@@ -48,7 +48,9 @@ impl Dedicated {
         Self { key, service_type, service, node_ports }
     }
 
-    /// Returns the API write that gives the Service these fields and ports, unless it has them.
+    /// Returns the API write that gives the Service these fields and ports, unless it has them. Each port targets a
+    /// port on the nodes: the one it already has, or a free one, which is added to `used`. Also returns `None` if none
+    /// is free.
     pub(crate) fn write(
         &self,
         mut service: Value,

@@ -14,7 +14,8 @@ use crate::virtual_hosts::Owner;
 
 const INTERMEDIATES_MAX: usize = 6;
 
-/// Gives such listeners their own copies of their rules, which check the certificate, or are closed if they cannot.
+/// Enforces `spec.tls.frontend`: each HTTPS listener that must validate client certificates gets its own copies of its
+/// rules, with that check. If the CA is invalid or the quota is exceeded, the copies have no backend, so requests fail.
 pub(crate) fn apply(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) {
     let mut entries = std::mem::take(&mut builder.entries);
     for Gateway { object, spec, listeners, .. } in gateways {
@@ -40,6 +41,7 @@ pub(crate) fn apply(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) {
                         .map(|()| check)
                 });
                 entry.rank.rule = copy_rule(builder, entry.rank.rule, check.as_ref().ok());
+                // Win every tie with an equally specific rule that has no check.
                 entry.rank.specificity.0.is_restricted = true;
                 entry.rank.specificity.0.path_text.fill(u8::MAX);
             }
@@ -49,6 +51,8 @@ pub(crate) fn apply(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) {
     builder.entries = entries;
 }
 
+/// Copies a rule with a client certificate check added, and returns the copy's index. Without `check`, the copy has no
+/// backend and fails all requests.
 fn copy_rule(
     builder: &mut TableBuilder<'_>,
     rule: usize,

@@ -186,7 +186,9 @@ pub(crate) fn read_all(builder: &mut TableBuilder<'_>, mut used: BTreeSet<u16>) 
     gateways.map(|(object, service)| read(builder, object, service, &mut ports)).collect()
 }
 
-/// Validates a Gateway, and adds its accepted listeners and their host claims to the table.
+/// Validates a Gateway, and adds its accepted listeners to the table, claiming their hostnames for its namespace. With
+/// a `dedicated` Service, a listener is bound to the node port behind that Service. Otherwise it reserves its own port
+/// number in `ports`.
 fn read(
     builder: &mut TableBuilder<'_>,
     object: Value,
@@ -265,6 +267,8 @@ fn find_unsupported(spec: &GatewaySpec) -> Option<RouteProblem> {
     None
 }
 
+/// Reserves a port on the nodes for a listener. Listeners can share a port only if they have the same protocol, and it
+/// tells them apart by hostname.
 fn claim_port(
     ports: &mut UsedPorts,
     key: TransportPort,
@@ -278,17 +282,18 @@ fn claim_port(
         let message = format!("port {port} is reserved on the nodes; use another port");
         return Err(RouteProblem::new("PortUnavailable", message));
     }
-    let current_use =
-        match ports.get(&key).filter(|current| **current != protocol || !current.has_hostnames()) {
-            None => {
-                ports.insert(key, protocol);
-                return Ok(());
-            }
-            Some(PortProtocol::Http) => "HTTP without TLS",
-            Some(PortProtocol::Tls) => "TLS",
-            Some(PortProtocol::Tcp) => "a TCP listener",
-            Some(PortProtocol::Udp) => "a UDP listener",
-        };
+    let conflicting =
+        ports.get(&key).filter(|current| **current != protocol || !current.has_hostnames());
+    let current_use = match conflicting {
+        None => {
+            ports.insert(key, protocol);
+            return Ok(());
+        }
+        Some(PortProtocol::Http) => "HTTP without TLS",
+        Some(PortProtocol::Tls) => "TLS",
+        Some(PortProtocol::Tcp) => "a TCP listener",
+        Some(PortProtocol::Udp) => "a UDP listener",
+    };
     Err(RouteProblem::new(
         "PortUnavailable",
         format!("port {port} is already in use on the nodes for {current_use}"),

@@ -72,7 +72,9 @@ pub(crate) struct HostOwners {
 }
 
 impl HostOwners {
-    /// `dormant` claims are not limited by the quota, so they count only for hosts that an active claim names.
+    /// Assigns each host to the namespace that claimed it, or a wildcard over it, first. Another namespace is refused
+    /// unless the owner shares the host with it. `dormant` claims come from objects that are not served. They are not
+    /// limited by the quota, so they count only for hosts that an active claim names.
     pub(crate) fn resolve(mut claims: Vec<HostClaim>, mut dormant: Vec<HostClaim>) -> Self {
         let contested: BTreeSet<_> =
             claims.iter().flat_map(|claim| covering(&claim.host)).collect();

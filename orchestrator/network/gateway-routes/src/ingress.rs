@@ -72,7 +72,8 @@ struct Source<'a> {
     problems: RefCell<BTreeSet<RouteProblem>>,
 }
 
-/// Also resolves all host claims, so Gateways and routes must have been read.
+/// Translates the served Ingresses into listeners and rules, and returns them with the namespace that owns each host.
+/// Ownership is resolved here for all kinds, so Gateways and routes must have been read.
 pub(crate) fn read_all(
     builder: &mut TableBuilder<'_>,
     classes: &ClassAddresses,
@@ -94,6 +95,7 @@ pub(crate) fn read_all(
     let owners =
         HostOwners::resolve(take(&mut builder.host_claims), take(&mut builder.dormant_claims));
     builder.table.contested_paths = hosts::list_contested_paths(&sources, &others, &owners);
+    // Ingresses with the same HTTP port share an address. Port 0 means that the class has no ports yet.
     let mut by_port = BTreeMap::<u16, Vec<&Source<'_>>>::new();
     for source in sources.iter().filter(|source| source.plain_port != 0) {
         by_port.entry(source.plain_port).or_default().push(source);
@@ -117,6 +119,8 @@ fn add_group(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], owners: &H
     let mut hosts = hosts::collect(builder, sources);
     hosts::share(&mut hosts, owners);
     listeners::add_all(builder, sources, &hosts);
+    // `Effect::Canary` marks an unsupported kind of canary, which gets no requests. A supported one is added with the
+    // rules of its primary Ingress.
     let served =
         sources.iter().copied().filter(|source| source.is_served && !source.has(Effect::Canary));
     let (canaries, primaries): (Vec<_>, Vec<_>) =
@@ -132,7 +136,9 @@ fn add_group(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], owners: &H
 }
 
 impl<'a> Source<'a> {
-    /// Charges the quota and claims the hosts.
+    /// Prepares an Ingress for translation: finds its ports, reads its annotations, charges its namespace's route table
+    /// quota, and claims its hosts for the namespace. Over the quota it is not served, and its claims are dormant: they
+    /// count only against other objects' claims.
     fn read(
         builder: &mut TableBuilder<'_>,
         object: &'a Value,

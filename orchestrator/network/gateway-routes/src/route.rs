@@ -151,7 +151,9 @@ fn match_listeners(
 }
 
 impl Route {
-    /// Adds the route's rules and host claims to the table, or rejects the route for all its parents.
+    /// Adds the route's rules to the table for each listener and hostname that it attaches to, and claims those
+    /// hostnames for the Gateway's namespace. If a rule is invalid, it rejects the route for all its parents, and the
+    /// claims are dormant: they count only against other objects' claims.
     fn read(
         &mut self,
         builder: &mut TableBuilder<'_>,
@@ -173,6 +175,7 @@ impl Route {
                 return;
             }
         };
+        // Each attachment is a Gateway index, a listener index and a hostname.
         let mut attachments = BTreeSet::new();
         for parent in &self.parents {
             let attached = parent.attached.iter().flatten();

@@ -294,6 +294,8 @@ impl RouteStatuses {
         json!({"ancestors": ancestors})
     }
 
+    /// Builds a route's `Accepted` condition for one parent. It is true if the Gateway's namespace may use at least one
+    /// of the attached hostnames. The message names the first that it may not.
     fn acceptance(&self, parent: &Parent) -> Condition {
         let attached = match &parent.attached {
             Ok(attached) => attached,

@@ -126,6 +126,8 @@ pub(crate) fn build_ports(
             by_host.entry(entry.host.clone()).or_default().entries.push(entry);
         }
     }
+    // Give each owned host an entry on every port, so that its requests never fall through to another namespace's
+    // wildcard or catch-all rules.
     for by_host in by_port.values_mut() {
         for (host, owner) in &hosts.owners {
             let placeholder =
@@ -151,6 +153,9 @@ fn build_port(by_host: &BTreeMap<String, HostEntries>) -> Port {
     }
 }
 
+/// Builds one host of a port from its own listeners and rules and those of the wildcards that cover it. Only namespaces
+/// that name the host contribute, and the most specific listener decides the TLS mode. The empty host is the catch-all.
+/// Returns `None` if no listener covers the host.
 fn build_virtual_host(by_host: &BTreeMap<String, HostEntries>, host: &str) -> Option<VirtualHost> {
     let exact = by_host.get(host)?;
     let mut namespaces: BTreeSet<&String> =
@@ -185,6 +190,7 @@ fn build_virtual_host(by_host: &BTreeMap<String, HostEntries>, host: &str) -> Op
     if host.is_empty() && first.tls_mode != TlsMode::Plain {
         listeners.retain(|listener| listener.owner.namespace == first.owner.namespace);
     }
+    // A rule applies if it is attached to its owner's most specific listener, and that has the same kind of TLS mode.
     let applies = |entry: &&Entry| {
         listeners.iter().find(|listener| listener.owner == entry.owner).is_some_and(|narrowest| {
             entry.listener.as_ref().is_none_or(|host| *host == narrowest.host)
@@ -229,6 +235,7 @@ fn demote_expressions(entries: &mut [Entry]) {
             *specificity = Specificity {
                 path: PathKind::Prefix,
                 path_bytes: 1,
+                // The next field in the sort order keeps longer expressions first.
                 method_bytes: specificity.path_bytes,
                 ..*specificity
             };

@@ -12,7 +12,8 @@ use super::annotations::{Annotations, reject};
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::settings::{parse_ranges, split_list};
 
-/// Sets the rules that are the same for all hosts, and returns the size of the password file.
+/// Adds the source address lists and basic authentication to the policy. Returns the size of the password file in
+/// bytes, which counts against the quota.
 pub(super) fn read_rules(
     builder: &TableBuilder<'_>,
     annotations: &Annotations<'_>,
@@ -50,6 +51,8 @@ pub(super) fn read_rules(
     Ok(file.len())
 }
 
+/// Reads the external authentication settings (`auth-url` and related annotations) for the rules of `host`, which
+/// replaces `$host` in the server's address.
 pub(super) fn read_forward_auth(
     builder: &mut TableBuilder<'_>,
     annotations: &Annotations<'_>,

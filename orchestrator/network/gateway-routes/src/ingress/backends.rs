@@ -101,6 +101,8 @@ fn read_tls(
     Ok(tls)
 }
 
+/// Reads the session affinity cookie from the Ingress's ingress-nginx annotations, or else from the Service's Traefik
+/// annotations. Returns `None` if neither asks for one.
 fn read_cookie(
     source: &Source<'_>,
     service: Option<&ServiceSummary>,

@@ -27,6 +27,7 @@ pub(super) fn read_destination(
             policy.redirect = Some((status.unwrap_or(default_status), location));
         }
     }
+    // As in nginx, a rewrite to an absolute URL is a redirect. It keeps the query unless the target has a `?`.
     let is_url = annotations.get("rewrite-target").is_some_and(|target| {
         ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start))
     });
@@ -74,7 +75,9 @@ pub(super) fn add_nginx_headers(policy: &mut Policy) {
     }
 }
 
-/// Reads the remaining settings. As in ingress-nginx, an invalid one is left out.
+/// Reads the settings whose failure does not block the Ingress: CORS, limits, the timeout and load balancing. As in
+/// ingress-nginx, an invalid one is left out. Returns the problems, including those of values that are only validated
+/// here.
 pub(super) fn read_optional(
     annotations: &Annotations<'_>,
     policy: &mut Policy,

@@ -35,7 +35,8 @@ enum HeaderError {
 type Header = (String, Template);
 pub(super) type Headers = Vec<Header>;
 
-/// Adds the headers to the policy. Returns those for the authentication server, and the size of all.
+/// Adds the request and response headers from an Ingress's annotations to the policy. Returns the headers for requests
+/// to the authentication server, and the size of all headers in bytes.
 pub(super) fn read(
     builder: &TableBuilder<'_>,
     source: &Source<'_>,
@@ -70,6 +71,7 @@ pub(super) fn read(
             }
         }
     }
+    // Without verification, clear the certificate headers, so that a client cannot forge them.
     if annotations.is_off("auth-tls-verify-client") && !annotations.has_any(&["auth-tls-match-cn"])
     {
         policy

@@ -32,6 +32,9 @@ pub(super) struct HostSettings<'a> {
     pub(super) canaries: BTreeMap<&'a str, (&'a Source<'a>, &'a IngressPath)>,
 }
 
+/// Merges the settings of all Ingresses per namespace and host. A host is closed, so that all its requests are
+/// rejected, if an Ingress has an access rule for it that cannot be applied, or if two require different client
+/// certificates.
 pub(super) fn collect<'a>(builder: &mut TableBuilder<'_>, sources: &[&'a Source<'a>]) -> Hosts<'a> {
     let mut hosts = Hosts::new();
     for source in sources {
@@ -109,8 +112,9 @@ pub(super) fn has_fallback(builder: &TableBuilder<'_>, hosts: &Hosts<'_>, host: 
     })
 }
 
-/// Closes the rules that would get the requests of restricted Ingresses over the quota: routes for their hosts, and the
-/// wider rules of their namespaces.
+/// Keeps an access-restricted Ingress that is over the quota (`is_unenforced`), and so has no rules, from being served
+/// by other rules. It removes the backend from the rules that would get its requests: those for its hosts and covering
+/// wildcards that its namespace may use (`granted`), and its namespace's own wider rules (`wider`).
 pub(super) fn close_fallbacks(
     builder: &mut TableBuilder<'_>,
     sources: &[&Source<'_>],
@@ -146,6 +150,8 @@ pub(super) fn close_fallbacks(
     builder.entries = entries;
 }
 
+/// Lists the Ingress paths of each host on which some path is not served on the standard ports, with the ports that
+/// serve each (0 for none). The gateway uses them to keep an authentication subrequest from reaching the wrong rule.
 /// `others` are the Ingresses of classes that the gateway does not serve.
 pub(super) fn list_contested_paths(
     sources: &[Source<'_>],

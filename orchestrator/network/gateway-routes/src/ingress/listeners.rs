@@ -13,6 +13,7 @@ use super::hosts::Hosts;
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::virtual_hosts::Listener;
 
+/// Adds the listeners of Ingresses that share an address: one for HTTP per namespace, and those for TLS.
 pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], hosts: &Hosts<'_>) {
     let served = || sources.iter().filter(|source| source.is_served);
     let mut namespaces = BTreeSet::new();
@@ -22,9 +23,17 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], h
         }
         add_tls_listeners(builder, source, hosts);
     }
+    add_fallback_listeners(builder, sources);
+}
+
+/// Adds an HTTPS listener for each host that needs TLS and is not covered by a listener of its namespace. It uses a
+/// certificate of the Ingress that is valid for the host, or else the default of the class or of the cluster.
+fn add_fallback_listeners(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>]) {
+    let served = || sources.iter().filter(|source| source.is_served);
     let default_key = ObjectKey::new(SECRETS, namespace::SYSTEM, DEFAULT_CERTIFICATE);
     let Some(secure_port) = served().next().map(|source| source.secure_port) else { return };
-    let global = builder.cluster.get(&default_key).map(|_| builder.certificate(&default_key));
+    let cluster_default =
+        builder.cluster.get(&default_key).map(|_| builder.certificate(&default_key));
     let secure = builder.listeners.iter().filter(|listener| listener.port == secure_port);
     let mut covered: BTreeSet<(String, String)> =
         secure.map(|listener| (listener.owner.namespace.clone(), listener.host.clone())).collect();
@@ -32,18 +41,11 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], h
         let namespace = source.annotations.namespace;
         let class_key =
             builder.scope.find_class(source.object).and_then(class::find_default_certificate);
-        let default = class_key.map(|key| builder.certificate(&key)).or(global.clone());
+        let default = class_key.map(|key| builder.certificate(&key)).or(cluster_default.clone());
         if let Some(Ok(index)) = default {
             builder.table.default_certificates.entry(secure_port).or_insert(index);
         }
-        let wants_tls = default.is_some()
-            || builder.scope.find_class(source.object).is_some_and(|class| {
-                object::annotation(class, class::DEFAULT_CERTIFICATE).is_some()
-            })
-            || source.has(Effect::HttpsOnly)
-            || source.annotations.get("auth-tls-secret").is_some()
-            || !source.spec.tls.is_empty();
-        if !wants_tls {
+        if default.is_none() && !needs_tls(builder, source) {
             continue;
         }
         for host in source.spec.list_hosts() {
@@ -69,6 +71,16 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], h
     }
 }
 
+/// Whether the Ingress or its class asks for TLS.
+fn needs_tls(builder: &TableBuilder<'_>, source: &Source<'_>) -> bool {
+    let ingress_class = builder.scope.find_class(source.object);
+    ingress_class
+        .is_some_and(|class| object::annotation(class, class::DEFAULT_CERTIFICATE).is_some())
+        || source.has(Effect::HttpsOnly)
+        || source.annotations.get("auth-tls-secret").is_some()
+        || !source.spec.tls.is_empty()
+}
+
 /// Finds a certificate of the Ingress that is valid for a host which `spec.tls` omits.
 fn find_covering(builder: &mut TableBuilder<'_>, source: &Source<'_>, host: &str) -> Option<usize> {
     const CANDIDATES_MAX: usize = 4;
@@ -81,6 +93,8 @@ fn find_covering(builder: &mut TableBuilder<'_>, source: &Source<'_>, host: &str
     })
 }
 
+/// Adds the TLS listeners that an Ingress declares: passthrough for all its hosts, or termination for each host in
+/// `spec.tls` that no Ingress of the namespace passes through.
 fn add_tls_listeners(builder: &mut TableBuilder<'_>, source: &Source<'_>, hosts: &Hosts<'_>) {
     let namespace = source.annotations.namespace;
     if source.annotations.is_on("ssl-passthrough") {

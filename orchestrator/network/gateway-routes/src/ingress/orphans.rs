@@ -30,7 +30,9 @@ pub(super) fn select<'a>(
     unserved.iter().filter(|ingress| class_of(&ingress.object).is_some_and(is_missing)).collect()
 }
 
-/// Closes the paths of the orphans, and of the restricted canaries and aliases among `sources`.
+/// Adds rules that reject the requests for paths that have no rule of their own, so that a wider rule of `sources` does
+/// not serve them unprotected. These are the paths of `orphans` (Ingresses whose class does not exist), and of the
+/// access-restricted canaries and host aliases among `sources`.
 pub(super) fn close_all(
     builder: &mut TableBuilder<'_>,
     orphans: &[&DecodedIngress],
@@ -98,7 +100,8 @@ fn describe_aliases(source: &Source<'_>) -> Option<IngressSpec> {
     Some(IngressSpec { rules, ..IngressSpec::default() })
 }
 
-/// Adds a rule without a backend for each path of `host` in `spec` that none of the neighbours serves.
+/// Adds a rule without a backend for each path of `host` in `spec` that none of the neighbours serves. The neighbours
+/// are the served Ingresses that would otherwise get the host's requests. The rule goes on the ports of the first.
 fn close(
     builder: &mut TableBuilder<'_>,
     ingress: &Value,

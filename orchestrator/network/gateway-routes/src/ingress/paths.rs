@@ -123,6 +123,7 @@ pub(super) fn match_closed(item: &IngressPath, uses_regex: bool) -> Matcher {
     let is_pattern = has_pattern_characters(item) || uses_regex && written.contains('.');
     let literal = if is_pattern { None } else { match_literal(item) };
     match literal {
+        // On a host with regex paths, ingress-nginx matches every path as a case-insensitive prefix.
         Some((Condition::Prefix(start) | Condition::Path(StringMatch::Exact(start)), _))
             if uses_regex && written.len() > 1 =>
         {
@@ -137,6 +138,7 @@ pub(super) fn match_closed(item: &IngressPath, uses_regex: bool) -> Matcher {
         }
         Some(_) if uses_regex => match_all(PathKind::Prefix),
         Some(literal) => literal,
+        // A pattern or an invalid path: match everything that begins with its literal start.
         None => {
             let start = path::normal(find_literal_start(written)).unwrap_or_default().to_string();
             (

@@ -52,6 +52,8 @@ struct CommonPolicy {
     bytes: usize,
 }
 
+/// Adds the rules of one Ingress: its paths, then each host's default backend and redirects. If its access rules cannot
+/// be applied, it is closed: it has no policy, and its rules get the action `None`, which rejects requests.
 pub(super) fn add_all<'a>(
     builder: &mut TableBuilder<'_>,
     source: &'a Source<'a>,
@@ -89,6 +91,7 @@ pub(super) fn add_all<'a>(
             let action = rules.build_action(default_path, None);
             rules.add(host, paths::match_all(PathKind::Any), source.report(action).flatten());
         }
+        // Requests that match no path must not bypass the client certificate check through a wider host's rules.
         let needs_certificate = source.annotations.get("auth-tls-secret").is_some()
             && !rules.settings.has_default_backend;
         if needs_certificate && has_fallback(rules.builder, hosts, host) {
@@ -99,6 +102,8 @@ pub(super) fn add_all<'a>(
     }
 }
 
+/// Reads the settings that all paths of an Ingress share from its annotations and its class. Fails if one that affects
+/// access or the destination is invalid.
 fn read_policy(
     builder: &TableBuilder<'_>,
     source: &Source<'_>,
@@ -127,6 +132,8 @@ fn read_policy(
 }
 
 impl HostRules<'_, '_> {
+    /// Adds the rules for one path. If the Ingress has no usable policy, or restricts access to a path that cannot be
+    /// translated, it adds rules that reject the requests (the action `None`), so that no wider rule serves them.
     fn add_path(&mut self, item: &IngressPath) {
         let source = self.source;
         let matchers =
@@ -149,6 +156,8 @@ impl HostRules<'_, '_> {
         }
     }
 
+    /// Translates a path into conditions and their precedence: as a regular expression where ingress-nginx would use
+    /// one, and otherwise literally. `Effect::Enforced` means that the Ingress restricts access.
     fn match_path(&mut self, item: &IngressPath) -> Result<Vec<Matcher>, RouteProblem> {
         let source = self.source;
         // In ingress-nginx, one Ingress turns all paths of its host into expressions. Plain, open paths of others are
@@ -158,6 +167,8 @@ impl HostRules<'_, '_> {
             let mut translate =
                 |pattern: &str| self.builder.add_expression(source.annotations.namespace, pattern);
             let mut locations = paths::list_locations(item);
+            // A Prefix path has a second location, with a trailing slash. It is kept only for a restricted path that
+            // another Ingress turns into an expression.
             if source.uses_regex || !source.has(Effect::Enforced) {
                 locations.truncate(1);
             }
@@ -190,6 +201,8 @@ impl HostRules<'_, '_> {
         })
     }
 
+    /// Builds the policy and targets of one path. `condition` is the path's match, or `None` for the default backend.
+    /// Returns `None` if the Ingress has no usable policy, so that its requests are rejected.
     fn build_action(
         &mut self,
         item: &IngressPath,
@@ -208,6 +221,7 @@ impl HostRules<'_, '_> {
                 ),
             ));
         }
+        // An ACME server must reach challenge paths over plain HTTP and without credentials.
         let is_challenge = path.starts_with(ACME_PATH);
         let certificate =
             if is_challenge { None } else { self.settings.client_certificate.as_deref() };
@@ -233,9 +247,11 @@ impl HostRules<'_, '_> {
         if is_challenge && !paths::has_pattern_characters(item) && policy.rewrite.is_none() {
             exempt_from_login(&mut policy);
         }
+        // The default backend is never rewritten, nor a path that equals its rewrite target.
         if condition.is_none() || source.annotations.get("rewrite-target") == Some(path) {
             policy.rewrite = None;
         }
+        // A rewrite or redirect may refer to the pattern's capture groups.
         if let Some(Condition::DecodedPath(pattern)) = condition
             && (policy.rewrite.is_some() || policy.redirect.is_some())
         {
@@ -257,7 +273,8 @@ impl HostRules<'_, '_> {
         Ok(Some(to_action(policy, targets)))
     }
 
-    /// The canary gets the settings of the primary Ingress, so it must ask for no other access rule.
+    /// Adds a canary Ingress's backend as the second target, and splits the weights. The canary gets the settings of
+    /// the primary Ingress, so it must ask for no other access rule.
     fn add_canary(
         &mut self,
         canary: &Source<'_>,
@@ -312,6 +329,8 @@ impl HostRules<'_, '_> {
         )
     }
 
+    /// Implements `from-to-www-redirect`: redirects the host's counterpart with or without `www.` to it, unless the
+    /// namespace has its own rules for that.
     fn add_www_redirect(&mut self, hosts: &Hosts<'_>) -> Result<(), RouteProblem> {
         const NAME: &str = "from-to-www-redirect";
         let Self { source, host, .. } = *self;
@@ -335,6 +354,8 @@ impl HostRules<'_, '_> {
         )
     }
 
+    /// Charges the quota and adds a redirect rule for an annotation. The rule is left out if the Ingress rejects all
+    /// requests (it has no policy) or the host uses TLS passthrough.
     fn add_redirect(
         &mut self,
         annotation: &str,

@@ -49,6 +49,7 @@ impl Reader<'_, '_> {
             return Err(unsupported("sessionPersistence", "not supported"));
         }
         let route = route_name(self.kind, self.route);
+        // An unresolved filter must not be skipped: an action without targets answers with an error.
         let Some(filters) = self.read_filters(&rule.filters, FilterScope::Rule, rule)? else {
             return Ok(Action { route, ..Action::default() });
         };

@@ -100,6 +100,7 @@ impl MatchBuilder<'_> {
         self.specificity.path_bytes = path::decoded::count_bytes(value.trim_end_matches('/'));
         self.conditions.push(condition);
         if let Some(MethodMatch::Http(method)) = &spec.method {
+            // A match with a method precedes one without.
             self.specificity.method_bytes = 1;
             self.conditions.push(Condition::Method(method.to_owned()));
         }
