@@ -133,6 +133,7 @@ impl Budget {
         if let Some(list) = self.lists.get(&key) {
             return Some(Arc::clone(list));
         }
+        // Once a size limit is exceeded, each policy's remaining rules are left out and recorded as an omission.
         let mut list = AllowList::default();
         let mut exceeded = self.find_exceeded_limit();
         for (policy, rules) in key.1.iter().zip(rule_lists) {
@@ -210,6 +211,7 @@ pub fn find_omissions<'a>(
 
 /// Returns the entries for one policy rule.
 fn expand(rule: &Rule, pod: &Identity, direction: Direction, groups: GroupIds<'_>) -> Vec<Entry> {
+    // Each element is a protocol with its first and last port, or `None` for all ports.
     let mut ports = if rule.ports.is_none() { vec![None] } else { Vec::new() };
     let mut named = Vec::new();
     for port in rule.ports.iter().flatten() {

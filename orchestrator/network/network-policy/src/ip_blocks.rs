@@ -21,6 +21,7 @@ pub(crate) fn to_ranges(blocks: &[&IpBlock]) -> Vec<(IpAddr, IpAddr)> {
     joined
 }
 
+/// Subtracts an `ipBlock`'s `except` ranges from its CIDR. Returns the first and last address of each remaining range.
 fn remaining_ranges(block: &IpBlock) -> Vec<(IpAddr, IpAddr)> {
     let mut except: Vec<_> =
         block.except.iter().map(|range| (*range.start(), *range.end())).collect();

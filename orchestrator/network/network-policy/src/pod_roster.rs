@@ -105,7 +105,8 @@ impl<'a> ReferencedFields<'a> {
         referenced
     }
 
-    /// Builds the identity that is published to other nodes.
+    /// Builds the identity that is published to other nodes. It keeps the labels and named ports that policies refer
+    /// to, and only the keys of other labels. If those keys make it too large, a wildcard key replaces them.
     pub fn identity(
         &self,
         namespace: &str,
@@ -149,6 +150,7 @@ pub fn identities(
     let dns_client = Identity { ports: Vec::new(), ..Identity::names() };
     let mut groups =
         BTreeMap::from([(Identity::gateway(), vec![gateway]), (dns_client, vec![dns])]);
+    // An address counts only within the node's ranges, and only for its first holder.
     for (identity, mut pod) in pods {
         pod.addresses.retain(|address| {
             ranges.iter().any(|range| range.contains(address)) && taken.insert(*address)

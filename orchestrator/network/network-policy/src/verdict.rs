@@ -111,7 +111,9 @@ pub fn judge(
     }
 }
 
-/// Evaluates the policies of the end `own`.
+/// Evaluates the policies that select the pod at the end `own` of a connection, for its traffic with `other`. The
+/// result is open if none isolates the pod, allowed with the first policy that permits it, or denied with all that
+/// isolate it.
 fn decide(
     policies: &[Policy],
     own: &ConnectionEnd,
