@@ -75,13 +75,12 @@ impl Attachment {
         let mut has_pending = false;
         for sink in self.sinks() {
             has_pending |= !sink.pending.is_empty();
-            match (sink.pending.is_empty(), sink.number) {
-                (false, None) => {
-                    // This fails only for files that are always writable.
-                    sink.number = poll.add(&sink.fd, Source::Outlet(client), EventFlags::OUT).ok();
-                }
-                (true, Some(_)) => sink.forget(poll),
-                _ => {}
+            let is_polled = sink.number.is_some();
+            if !sink.pending.is_empty() && !is_polled {
+                // This fails only for files that are always writable.
+                sink.number = poll.add(&sink.fd, Source::Outlet(client), EventFlags::OUT).ok();
+            } else if sink.pending.is_empty() && is_polled {
+                sink.forget(poll);
             }
         }
         has_pending

@@ -72,12 +72,12 @@ const ALL: [&str; 41] = [
 #[error("{0:?} is not a capability")]
 pub(crate) struct UnknownCapability(String);
 
-/// A container's capabilities, without the `CAP_` prefix. Capabilities for which `held` is false are omitted, even for
-/// privileged containers.
+/// Computes a container's capabilities, without the `CAP_` prefix. Those for which `is_available` is false are omitted,
+/// even for privileged containers.
 pub(crate) fn decide(
     privileged: bool,
     changes: &Capabilities,
-    held: impl Fn(&str) -> bool,
+    is_available: impl Fn(&str) -> bool,
 ) -> Result<BTreeSet<&'static str>, UnknownCapability> {
     let mut set = BTreeSet::from(DEFAULT);
     // `ALL` applies first, so that named capabilities can override it.
@@ -94,7 +94,7 @@ pub(crate) fn decide(
     if privileged {
         set.extend(ALL);
     }
-    set.retain(|name| held(name));
+    set.retain(|name| is_available(name));
     Ok(set)
 }
 

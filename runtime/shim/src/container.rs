@@ -116,7 +116,8 @@ impl Container {
         }
     }
 
-    /// The status reported to clients.
+    /// The status reported to clients. A container that is `Ending` (its init process has exited, but the exit is not
+    /// recorded yet) is reported in its previous state.
     pub(crate) fn status(&self) -> ContainerStatus {
         let state = match self.state {
             State::Created { pid } | State::Ending { pid, started_at: None, .. } => {

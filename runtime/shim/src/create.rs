@@ -73,11 +73,11 @@ impl ContainerDir {
         self.path.join("seccomp.bpf")
     }
 
-    /// Removes the mounts and all files except the exit record.
-    pub(crate) fn clear(&self, state: &Path) {
+    /// Removes a container's mounts, the container runtime's state directory, and all files except the exit record.
+    pub(crate) fn clear(&self, runtime_state: &Path) {
         rootfs::unmount_root(&self.root());
         staging::clear(&self.staged());
-        let _ = fs::remove_dir_all(state);
+        let _ = fs::remove_dir_all(runtime_state);
         // After the unmount these are empty directories. Removal is not recursive, so it cannot reach into a remaining
         // mount.
         let _ = fs::remove_dir(self.root());
@@ -247,6 +247,8 @@ fn build(
 }
 
 /// Applies the cgroup's device filter, and returns it with the nodes to create in the container's `/dev`.
+///
+/// A privileged container gets all device nodes of the machine, and no filter.
 fn grant_devices(
     pod: &Pod,
     config: &ContainerConfig,

@@ -104,10 +104,12 @@ fn rules(requested: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpec
         rule(LinuxDeviceType::C, None, None, "m")?,
         rule(LinuxDeviceType::B, None, None, "m")?,
     ];
-    // On a native machine, 5:1 is the host's console.
-    let is_allowed =
-        |device: &(i64, Option<i64>)| *device != (5, Some(1)) || !crate::native::is_native();
-    for (major, minor) in DEFAULT_DEVICES.into_iter().filter(is_allowed) {
+    for (major, minor) in DEFAULT_DEVICES {
+        // A machine of the native provider shares the host's kernel, so `/dev/console` would be the host's.
+        let is_console = major == 5 && minor == Some(1);
+        if is_console && crate::native::is_native() {
+            continue;
+        }
         rules.push(rule(LinuxDeviceType::C, Some(major), minor, "rwm")?);
     }
     for node in requested {

@@ -74,7 +74,8 @@ impl Hotplug {
         Some(self.allowed.iter().filter(|device| !is_removed(device)).cloned().collect())
     }
 
-    /// Replaces the devices. A node that fails does not affect the others, and is tried again by the next call.
+    /// Makes `devices` the container's hot-plugged devices: updates its cgroup's device filter, then the nodes in its
+    /// `/dev`. A node that fails does not affect the others, and is tried again by the next call.
     pub(crate) fn set(
         &mut self,
         cgroup: &Path,
@@ -90,6 +91,7 @@ impl Hotplug {
             filter.attach(cgroup, devices)?;
         }
         self.allowed = devices.to_vec();
+        // A volume covers `/dev`. It may be the machine's, so its nodes are left alone.
         if !self.has_own_dev {
             return Ok(());
         }

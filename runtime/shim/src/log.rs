@@ -104,6 +104,7 @@ impl Log {
             let rest = entries.get(written.max(notice_bytes)..).unwrap_or_default();
             self.record_loss(entry::text_bytes(rest), &error);
         }
+        // Reuse the buffer for the next call, unless it has grown large.
         if entries.capacity() <= ENTRIES_BYTES_KEPT {
             self.entries = entries;
         }
@@ -182,6 +183,7 @@ impl Log {
             fs::remove_file(&self.path)?;
         }
         for number in (0..kept).rev() {
+            // Number 0 is the current file, which must exist. Older files may be missing.
             match fs::rename(numbered(&self.path, number), numbered(&self.path, number + 1)) {
                 Err(error) if number == 0 || error.kind() != io::ErrorKind::NotFound => {
                     return Err(error);

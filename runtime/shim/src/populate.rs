@@ -109,7 +109,8 @@ impl Volume {
         }
     }
 
-    /// Creates `ready`, if the volume needs content and the source exists.
+    /// Copies a volume's initial content into the staging directory `partial`, and renames that to `ready` once it is
+    /// durable. Does nothing if the volume was populated or staged before, if it has data, or if the source is missing.
     fn stage(&self, source: &Source) -> io::Result<()> {
         self.discard(PARTIAL)?;
         if self.has(POPULATED)? || self.has(READY)? || !is_empty(&self.data)? {
@@ -134,7 +135,8 @@ impl Volume {
         Ok(fsync(&self.state)?)
     }
 
-    /// Moves the entries of `ready` to the data directory, and records whether that has content.
+    /// Moves the staged content from the directory `ready` into the volume's data directory. A volume with content gets
+    /// the marker `populated`, so that it is never populated again.
     fn commit(&self) -> io::Result<()> {
         if self.has(READY)? {
             let ready = open_directory(&self.state, READY)?;

@@ -233,11 +233,11 @@ impl Server {
     fn process_ended(&mut self, pid: i32, end: ProcessExit) {
         // When the pause process exits, its PID namespace is empty and unusable, so the pod needs a new shim.
         self.is_shutting_down |= self.pod.pause.as_ref().is_some_and(|pause| pause.pid == pid);
-        self.is_shutting_down |= self
-            .pod
-            .external
-            .as_ref()
-            .is_some_and(|runtime| runtime.child_exited(pid, end.signal.is_some()));
+        if let Some(runtime) = &self.pod.external {
+            let was_killed = end.signal.is_some();
+            let has_sandbox_exited = runtime.child_exited(pid, was_killed);
+            self.is_shutting_down |= has_sandbox_exited;
+        }
         let now = time::now();
         if let Some(container) =
             self.containers.iter_mut().find(|container| container.init_pid() == Some(pid))
@@ -245,6 +245,11 @@ impl Server {
             container.on_init_exit(end, now);
             return;
         }
+        self.report_exec_exit(pid, end);
+    }
+
+    /// Reports the exit of an exec'd process to the client that started it, which may then send requests again.
+    fn report_exec_exit(&mut self, pid: i32, end: ProcessExit) {
         let exec_client = self
             .clients
             .iter()
@@ -252,7 +257,7 @@ impl Server {
             .map(|(number, _)| *number);
         if let Some(number) = exec_client {
             if let Some(client) = self.clients.get_mut(&number) {
-                // The process has exited, so a disconnect must not kill its PID.
+                // A failed send disconnects the client, which in `Exec` mode would kill a PID that is already free.
                 client.mode = Mode::Subscribed;
             }
             self.send(number, &Reply::ExecExited(ExecExit { code: end.code, signal: end.signal }));

@@ -84,6 +84,8 @@ pub(crate) fn build(inputs: &SpecInputs<'_>) -> Value {
         linux["maskedPaths"] = json!(MASKED.iter().chain(&MASKED_HARDWARE).collect::<Vec<_>>());
         linux["readonlyPaths"] = json!(READ_ONLY);
     } else if native::is_native() && inputs.users.is_none() {
+        // A machine of the native provider shares the host's kernel, so even a privileged container must not change
+        // host-wide settings. Of `/proc/sys`, only `net` stays writable.
         let others = READ_ONLY.into_iter().filter(|path| *path != "/proc/sys").map(PathBuf::from);
         linux["readonlyPaths"] = json!(others.chain(native::global_sysctls()).collect::<Vec<_>>());
     }
@@ -146,6 +148,7 @@ fn has_host_cgroups(inputs: &SpecInputs<'_>) -> bool {
     inputs.container.security.privileged && inputs.users.is_none()
 }
 
+/// Lists the namespaces that the container creates, or joins by `path`. It inherits all others from the shim.
 fn namespaces(inputs: &SpecInputs<'_>) -> Vec<Value> {
     let mut namespaces = vec![json!({ "type": "mount" })];
     if !has_host_cgroups(inputs) {
@@ -229,6 +232,7 @@ fn mounts(inputs: &SpecInputs<'_>) -> Vec<Value> {
         container.mounts.iter().map(|mount| json!(mount_point(container, &mount.destination)));
     let points: Vec<Value> = points.collect();
     let mut mounts = kernel_mounts(inputs);
+    // A mount of the container replaces the kernel file system at the same path.
     mounts.retain(|mount| !points.contains(&mount["destination"]));
     for mount in &container.mounts {
         let access = if mount.read_only { "ro" } else { "rw" };

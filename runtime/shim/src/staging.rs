@@ -194,7 +194,8 @@ fn open_below(folder: &OwnedFd, path: &Path, flags: OFlags) -> Result<OwnedFd, E
     look_ups.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
 }
 
-/// Mounts a source by its descriptor, with everything that is mounted below it.
+/// Bind-mounts the source of `mount` at `point`, with everything that is mounted below it. With `users`, the mount is
+/// ID-mapped to that user namespace. Returns the root in which to create the mount points of nested mounts.
 fn bind(
     mount: &Mount,
     point: &Path,
@@ -221,6 +222,7 @@ fn bind(
     }
     move_mount(&tree, "", CWD, point, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(failed("mount the source of", point))?;
+    // `tree` may be read-only by now, so permitted mount points are created through `source`.
     let content =
         ConfinedRoot::from(if mount.read_only && mount.allow_mount_points { source } else { tree });
     // The node's later mounts propagate into the shim's namespace, and a bind mount inherits that.

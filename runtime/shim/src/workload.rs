@@ -86,7 +86,9 @@ impl Workload {
 }
 
 impl Executor for Workload {
-    /// Runs inside the container as its user, right before the process reports that it is ready.
+    /// Finishes the container's setup: makes the deferred mounts, checks that the command exists, loads the seccomp
+    /// filter and drops the capability that these steps needed. libcontainer calls it inside the container as its user,
+    /// right before the process reports that it is ready.
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let refused = |message: String| ExecutorValidationError::ArgValidationError(message);
         for (from, to) in &self.deferred_mounts {

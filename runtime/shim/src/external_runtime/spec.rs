@@ -66,12 +66,13 @@ pub(crate) fn adapt(spec: &mut Value, pod: &PodConfig, container: &ContainerConf
     if let Some(mounts) = spec["mounts"].as_array_mut() {
         mounts.retain(|mount| mount["type"] != "cgroup");
     }
-    // No code of the shim runs in the container to drop a temporary capability, and no execve(2) clears those of other
-    // users.
+    // Set the final capabilities here: in the sandbox, no code of the shim drops the temporary CAP_SYS_ADMIN, and no
+    // execve(2) clears the capabilities of a user other than root.
     let process = &mut spec["process"];
     let bounding = process["capabilities"]["bounding"].take();
-    let held = if process["user"]["uid"] == 0 { bounding.clone() } else { json!([]) };
-    process["capabilities"] = json!({"bounding": bounding, "effective": held, "permitted": held});
+    let effective = if process["user"]["uid"] == 0 { bounding.clone() } else { json!([]) };
+    process["capabilities"] =
+        json!({"bounding": bounding, "effective": effective, "permitted": effective});
 }
 
 #[cfg(test)]

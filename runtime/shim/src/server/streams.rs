@@ -202,6 +202,7 @@ impl Server {
         let Some((poll_number, stdin)) = &attachment.stdin else { return };
         match rustix::io::read(stdin, &mut self.buffer[..4096]) {
             Ok(0) | Err(rustix::io::Errno::IO) => {
+                // The container's input stays open for the next client, so this attachment ends by a timeout.
                 if !container.stdio.stdin_once {
                     attachment.input_ended_at = Some(std::time::Instant::now());
                 }
