@@ -106,6 +106,7 @@ impl Disks {
         Ok(Some(Capture { snapshot, device, origin }))
     }
 
+    /// Runs `work` while the volumes' file systems are frozen, and thaws all of them even after an error.
     fn while_frozen<T>(
         &self,
         sources: &[Source<'_>],

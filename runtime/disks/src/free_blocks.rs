@@ -29,25 +29,27 @@ pub(crate) struct FreeBlocks {
 }
 
 impl FreeBlocks {
-    /// Returns `None` unless the bitmaps can be trusted.
+    /// Reads the ext4 superblock. Returns `None` unless the file system is free of errors and has the expected layout,
+    /// so that its block bitmaps can be trusted.
     pub(crate) fn open(read_block: ReadBlock<'_>) -> Option<Self> {
         let block = read_block(0)?;
         let superblock = block.get(1024..2048)?;
         let field = |offset, bytes| read_number(superblock, offset, bytes);
+        // Pairs of a field and its expected value.
         let checks = [
-            (field(0x38, 2), 0xef53),
-            (field(0x3fc, 4), checksum(!0, &superblock[..0x3fc])),
-            (field(0x3a, 2) & ERROR_STATE, 0),
-            // The logarithm of the block size in KiB.
-            (field(0x18, 4), 2),
-            (field(0x20, 4), GROUP_BLOCKS as u32),
-            (field(0x60, 4), INCOMPATIBLE_FEATURES),
+            (field(0x38, 2), 0xef53),                              // s_magic
+            (field(0x3fc, 4), checksum(!0, &superblock[..0x3fc])), // s_checksum
+            (field(0x3a, 2) & ERROR_STATE, 0),                     // s_state
+            (field(0x18, 4), 2),                                   // s_log_block_size: 4 KiB
+            (field(0x20, 4), GROUP_BLOCKS as u32),                 // s_blocks_per_group
+            (field(0x60, 4), INCOMPATIBLE_FEATURES),               // s_feature_incompat
             (
-                field(0x64, 4) & (SPARSE_SUPER | BIGALLOC | METADATA_CSUM),
+                field(0x64, 4) & (SPARSE_SUPER | BIGALLOC | METADATA_CSUM), // s_feature_ro_compat
                 SPARSE_SUPER | METADATA_CSUM,
             ),
-            (field(0xfe, 2), DESCRIPTOR_BYTES as u32),
+            (field(0xfe, 2), DESCRIPTOR_BYTES as u32), // s_desc_size
         ];
+        // s_blocks_count_hi and s_blocks_count_lo.
         let blocks = u64::from(field(0x150, 4)) << 32 | u64::from(field(0x4, 4));
         let free_blocks = Self {
             checksum_seed: field(0x270, 4),
@@ -71,6 +73,8 @@ impl FreeBlocks {
         &bitmap[first_byte..][..byte_count]
     }
 
+    /// Reads the block bitmap of an ext4 block group. Returns `None` if it is uninitialized, or if it or the group's
+    /// descriptor fails a consistency check.
     fn read_bitmap(&self, group: usize, read_block: ReadBlock<'_>) -> Option<Vec<u8>> {
         if group as u64 >= self.groups {
             return None;
@@ -79,20 +83,24 @@ impl FreeBlocks {
         let first_group = group - group % DESCRIPTORS_PER_BLOCK;
         let mut descriptors = read_block((first_group * GROUP_BLOCKS).max(1) as u64)?;
         let descriptor = descriptors.chunks_exact_mut(DESCRIPTOR_BYTES).nth(group - first_group)?;
+        // bg_checksum covers the descriptor with that field zeroed.
         let stored = read_number(descriptor, 0x1e, 2);
         descriptor[0x1e..0x20].fill(0);
         let computed =
             checksum(checksum(self.checksum_seed, &(group as u32).to_le_bytes()), descriptor)
                 & 0xffff;
         let field = |offset, bytes| read_number(descriptor, offset, bytes);
-        if stored != computed || field(0x12, 2) & BLOCK_UNINIT != 0 {
+        let flags = field(0x12, 2);
+        if stored != computed || flags & BLOCK_UNINIT != 0 {
             return None;
         }
-        let bitmap = read_block(u64::from(field(0x20, 4)) << 32 | u64::from(field(0, 4)))?;
-        let has_checksum =
-            checksum(self.checksum_seed, &bitmap) == field(0x38, 2) << 16 | field(0x18, 2);
-        let has_count = bitmap.iter().map(|byte| byte.count_zeros()).sum::<u32>()
-            == field(0x2c, 2) << 16 | field(0xc, 2);
+        // Each of these fields is stored as a high and a low half.
+        let bitmap_block = u64::from(field(0x20, 4)) << 32 | u64::from(field(0, 4));
+        let bitmap_checksum = field(0x38, 2) << 16 | field(0x18, 2);
+        let free_count = field(0x2c, 2) << 16 | field(0xc, 2);
+        let bitmap = read_block(bitmap_block)?;
+        let has_checksum = checksum(self.checksum_seed, &bitmap) == bitmap_checksum;
+        let has_count = bitmap.iter().map(|byte| byte.count_zeros()).sum::<u32>() == free_count;
         (has_checksum && has_count).then_some(bitmap)
     }
 }

@@ -116,6 +116,7 @@ impl LoopDevice {
         Self::configure(file, path, block_bytes, DeviceLifetime::WhileUsed, 0)
     }
 
+    /// Attaches `file` to an unused loop device. Retries if another process takes the device first.
     fn configure(
         file: &File,
         path: &Path,

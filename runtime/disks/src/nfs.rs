@@ -79,6 +79,8 @@ impl Client {
         self.in_export(export, name, "remove", directory::erase)
     }
 
+    /// Mounts an NFS export temporarily, and calls `work` with its root and the directory `name`. The mount is
+    /// writable, and soft so that an unresponsive server causes an error. `action` names the operation in errors.
     fn in_export(
         &self,
         export: &Export,
@@ -97,10 +99,13 @@ impl Client {
         work(&root, name).map_err(failed(action, &Path::new(&export.source()).join(name)))
     }
 
+    /// Creates a detached mount of an NFS export, with a timeout. A mount that timed out continues in the background,
+    /// and further mounts from its server fail until it ends.
     fn detached(&self, export: Export) -> Result<OwnedFd, DiskError> {
         let server = export.server();
         let source = PathBuf::from(export.source());
         let timed_out = || self.timed_out.lock_unpoisoned();
+        // A background mount owns the only strong reference to its export, so this forgets those that have ended.
         timed_out().retain(|_, export| export.strong_count() > 0);
         let is_still_mounting = timed_out().contains_key(&server);
         if is_still_mounting || probe(server).is_err() {

@@ -50,6 +50,9 @@ pub(crate) struct VolumeDevice {
 impl Disks {
     /// Opens a file's device at the file's current size, and creates it if needed. The caller must hold the volume's
     /// lock.
+    ///
+    /// With the device mapper, the result is the `origin` device on top of the loop device, to which snapshots attach.
+    /// Otherwise it is the loop device itself.
     pub(crate) fn open_device(
         &self,
         name: &str,
@@ -57,6 +60,7 @@ impl Disks {
     ) -> Result<VolumeDevice, DiskError> {
         let origin = self.origin(name)?;
         let _guard = origin.as_ref().map(Origin::lock);
+        // Pods access a raw block volume's device directly.
         let is_raw = file.kind.block && file.kind.purpose == Purpose::Volume;
         // All software supports 512-byte sectors.
         let sector_bytes = if is_raw { SECTOR_BYTES } else { BLOCK_BYTES };

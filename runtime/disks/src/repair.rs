@@ -91,6 +91,7 @@ impl Disks {
         before_repair: impl FnOnce() -> Result<(), DiskError>,
     ) -> Result<OwnedFd, DiskError> {
         let is_requested = self.repairs().requested.remove(name);
+        // Set by `require_check`: an earlier repair may have stopped halfway, so a successful mount proves nothing.
         let is_unverified = self.repairs().unverified.remove(name);
         if !is_requested {
             if self.repairs().failed.contains(name) {
@@ -105,6 +106,8 @@ impl Disks {
         mount(device, options).map_err(failed("mount", Path::new(name)))
     }
 
+    /// Runs e2fsck with an undo file, verifies the result with a trial mount, and records the outcome in the volume's
+    /// repair report.
     fn repair(&self, name: &str, device: &Path, scope: Repair) -> Result<(), DiskError> {
         tracing::warn!(volume = name, "running e2fsck");
         let disk = self.choose_repair_disk(name)?;

@@ -203,27 +203,29 @@ impl MirroredVolume<'_> {
     /// are removed first. The name must be new and consist of at most 64 letters, digits and hyphens.
     ///
     /// Returns [`DiskError::InUse`] while the replica is a member of a local array.
-    pub fn offer(&self, address: Ipv4Addr, offer: &str) -> Result<(), DiskError> {
+    pub fn offer(&self, address: Ipv4Addr, export_name: &str) -> Result<(), DiskError> {
         let _guard = self.disks.locks.take(self.name)?;
         let file = self.replica_file()?;
         let paths = self.export_paths(&file.path);
-        if nvme_target::active_export(self.name, &paths).as_deref() == Some(offer) {
+        if nvme_target::active_export(self.name, &paths).as_deref() == Some(export_name) {
             return Ok(());
         }
+        // Only remote members are reached through an export (`offer`).
         let has_local_member =
             |open: OpenVolume| open.legs.values().any(|member| member.offer.is_none());
         if self.observe()?.open.is_some_and(has_local_member) {
             return Err(DiskError::InUse(self.name.to_owned()));
         }
-        let names = nvme_initiator::Nqns::new(self.name, offer)?;
+        let names = nvme_initiator::Nqns::new(self.name, export_name)?;
         nvme_target::fence(self.name, Some(&paths))?;
         self.disks.release_device(self.name)?;
         if LoopDevice::of(&file.path)?.is_none() {
             return nvme_target::make(&names, &file.path, address);
         }
-        // The replica has a snapshot, which a write to the file would bypass.
+        // The loop device is still attached, so the replica has a snapshot, which a write to the file would bypass.
+        // Export the device instead, through a symlink.
         let device = self.disks.open_device(self.name, &file)?;
-        let [_, link] = &paths;
+        let [_file, link] = &paths;
         create_directory(&link.with_file_name(""))?;
         ignore_not_found(std::fs::remove_file(link)).map_err(failed("remove", link))?;
         std::os::unix::fs::symlink(&device.path, link).map_err(failed("create", link))?;
@@ -324,6 +326,8 @@ impl MirroredVolume<'_> {
         let _guard = self.lock()?;
         let array = self.running()?;
         self.prepare_change()?;
+        // Each member is behind an I/O hold, a dm-multipath device. If that exists, the member is already in the array,
+        // or is receiving its initial copy (seeding), or else is in an unusable state.
         if let Some(hold) = self.hold(member_id).status()? {
             return match array.member(&hold) {
                 Some(_) => Ok(()),
@@ -332,6 +336,7 @@ impl MirroredVolume<'_> {
             };
         }
         if *location == ReplicaLocation::Own {
+            // Remove the local replica's exports, so that no other machine writes to it.
             self.fence()?;
         }
         let geometry = self.geometry(&array);
@@ -341,8 +346,10 @@ impl MirroredVolume<'_> {
             if resync == Resync::Whole || self.choose_resync(member_id, &hold)? == Resync::Whole {
                 return self.begin_seeding(member_id, &hold);
             }
+            // Write the generation record, which detects rolled-back replicas, before md copies the dirty chunks.
             self.share_generation(member_id, &hold)?;
-            array.add(&hold, geometry, *location != ReplicaLocation::Own)
+            let is_remote = *location != ReplicaLocation::Own;
+            array.add(&hold, geometry, is_remote)
         });
         joined.inspect_err(|_| drop(self.give_up(member_id)))
     }
@@ -352,17 +359,21 @@ impl MirroredVolume<'_> {
     /// Fails like [`MirroredVolume::join`], or with [`DiskError::Closed`] if the member was dropped. On error I/O stays
     /// held.
     pub fn heal(&self, member_id: u32, location: &ReplicaLocation) -> Result<(), DiskError> {
+        // The dm-multipath device that queues the member's I/O.
         let hold = self.hold(member_id);
         let closed = || DiskError::Closed(self.name.to_owned());
-        let old_offer = self.runtime_state.offer(member_id).ok_or_else(closed)?;
-        let ReplicaLocation::Offered { address, offer, patience } = location else {
+        let old_export = self.runtime_state.offer(member_id).ok_or_else(closed)?;
+        let ReplicaLocation::Offered { address, offer: export, patience: keep_alive_timeout } =
+            location
+        else {
             return Err(closed());
         };
-        let connection = self.connection(offer)?;
-        if old_offer == *offer && !connection.is_live() {
+        let connection = self.connection(export)?;
+        // An export whose connection has ended cannot be used again.
+        if old_export == *export && !connection.is_live() {
             return Err(closed());
         }
-        let device = connection.make(*address, *patience)?;
+        let device = connection.make(*address, *keep_alive_timeout)?;
         self.check_generation(member_id, &device).inspect_err(|_| connection.end())?;
         let _guard = self.disks.locks.take(hold.name())?;
         let Some(status) = hold.status()?.filter(|status| status.state != HoldState::GivenUp)
@@ -370,9 +381,11 @@ impl MirroredVolume<'_> {
             connection.end();
             return Err(closed());
         };
-        self.runtime_state.connect(member_id, offer)?;
+        self.runtime_state.connect(member_id, export)?;
         hold.connect(&device, status.bytes)?;
-        self.disconnect(Some(old_offer).filter(|old| old != offer));
+        if old_export != *export {
+            self.disconnect(Some(old_export));
+        }
         Ok(())
     }
 
@@ -485,6 +498,8 @@ impl MirroredVolume<'_> {
         Ok(OpenVolume { width: array.width(), bytes: array.bytes(), mounted, legs })
     }
 
+    /// Derives a RAID member's state from md, from its NVMe connection and from its I/O hold, the dm-multipath device
+    /// that queues I/O while the replica fails. Returns `None` if the member was dropped or has no hold.
     fn observe_member(
         &self,
         array: &RaidArray,
@@ -493,16 +508,18 @@ impl MirroredVolume<'_> {
         let is_locked = || self.disks.locks.is_locked(self.name);
         let was_locked = is_locked();
         let Some(hold) = self.hold(member_id).status()? else { return Ok(None) };
+        // The name of the export through which a remote member is reached.
         let offer = self.runtime_state.offer(member_id);
         let connection = offer.as_deref().map(|offer| self.connection(offer)).transpose()?;
         let connected = connection.is_none_or(|connection| connection.is_live());
         let syncing = || RaidMemberState::Syncing { left_bytes: array.left_bytes() };
-        let seeded = self.runtime_state.seeded(member_id);
-        let member_state = match array.member(&hold) {
+        // The progress of the initial copy, during which md does not know the member yet.
+        let seeded_bytes = self.runtime_state.seeded(member_id);
+        let md_state = match array.member(&hold) {
             Some(state) if array.is_running() => Some(state),
             Some(_) | None => None,
         };
-        let state = match (&hold.state, member_state) {
+        let state = match (&hold.state, md_state) {
             (HoldState::GivenUp, _) => return Ok(None),
             // md already shows a member as faulty while it waits to write the bad block log.
             (HoldState::Held, _) if connected => RaidMemberState::Held,
@@ -513,12 +530,14 @@ impl MirroredVolume<'_> {
             (HoldState::Open, _) if self.runtime_state.has(Flag::Damaged(member_id)) => {
                 RaidMemberState::Damaged
             }
-            (HoldState::Open, None) if seeded.is_some() => RaidMemberState::Seeding {
-                left_bytes: array.bytes().saturating_sub(seeded.unwrap_or(0)),
+            (HoldState::Open, None) if seeded_bytes.is_some() => RaidMemberState::Seeding {
+                left_bytes: array.bytes().saturating_sub(seeded_bytes.unwrap_or(0)),
             },
+            // Missing from md, and no operation that could be adding it holds the volume's lock.
             (HoldState::Open, None) if !was_locked && !is_locked() => RaidMemberState::Failed,
             (HoldState::Open, None | Some(MemberState::Behind)) => syncing(),
             (HoldState::Open, Some(MemberState::InSync)) => {
+                // md reports a new member as in sync before its data is flushed.
                 if self.runtime_state.is_joining(member_id) && array.is_flushing() {
                     syncing()
                 } else {

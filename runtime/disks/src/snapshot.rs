@@ -132,6 +132,7 @@ impl ExceptionStore {
         Ok(store)
     }
 
+    /// Grows the exception store's file and loop device, if `used_bytes` calls for it and space is available.
     fn extend(&self, used_bytes: u64) -> Result<(), DiskError> {
         let bytes = self.bytes.load(Ordering::Relaxed);
         let new_bytes =
@@ -159,6 +160,8 @@ fn choose_size(bytes: u64, used_bytes: u64, available_bytes: u64) -> u64 {
     whole_mib(used_bytes).saturating_add(headroom).max(bytes)
 }
 
+/// Starts a thread that grows a dm-snapshot's exception store as it fills. Returns the thread, and a sender that stops
+/// it when dropped.
 fn start_extender(
     device: MappedDevice,
     store: Arc<ExceptionStore>,

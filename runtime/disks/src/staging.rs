@@ -238,6 +238,7 @@ pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
     let entries = fs::read_dir(state.join(MOUNTS)).into_iter().flatten().flatten();
     let markers =
         entries.map(|entry| entry.path()).filter(|path| path.extension() == Some(FROZEN.as_ref()));
+    // Each marker file is next to the mount point of a frozen volume. Replicated volumes are on md devices.
     let (mirrored, plain): (Vec<_>, Vec<_>) = markers.partition(|marker| {
         fs::metadata(marker.with_extension(""))
             .is_ok_and(|metadata| rustix::fs::major(metadata.dev()) == MD)
@@ -248,7 +249,8 @@ pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
             .spawn(move || thaw(&marker))
             .map_err(failed("thaw volumes in", state))?;
     }
-    plain.iter().map(|marker| thaw(marker)).collect::<Vec<_>>().into_iter().collect()
+    let results: Vec<_> = plain.iter().map(|marker| thaw(marker)).collect();
+    results.into_iter().collect()
 }
 
 fn thaw(marker: &Path) -> Result<(), DiskError> {
@@ -264,6 +266,7 @@ fn assign_uuid(device: &File, folder: &Path, name: &str) -> std::io::Result<()> 
     let mut derived_uuid = [0; 16];
     derived_uuid.copy_from_slice(&Sha256::digest(name)[..16]);
     let current_uuid = Superblock::read(device)?.uuid;
+    // The template's UUID shows that this is the first mount of an empty volume.
     if current_uuid == VOLUME_UUID {
         // Databases reject a non-empty directory.
         ignore_not_found(fs::remove_dir(folder.join("lost+found")))?;

@@ -26,6 +26,7 @@ impl Disks {
         {
             return Ok(());
         }
+        // Without copy-on-write, the contents can only be fixed by writing the whole file now.
         let begun = match self.copy_on_write {
             Some(_) => Ok(self.capture(&[spec.source])?.remove(0)),
             None => match self.make(spec) {
@@ -60,6 +61,8 @@ impl Disks {
         self.begun_snapshots().remove(name)
     }
 
+    /// Writes the unfinished file of a snapshot or clone of `spec.source`, and returns it with its disk. A source that
+    /// can change is captured with a copy-on-write snapshot, or without that feature is paused for the whole copy.
     pub(super) fn make_copy(&self, spec: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
         if let Some(image) = self.take_begun_snapshot(spec.name) {
             return self.copy_image(spec, &image?);
@@ -87,6 +90,7 @@ impl Disks {
         // A clone is retried until it fits, so its space is reserved before the source is paused.
         let disk = self.create_target(spec, &image)?;
         let captured = self.capture(&[spec.source])?.remove(0);
+        // The source was expanded meanwhile, so the reserved space may be too small.
         if captured.bytes() != image.bytes() {
             return Err(DiskError::InUse(spec.source.to_owned()));
         }

@@ -70,8 +70,8 @@ impl Disks {
         )
     }
 
-    /// Like [`Self::fill`]. With `start`, the parts continue from that checkpoint, and the partial file remains after
-    /// an error.
+    /// Creates a file from the received `parts`, unless it exists, and returns its size. With `start`, the import is
+    /// resumable: the parts continue from that checkpoint, and the partial file remains after an error.
     pub fn import<Data: AsRef<[u8]>>(
         &self,
         spec: &FileSpec<'_>,
@@ -177,6 +177,7 @@ impl Disks {
     }
 }
 
+/// Writes received data into an unfinished file, and records each checkpoint with the `version` of the source.
 fn write_parts<Data: AsRef<[u8]>>(
     spec: &FileSpec<'_>,
     version: &str,
@@ -197,6 +198,7 @@ fn write_parts<Data: AsRef<[u8]>>(
                         io::ErrorKind::FileTooLarge,
                     )));
                 }
+                // A snapshot's file is sparse. The space of any other file was reserved when the import began.
                 if spec.snapshot && extent.bytes > 0 {
                     disk.reserve(file, &[extent])?;
                 }

@@ -42,7 +42,8 @@ impl MirroredVolume<'_> {
             .inspect_err(|_| drop(self.give_up(member_id)))
     }
 
-    /// Copies data from the offset `from` on, and adds the member to the array if that completes the copy.
+    /// Continues the initial copy to a new RAID member from the offset `from`, for about `budget`, and records the
+    /// progress. Adds the member to the array if that completes the copy.
     fn seed_step(
         &self,
         array: &RaidArray,
@@ -66,10 +67,11 @@ impl MirroredVolume<'_> {
         clear_excess(&target, geometry.bytes)
             .map_err(failed("seed a replica of", &array.device()))?;
         self.runtime_state.set_seeded(member_id, reached)?;
-        // The next step tries again.
+        // If the lock is taken, the next step tries again.
         let Ok(_generation) = self.lock_generation() else { return Ok(()) };
         self.share_generation(member_id, hold)?;
-        array.add(hold, geometry, self.runtime_state.offer(member_id).is_some())?;
+        let is_remote = self.runtime_state.offer(member_id).is_some();
+        array.add(hold, geometry, is_remote)?;
         self.runtime_state.end_seeding(member_id)
     }
 
@@ -111,7 +113,8 @@ fn clear_excess(replica: &File, volume_bytes: u64) -> io::Result<()> {
         .try_for_each(|offset| zero(replica, offset, ZEROING_BYTES.min(end.saturating_sub(offset))))
 }
 
-/// Copies the array's used data to the replica, starting at `offset`. Returns the offset reached.
+/// Copies the array's data to the replica `target`, starting at `offset`, until `budget` has passed. Returns the offset
+/// reached. Ranges that are holes in the `local` replica's file are zeroed without being read.
 fn copy_used(
     array: &RaidArray,
     target: &File,

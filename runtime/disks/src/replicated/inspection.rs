@@ -26,6 +26,7 @@ impl MirroredVolume<'_> {
         if !self.shows_damage()? {
             return Ok(());
         }
+        // If a present replica is intact, the volume need not wait for the absent one.
         if !self.runtime_state.has(Flag::AwaitsReplica) {
             for member_id in self.list_settled_members()? {
                 if self.is_intact(member_id)? {

@@ -59,9 +59,14 @@ pub(super) struct Connection(pub(super) Nqns);
 impl Connection {
     /// Connects, and returns the device. The connection ends permanently on a keep-alive timeout or when the target
     /// closes it.
-    pub(super) fn make(&self, address: Ipv4Addr, patience: Duration) -> Result<PathBuf, DiskError> {
+    pub(super) fn make(
+        &self,
+        address: Ipv4Addr,
+        keep_alive_timeout: Duration,
+    ) -> Result<PathBuf, DiskError> {
         let Nqns { subsystem, host } = &self.0;
-        let seconds = patience.as_secs().max(1);
+        let seconds = keep_alive_timeout.as_secs().max(1);
+        // The host ID is a UUID derived from the host NQN.
         let digits = hex::encode(digest(host));
         let id = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]]
             .join("-");

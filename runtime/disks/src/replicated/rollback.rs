@@ -123,6 +123,8 @@ impl MirroredVolume<'_> {
         }
     }
 
+    /// Writes a new generation record, which detects rolled-back replicas, to the header of each member. The local
+    /// record is saved before the writes as a proposal, and after them with the members that have confirmed it.
     fn write_generation(
         &self,
         members: &[(u32, HoldStatus)],
@@ -143,6 +145,7 @@ impl MirroredVolume<'_> {
                 OnMemberFailure::Fail => self.open_replica(*id)?,
             };
             let written = file.write_all_at(&block.0, 0).and_then(|()| file.sync_data());
+            // A member that was dropped while the write waited is skipped: it is neither an error nor confirmed.
             if on_failure == OnMemberFailure::Fail || self.find_hold(*id)?.is_some() {
                 written.map_err(failed("write the generation record of", &path))?;
                 confirmed.push(*id);
