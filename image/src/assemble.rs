@@ -86,7 +86,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let version: OsVersion = options.version.parse()?;
     let variant = &options.variant;
     let signer = variant.signer.as_ref();
-    let mut command_line = variant.command_line(false)?;
+    let mut command_line = variant.command_line(/* has_own_modules */ false)?;
     let [init, node, shim] = ["init", "node", "shim"].map(|name| read_static_binary(options, name));
     let (init, node, shim) = (&init?, &node?, &shim?);
     let mut notes = Vec::new();
@@ -96,6 +96,8 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let mut kernels =
         kernel_tree.iter().filter_map(|(path, bytes)| Some((kernel_release(path)?, bytes)));
     let (uname, kernel) = kernels.next().context("the kernel's packages have no vmlinuz")?;
+
+    // The contents of the EFI system partition (ESP), except the UKI.
     let signed_boot_manager = signer.map(|signer| signer.sign(&inputs.boot_manager)).transpose()?;
     let boot_manager = signed_boot_manager.as_ref().unwrap_or(&inputs.boot_manager);
     let keys = signer.map(Signer::enrolment).transpose()?.unwrap_or_default();
@@ -111,10 +113,12 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         modules::built_in(single_match(kernel_tree, |path| path.ends_with("/modules.builtin"))?);
     let extensions = Extensions::read(&variant.extensions, uname, variant.architecture)?;
     if !extensions.module_files.is_empty() && !variant.no_lockdown {
-        command_line = variant.command_line(true)?;
+        command_line = variant.command_line(/* has_own_modules */ true)?;
         notes.push("kernel lockdown and module signature checks are off, because an extension has moduleFiles".to_owned());
     }
     let modules = select_modules(kernel_tree.clone(), variant, &extensions, &built_in, &mut notes)?;
+
+    // The initramfs, which is the root file system.
     let mut files = extensions.files;
     files.extend(inputs.list_root_files(&modules)?);
     files.extend(variant_files(variant, &modules, &mut notes)?);
@@ -140,11 +144,14 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         extra_files: &files,
     });
     let mut initramfs = inputs.microcode.archive();
+    // `/etc/podium-release` contains the build ID, a hash of everything else, so it is added last.
     let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs, &cpio::write(&tree)]);
     let release = podium_release(version, build, uname, built_seconds);
     tree.insert("etc/podium-release".to_owned(), Node::File(0o644, release.into_bytes()));
     initramfs
         .extend(initramfs::pack(&tree, options.compression).context("compressing the initramfs")?);
+
+    // The unified kernel image (UKI).
     let drivers = modules.files.keys().chain(modules.packed.keys()).cloned().chain(built_in);
     let uki = uki::assemble(&uki::UkiSections {
         stub,
@@ -186,6 +193,8 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     Ok(artifacts)
 }
 
+/// Selects the image's kernel modules from the kernel `package` and the extensions. Adds a note for each listed module
+/// that a kernel chosen with `--kernel` lacks.
 fn select_modules(
     mut package: Tree,
     variant: &Variant,
@@ -203,8 +212,10 @@ fn select_modules(
             .map(modules::canonical)
             .collect();
         let absent = wanted.extract_if(.., |module| {
-            !names.contains(&modules::canonical(module.name))
-                && !variant.modules.iter().any(|name| name == module.name)
+            let is_available = names.contains(&modules::canonical(module.name));
+            // A module that the user requested stays in the list, so that its absence is an error.
+            let is_requested = variant.modules.iter().any(|name| name == module.name);
+            !is_available && !is_requested
         });
         notes.extend(absent.map(|module| {
             format!("this kernel has no module {} ({})", module.name, module.reason)

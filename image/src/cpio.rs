@@ -130,12 +130,13 @@ pub(crate) fn skip(data: &[u8]) -> Result<&[u8], NewcError> {
     Ok(data.get(end..).unwrap_or_default())
 }
 
-/// Also returns the offset of the archive's end.
+/// Parses the first of several concatenated cpio (newc) archives. Returns its tree and the offset of its end.
 fn read_first(archive: &[u8]) -> Result<(Tree, usize), NewcError> {
     let mut tree = Tree::new();
     let mut offset = 0;
     loop {
         let header = bytes::slice(archive, offset, HEADER_BYTES)?;
+        // After the magic number, the header consists of fields of 8 hexadecimal digits.
         let field = |index: usize| {
             let digits = header.get(MAGIC.len() + index * 8..).and_then(|rest| rest.get(..8));
             let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
@@ -161,7 +162,11 @@ fn read_first(archive: &[u8]) -> Result<(Tree, usize), NewcError> {
             DIRECTORY => Node::Folder(mode & 0o7777),
             REGULAR_FILE => Node::File(mode & 0o7777, data.to_vec()),
             SYMLINK => Node::Link(String::from_utf8_lossy(data).into_owned()),
-            CHARACTER_DEVICE => Node::Device(mode & 0o7777, field(9)?, field(10)?),
+            CHARACTER_DEVICE => {
+                let major = field(9)?;
+                let minor = field(10)?;
+                Node::Device(mode & 0o7777, major, minor)
+            }
             _ => return Err(NewcError::Kind { path, mode }),
         };
         tree.insert(path, node);

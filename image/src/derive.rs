@@ -73,6 +73,7 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     let kernel = section(".linux")?;
     let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs]);
     let release = podium_release(change.version, build, uname, built);
+    // The kernel unpacks concatenated archives in order, so these files replace the original ones.
     let files = [("etc/os-release", &os_release), ("etc/podium-release", &release)];
     initramfs.extend(cpio::write(&files.map(text_file).into()));
     uki::assemble(&UkiSections {

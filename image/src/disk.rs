@@ -157,12 +157,14 @@ pub fn sector_size_of(disk: &File) -> Option<SectorSize> {
     })
 }
 
+/// Writes a sparse disk image with a GPT, an ESP that holds `files`, and an unformatted STATE partition.
 fn write_for(
     sector_size: SectorSize,
     path: &Path,
     files: &EspFiles<'_>,
     esp_bytes: u64,
 ) -> Result<(), DiskError> {
+    // GUIDs and the volume ID derive from the contents, so that the image is reproducible.
     let mut seed = Sha256::new();
     for (name, bytes) in files {
         seed.update(name);
@@ -282,9 +284,10 @@ fn build_esp(
         .volume_id(u32::from_le_bytes([a, b, c, d]))
         .volume_label(*b"PODIUM-ESP ");
     let free = fill(&mut disk, options, files)?;
-    let file = files.values().map(|bytes| bytes.len() as u64).max().unwrap_or(0);
-    if free < 2 * file.next_multiple_of(cluster_bytes.into()) {
-        return Err(DiskError::Room { file, free });
+    // Upgrades need space for two more UKIs. On an ESP that has a UKI, it is the largest file.
+    let largest_file = files.values().map(|bytes| bytes.len() as u64).max().unwrap_or(0);
+    if free < 2 * largest_file.next_multiple_of(cluster_bytes.into()) {
+        return Err(DiskError::Room { file: largest_file, free });
     }
     Ok(disk.into_inner())
 }

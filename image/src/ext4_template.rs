@@ -144,6 +144,8 @@ pub(crate) fn pack(image: &[u8]) -> Vec<u8> {
     pack_blocks(image.len() / BLOCK_BYTES, image.chunks_exact(BLOCK_BYTES).enumerate())
 }
 
+/// Encodes a sparse image: the magic number, the total and stored block counts, then each non-zero block after its
+/// number.
 fn pack_blocks<'a>(
     total_blocks: usize,
     blocks: impl Iterator<Item = (usize, &'a [u8])>,

@@ -110,6 +110,7 @@ impl Archive {
             let newest = format!("{} {}", newest.package, newest.version);
             bail!(Gone { locked, newest, attempts });
         };
+        // The index names the path that has just failed, so there is nothing else to try.
         ensure!(listed.path != input.path, "downloading {locked}:{attempts}");
         self.fetch_package(&listed).with_context(|| format!("downloading {locked}"))
     }

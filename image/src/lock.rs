@@ -208,6 +208,7 @@ impl Lock {
         let mut inputs = BTreeMap::new();
         for (number, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
             let line = line.split('#').next().unwrap_or_default();
+            // Skip blank lines, and the role `mke2fs`, which is accepted but unused.
             if matches!(line.split_whitespace().next(), None | Some("mke2fs")) {
                 continue;
             }

@@ -157,6 +157,44 @@ pub fn select(
         })
         .collect();
     let is_metal = variant.hardware == Hardware::Metal;
+    let ResolvedModules { mut files, infos } = resolve_dependencies(&by_name, wanted, is_metal)?;
+    if is_metal {
+        metal::check_cards(&infos, variant.architecture)?;
+    }
+    // Rarely loaded modules stay compressed and are concatenated into one pack file. The index has their offsets.
+    let is_rare = |when| when == LoadStage::OnDemand || (is_metal && when == LoadStage::Hardware);
+    let mut always_loaded = Vec::new();
+    for module in wanted.iter().filter(|module| !is_rare(module.when)) {
+        add_in_load_order(&infos, &canonical(module.name), &mut Vec::new(), &mut always_loaded)?;
+    }
+    let rare = files.extract_if(.., |name, _| !always_loaded.contains(name));
+    let packed = rare.filter_map(|(name, _)| Some((name.clone(), by_name.get(&name)?.to_vec())));
+    let packed: BTreeMap<String, Vec<u8>> = packed.collect();
+    let buses = [BUSES, if is_metal { metal::BUSES } else { &[] }].concat();
+    let mut index = index(&infos, wanted, &buses)?;
+    let mut offset = 0;
+    for (name, bytes) in &packed {
+        let _ = writeln!(index, "packed {name} {offset}:{}:{}", bytes.len(), sha256_hex(bytes));
+        offset += bytes.len();
+    }
+    let aliases = alias_table(package, &infos);
+    Ok(Modules { files, packed, index, aliases, firmware: list_firmware(package, infos) })
+}
+
+/// Modules and all their dependencies, by canonical name.
+struct ResolvedModules {
+    /// The decompressed files.
+    files: BTreeMap<String, Vec<u8>>,
+    infos: BTreeMap<String, ModuleInfo>,
+}
+
+/// Decompresses the `wanted` modules and their transitive dependencies. `by_name` has the kernel's compressed modules.
+/// Images for physical machines (`is_metal`) also get soft dependencies.
+fn resolve_dependencies(
+    by_name: &BTreeMap<String, &Vec<u8>>,
+    wanted: &[ModuleSpec],
+    is_metal: bool,
+) -> Result<ResolvedModules, ModuleError> {
     let mut files = BTreeMap::new();
     let mut infos: BTreeMap<String, ModuleInfo> = BTreeMap::new();
     let mut pending: Vec<(String, String)> =
@@ -182,26 +220,7 @@ pub fn select(
         infos.insert(name.clone(), info);
         files.insert(name, file);
     }
-    if is_metal {
-        metal::check_cards(&infos, variant.architecture)?;
-    }
-    let is_rare = |when| when == LoadStage::OnDemand || (is_metal && when == LoadStage::Hardware);
-    let mut always_loaded = Vec::new();
-    for module in wanted.iter().filter(|module| !is_rare(module.when)) {
-        add_in_load_order(&infos, &canonical(module.name), &mut Vec::new(), &mut always_loaded)?;
-    }
-    let rare = files.extract_if(.., |name, _| !always_loaded.contains(name));
-    let packed = rare.filter_map(|(name, _)| Some((name.clone(), by_name.get(&name)?.to_vec())));
-    let packed: BTreeMap<String, Vec<u8>> = packed.collect();
-    let buses = [BUSES, if is_metal { metal::BUSES } else { &[] }].concat();
-    let mut index = index(&infos, wanted, &buses)?;
-    let mut offset = 0;
-    for (name, bytes) in &packed {
-        let _ = writeln!(index, "packed {name} {offset}:{}:{}", bytes.len(), sha256_hex(bytes));
-        offset += bytes.len();
-    }
-    let aliases = alias_table(package, &infos);
-    Ok(Modules { files, packed, index, aliases, firmware: list_firmware(package, infos) })
+    Ok(ResolvedModules { files, infos })
 }
 
 /// Lists the firmware of the selected modules and of built-in drivers, whose entries have the form
@@ -268,7 +287,8 @@ pub fn index(
     Ok(text)
 }
 
-/// Appends `name` after its transitive dependencies.
+/// Appends `name` to `order` after its transitive dependencies. `path` is the chain of dependents that led here, and
+/// detects cycles.
 fn add_in_load_order(
     infos: &BTreeMap<String, ModuleInfo>,
     name: &str,

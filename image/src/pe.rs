@@ -45,22 +45,24 @@ struct Layout {
     headers_bytes: usize,
 }
 
+/// Reads the COFF header and the optional header of a PE32+ file.
 fn read_layout(file: &[u8]) -> Result<Layout, PeError> {
     let signature_offset = to_usize(bytes::u32_le(file, 0x3c)?);
     if !file.starts_with(b"MZ") || bytes::slice(file, signature_offset, 4)? != b"PE\0\0" {
         return Err(PeError::Magic);
     }
-    let optional = signature_offset + 24;
-    if bytes::u16_le(file, optional)? != 0x20b {
+    let optional_header = signature_offset + 24;
+    // The magic number of PE32+.
+    if bytes::u16_le(file, optional_header)? != 0x20b {
         return Err(PeError::Magic);
     }
     Ok(Layout {
         signature_offset,
         section_count: usize::from(bytes::u16_le(file, signature_offset + 6)?),
-        table_offset: optional + usize::from(bytes::u16_le(file, signature_offset + 20)?),
-        section_alignment: to_usize(bytes::u32_le(file, optional + 32)?),
-        file_alignment: to_usize(bytes::u32_le(file, optional + 36)?),
-        headers_bytes: to_usize(bytes::u32_le(file, optional + 60)?),
+        table_offset: optional_header + usize::from(bytes::u16_le(file, signature_offset + 20)?),
+        section_alignment: to_usize(bytes::u32_le(file, optional_header + 32)?),
+        file_alignment: to_usize(bytes::u32_le(file, optional_header + 36)?),
+        headers_bytes: to_usize(bytes::u32_le(file, optional_header + 60)?),
     })
 }
 
@@ -83,6 +85,7 @@ pub fn append(file: &[u8], sections: &[(&str, &[u8])]) -> Result<Vec<u8>, PeErro
         let header_offset = table_end + index * SECTION_HEADER_BYTES;
         let raw_bytes = align(contents.len(), layout.file_alignment);
         let mut header = [0u8; SECTION_HEADER_BYTES];
+        // Name, VirtualSize, VirtualAddress, SizeOfRawData, PointerToRawData and Characteristics.
         bytes::put(&mut header, 0, name.as_bytes())?;
         bytes::put(&mut header, 8, &encode_u32(contents.len())?)?;
         bytes::put(&mut header, 12, &encode_u32(virtual_address)?)?;
@@ -94,6 +97,7 @@ pub fn append(file: &[u8], sections: &[(&str, &[u8])]) -> Result<Vec<u8>, PeErro
         out.resize(align(out.len(), layout.file_alignment), 0);
         address = virtual_address + contents.len();
     }
+    // Update NumberOfSections in the COFF header and SizeOfImage in the optional header.
     let count = u16::try_from(layout.section_count + sections.len()).map_err(|_| PeError::Size)?;
     bytes::put(&mut out, layout.signature_offset + 6, &count.to_le_bytes())?;
     bytes::put(
@@ -111,8 +115,10 @@ pub fn truncate(file: &[u8], name: &str) -> Result<Vec<u8>, PeError> {
     let padded = format!("{name:\0<8}");
     let is_named = |index: &usize| bytes::slice(file, header(*index), 8) == Ok(padded.as_bytes());
     let Some(kept) = (0..layout.section_count).find(is_named) else { return Ok(file.to_vec()) };
+    // The section's PointerToRawData.
     let end = to_usize(bytes::u32_le(file, header(kept) + 20)?);
     let mut out = bytes::slice(file, 0, end)?.to_vec();
+    // Clear the removed section headers, and update NumberOfSections.
     bytes::put(&mut out, header(kept), &vec![0; header(layout.section_count) - header(kept)])?;
     bytes::put(&mut out, layout.signature_offset + 6, &encode_u32(kept)?[..2])?;
     // The certificate table is the fifth data directory.
@@ -120,6 +126,7 @@ pub fn truncate(file: &[u8], name: &str) -> Result<Vec<u8>, PeError> {
         bytes::put(&mut out, layout.signature_offset + 24 + 144, &[0; 8])?;
     }
     layout.section_count = kept;
+    // Update SizeOfImage.
     let size = align(end_of_image(file, &layout)?, layout.section_alignment);
     bytes::put(&mut out, layout.signature_offset + 24 + 56, &encode_u32(size)?)?;
     Ok(out)

@@ -96,12 +96,15 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     for architecture in architectures {
         components.insert(architecture, Components::collect(project, architecture)?);
     }
-    let shipped = list_components(&components, &images);
+    let all_components = list_components(&components, &images);
     let targets: Vec<&str> =
         components.keys().map(|architecture| architecture.rust_target()).collect();
-    let notices = notices::format_notices(project, &targets, &shipped)?;
-    let sources =
-        notices::format_sources(&shipped, &commit.revision, options.source_contact.as_deref());
+    let notices = notices::format_notices(project, &targets, &all_components)?;
+    let sources = notices::format_sources(
+        &all_components,
+        &commit.revision,
+        options.source_contact.as_deref(),
+    );
     create_dir_atomically(out, |out| {
         fs::write(out.join(NOTICES), &notices)?;
         fs::write(out.join(SOURCES), &sources)?;
@@ -116,18 +119,15 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
             write_channels(&images, version, url, out)?;
         }
         for (architecture, cli) in &clis {
-            let name = format!("podium-{version}-linux-{architecture}");
-            let programs = install(cli, options, out)?;
-            let sbom = out.join(format!("{name}.cdx.json"));
-            formats::pack(programs.path(), &out.join(format!("{name}.tar.gz")))?;
-            fs::write(&sbom, components[architecture].command_line_sbom(&commit)?)?;
-            let mut same_architecture =
-                images.iter().filter(|image| image.architecture == *architecture);
-            if let Some(image) = same_architecture.find(|image| image.hardware == Hardware::Cloud) {
-                let documents = [&*sbom, &image.file(out, ".cdx.json")];
-                Package { version, commit: &commit, programs: programs.path(), image, documents }
-                    .write(out)?;
-            }
+            write_cli(
+                cli,
+                *architecture,
+                &components[architecture],
+                &images,
+                &commit,
+                options,
+                out,
+            )?;
         }
         artifact::write(&images, version, &commit, &out.join(format!("podium-{version}.oci.tar")))?;
         let public = if options.is_ephemeral_key { "THROW-AWAY-KEY.pub" } else { "release.pub" };
@@ -136,6 +136,30 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
         fs::write(out.join("SHA256SUMS.sig"), key.sign_checksums(&text))?;
         Ok(text)
     })
+}
+
+/// Writes the CLI's archive and SBOM for one architecture, and its Debian package if that has a cloud image.
+fn write_cli(
+    cli: &Path,
+    architecture: Architecture,
+    components: &Components,
+    images: &[OsImage<'_>],
+    commit: &Commit,
+    options: &Options,
+    out: &Path,
+) -> anyhow::Result<()> {
+    let version = &options.version;
+    let name = format!("podium-{version}-linux-{architecture}");
+    let programs = install(cli, options, out)?;
+    let sbom = out.join(format!("{name}.cdx.json"));
+    formats::pack(programs.path(), &out.join(format!("{name}.tar.gz")))?;
+    fs::write(&sbom, components.command_line_sbom(commit)?)?;
+    let mut same_architecture = images.iter().filter(|image| image.architecture == architecture);
+    if let Some(image) = same_architecture.find(|image| image.hardware == Hardware::Cloud) {
+        let documents = [&*sbom, &image.file(out, ".cdx.json")];
+        Package { version, commit, programs: programs.path(), image, documents }.write(out)?;
+    }
+    Ok(())
 }
 
 fn list_components(

@@ -25,6 +25,7 @@ pub(super) struct KernelPackages<'a> {
 }
 
 impl Index {
+    /// Adds the stanzas of a Debian `Packages` file. An empty line ends each stanza.
     pub(super) fn add(&mut self, text: &str) {
         let mut entry = Entry::default();
         for line in text.lines().chain([""]) {

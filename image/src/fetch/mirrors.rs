@@ -32,6 +32,8 @@ impl Mirrors {
         Self::select(mirror, variable, AptConfig::read(Path::new("/etc/apt")))
     }
 
+    /// Chooses the mirrors of each archive. `--mirror` takes precedence over the environment `variable`s. Without
+    /// either, the mirrors are apt's, followed by Debian's default.
     pub(super) fn select(
         mirror: Option<&str>,
         variable: impl Fn(&str) -> Option<String>,

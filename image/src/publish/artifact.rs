@@ -17,6 +17,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const ARTIFACT: &str = "application/vnd.podium.os.v1+json";
 const LAYER: &str = "application/vnd.podium.os.layer.v1.efi";
 
+/// Writes the UKIs as OCI artifacts, one tag for each, into an archived OCI image layout at `out`.
 pub(super) fn write(
     images: &[OsImage<'_>],
     version: &str,

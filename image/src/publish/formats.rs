@@ -20,6 +20,8 @@ const USED_GIBIBYTES: u64 = 8;
 const IMPORTED_GIBIBYTES: u64 = 1;
 const SECTOR_BYTES: usize = 512;
 
+/// Writes an image in each of its release formats. Only cloud images get the formats of cloud providers, and the
+/// archive that `podium up` boots.
 pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     let raw = &image.built.disk;
     let file = |ending: &str| image.file(out, ending);
@@ -28,6 +30,7 @@ pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     export::iso(&image.uki, None, &[], &file(".iso"))?;
     compress(raw, &file(".raw.zst"))?;
     let work = tempfile::tempdir_in(out)?;
+    // Replaces the random IDs that qemu-img writes, so that the files are reproducible.
     let id = Sha256::digest(&image.digest);
     export::disk(raw, (Format::Qcow2, USED_GIBIBYTES), None, &file(".qcow2"))?;
     export::disk(raw, (Format::Vmdk, USED_GIBIBYTES), None, &file(".vmdk"))?;
@@ -40,9 +43,9 @@ pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     export::disk(raw, (Format::Vhd, IMPORTED_GIBIBYTES), None, &vhd)?;
     normalize_vhd(&vhd, &id[..16])?;
     compress(&vhd, &file(".vhd.zst"))?;
-    let rig = work.path().join("rig");
-    image.copy_to(&rig.join("image"))?;
-    pack(&rig, &file("-image.tar.gz"))
+    let local_cluster = work.path().join("rig");
+    image.copy_to(&local_cluster.join("image"))?;
+    pack(&local_cluster, &file("-image.tar.gz"))
 }
 
 /// Archives a directory with tar, compressed according to the file extension. Holes are detected by content, so the

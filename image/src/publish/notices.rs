@@ -56,6 +56,7 @@ pub(super) fn format_notices(
                     .find(|package| package.name == *name && package.version == *version);
                 let package = package
                     .with_context(|| format!("cargo metadata does not list {name} {version}"))?;
+                // Crates without a registry or Git source are in this repository.
                 if package.source.is_none() {
                     continue;
                 }

@@ -56,6 +56,8 @@ pub(super) struct Components {
 }
 
 impl Components {
+    /// Builds the dependency graph of the released binaries: their crates, the Rust standard library, and the C
+    /// libraries that they link.
     pub(super) fn collect(project: &Path, architecture: Architecture) -> anyhow::Result<Self> {
         let mut cargo = Command::new("cargo");
         // cargo queries rustc for target information.
@@ -76,6 +78,7 @@ impl Components {
         components.add(&programs, component("generic", "rust-std", rust, "MIT OR Apache-2.0"));
         for (package, licence, linking_crate) in LIBRARIES {
             let library = host_library(package, licence)?;
+            // A library is a dependency of the crate that links it, or else of every binary.
             let users = linking_crate
                 .map_or_else(|| programs.clone(), |name| components.find_by_name(name));
             components.add(&users, library);
