@@ -139,6 +139,7 @@ fn has_virtualisation(cpuinfo: &str) -> bool {
     flags.is_some_and(|flags| flags.split_whitespace().any(|flag| flag == "vmx" || flag == "svm"))
 }
 
+/// Boots the kernel under KVM without a root file system. Returns whether it got as far as trying to mount one.
 fn trial_boot(kernel: &Path) -> anyhow::Result<bool> {
     let folder = tempfile::tempdir()?;
     let console = folder.path().join("console");

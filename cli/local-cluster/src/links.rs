@@ -175,6 +175,8 @@ impl Links {
         Ok(changes)
     }
 
+    /// Cuts the links between different groups and restores those within a group. Unlisted machines form one more
+    /// group. The host's links change only if it is listed. Appends each changed link to `changes`.
     fn partition(
         &mut self,
         groups: &[Vec<LinkEnd>],
@@ -199,6 +201,8 @@ impl Links {
         Ok(())
     }
 
+    /// Applies `change` to the links that `path` selects: without `path.to`, those to all other machines. Appends each
+    /// changed link to `changes`.
     fn change(
         &mut self,
         path: &Path,

@@ -29,7 +29,8 @@ impl Locations {
         Self::new(|name| std::env::var_os(name), std::env::current_exe().ok().as_deref())
     }
 
-    /// The specification treats empty and relative values as unset.
+    /// Resolves Podium's directories by the XDG Base Directory Specification, which treats empty and relative values as
+    /// unset. If the `program` is in `PREFIX/bin`, `PREFIX/share` is the first system data directory.
     fn new(variable: impl Fn(&str) -> Option<OsString>, program: Option<&Path>) -> Self {
         let absolute = |name| variable(name).map(PathBuf::from).filter(|path| path.is_absolute());
         let user = |name, default| {

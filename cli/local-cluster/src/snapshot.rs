@@ -206,6 +206,8 @@ impl Snapshot {
         })
     }
 
+    /// Recreates the cluster with its link faults and addresses, loads the memory of the machines that were on or
+    /// paused, and resumes those that were running.
     fn restore(&self, options: &LoadOptions) -> anyhow::Result<Cluster> {
         let mut cluster = self.assemble(options)?;
         for fault in &self.record.links {
@@ -306,6 +308,8 @@ fn write(cluster: &mut Cluster, running: &[u16], folder: &Path) -> anyhow::Resul
 }
 
 impl Record {
+    /// Records the state of a cluster that is paused for a snapshot. `running` lists the machines that ran before the
+    /// pause.
     fn capture(cluster: &mut Cluster, running: &[u16]) -> anyhow::Result<Self> {
         let on = cluster.on();
         let layout = cluster.layout().clone();

@@ -62,36 +62,37 @@ pub(crate) fn drive(disk: &Path, log: &Path) -> String {
     )
 }
 
-/// Replays `log` onto `disk`, the power-on copy, as if power failed at the end of the log.
+/// Simulates a power failure at the end of the write `log` by replaying it onto `disk`, a copy of the disk at power-on.
+/// Flushed and forced (FUA) writes survive. Each other write is randomly kept, torn or lost. Returns the counts.
 pub(crate) fn replay(log: &Path, disk: &Path, rng: &mut Rng) -> anyhow::Result<LostWrites> {
     let log = WriteLog::open(log)?;
     let disk = File::options().write(true).open(disk)?;
-    let flushed = log.unflushed(log.entries().len()).start;
-    let mut lost = LostWrites::default();
+    let first_unflushed = log.unflushed(log.entries().len()).start;
+    let mut counts = LostWrites::default();
     for (number, entry) in log.entries().iter().enumerate().filter(|(_, entry)| entry.sectors > 0) {
         // 0 and 1 lose the write, 2 keeps it, and 3 tears it.
         let fate = if entry.is_forced() { 2 } else { rng.below(4) };
         let sectors = match fate {
-            _ if number < flushed => {
-                lost.flushed += 1;
+            _ if number < first_unflushed => {
+                counts.flushed += 1;
                 entry.sectors
             }
             2 => {
-                lost.kept += 1;
+                counts.kept += 1;
                 entry.sectors
             }
             3 if entry.sectors > 1 => {
-                lost.torn += 1;
+                counts.torn += 1;
                 1 + rng.below(entry.sectors - 1)
             }
             _ => {
-                lost.lost += 1;
+                counts.lost += 1;
                 continue;
             }
         };
         log.repeat(number, sectors, &disk)?;
     }
-    Ok(lost)
+    Ok(counts)
 }
 
 #[cfg(test)]

@@ -52,26 +52,9 @@ pub(super) fn attach(disk: &Path) -> anyhow::Result<File> {
     release(disk)?;
     let file = File::options().read(true).write(true).open(disk)?;
     file.lock()?;
-    if !is_native(disk) {
-        let mut head = vec![0; 1 << 20];
-        file.read_exact_at(&mut head, 0)?;
-        ensure!(
-            head.starts_with(&[0; 1024]),
-            "it belongs to a QEMU machine; use --provider qemu, or `podium down --delete` first"
-        );
-        ensure!(
-            head.iter().all(|byte| *byte == 0),
-            "its superblock is damaged; run `e2fsck -b 32768 {}`, or `podium down --delete`",
-            disk.display()
-        );
-        let options = "-q -F -t ext4 -b 4096 -m 2 -J size=64 -O ^resize_inode -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
-        e2fsprogs("mke2fs", options, disk)?;
-    } else if Superblock::read(&file)?.blocks < file.metadata()?.len() / BLOCK_BYTES {
-        // It also exits with an error after a repair. resize2fs rejects a file system that is still damaged.
-        let _ = e2fsprogs("e2fsck", "-f -p", disk);
-        e2fsprogs("resize2fs", "--", disk)?;
-    }
+    format_or_grow(disk, &file)?;
     let control = File::open(CONTROL).with_context(|| format!("open {CONTROL}"))?;
+    // `struct loop_config` as 32-bit words, of which only `fd` and `lo_flags` are set.
     let mut config = [0; 76];
     config[0] = file.as_raw_fd().cast_unsigned();
     config[15] = AUTOCLEAR;
@@ -97,6 +80,30 @@ pub(super) fn attach(disk: &Path) -> anyhow::Result<File> {
         }
     }
     anyhow::bail!("no loop device is available")
+}
+
+/// Formats a blank disk, or grows the file system of a native machine's disk to the file's size. Rejects other disks.
+fn format_or_grow(disk: &Path, file: &File) -> anyhow::Result<()> {
+    if !is_native(disk) {
+        let mut head = vec![0; 1 << 20];
+        file.read_exact_at(&mut head, 0)?;
+        ensure!(
+            head.starts_with(&[0; 1024]),
+            "it belongs to a QEMU machine; use --provider qemu, or `podium down --delete` first"
+        );
+        ensure!(
+            head.iter().all(|byte| *byte == 0),
+            "its superblock is damaged; run `e2fsck -b 32768 {}`, or `podium down --delete`",
+            disk.display()
+        );
+        let options = "-q -F -t ext4 -b 4096 -m 2 -J size=64 -O ^resize_inode -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
+        e2fsprogs("mke2fs", options, disk)?;
+    } else if Superblock::read(file)?.blocks < file.metadata()?.len() / BLOCK_BYTES {
+        // It also exits with an error after a repair. resize2fs rejects a file system that is still damaged.
+        let _ = e2fsprogs("e2fsck", "-f -p", disk);
+        e2fsprogs("resize2fs", "--", disk)?;
+    }
+    Ok(())
 }
 
 /// Blanks a disk that is not in use, and keeps its size.

@@ -163,6 +163,8 @@ impl Drop for Machine {
 }
 
 impl Shared {
+    /// Boots the machine, and boots it again whenever the exit code of `init` requests a reboot or a wipe. Notifies
+    /// `started` at each boot.
     fn run(
         &self,
         options: &VmOptions,

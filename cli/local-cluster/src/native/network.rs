@@ -203,15 +203,18 @@ struct Relay {
 }
 
 impl Relay {
-    /// A frame that cannot be sent is dropped.
+    /// Relays Ethernet frames between the machines and the switch until `stop` is closed. A frame that cannot be sent
+    /// is dropped.
     fn run(&self, stop: &UnixStream) {
         let mut buffer = vec![0; 1 << 16];
         let mut fds = vec![PollFd::new(stop, PollFlags::IN), PollFd::new(&self.tap, PollFlags::IN)];
         fds.extend(self.from_switch.iter().map(|socket| PollFd::new(socket, PollFlags::IN)));
+        // `fds` has `stop`, the TAP device, and then each machine's switch port. A failed poll is retried.
         while poll(&mut fds, None).is_err() || fds[0].revents().is_empty() {
             for _ in 0..BURST {
                 let Ok(length) = (&self.tap).read(&mut buffer) else { break };
-                if let Some(port) = self.to_switch.get(&buffer[6..12]) {
+                let source_mac = &buffer[6..12];
+                if let Some(port) = self.to_switch.get(source_mac) {
                     let _ = port.send(&buffer[..length]);
                 }
             }

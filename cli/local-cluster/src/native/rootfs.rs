@@ -37,6 +37,8 @@ impl Rootfs {
         Ok(rootfs)
     }
 
+    /// Returns the unpacked initramfs `archive` from `cache`. If it is missing, removes the unused entries and unpacks
+    /// it. A shared lock marks an entry as in use.
     fn cached(archive: &[u8], cache: &Path) -> anyhow::Result<Self> {
         let digest = ring::digest::digest(&ring::digest::SHA256, archive);
         let name = hex::encode(&digest.as_ref()[..16]);

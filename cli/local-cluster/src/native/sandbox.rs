@@ -137,6 +137,7 @@ impl Sandbox<'_> {
         command.spawn().context("start init")
     }
 
+    /// Creates the mounts, device nodes and files that `init` expects, inside the machine's new root.
     fn mount_file_systems(&self) -> anyhow::Result<()> {
         process::umask(Mode::from_raw_mode(0o022));
         for (kind, target, flags, options) in MOUNTS {

@@ -74,6 +74,7 @@ pub fn images(path: &Path) -> anyhow::Result<Vec<ArchivedImage>> {
     Ok(images)
 }
 
+/// Reads an archive's image lists by file name: Docker's `manifest.json` and OCI's `index.json`.
 fn read_lists(path: &Path) -> anyhow::Result<BTreeMap<String, Value>> {
     let mut archive = tar::Archive::new(std::fs::File::open(path)?);
     let mut lists = BTreeMap::new();

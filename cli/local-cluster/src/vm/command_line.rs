@@ -88,11 +88,13 @@ impl Vm {
         }
     }
 
-    /// The NICs in PCI order. The management NIC has position 0.
+    /// QEMU's arguments for the NICs, in PCI order. The optional management NIC has position 0. One NIC is connected to
+    /// the cluster's switch, and each remaining one to an empty hub.
     fn nics(&self) -> Arguments {
         let board = &self.board;
         let mut arguments = Vec::new();
-        for position in u8::from(!board.management_nic)..=board.nics {
+        let first_position = u8::from(!board.management_nic);
+        for position in first_position..=board.nics {
             let is_connected = position == board.connected_nic;
             let mut mac = MacAddress::of_vm(self.options.index);
             let (id, backend) = if is_connected {
@@ -109,6 +111,7 @@ impl Vm {
             };
             let mut properties = String::new();
             if !is_connected {
+                // Make the MAC address differ from the connected NIC's.
                 mac.0[3] = 0x80 | position;
                 properties += &format!(",id=spare{position}");
             }
@@ -124,6 +127,8 @@ impl Vm {
         arguments
     }
 
+    /// QEMU's arguments for the disks. Index 0 is the system disk, to which alone the write log, throttling and the
+    /// choice of bus apply.
     fn drives(&self) -> Arguments {
         let Self { options, board, .. } = self;
         let system_disk = self.disk();
