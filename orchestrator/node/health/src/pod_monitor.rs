@@ -73,6 +73,7 @@ fn plan_updates(agent: &Agent, view: &View, ports: &mut ports::PortChecker) -> V
 /// Returns a warning about the fullest volume of each pod.
 fn check_volumes(volumes: &[PodVolumeUsage]) -> BTreeMap<ObjectKey, Condition> {
     let mut warnings = BTreeMap::new();
+    // The levels are in descending order, and the first warning for a pod is kept.
     for (percent, reason) in VOLUME_LEVELS {
         for PodVolumeUsage { pod, claim, usage, .. } in volumes {
             let Some(claim) = claim else { continue };

@@ -120,6 +120,9 @@ pub struct ApiProbe {
 }
 
 /// Runs the self-check forever and publishes every result.
+///
+/// The interval differs while boot assessment has not yet marked the running image as good (`blessed`). `factor` scales
+/// the probes' timeout.
 pub fn run(
     health_check: Arc<HealthCheck>,
     slots: watch::Receiver<SlotsStatus>,
@@ -131,11 +134,12 @@ pub fn run(
             health_tx.send_replace(evaluate(
                 &health_check.collect_signals(PROBE_TIMEOUT.saturating_mul(factor)).await,
             ));
-            let on_trial = {
+            let is_boot_unconfirmed = {
                 let slots = slots.borrow();
                 slots.partition.is_some() && !slots.blessed
             };
-            tokio::time::sleep(if on_trial { TRIAL_INTERVAL } else { CHECK_INTERVAL }).await;
+            tokio::time::sleep(if is_boot_unconfirmed { TRIAL_INTERVAL } else { CHECK_INTERVAL })
+                .await;
         }
     })
 }

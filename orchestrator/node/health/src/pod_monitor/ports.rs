@@ -87,7 +87,8 @@ impl PodState {
         (1..CONFIRMING_CHECKS).contains(&self.doubtful_checks)
     }
 
-    /// Derives the pod's conditions from a check. A doubtful result changes them only once it is confirmed.
+    /// Derives the pod's conditions from a check; `None` clears them. A doubtful result (the pod is not ready, or a
+    /// Service's target port is closed) changes them only once further checks confirm it.
     fn update(&mut self, observation: Option<&Observation>) {
         let Some(observation) = observation else {
             self.doubtful_checks = 0;
@@ -155,6 +156,7 @@ fn observe(view: &View, node: &str, key: &ObjectKey, process: &Path) -> Option<O
     let has_restarted = containers.iter().any(|status| status["restartCount"] != 0);
     let conditions = list_at(&pod, &["status", "conditions"]);
     let is_reported = conditions.iter().any(|condition| condition["type"] == LISTENING);
+    // A healthy pod that no Service targets needs no port report, but an existing one is kept up to date.
     if targets.is_empty() && is_ready && !has_restarted && !is_reported {
         return None;
     }

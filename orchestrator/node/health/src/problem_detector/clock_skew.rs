@@ -34,7 +34,8 @@ pub(super) struct Skew {
 }
 
 impl Skew {
-    /// Processes the samples from the peers that responded.
+    /// Updates the reported clock skew from the samples of the peers that responded. The report changes only after
+    /// [`DEBOUNCE_CHECKS`] consecutive checks disagree with it: skew has appeared, has gone, or differs substantially.
     pub(super) fn observe(&mut self, samples: &[ClockSample]) {
         let limit = if self.reported.is_some() { CLEAR_MILLISECONDS } else { SKEWED_MILLISECONDS };
         let measured = skew(samples, limit);

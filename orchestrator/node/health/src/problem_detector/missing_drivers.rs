@@ -62,7 +62,9 @@ fn read(folder: &Path) -> Option<Device> {
     };
     let id = format!("{:04x}:{:04x}", number("vendor")?, number("device")?);
     let address = folder.file_name()?.to_string_lossy().into_owned();
-    (!folder.join("physfn").exists()).then_some(Device { kind, id, address })
+    // SR-IOV virtual functions need no driver on the host.
+    let is_virtual_function = folder.join("physfn").exists();
+    (!is_virtual_function).then_some(Device { kind, id, address })
 }
 
 /// Returns the node problem to report for devices without a driver, if there are any.

@@ -57,7 +57,11 @@ impl PathMtu {
         sizes
     }
 
-    /// Records which of [`PathMtu::sizes`] got a reply.
+    /// Advances the path MTU search with the probe sizes that got a reply in one round.
+    ///
+    /// The path MTU is at least `passes` and below `fails`. `misses` counts the rounds in which only smaller probes
+    /// than the link MTU got a reply; after [`MISSES`] of them, `passes` is reported as the limit. The search restarts
+    /// after a full-size reply, or after [`SILENCES`] rounds without any reply.
     pub(super) fn observe(&mut self, answered: &[u16]) {
         let Some(largest) = answered.iter().copied().max() else {
             self.silences = self.silences.saturating_add(1);

@@ -89,6 +89,8 @@ impl ProbePeers {
         mtu_problem(*self.mtu_bytes.borrow(), &limits.collect::<Vec<_>>())
     }
 
+    /// Chooses the peers again if the machine list or the link MTU has changed. A peer that stays keeps its path MTU
+    /// search, unless the link MTU changed.
     fn reselect_peers(&mut self) {
         let has_mtu_changed = self.mtu_bytes.has_changed().unwrap_or(false);
         if !has_mtu_changed && !self.directory.has_changed().unwrap_or(false) {
@@ -129,7 +131,8 @@ impl ProbePeers {
     }
 }
 
-/// Selects the names and addresses of the peers to probe.
+/// Selects the names and addresses of the peers to probe: the next [`PEERS_PER_GROUP`] voters and the next as many
+/// machines of any role, in name order after `me`, wrapping around. Machines without a key or an address are skipped.
 fn choose(directory: &MachineDirectory, me: &str) -> Vec<(String, IpAddr)> {
     let after = directory.range::<str, _>((Excluded(me), Unbounded));
     let ring = after.chain(directory.range::<str, _>((Unbounded, Excluded(me))));

@@ -71,34 +71,36 @@ struct SlowDiskDetector {
 }
 
 impl SlowDiskDetector {
-    /// Updates the verdict from two readings of the counters, taken `interval` apart.
+    /// Updates the slow-disk problem from two readings of the disk's counters, taken `interval` apart. It is raised
+    /// once requests have been slow for long enough, and cleared after [`CHECKS`] fast intervals. Idle intervals count
+    /// as neither.
     fn observe(&mut self, before: Counts, now: Counts, interval: Duration) {
         let finished = now.finished.saturating_sub(before.finished);
         let hangs = finished == 0 && before.in_flight > 0 && now.in_flight > 0;
         let busy_milliseconds = now.busy_milliseconds.saturating_sub(before.busy_milliseconds);
         let busy =
             if hangs { interval } else { Duration::from_millis(busy_milliseconds).min(interval) };
+        // Large transfers count as several requests, so that they do not look slow.
         let requests =
             finished.saturating_add(now.sectors.saturating_sub(before.sectors) / SECTORS_A_REQUEST);
-        let per_request =
-            busy.checked_div(u32::try_from(requests).unwrap_or(u32::MAX)).unwrap_or(busy);
+        let latency = busy.checked_div(u32::try_from(requests).unwrap_or(u32::MAX)).unwrap_or(busy);
         let slow_threshold = SLOW.saturating_mul(self.factor);
 
         self.idle_checks =
             if finished == 0 && !hangs { self.idle_checks.wrapping_add(1) } else { 0 };
-        if per_request >= FAILING.max(slow_threshold) {
+        if latency >= FAILING.max(slow_threshold) {
             self.failing_time = self.failing_time.saturating_add(busy);
         } else if finished > 0 {
             self.failing_time = Duration::ZERO;
         }
-        if per_request >= slow_threshold {
+        if latency >= slow_threshold {
             self.slow_time = self.slow_time.saturating_add(busy);
             self.slow_requests = self.slow_requests.saturating_add(finished);
             self.fast_checks = 0;
         } else if finished > 0 {
             self.slow_time = Duration::ZERO;
             self.slow_requests = 0;
-            let is_fast = per_request < slow_threshold.checked_div(2).unwrap_or_default();
+            let is_fast = latency < slow_threshold.checked_div(2).unwrap_or_default();
             self.fast_checks = if is_fast { self.fast_checks.saturating_add(1) } else { 0 };
         }
 
