@@ -33,8 +33,9 @@ impl<'a> Allocations<'a> {
     }
 }
 
-/// Gives up what other Services have. Such a Service is created last, so that its new values are not those of another
-/// item.
+/// Removes from a Service to restore the cluster IPs and node ports that other Services hold, and records its previous
+/// load balancer addresses in an annotation. A Service with any such conflict moves to the last wave of creation, so
+/// that it is not allocated values that another item needs.
 pub(crate) fn plan(item: &mut Item, observed: &Observation) {
     let previous_ips = list_load_balancer_ips(&item.original);
     let annotation = (!previous_ips.is_empty()).then(|| previous_ips.join(","));

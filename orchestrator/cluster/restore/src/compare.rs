@@ -18,7 +18,8 @@ const BOOKKEEPING: [&str; 4] = [
     "deprecated.daemonset.template.generation",
 ];
 
-/// Returns the state of an item whose name is taken by `live`.
+/// Returns the state of an item whose name is taken by `live`. The restore's mark, an annotation, shows whether a run
+/// has created `live` from this item, and whether it has completed it.
 pub(crate) fn classify(item: &Item, live: &Value) -> State {
     if is_terminating(live) {
         return State::Terminating;
@@ -33,6 +34,7 @@ pub(crate) fn classify(item: &Item, live: &Value) -> State {
     match &mark {
         Some(mark) if !mark.is_complete => State::Created,
         Some(_) if is_same() => State::Restored,
+        // A new, blank ServiceAccount is no obstacle: it receives the saved settings.
         None if is_blank_account(live) && object::uid(live) != item.mark.uid => State::Planned,
         None if !item.has_volume() && is_same() => State::Unchanged,
         Some(_) | None => describe_obstacle(item, live),

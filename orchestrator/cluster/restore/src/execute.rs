@@ -28,20 +28,20 @@ pub(crate) struct Executor<'a, D> {
 }
 
 impl<D: Destination> Executor<'_, D> {
-    /// Restores the pending items up to a stage, and records each result in its state. Fails only if the cluster stops
-    /// responding.
+    /// Restores the pending items of all stages up to `last`, and records each result in its state. The items are
+    /// sorted into waves, within which they are created concurrently. Fails only if the cluster stops responding.
     pub(crate) async fn execute(
         &self,
         items: &mut [Item],
         last: Stage,
     ) -> Result<(), RestoreError> {
         let total = items.len();
-        let waves: Vec<usize> = items
+        let wave_lengths: Vec<usize> = items
             .chunk_by(|left, right| (left.stage(), left.wave) == (right.stage(), right.wave))
             .map(<[Item]>::len)
             .collect();
         let mut done = 0;
-        for length in waves {
+        for length in wave_lengths {
             if items[done].stage() > last {
                 break;
             }
@@ -53,12 +53,13 @@ impl<D: Destination> Executor<'_, D> {
                 self.cluster.report(Progress::Created { done, total });
             }
             // An operator should see its dependents as its own as soon as possible.
-            self.complete(items, done).await?;
+            self.link_to_owners(items, done).await?;
         }
         Ok(())
     }
 
-    /// Replaces or fills the pending items that exist, one by one, and creates the others concurrently.
+    /// Handles the pending items of a batch. Those that exist are replaced or given their volume data, one by one. The
+    /// others are created concurrently.
     async fn create_batch(&self, batch: &mut [Item]) -> Result<(), RestoreError> {
         let mut new: Vec<&mut Item> = Vec::new();
         for item in batch.iter_mut().filter(|item| item.is_pending()) {
@@ -125,6 +126,7 @@ impl<D: Destination> Executor<'_, D> {
             Err(error) => return Err(error),
         };
         match classify(item, &live) {
+            // The existing object is a blank ServiceAccount, which only needs the saved settings.
             State::Planned => {
                 let mut settings = self.build(item);
                 settings["metadata"]["resourceVersion"] =
@@ -179,6 +181,7 @@ impl<D: Destination> Executor<'_, D> {
                 object::set_metadata(&mut object, field, live["metadata"].get(field).cloned());
             }
             match self.remover.overwrite(&object).await {
+                // The update is invalid, so the object is deleted and created again below.
                 Err(RestoreError::Rejected { code: 422, .. })
                     if item.stage() != Stage::Custom && !item.is_container() => {}
                 result => return self.follow_update(item, result?).await,
@@ -220,7 +223,8 @@ impl<D: Destination> Executor<'_, D> {
         Ok(State::Created)
     }
 
-    /// Gives a claim its data.
+    /// Gives a PVC its data, by copying it or by binding the saved PersistentVolume. Does nothing for an item without a
+    /// volume.
     async fn fill(&self, item: &mut Item, claim: &Value) -> Result<State, RestoreError> {
         match &item.volume {
             VolumePlan::None => {}
@@ -267,8 +271,9 @@ impl<D: Destination> Executor<'_, D> {
         self.cluster.send(Request::Create { object: &volume, dry_run: false }).await.map(drop)
     }
 
-    /// Completes those of the first `done` items whose owners exist by now.
-    async fn complete(&self, items: &mut [Item], done: usize) -> Result<(), RestoreError> {
+    /// Completes the created items among the first `done` whose owners are no longer awaited: patches in their owner
+    /// references with the new UIDs, and marks them as restored.
+    async fn link_to_owners(&self, items: &mut [Item], done: usize) -> Result<(), RestoreError> {
         let by_uid: BTreeMap<&str, &Item> =
             items.iter().map(|item| (item.mark.uid.as_str(), item)).collect();
         let is_awaited = |uid: &str| {

@@ -92,42 +92,44 @@ pub(crate) async fn observe(
 /// Lists the requests for the items' own names, their namespaces, and the pods, Services and storage that a plan
 /// checks.
 fn list_reads(items: &[Item]) -> Vec<(GroupResource, Request<'_>)> {
-    let mut lists = BTreeSet::new();
-    let mut names = BTreeMap::<_, BTreeSet<&str>>::new();
+    let mut listed_collections = BTreeSet::new();
+    let mut names_by_collection = BTreeMap::<_, BTreeSet<&str>>::new();
     let core = |resource, kind, namespace| (resource, Reference::core(kind, namespace, ""));
     for item in items {
         let reference = Reference::to(&item.object);
-        names
+        names_by_collection
             .entry((item.key.resource.clone(), Reference { name: "", ..reference }))
             .or_default()
             .insert(reference.name);
+        // The target namespace and the original one, which differ if the restore renames it.
         let namespaces = if item.key.resource == resources::NAMESPACES {
             [reference.name, &item.key.name]
         } else {
             [reference.namespace, &item.key.namespace]
         };
         for namespace in namespaces.into_iter().filter(|name| !name.is_empty()) {
-            names
+            names_by_collection
                 .entry(core(resources::NAMESPACES, "Namespace", ""))
                 .or_default()
                 .insert(namespace);
-            lists.extend([
+            listed_collections.extend([
                 core(resources::PODS, "Pod", namespace),
                 core(resources::PERSISTENT_VOLUME_CLAIMS, "PersistentVolumeClaim", namespace),
             ]);
         }
+        // A Service may conflict with the addresses of others, and a Service may select the pods of a renamed workload.
         if item.key.resource == resources::SERVICES
             || (item.stage() == Stage::Workloads && reference.name != item.key.name)
         {
-            lists.insert(core(resources::SERVICES, "Service", ""));
+            listed_collections.insert(core(resources::SERVICES, "Service", ""));
         }
         if item.is_claim() || item.key.resource == resources::NAMESPACES {
-            lists.insert(core(resources::PERSISTENT_VOLUMES, "PersistentVolume", ""));
+            listed_collections.insert(core(resources::PERSISTENT_VOLUMES, "PersistentVolume", ""));
             for (resource, kind) in [
                 (resources::ALLOTMENTS, "Allotment"),
                 (resources::REPLICATED_VOLUMES, "ReplicatedVolume"),
             ] {
-                lists.insert((
+                listed_collections.insert((
                     resource,
                     Reference { api_version: "podium.dev/v1", kind, namespace: "", name: "" },
                 ));
@@ -135,9 +137,10 @@ fn list_reads(items: &[Item]) -> Vec<(GroupResource, Request<'_>)> {
         }
     }
     let mut reads = Vec::new();
-    for (collection, names) in names {
-        if names.len() > GETS_MAX || lists.contains(&collection) {
-            lists.insert(collection);
+    for (collection, names) in names_by_collection {
+        // One list request replaces many gets.
+        if names.len() > GETS_MAX || listed_collections.contains(&collection) {
+            listed_collections.insert(collection);
         } else {
             let (resource, reference) = collection;
             reads.extend(
@@ -148,7 +151,9 @@ fn list_reads(items: &[Item]) -> Vec<(GroupResource, Request<'_>)> {
         }
     }
     reads.extend(
-        lists.into_iter().map(|(resource, reference)| (resource, Request::List(reference))),
+        listed_collections
+            .into_iter()
+            .map(|(resource, reference)| (resource, Request::List(reference))),
     );
     reads
 }

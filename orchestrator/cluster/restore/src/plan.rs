@@ -30,19 +30,20 @@ pub(crate) fn prepare(selection: &Selection, options: &Options) -> Vec<Item> {
     let saved = &selection.objects;
     let by_uid: BTreeMap<&str, &Value> =
         saved.values().map(|object| (object::uid(object), object)).collect();
-    let claimed: BTreeSet<ObjectKey> =
+    let bound_volumes: BTreeSet<ObjectKey> =
         saved.iter().filter_map(|(key, object)| volume_key(key, object)).collect();
     let mut items = Vec::new();
-    for (key, original) in saved.iter().filter(|(key, _)| !claimed.contains(key)) {
+    for (key, original) in saved.iter().filter(|(key, _)| !bound_volumes.contains(key)) {
         let mut item = prepare_item(selection, key, options);
         // Dependents come before their owners, so that an operator finds them instead of making new ones. Custom
         // objects without a status come first of all, because they are the definitions that the others refer to.
-        let owners = std::iter::successors(Some(original), |object| {
+        let owner_chain = std::iter::successors(Some(original), |object| {
             object::owner_references(object).find_map(|owner| by_uid.get(owner.uid).copied())
         });
-        let is_active = item.stage() == Stage::Custom && !original["status"].is_null();
-        item.wave =
-            OWNER_DEPTH_MAX * (1 + usize::from(is_active)) - owners.take(OWNER_DEPTH_MAX).count();
+        let is_custom_with_status = item.stage() == Stage::Custom && !original["status"].is_null();
+        // Lower waves are created first, so a longer chain of owners gives a lower number.
+        item.wave = OWNER_DEPTH_MAX * (1 + usize::from(is_custom_with_status))
+            - owner_chain.take(OWNER_DEPTH_MAX).count();
         items.push(item);
     }
     items
@@ -156,6 +157,7 @@ impl Planner<'_> {
                 item.state = State::Failed(RestoreError::Blocked(namespace.to_string()));
                 return;
             }
+            // The namespace will be replaced, and its present contents are deleted with it.
             item.live = None;
         }
         if item.role == Role::Dependency && self.is_satisfied(item) {
@@ -180,16 +182,7 @@ impl Planner<'_> {
             Some(live) => compare::classify(item, live),
             None => self.check_new(item),
         };
-        if let Some(volume) = volume_key(&item.key, &item.original) {
-            let saved = self
-                .selection
-                .objects
-                .get(&volume)
-                .filter(|volume| is_bound_to(volume, &item.original));
-            VolumePlanner { observed: self.observed, options: self.options, saved }.plan(item);
-        } else if item.is_claim() {
-            plan_unbound(item, self.options);
-        }
+        self.plan_volume(item);
         if item.key.resource == resources::PERSISTENT_VOLUMES
             && item.state == State::Terminating
             && item.live.as_ref().is_some_and(|live| has_phase(live, "Bound"))
@@ -200,13 +193,7 @@ impl Planner<'_> {
                 "it exists with other content, which the rest of the cluster may depend on",
             );
         }
-        if self.options.replace
-            && item.replaces_status()
-            && (item.is_in_place() || item.state == State::Created)
-            && item.live.as_ref().is_some_and(|live| {
-                Mark::read(live).is_some() && live["status"] != item.object["status"]
-            })
-        {
+        if self.options.replace && has_outdated_status(item) {
             item.state = State::Replace;
         }
         if self.options.replace && matches!(item.state, State::Exists { .. } | State::Terminating) {
@@ -219,6 +206,20 @@ impl Planner<'_> {
             addresses::plan(item, self.observed);
         }
         self.add_notes(item);
+    }
+
+    /// Decides where the data of a PVC comes from. Does nothing for other items.
+    fn plan_volume(&self, item: &mut Item) {
+        if let Some(volume) = volume_key(&item.key, &item.original) {
+            let saved = self
+                .selection
+                .objects
+                .get(&volume)
+                .filter(|volume| is_bound_to(volume, &item.original));
+            VolumePlanner { observed: self.observed, options: self.options, saved }.plan(item);
+        } else if item.is_claim() {
+            plan_unbound(item, self.options);
+        }
     }
 
     /// Whether an existing object can stand in for a dependency. A claim, or an object with other values, must be the
@@ -427,6 +428,15 @@ fn keep_stricter_pod_security(item: &mut Item) {
     }
 }
 
+/// Whether a restore has created the item's existing object, whose status must be the saved one but differs from it.
+fn has_outdated_status(item: &Item) -> bool {
+    item.replaces_status()
+        && (item.is_in_place() || item.state == State::Created)
+        && item.live.as_ref().is_some_and(|live| {
+            Mark::read(live).is_some() && live["status"] != item.object["status"]
+        })
+}
+
 /// Fails the bindings whose role stays in place with rules that the saved one lacks.
 fn refuse_wider_roles(items: &mut [Item]) {
     let is_wider = |role: &&Item| {
@@ -464,10 +474,12 @@ fn follow_owners(items: &mut [Item]) {
     for item in items.iter_mut().filter(|item| item.is_history() && item.state == State::Planned) {
         let Some(owner) = object::controller_of(&item.original) else { continue };
         match states.get(owner.uid) {
+            // The workload is created too.
             Some(State::Planned) => {}
             Some(State::Excluded | State::Skipped(_) | State::Failed(_)) => {
                 item.state = State::Skipped("its owner is not restored");
             }
+            // The workload exists already, or is not part of the restore.
             _ if item.key.resource == resources::REPLICA_SETS => {
                 item.object["spec"]["replicas"] = json!(0);
             }

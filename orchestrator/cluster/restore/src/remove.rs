@@ -50,13 +50,15 @@ impl<D: Destination> Remover<'_, D> {
         Ok(())
     }
 
-    /// Deletes the pods that use reserved data and have no gate. Their successors wait for the release.
+    /// Deletes the pods that use data which is being replaced, unless the restore's scheduling gate already holds them.
+    /// Their successors wait until the reservation is released. Pods without a controller are created again here.
     pub(crate) async fn stop_users(
         &self,
         items: &[Item],
         reservations: &Reservations,
     ) -> Result<(), RestoreError> {
         let is_changing = |item: &&Item| {
+            // A reservation holds the UID of the replaced object, and is empty if the name was free.
             let is_replaced = |uid: &String| !uid.is_empty() || item.volume == VolumePlan::Copy;
             (item.is_pending() || item.state == State::Restored)
                 && reservations.get(&item.new_key()).is_some_and(is_replaced)

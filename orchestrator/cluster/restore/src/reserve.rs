@@ -13,8 +13,9 @@ use crate::{Destination, Item, Mark, Reference, Request, RestoreError, State, wo
 
 const ATTEMPTS_MAX: usize = 10;
 
-/// Reserves the names of the claims that will be created, and of all data that will be replaced. Returns all
-/// reservations.
+/// Reserves the PVCs that will be created, and the PVCs, Secrets and ConfigMaps whose data will be replaced, so that
+/// new pods that use them wait. A reservation holds the UID of the replaced object, or is empty if there is none.
+/// Returns all reservations of the items' namespaces.
 pub(crate) async fn reserve(
     cluster: &impl Destination,
     items: &[Item],
@@ -41,27 +42,15 @@ pub(crate) async fn reserve(
     Ok(all)
 }
 
-/// Releases the names whose data is in place, and lets their pods start. Returns the names that stay reserved.
+/// Releases the reservations of the objects whose data is in place, and removes the scheduling gate from the pods that
+/// waited for them. Returns the keys that stay reserved.
 pub(crate) async fn release(
     cluster: &impl Destination,
     items: &[Item],
 ) -> Result<Vec<ObjectKey>, RestoreError> {
     let mut remaining = Vec::new();
     for namespace in list_namespaces(items) {
-        let contents = items.iter().filter(|item| object::namespace(&item.object) == namespace);
-        let is_blocked = contents.clone().any(Item::blocks_namespace);
-        let unreplaced: Vec<&Value> = contents
-            .clone()
-            .filter(|item| matches!(item.state, State::Failed(_)))
-            .filter_map(|item| item.live.as_ref())
-            .collect();
-        let has_other_user = |item: &Item| {
-            item.is_claim() && unreplaced.iter().any(|live| workload::uses(live, &item.new_key()))
-        };
-        let released: BTreeSet<ObjectKey> = contents
-            .filter(|item| !is_blocked && is_settled(item) && !has_other_user(item))
-            .map(Item::new_key)
-            .collect();
+        let released = list_releasable(items, namespace);
         let reservations = update_reservations(cluster, namespace, &|reservations| {
             reservations.retain(|key, _| !released.contains(key));
         })
@@ -70,6 +59,31 @@ pub(crate) async fn release(
         remaining.extend(reservations.into_keys());
     }
     Ok(remaining)
+}
+
+/// Lists the objects of a namespace that pods may use again. There are none while an item blocks the whole namespace.
+fn list_releasable(items: &[Item], namespace: &str) -> BTreeSet<ObjectKey> {
+    let contents = items.iter().filter(|item| object::namespace(&item.object) == namespace);
+    if contents.clone().any(Item::blocks_namespace) {
+        return BTreeSet::new();
+    }
+    // The existing objects that the restore has failed to replace.
+    let outdated_objects: Vec<&Value> = contents
+        .clone()
+        .filter(|item| matches!(item.state, State::Failed(_)))
+        .filter_map(|item| item.live.as_ref())
+        .collect();
+    let mut releasable = BTreeSet::new();
+    for item in contents.filter(|item| is_settled(item)) {
+        let key = item.new_key();
+        // An outdated workload must not start on the restored volume.
+        let has_outdated_user = item.is_claim()
+            && outdated_objects.iter().any(|outdated| workload::uses(outdated, &key));
+        if !has_outdated_user {
+            releasable.insert(key);
+        }
+    }
+    releasable
 }
 
 /// Lets the pods of an earlier, paused restore start, where this one has replaced the namespace by one that is not

@@ -74,7 +74,9 @@ impl Outcome {
     }
 }
 
-/// Restores objects with their data. After an error, the same call continues.
+/// Restores objects with their data: makes a plan, executes it, and with `--replace` removes the obsolete objects,
+/// those of an earlier import that its source no longer has. What the user must know beside the items is reported in
+/// `remainders`. After an error, repeating the call continues the restore.
 pub async fn restore(
     cluster: &impl Destination,
     input: Input<'_>,
@@ -97,32 +99,27 @@ pub async fn restore(
     let obsolete = run.list_obsolete();
     let may_remove = |items: &[Item]| options.replace && !items.iter().any(Item::is_unresolved);
     // Obsolete workloads must not start on the new data, and an obsolete policy protects until its successor exists.
-    let (policies, others): (Vec<_>, Vec<_>) =
+    let (obsolete_policies, other_obsolete): (Vec<_>, Vec<_>) =
         obsolete.into_iter().partition(|(key, _)| key.resource == resources::NETWORK_POLICIES);
-    outcome.remainders = run.remove_obsolete(&others, may_remove(&outcome.items)).await?;
+    outcome.remainders = run.remove_obsolete(&other_obsolete, may_remove(&outcome.items)).await?;
     if !options.dry_run {
-        if remover.entry.get().is_some() {
+        // A removal changes the cluster, which outdates the plan.
+        let has_removed_objects = remover.entry.get().is_some();
+        if has_removed_objects {
             outcome.items = run.plan().await?;
         }
-        run.carry_out(&mut outcome).await?;
+        run.execute_plan(&mut outcome).await?;
     }
-    outcome.remainders.extend(run.remove_obsolete(&policies, may_remove(&outcome.items)).await?);
+    outcome
+        .remainders
+        .extend(run.remove_obsolete(&obsolete_policies, may_remove(&outcome.items)).await?);
     outcome.remainders.append(&mut run.deletions.remainders);
     let stopped = outcome.reserved.extract_if(.., |key| key.resource == resources::PODS);
     outcome.remainders.extend(stopped.map(Remainder::StoppedPod));
     outcome.replaced = remover.entry.get().cloned();
     if outcome.is_success() && !options.dry_run {
         resume_pods(cluster, &outcome.items).await?;
-        let undone = verify::list_undone(&run.deletions.objects, &outcome.items);
-        trash::purge(cluster, &undone).await?;
-        outcome.remainders.extend(
-            run.deletions
-                .objects
-                .keys()
-                .filter(|id| undone.binary_search(&id.as_str()).is_err())
-                .cloned()
-                .map(Remainder::Kept),
-        );
+        run.purge_restored_entries(&mut outcome).await?;
     }
     Ok(outcome)
 }
@@ -158,6 +155,18 @@ impl<'a, D: Destination> Run<'a, D> {
             .collect())
     }
 
+    /// Purges the trash entries whose deletion the restore has undone, and reports the others that it has read as kept.
+    async fn purge_restored_entries(&self, outcome: &mut Outcome) -> Result<(), RestoreError> {
+        let undone_ids = verify::list_undone(&self.deletions.objects, &outcome.items);
+        trash::purge(self.executor.cluster, &undone_ids).await?;
+        for id in self.deletions.objects.keys() {
+            if undone_ids.binary_search(&id.as_str()).is_err() {
+                outcome.remainders.push(Remainder::Kept(id.clone()));
+            }
+        }
+        Ok(())
+    }
+
     /// Makes a plan, and checks it as far as that is possible without a change.
     async fn plan(&mut self) -> Result<Vec<Item>, RestoreError> {
         let mut items = self.plan_after_deletions().await?;
@@ -184,6 +193,7 @@ impl<'a, D: Destination> Run<'a, D> {
                 .iter()
                 .map(Item::new_key)
                 .find(|key| observed.objects.get(key).is_some_and(is_terminating));
+            // A deletion makes progress while the number of objects changes, or while a pod is terminating.
             let counts = (items.len(), observed.objects.len());
             let has_progress = last_counts.replace(counts) != Some(counts)
                 || observed.list(&resources::PODS).any(|(_, pod)| is_terminating(pod));
@@ -199,7 +209,7 @@ impl<'a, D: Destination> Run<'a, D> {
     }
 
     /// Restores the data and then all other items, retries transient failures, and notes changed Service addresses.
-    async fn carry_out(&mut self, outcome: &mut Outcome) -> Result<(), RestoreError> {
+    async fn execute_plan(&mut self, outcome: &mut Outcome) -> Result<(), RestoreError> {
         let cluster = self.executor.cluster;
         let items = &mut outcome.items;
         let planned = self.restore_data(items).await?;
@@ -224,6 +234,7 @@ impl<'a, D: Destination> Run<'a, D> {
         }
         for item in items {
             verify::note_address_changes(item, &observed);
+            // It still lacks its owner references.
             if item.state == State::Created {
                 item.state = State::Failed(RestoreError::Blocked("its owner".to_owned()));
             }
@@ -231,13 +242,14 @@ impl<'a, D: Destination> Run<'a, D> {
         Ok(())
     }
 
-    /// Clears the way and restores the stages up to the data. Returns the states of the last plan.
+    /// Removes the objects in the way, with a new plan after each removal, and then restores the stages up to
+    /// [`Stage::Data`]. Returns the state that the last plan gave each item, from which a failed item can be retried.
     async fn restore_data(&mut self, items: &mut Vec<Item>) -> Result<Vec<State>, RestoreError> {
         let Executor { cluster, remover } = self.executor;
-        let mut plans = 1..PLANS_MAX;
+        let mut remaining_plans = 1..PLANS_MAX;
         loop {
             if let Some(obstacle) = items.iter().find(|item| item.needs_removal()) {
-                plans
+                remaining_plans
                     .next()
                     .ok_or_else(|| RestoreError::StillDeleting(obstacle.new_key().to_string()))?;
                 // The successors of the stopped pods are paused only if their namespace is. Items are sorted by stage.
@@ -246,7 +258,7 @@ impl<'a, D: Destination> Run<'a, D> {
                 }
                 remover.clear(items, &reserve(cluster, items).await?).await?;
             } else {
-                let planned = items.iter().map(|item| item.state.clone()).collect();
+                let planned_states = items.iter().map(|item| item.state.clone()).collect();
                 self.executor.execute(items, Stage::ClusterScoped).await?;
                 let reservations = reserve(cluster, items).await?;
                 if cluster.is_current() {
@@ -256,8 +268,8 @@ impl<'a, D: Destination> Run<'a, D> {
                 // Another actor may have created an object between the plan and the reservation.
                 let has_lost_race = self.options.replace
                     && items.iter().any(|item| matches!(item.state, State::Exists { .. }));
-                if !has_lost_race || plans.next().is_none() {
-                    return Ok(planned);
+                if !has_lost_race || remaining_plans.next().is_none() {
+                    return Ok(planned_states);
                 }
             }
             *items = self.plan().await?;

@@ -133,11 +133,11 @@ impl Selection {
                     || keys.contains(&ObjectKey::of_namespace(&key.namespace))
                     || keys.contains(&definition_key(key))
                     || object::owner_references(object).any(|owner| uids.contains(owner.uid));
-                let is_kept = || {
+                let is_worth_restoring = || {
                     trash::is_restorable(&key.resource, object)
                         || trash::is_history(&key.resource, object)
                 };
-                if is_taken_along && is_kept() && uids.insert(object::uid(object)) {
+                if is_taken_along && is_worth_restoring() && uids.insert(object::uid(object)) {
                     keys.insert(key);
                     self.insert(saved, key);
                 }

@@ -157,7 +157,9 @@ pub(crate) struct Deletions {
 }
 
 impl Deletions {
-    /// Reads the selected objects. An entry grows while its deletion is in progress.
+    /// Reads the objects that the query selects from the trash, with their dependencies, and records in
+    /// `self.remainders` what stays behind. It may be called repeatedly, because an entry grows while its deletion is
+    /// in progress; entries that are newer than the first call are ignored.
     pub(crate) async fn load(
         &mut self,
         cluster: &impl Destination,
@@ -182,32 +184,34 @@ impl Deletions {
         }
         query::check_claims(&choices)?;
         self.read(cluster, choices.iter().map(|choice| choice.entry).collect()).await?;
-        let first = choices
+        let earliest = choices
             .iter()
             .map(|choice| choice.entry)
             .min_by_key(|entry| entry.time)
             .ok_or_else(query::describe_no_match)?;
-        let mut selection = Selection { saved_at: Some(first.time), ..Selection::default() };
+        let mut selection = Selection { saved_at: Some(earliest.time), ..Selection::default() };
         for choice in &choices {
             selection.add(&self.objects[&choice.entry.id], &choice.roots);
-            if choice.entry.is_partial
-                && choice.roots.iter().any(|key| {
-                    key.resource != resources::PERSISTENT_VOLUME_CLAIMS || query.objects.is_empty()
-                })
-            {
+            // A partial entry has lost its objects other than PVCs, which does not matter if only PVCs were named.
+            let wants_only_named_claims = choice.roots.iter().all(|key| {
+                key.resource == resources::PERSISTENT_VOLUME_CLAIMS && !query.objects.is_empty()
+            });
+            if choice.entry.is_partial && !wants_only_named_claims {
                 self.remainders.push(Remainder::Partial(choice.entry.id.clone()));
             }
         }
+        // An entry of objects that a restore has replaced is used only if it was chosen.
         let usable: Vec<&Entry> = entries
             .iter()
             .filter(|entry| !entry.is_replaced || self.objects.contains_key(&entry.id))
             .collect();
 
-        self.add_dependencies(cluster, &usable, first.time, &mut selection).await?;
+        self.add_dependencies(cluster, &usable, earliest.time, &mut selection).await?;
         Self::mark_ambiguous(cluster, query, &usable, &mut selection).await?;
+        // Other deletions by the same user at about the same time.
         let is_related = |entry: &&Entry| {
-            entry.user == first.user
-                && entry.time.duration_since(first.time).abs() <= RELATED_WITHIN
+            entry.user == earliest.user
+                && entry.time.duration_since(earliest.time).abs() <= RELATED_WITHIN
                 && !selection.objects.contains_key(&entry.root)
                 && !self.objects.contains_key(&entry.id)
         };
@@ -242,8 +246,8 @@ impl Deletions {
         Ok(())
     }
 
-    /// Finds the selected claims that another deletion has with another volume. The nearest one may be that of an empty
-    /// claim, which a
+    /// Records in `selection.ambiguous` each selected PVC that was deleted several times with different volumes, unless
+    /// the query matches exactly one of those deletions. The nearest one may be that of an empty PVC, which a
     /// controller had recreated.
     async fn mark_ambiguous(
         cluster: &impl Destination,

@@ -24,17 +24,19 @@ pub(crate) struct VolumePlanner<'a> {
 }
 
 impl VolumePlanner<'_> {
-    /// Completes the plan of a claim that had a volume.
+    /// Sets the volume plan and the state of a PVC that had a volume. If a PVC of that name exists, decides whether it
+    /// already has the data, continues an earlier restore, or is in the way.
     pub(crate) fn plan(&self, item: &mut Item) {
-        let data = self.find_data(item);
+        let data_source = self.find_data(item);
         let Some(live) = item.live.clone().filter(|live| !is_terminating(live)) else {
-            return self.apply(item, data);
+            return self.apply(item, data_source);
         };
-        let is_empty = object::annotation(&live, RESTORED_EMPTY).is_some();
-        let has_mark = matches!(item.state, State::Created | State::Restored);
-        match &data {
-            Err(_) | Ok(VolumePlan::None) if self.options.empty_volumes || data.is_ok() => {
-                if has_mark {
+        let was_restored_empty = object::annotation(&live, RESTORED_EMPTY).is_some();
+        let is_from_restore = matches!(item.state, State::Created | State::Restored);
+        match &data_source {
+            // There is no data to restore, and none is required.
+            Err(_) | Ok(VolumePlan::None) if self.options.empty_volumes || data_source.is_ok() => {
+                if is_from_restore {
                     item.notes.push(KEEPS_FILES.to_owned());
                 } else {
                     item.state = State::Skipped("it exists, and no data was requested for it");
@@ -45,7 +47,8 @@ impl VolumePlanner<'_> {
                 item.state = State::Failed(RestoreError::NoOtherData);
                 return;
             }
-            Ok(VolumePlan::Rebind(volume)) if is_bound_to(volume, &live) && !has_mark => {
+            // The existing PVC is still bound to the original volume, whose data a backup cannot replace here.
+            Ok(VolumePlan::Rebind(volume)) if is_bound_to(volume, &live) && !is_from_restore => {
                 item.state = if self.options.source == Source::Trash {
                     State::Unchanged
                 } else {
@@ -55,12 +58,12 @@ impl VolumePlanner<'_> {
             }
             _ => {}
         }
-        self.apply(item, data);
+        self.apply(item, data_source);
         if matches!(item.state, State::Failed(_)) {
             return;
         }
-        let can_continue = self.can_continue(item, &live, has_mark);
-        item.state = if has_mark && can_continue && !is_empty {
+        let can_continue = self.can_continue(item, &live, is_from_restore);
+        item.state = if is_from_restore && can_continue && !was_restored_empty {
             State::Created
         } else if planted_bugs::active(Bug::ExistingClaimIsAccepted) {
             State::Skipped("it exists")
@@ -70,8 +73,9 @@ impl VolumePlanner<'_> {
     }
 
     /// Whether the restore can go on with `live`, the claim that has the item's name. If pods may have used the volume
-    /// of an earlier copy, changes the plan so that its files are only verified.
-    fn can_continue(&self, item: &mut Item, live: &Value, has_mark: bool) -> bool {
+    /// of an earlier copy, changes the plan so that its files are only verified. `is_from_restore` means that an
+    /// earlier run created `live` from this item.
+    fn can_continue(&self, item: &mut Item, live: &Value, is_from_restore: bool) -> bool {
         if planted_bugs::active(Bug::OriginIsIgnored) {
             return true;
         }
@@ -83,7 +87,9 @@ impl VolumePlanner<'_> {
         let wants_original_volume = read_volume_name(&item.object) == original_volume;
         match item.volume {
             VolumePlan::Copy
-                if has_mark && !is_unused && (!self.options.replace || has_original_volume) =>
+                if is_from_restore
+                    && !is_unused
+                    && (!self.options.replace || has_original_volume) =>
             {
                 item.volume = VolumePlan::Verify;
                 true
@@ -127,6 +133,7 @@ impl VolumePlanner<'_> {
     }
 
     /// Decides where the data of a claim comes from: a copy, its existing volume, or a volume that is created again.
+    /// For an import with `empty_volumes`, [`RestoreError::NoData`] makes the caller request a new, empty volume.
     fn find_data(&self, item: &Item) -> Result<VolumePlan, RestoreError> {
         if is_unfinished_copy(&item.original) && object::name(&item.object) == item.key.name {
             return Err(RestoreError::UnfinishedCopy);
@@ -144,6 +151,7 @@ impl VolumePlanner<'_> {
                 has_phase(&item.original, "Pending") && Mark::read(&item.original).is_none();
             return if was_waiting { Ok(VolumePlan::None) } else { Err(RestoreError::NoData) };
         };
+        // The backup has the volume's data.
         if self.find_handle().is_some() {
             return Ok(VolumePlan::Create(saved.clone()));
         }

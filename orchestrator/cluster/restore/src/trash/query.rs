@@ -31,7 +31,9 @@ pub(super) struct Choice<'a> {
 }
 
 impl Query {
-    /// Returns the choices, newest first.
+    /// Selects the trash entries that match the query, each with the objects to take from it. If the query names
+    /// objects, there is one choice for each, from its latest deletion. Fails unless each requested ID is the prefix of
+    /// exactly one entry.
     pub(super) fn choose<'a>(&self, entries: &'a [Entry]) -> Result<Vec<Choice<'a>>, RestoreError> {
         for id in &self.ids {
             let matches: Vec<&Entry> =
@@ -112,21 +114,23 @@ impl Query {
         Ok(Choice { entry: latest, roots: vec![key] })
     }
 
-    /// Narrows the choices to the last uninstall of a release.
+    /// Narrows the choices to the objects that the last uninstall of a Helm release deleted. `contents` has the objects
+    /// of each trash entry, by ID. Returns a remainder if none of the release's Helm records is among the chosen
+    /// entries.
     pub(super) fn keep_release(
         &self,
         release: &str,
         choices: &mut Vec<Choice<'_>>,
         contents: &BTreeMap<String, Objects>,
     ) -> Result<Option<Remainder>, RestoreError> {
-        let belongs = |object: &Value| {
+        let is_in_release = |object: &Value| {
             helm::find_release_namespace(object, release)
                 .is_some_and(|name| self.namespace.as_ref().is_none_or(|wanted| wanted == name))
         };
         let members: Vec<&Value> = choices
             .iter()
             .flat_map(|choice| contents[&choice.entry.id].values())
-            .filter(|object| belongs(object))
+            .filter(|object| is_in_release(object))
             .collect();
         let namespaces: BTreeSet<&str> = members
             .iter()
@@ -139,28 +143,32 @@ impl Query {
                 second: format!("{second}/{release}"),
             });
         }
-        let last = members.iter().find(|object| helm::is_uninstalled(object));
-        let parts = last.and_then(|record| helm::list_parts(record));
+        let uninstall_record = members.iter().find(|object| helm::is_uninstalled(object));
+        let manifest_objects = uninstall_record.and_then(|record| helm::list_parts(record));
         let read_version = |record: &Value| object::label(record, "version")?.parse::<u64>().ok();
         // Earlier upgrades and uninstalls have deleted objects too.
-        let is_current = |object: &Value| {
+        let is_of_last_uninstall = |object: &Value| {
             let Reference { kind, name, .. } = Reference::to(object);
             if helm::is_record(object) {
-                last.is_none_or(|last| read_version(object) <= read_version(last))
+                uninstall_record.is_none_or(|uninstall_record| {
+                    read_version(object) <= read_version(uninstall_record)
+                })
             } else {
                 object::controller_of(object).is_none()
-                    && parts
-                        .as_ref()
-                        .is_none_or(|parts| parts.contains(&(kind.to_owned(), name.to_owned())))
+                    && manifest_objects.as_ref().is_none_or(|manifest_objects| {
+                        manifest_objects.contains(&(kind.to_owned(), name.to_owned()))
+                    })
             }
         };
-        let released_at = last.and_then(|record| object::creation_timestamp(record));
+        let released_at = uninstall_record.and_then(|record| object::creation_timestamp(record));
         choices.retain(|choice| Some(choice.entry.time) >= released_at);
         let mut seen = BTreeSet::new();
         for choice in &mut *choices {
             let objects = &contents[&choice.entry.id];
             choice.roots.retain(|key| {
-                objects.get(key).is_some_and(|object| belongs(object) && is_current(object))
+                objects
+                    .get(key)
+                    .is_some_and(|object| is_in_release(object) && is_of_last_uninstall(object))
                     && seen.insert(key.clone())
             });
         }
