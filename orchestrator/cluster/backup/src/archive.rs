@@ -61,6 +61,9 @@ impl Archive {
     }
 }
 
+/// Scans a backup archive, and returns the position of each entry by name. An entry is a one-byte name length, a 32-bit
+/// data length, the name and the data. An entry without a name ends the archive; its data, if any, is the reason why
+/// the backup failed.
 pub(crate) fn read_index(file: &mut (impl Read + Seek)) -> Result<OffsetIndex, BackupError> {
     let mut magic = [0; MAGIC.len()];
     file.rewind()?;

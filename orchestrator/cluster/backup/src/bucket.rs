@@ -162,7 +162,9 @@ impl Bucket {
         let page = parse_listing(&body)?;
         let next = page.next_continuation_token.filter(|next| !next.is_empty());
         let is_truncated = String::from_utf8_lossy(&body).contains("<IsTruncated>true<");
-        if next.as_ref().map_or(is_truncated, |next| *next == token) {
+        // A truncated listing needs a token, and a repeated token would never end.
+        let cannot_continue = next.as_ref().map_or(is_truncated, |next| *next == token);
+        if cannot_continue {
             return Err(BackupError::Bucket("sent a listing that cannot be continued".to_owned()));
         }
         let objects = page.contents.iter().filter_map(|entry| {

@@ -59,6 +59,7 @@ impl<'a> LooseWriter<'a> {
         Ok(())
     }
 
+    /// Writes a chunk as an object named by its content ID, unless it is remembered as sent, and returns the ID.
     async fn write_chunk(
         &mut self,
         contents: Bytes,

@@ -69,6 +69,8 @@ pub async fn delete_backup(store: &dyn ObjectStore, name: &str) -> Result<(), Ba
 }
 
 impl Pruner<'_> {
+    /// Prunes by mark and sweep: marks the data of the retained backups, deletes the expired backups, and then deletes
+    /// or compacts the objects with unused data.
     pub async fn run(&self) -> Result<PruneReport, BackupError> {
         let names = self.repository.reader().names().await?;
         let latest = names.last().cloned().unwrap_or_default();
@@ -106,8 +108,8 @@ impl Pruner<'_> {
         })
     }
 
-    /// Finds the backups that have a volume which the latest could neither read nor carry over. They are damaged, each
-    /// in its own parts.
+    /// Finds the expired backups that have a volume which the latest could neither read nor carry over. Those copies
+    /// are damaged, each in its own parts, but they are the last ones.
     async fn find_last_copies(
         &self,
         latest: &str,
@@ -138,7 +140,8 @@ impl Pruner<'_> {
         Ok(found)
     }
 
-    /// Marks the backups, which are ordered latest first. Also returns the pages of the latest.
+    /// Collects the data that the retained backups use, and the pages (chunk indexes) of the latest. `retained` is
+    /// ordered latest first. Fails if one is unreadable, or if the latest is damaged.
     async fn mark(
         &self,
         retained: &[&String],
@@ -165,10 +168,13 @@ impl Pruner<'_> {
         Ok((usage, latest_pages))
     }
 
+    /// Whether data of this revision belongs to a backup that this cluster has begun and not completed.
     fn is_unfinished(&self, revision: u64, latest_revision: u64) -> bool {
         revision > latest_revision.max(self.known_revision) && revision <= self.revision
     }
 
+    /// Deletes the unused packs, and the damage markers of packs that are gone. Packs that are newer than the latest
+    /// backup stay for the next one to reuse, unless they are old and the bucket is full. Returns the bytes freed.
     async fn delete_packs(&self, usage: &Usage, latest_revision: u64) -> Result<u64, BackupError> {
         let cutoff = count_minutes(self.retention.now).saturating_sub(UNFINISHED_MINUTES);
         let is_deleted = |number: usize| {
@@ -192,6 +198,8 @@ impl Pruner<'_> {
         Ok(freed_bytes)
     }
 
+    /// Deletes the pages (chunk indexes) under `prefix` that are not `needed`, up to the latest backup. In a full
+    /// bucket, also deletes those of unfinished backups. Returns the bytes freed.
     async fn delete_pages(
         &self,
         prefix: &str,
@@ -239,6 +247,8 @@ impl Pruner<'_> {
         self.delete_all(unused).await
     }
 
+    /// Deletes the objects in batches, and checks before each that this job may still change the bucket. Returns the
+    /// bytes freed.
     async fn delete_all(
         &self,
         objects: BoxStream<'_, Result<ListedObject, BackupError>>,
@@ -257,6 +267,8 @@ impl Pruner<'_> {
         Ok(freed_bytes)
     }
 
+    /// Rewrites the packs that have much unused data, and returns the bytes freed. In a full bucket, it works on one at
+    /// a time, and deletes packs of unfinished backups if a rewritten one does not fit.
     async fn compact_packs(&self, usage: &Usage, latest_revision: u64) -> Result<u64, BackupError> {
         let packs = &usage.catalog.packs;
         let is_candidate = |number: &usize| {

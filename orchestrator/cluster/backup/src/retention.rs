@@ -57,6 +57,7 @@ impl Retention<'_> {
             (spec.keep_monthly, |date| (date.year(), date.month().into())),
         ];
         for (count, period_of) in tiers {
+            // Retain the newest backup of each of the last `count` days, weeks or months that have one.
             let mut periods = BTreeSet::new();
             let dated = names
                 .clone()

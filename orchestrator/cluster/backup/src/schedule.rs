@@ -192,6 +192,8 @@ pub fn next(plan: &BackupPlan, now: Timestamp) -> NextAction {
     }
 }
 
+/// Returns when a job is next due, by its schedule or as a retry, or `None` if it is not. `Timestamp::MIN` means at
+/// once: it has never run, is pending, or its last run lies in the future.
 fn find_due_time(plan: &BackupPlan, job: Job, now: Timestamp) -> Option<Timestamp> {
     if plan.spec.suspend || !job.applies_to(plan) {
         return None;
@@ -244,6 +246,7 @@ pub fn after(
     status
 }
 
+/// Records a job's outcome in `status`: the times of its last run, and its condition.
 fn record(
     plan: &BackupPlan,
     status: &mut BackupPlanStatus,

@@ -112,6 +112,8 @@ impl Reader<'_> {
         Ok(report)
     }
 
+    /// Reads the backup's cluster state, and checks that each record could be restored and that their number is the
+    /// manifest's.
     async fn verify_state(
         &self,
         root: &BackupManifest,
@@ -142,7 +144,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Returns the number of intact chunks.
+    /// Reads a volume's chunks, records damage in `report`, and returns the number of intact chunks. Skips the packs up
+    /// to the revision `verified`, unless that is 0.
     async fn verify_volume(
         &self,
         volume: &Volume,

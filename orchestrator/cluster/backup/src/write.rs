@@ -67,7 +67,9 @@ impl<'a> Writer<'a> {
         while let Some((key, value)) = next {
             next = records.find(is_kept);
             bytes += key.len() + value.len();
-            let is_last = next
+            // Boundaries depend on the resource and on the key's hash, so that unchanged records form the same chunks
+            // in the next backup.
+            let ends_chunk = next
                 .as_ref()
                 .is_none_or(|(next, _)| resource_prefix(next) != resource_prefix(&key))
                 || digest(&SHA256, key.as_bytes()).as_ref()[0].is_multiple_of(RECORDS_IN_CHUNK)
@@ -76,7 +78,7 @@ impl<'a> Writer<'a> {
             // Secret byte by byte.
             let may_compress = key.starts_with("/registry/") && !key.starts_with(SECRETS);
             chunk.push((key, value));
-            if is_last {
+            if ends_chunk {
                 root.records = root.records.saturating_add(chunk.len() as u64);
                 let contents = encode(&std::mem::take(&mut chunk)).into();
                 bytes = 0;
@@ -148,6 +150,7 @@ impl<'a> Writer<'a> {
         let mut names =
             if wanted.is_empty() { Vec::new() } else { repository.reader().names().await? };
         names.retain(|name| revision_of(name) < Some(root.revision));
+        // Search the backups twice, newest first: for volumes that were captured together, and then for single ones.
         let searches: Vec<(bool, &String)> = [true, false]
             .into_iter()
             .flat_map(|together| names.iter().rev().map(move |name| (together, name)))
@@ -178,6 +181,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
+    /// Makes volumes of an earlier backup part of this one, and returns their new manifest entries. Packed data is
+    /// referenced where this backup is packed too; any other is copied.
     async fn adopt_all(
         &mut self,
         repository: &Repository,
@@ -191,6 +196,7 @@ impl<'a> Writer<'a> {
                 continue;
             }
             let copied = self.copy(repository, volume).await;
+            // End the volume even if the copy has failed, so that the next one starts afresh.
             *volume = self.volume(volume.clone()).await?;
             copied?;
         }

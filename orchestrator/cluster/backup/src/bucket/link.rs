@@ -120,6 +120,8 @@ impl Link {
         }))
     }
 
+    /// Sends a request and reads its response, within the size limit and the rate limit. Notifies `progress` of each
+    /// piece received.
     async fn receive(
         &self,
         request: RequestBuilder,

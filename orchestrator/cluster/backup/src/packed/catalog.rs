@@ -28,6 +28,7 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
+    /// Lists the packs in the storage, sorted by ID, and flags those that have a damage marker.
     pub(crate) async fn load(storage: &dyn ObjectSource) -> Result<Self, BackupError> {
         let mut catalog = Self {
             packs: Vec::new(),
@@ -100,7 +101,7 @@ impl Catalog {
     }
 
     /// Fails unless the storage lists every needed pack. A lifecycle rule or another cluster may have deleted one
-    /// during a long backup.
+    /// during a long backup. Clears `is_needed` of each pack that it has found.
     pub(crate) async fn confirm_needed(
         &mut self,
         storage: &dyn ObjectSource,
@@ -111,7 +112,8 @@ impl Catalog {
             && let Some(object) = listing.try_next().await?
         {
             if let Some(number) = PackId::parse(PACKS, &object.name).and_then(|id| self.find(id)) {
-                unconfirmed -= usize::from(std::mem::take(&mut self.packs[number].is_needed));
+                let was_needed = std::mem::take(&mut self.packs[number].is_needed);
+                unconfirmed -= usize::from(was_needed);
             }
         }
         // A listing may lag behind the uploads.

@@ -118,6 +118,8 @@ impl Index {
         self.recent.get(&u128::from_be_bytes(*id)).copied()
     }
 
+    /// Adds a chunk's location, as in an LSM tree: a full in-memory table is written to disk as a sorted run of level
+    /// 0, and [`MERGE_WIDTH`] runs of one level are merged into one of the next.
     fn insert(&mut self, id: &ChunkId, location: Location) -> io::Result<()> {
         self.recent.entry(u128::from_be_bytes(*id)).or_insert(location);
         if self.recent.len() < self.recent_max {
@@ -135,6 +137,8 @@ impl Index {
         Ok(())
     }
 
+    /// Replaces the sorted runs from index `first` on by one merged run of the given level. Each cursor has its next
+    /// record at the end of `records`.
     fn merge_from(&mut self, first: usize, level: usize) -> io::Result<()> {
         let mut cursors: Vec<Cursor<'_>> = self.runs[first..]
             .iter()

@@ -60,6 +60,8 @@ impl Codec {
             .expect("BLAKE3 has 32 bytes")
     }
 
+    /// Encrypts a chunk, compressed if that is allowed and makes it smaller. The result is the ciphertext of the
+    /// contents and a format byte, the tag, and a random nonce.
     pub(crate) fn seal(&mut self, id: &ChunkId, contents: &[u8], may_compress: bool) -> Vec<u8> {
         let mut sealed =
             Vec::with_capacity(contents.len() + 1 + CHACHA20_POLY1305.tag_len() + NONCE_LEN);

@@ -66,6 +66,8 @@ pub(crate) fn checksum<'a>(ids: impl Iterator<Item = &'a ChunkId>) -> u32 {
 }
 
 impl Group {
+    /// Encodes a page's entries for one pack. Entries whose slots in the pack and positions in the page are both
+    /// consecutive become one run. `entries` must not be empty.
     fn build(entries: &[Entry]) -> Self {
         let is_next = |previous: &Entry, next: &Entry| {
             (next.slot, next.position)

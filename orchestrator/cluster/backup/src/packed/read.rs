@@ -41,7 +41,9 @@ struct NeededChunk {
     offsets: Vec<u64>,
 }
 
-/// Streams the chunks from `cursor` on. Skips the packs up to the revision `skipped`, unless that is 0.
+/// Streams a volume's chunks from `cursor` on, in a pipeline: read each page (an index of chunks, grouped by pack),
+/// read the header of each group's pack, and fetch the byte ranges. A cursor has the page number in its upper 32 bits
+/// and the group number in the lower. Skips the packs up to the revision `skipped`, unless that is 0.
 pub(crate) fn read_batches(
     reader: Reader<'_>,
     pages: Vec<ContentId>,
@@ -73,9 +75,12 @@ pub(crate) fn read_batches(
     batches.buffered(reader.concurrency()).boxed()
 }
 
+/// Plans the range requests for the chunks that one page needs from one pack, and merges nearby ranges. Only the last
+/// request advances the cursor. Fails if the pack's header does not have the chunks that the page expects.
 fn plan_requests(visit: &Visit, header: &Header) -> Result<Vec<Request>, BackupError> {
     let pack = visit.group.pack;
     let mut requests: Vec<Request> = Vec::new();
+    // Each use is a slot in the pack and an offset in the page. A chunk may be used at several offsets.
     let uses: Vec<(u16, u64)> = visit.group.list_chunks().collect();
     if checksum(uses.iter().filter_map(|(slot, _)| Some(&header.find(*slot)?.id)))
         != visit.group.checksum
@@ -108,6 +113,8 @@ fn plan_requests(visit: &Visit, header: &Header) -> Result<Vec<Request>, BackupE
     Ok(requests)
 }
 
+/// Downloads and decodes a range of a pack. If that does not decode, downloads the whole pack and locates the chunks
+/// again.
 async fn fetch(reader: Reader<'_>, mut request: Request) -> Result<Batch, BackupError> {
     let name = request.pack.name();
     let key = reader.key.clone();

@@ -31,6 +31,8 @@ struct PageContents {
 }
 
 impl Reusable {
+    /// Indexes the chunks and pages that a backup at `revision` need not upload again: those of the previous backup,
+    /// and the chunks of the packs that unfinished backups have uploaded since.
     pub(super) async fn load(repository: &Repository, revision: u64) -> Result<Self, BackupError> {
         let (previous, catalog) = tokio::try_join!(
             find_previous(repository, revision),
@@ -77,6 +79,9 @@ async fn find_previous(
     Ok(BackupManifest::default())
 }
 
+/// Lists the reusable chunks of a page (an index of chunks) of the previous backup. A page is stored twice, with and
+/// without its chunks' hashes, so damage to either copy is tolerated. The result has the page's ID only if the page
+/// itself can be reused.
 async fn load_page(
     repository: &Repository,
     catalog: &Catalog,
@@ -135,7 +140,9 @@ async fn load_pack(
     };
     for (slot, chunk) in header.0.into_iter().enumerate() {
         let Some(chunk) = chunk else { continue };
-        if pack.is_damaged || (1..chunk.range.end).contains(&(pack.bytes as usize)) {
+        // A size of 0 means that the listing gave none.
+        let is_truncated = (1..chunk.range.end).contains(&(pack.bytes as usize));
+        if pack.is_damaged || is_truncated {
             return Ok(Vec::new());
         }
         chunks.push((

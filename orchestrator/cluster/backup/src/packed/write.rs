@@ -99,6 +99,8 @@ impl PackWriter {
         self.add(self.state_offset, contents, may_compress).await
     }
 
+    /// Queues a chunk at this offset of the volume. A full batch is hashed, compressed and encrypted in the background,
+    /// by a limited number of encoders.
     pub(crate) async fn add(
         &mut self,
         offset: u64,
@@ -194,6 +196,8 @@ impl PackWriter {
         Ok(())
     }
 
+    /// Appends an encrypted chunk to the open pack, which is uploaded when it is full, and returns its location.
+    /// `added` has the chunks of this batch, which are not in the index yet.
     async fn store_chunk(
         &mut self,
         id: ChunkId,
@@ -221,6 +225,8 @@ impl PackWriter {
         Ok(location)
     }
 
+    /// Records a chunk's location in the page, the index of one [`PAGE_SPAN`] of the volume, and marks its pack as
+    /// needed. First flushes the page if the offset lies outside it.
     async fn add_to_page(
         &mut self,
         offset: u64,
@@ -257,6 +263,8 @@ impl PackWriter {
         self.uploader.start(id.name(), sealed).await
     }
 
+    /// Ends the current page (an index of chunks) and appends its ID to the volume's. Uploads it, with and without its
+    /// chunks' hashes, unless an identical page is stored.
     async fn flush_page(&mut self) -> Result<(), BackupError> {
         if self.page.is_empty() {
             return Ok(());
@@ -283,6 +291,7 @@ impl PackWriter {
     }
 }
 
+/// Hashes each chunk, and returns its stored location if the index has it, or else its encrypted contents.
 fn encode_batch(
     key: &Key,
     index: &SharedIndex,

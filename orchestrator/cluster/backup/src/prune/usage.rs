@@ -66,6 +66,8 @@ impl Usage {
         })
     }
 
+    /// Marks the pages (chunk indexes) and the chunks of the named backup as used, and returns its manifest. Pages that
+    /// are already marked are not read again.
     pub(super) async fn mark(
         &mut self,
         reader: Reader<'_>,

@@ -207,7 +207,8 @@ impl<'a> ObjectRewriter<'a> {
         Ok(vec![allotment])
     }
 
-    /// Restores a replicated volume with one replica.
+    /// Restores a replicated volume with one replica, or marks its replicas as lost if the backup has no data for it.
+    /// If that replica is cloned, also returns the Allotment (storage allocation) of the snapshot that is its source.
     fn rewrite_replicated_volume(&self, mut record: Value) -> Rewritten {
         remove_fields(&mut record["spec"], &["snapshot", "acceptedLoss"]);
         let Some(&(volume, machine)) = self.volumes.get(object::name(&record)) else {
@@ -226,6 +227,7 @@ impl<'a> ObjectRewriter<'a> {
         let source = json!({
             "apiVersion": "podium.dev/v1", "kind": "Allotment",
             "metadata": {
+                // A UID that differs from the volume's, and is the same in every run.
                 "name": name, "uid": uid.chars().rev().collect::<String>(), "generation": 1,
                 "creationTimestamp": self.taken, "labels": {crate::wire::LABEL: ""}, "finalizers": ["podium.dev/bytes"],
             },

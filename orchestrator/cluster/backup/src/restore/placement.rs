@@ -61,6 +61,7 @@ pub fn place(
             .fold(0, u64::saturating_add)
     };
     let mut groups = Vec::from_iter(groups);
+    // Place the requested machines first, then those whose name exists again, and the largest first among equals.
     groups.sort_by_key(|(old, volumes)| {
         (
             !requested.contains_key(*old),
@@ -118,6 +119,7 @@ pub fn assign_disks(
 ) -> Option<BTreeMap<String, String>> {
     let mut volumes: Vec<(&Volume, u64)> =
         volumes.iter().map(|volume| (*volume, required_bytes(volume, first_replica))).collect();
+    // Place the volumes that name a disk first, and the largest first among equals.
     volumes.sort_by_key(|(volume, bytes)| (volume.disk.is_empty(), Reverse(*bytes)));
     // For each placed volume: its disk, and the disks that are left to try.
     let mut placed: Vec<(String, Vec<String>)> = Vec::new();
