@@ -36,7 +36,7 @@ impl podium_api::http::Backups for BackupHandler {
         Box::pin(async move {
             let response = match (request.method, request.path) {
                 ("GET", wire::ARCHIVE) => self.archive().await.map(BackupResponse::Stream),
-                _ => self.document(request).await.map(BackupResponse::Document),
+                _ => self.serve_json(request).await.map(BackupResponse::Document),
             };
             response.map_err(|error| to_status(&error))
         })
@@ -44,7 +44,9 @@ impl podium_api::http::Backups for BackupHandler {
 }
 
 impl BackupHandler {
-    async fn document(&self, request: BackupRequest<'_>) -> anyhow::Result<Value> {
+    /// Serves the backup API requests that have a JSON response. The meaning of the request's parameter depends on the
+    /// route: a backup's name, a volume delivery as JSON, or when to back up with a new key.
+    async fn serve_json(&self, request: BackupRequest<'_>) -> anyhow::Result<Value> {
         let backups = &*self.0;
         let BackupRequest { method, path, about, body } = request;
         match (method, path) {
@@ -71,6 +73,8 @@ impl BackupHandler {
         Ok(json!({}))
     }
 
+    /// Stores the backup key and revokes the one that it replaces. `when` says whether the BackupPlan runs again at
+    /// once: `BACK_UP_NOW` always, `BACK_UP_LATER` never, and any other value if a key was replaced.
     async fn set_key(&self, key: Key, when: &str) -> anyhow::Result<()> {
         let view = self.0.store.read().await?;
         check_expulsions_complete(&*self.0.store, &view)?;

@@ -33,6 +33,8 @@ pub(super) enum Captured {
 }
 
 impl Backups {
+    /// Captures a group of volumes at one instant, with retries. Where that is not supported, writes a snapshot file of
+    /// each volume in turn.
     pub(super) async fn capture(&self, group: &[Source]) -> anyhow::Result<Captured> {
         let mut result = self.try_capture(group).await;
         for delay in RETRY_DELAYS {
@@ -51,7 +53,8 @@ impl Backups {
         Ok(Captured::Files(files))
     }
 
-    /// Returns `None` if the group needs snapshot files.
+    /// Captures the volumes at one instant on a machine that has them all, and returns the session from which their
+    /// data can be read. Returns `None` if the group needs snapshot files instead.
     async fn try_capture(&self, group: &[Source]) -> anyhow::Result<Option<Captured>> {
         if group.iter().any(|source| source.volume.sort == VolumeKind::Snapshot) {
             return Ok(None);
@@ -100,6 +103,8 @@ impl Backups {
         None
     }
 
+    /// Asks a node to capture the volumes, and waits until it has. It sends `Go` as a heartbeat meanwhile. Returns the
+    /// session, on which the data follows.
     async fn request_capture(&self, node: &str, group: &[Source]) -> anyhow::Result<Session> {
         let handles = group.iter().map(|source| source.volume.handle.clone()).collect();
         // A native machine copies the volumes.

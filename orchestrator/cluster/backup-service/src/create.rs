@@ -61,7 +61,9 @@ struct Transfer<'a, 'w> {
 }
 
 impl Backups {
-    /// Writes all objects of a backup except its root, the top-level object that commits the backup.
+    /// Writes the cluster state and the volumes of a backup, but not its root, the top-level object that commits it.
+    /// Volumes that share a pod are captured together. A group that cannot be read is recorded in `root.failed`; a
+    /// failure of the destination fails the backup.
     pub(super) async fn take(
         &self,
         writer: &mut Writer<'_>,
@@ -74,6 +76,7 @@ impl Backups {
         let mut unreachable = BTreeSet::new();
         while !sources.is_empty() {
             let first = sources.remove(0);
+            // A snapshot never changes, so its data in an earlier backup can be reused.
             if first.volume.sort == VolumeKind::Snapshot
                 && let Some(volume) = writer.reuse(&first.volume.handle).await?
             {
@@ -160,6 +163,9 @@ impl Backups {
         None
     }
 
+    /// Captures a group of volumes and writes their data to the backup. If the transfer breaks after some data has
+    /// arrived, waits for the machine and captures again: a few times in any case, and then only while each attempt
+    /// gets further than the one before.
     async fn take_group(
         &self,
         mut transfer: Transfer<'_, '_>,
@@ -178,6 +184,7 @@ impl Backups {
                 Err(error) if !is_destination_error(&error) => error,
                 result => return result,
             };
+            // End the partly written volume, and discard its entry.
             transfer.writer.volume(Volume::default()).await?;
             let may_succeed = captures < UNCONDITIONAL_CAPTURES
                 || (captures < CAPTURES_MAX && transfer.parts > earlier_parts);
@@ -199,6 +206,7 @@ impl Backups {
         }
     }
 
+    /// Reads the captured volumes from their nodes in order, and writes them to the backup.
     async fn receive_group(
         &self,
         transfer: &mut Transfer<'_, '_>,
@@ -240,6 +248,8 @@ fn list_pods(view: &View, source: &Source) -> serde_json::Result<Vec<Value>> {
     Ok(pods)
 }
 
+/// Reads one volume's size and data from a node's session, and writes it to the backup. `taken` is the Unix time of the
+/// capture. Returns the volume's manifest entry.
 async fn receive_volume(
     transfer: &mut Transfer<'_, '_>,
     source: &Source,
@@ -258,6 +268,7 @@ async fn receive_volume(
     loop {
         let waiting_since = Instant::now();
         let chunk = frame::receive(session, FRAME_BYTES, time_left).await;
+        // Each chunk earns time and waiting spends it, which enforces a minimum transfer rate.
         time_left = time_left
             .saturating_add(TIMEOUT_PER_CHUNK)
             .saturating_sub(waiting_since.elapsed())

@@ -24,6 +24,7 @@ const CONCURRENCY: usize = 16;
 const WORKER_TIMEOUT: Duration = Duration::from_secs(600);
 
 impl Backups {
+    /// Builds an encrypted backup of the cluster state in memory, without volumes, and sends a copy to every worker.
     pub(super) async fn supply_workers(&self) -> anyhow::Result<JobOutcome> {
         let view = self.store.read().await?;
         let key = read_key(&view)?;
@@ -80,6 +81,7 @@ impl Backups {
         Some(format!("{worker}: {error:#}"))
     }
 
+    /// Announces a backup to one worker, and sends the entries that the worker lacks.
     async fn supply(
         &self,
         worker: &str,

@@ -29,6 +29,7 @@ pub(super) struct HookLock {
 }
 
 impl HookLock {
+    /// Waits until the lock is free, or has not been renewed for [`EXPIRY`], and takes it.
     pub(super) async fn acquire(store: Arc<dyn StoreHandle>) -> Result<Self, LockError> {
         let lock = Self { store, holder: SystemIds.random().to_string() };
         let mut last_revision = None;

@@ -117,6 +117,8 @@ struct HookRunner {
 }
 
 impl HookRunner {
+    /// Runs the `BEFORE` hook of each pod, after recording in the store that the pod awaits its `AFTER` hook. First
+    /// checks that the `AFTER` hooks parse, and runs those that an interrupted backup has left pending.
     async fn prepare(&self, pods: &[Value]) -> anyhow::Result<()> {
         for pod in pods {
             if let Some(command) = object::annotation(pod, AFTER) {
@@ -138,7 +140,8 @@ impl HookRunner {
         Ok(())
     }
 
-    /// Runs the second hook in each of these pods that awaits it, and returns the first error.
+    /// Runs the `AFTER` hook in each of these pods that the store records as awaiting it, and returns the first error.
+    /// The record stays if the hook could not be started, so that it is tried again.
     async fn finish(&self, pods: &[Value]) -> anyhow::Result<()> {
         let view = self.store.local();
         let mut outcome = Ok(());
@@ -161,7 +164,7 @@ impl HookRunner {
         lock.hold(async { self.finish(&self.list_pending_pods().await?).await }).await?
     }
 
-    /// Also removes the records of pods that have ended.
+    /// Lists the running pods that await their `AFTER` hook, and deletes the records of those that have ended.
     async fn list_pending_pods(&self) -> anyhow::Result<Vec<Value>> {
         let view = self.store.read().await?;
         let records: Vec<_> = view.range(PENDING).cloned().collect();
@@ -213,6 +216,8 @@ fn parse_command(text: &str) -> Result<Vec<String>, HookError> {
     }
 }
 
+/// Executes a hook's command in the annotated container of a pod, or else in its first. A failure includes the start of
+/// stderr.
 async fn run(streams: &dyn PodStreams, pod: &Value, command: &str) -> Result<(), HookError> {
     let command = parse_command(command)?;
     let container =

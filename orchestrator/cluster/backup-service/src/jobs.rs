@@ -36,6 +36,7 @@ pub(super) struct JobRun<'a> {
 }
 
 impl JobRun<'_> {
+    /// Runs one job of the BackupPlan.
     pub(super) async fn execute(&mut self, job: Job) -> anyhow::Result<JobOutcome> {
         let interrupted = self.plan.status.progress.as_ref();
         // Only in a full bucket does pruning delete packs that a backup may reuse. Its last requests must have ended.
@@ -53,6 +54,8 @@ impl JobRun<'_> {
         }
     }
 
+    /// Writes a backup to the bucket, and records it as the latest in the plan's status. Volumes that cannot be read
+    /// are carried over from earlier backups, and make the outcome partial.
     async fn back_up(&mut self) -> anyhow::Result<JobOutcome> {
         // In this order, a replaced backup key never encrypts state from after its replacement.
         let view = self.backups.confirm(self.leader_state).await?;
@@ -69,6 +72,7 @@ impl JobRun<'_> {
         self.confirm(Job::Backup).await?;
         writer.finish(&root).await?;
         self.plan.status.latest = root.name();
+        // An incomplete backup is repeated when an unreachable machine returns, but only once.
         self.plan.status.awaited_machines = if schedule::is_repeat(&self.plan) {
             Vec::new()
         } else {
@@ -87,6 +91,8 @@ impl JobRun<'_> {
         })
     }
 
+    /// Verifies that the latest backup can be restored, by reading it from the bucket. Unless a full rehearsal is due,
+    /// skips the data that an earlier one has verified.
     async fn rehearse(&mut self) -> anyhow::Result<JobOutcome> {
         let repository = self.open_repository()?;
         let reader = repository.reader();
@@ -131,9 +137,11 @@ impl JobRun<'_> {
         })
     }
 
+    /// Deletes the expired backups and their unused data from the bucket, and summarizes the result.
     async fn prune(&self) -> anyhow::Result<JobOutcome> {
         let repository = self.open_repository()?;
-        // An administrator may have deleted the latest backup.
+        // The revision of the latest backup that the plan records, or 0 if there is none. An administrator may have
+        // deleted it.
         let known_revision = match revision_of(&self.plan.status.latest) {
             Some(revision) => {
                 match repository.reader().root(Some(&self.plan.status.latest)).await {
@@ -192,6 +200,7 @@ impl JobRun<'_> {
         }
     }
 
+    /// Opens the plan's S3 bucket with the backup key, and with credentials that follow changes of their Secret.
     fn open_repository(&self) -> anyhow::Result<Repository> {
         let location =
             self.plan.spec.s3.as_ref().context("the BackupPlan has no bucket: set spec.s3")?;
@@ -207,7 +216,8 @@ impl JobRun<'_> {
         });
         let trust = http_client::trust(self.backups.authorities.as_deref())
             .and(STANDARD.decode(&location.ca_bundle)?);
-        // After a failure, the job is retried soon in any case.
+        // The bucket is assumed reachable if a job was in progress or the last backup succeeded. After a failure, the
+        // job is retried soon in any case.
         let status = &self.plan.status;
         if status.progress.is_some()
             || (status.backup.succeeded.is_some() && !status.backup.has_failed())

@@ -50,21 +50,25 @@ impl BackupAgent {
         Connection { reader: Box::pin(reader), writer: Box::pin(writer) }
     }
 
+    /// Serves one backup request of a voter on this machine.
     async fn serve(&self, session: &mut DuplexStream) -> anyhow::Result<()> {
         // A voter that only probes reachability sends no request.
         let Ok(request) = frame::receive(session, FRAME_BYTES, FRAME_TIMEOUT).await else {
             return Ok(());
         };
         let response = match request {
+            // Send a snapshot file.
             MachineRequest::Give(name) => {
                 let messages = self.read_images(move |disks| Ok(vec![disks.open_snapshot(&name)?]));
                 return forward(session, messages).await;
             }
             MachineRequest::Capture(names) => return self.capture(session, names).await,
+            // Receive a restored volume.
             MachineRequest::Take(file) => self.import(session, file, None).await?,
             MachineRequest::Resume(file, resume) => {
                 self.import(session, file, Some(resume)).await?
             }
+            // Store a copy of the state backup.
             MachineRequest::Keep(copy) => {
                 self.spare.update(session, copy).await?;
                 MachineResponse::Done
@@ -77,6 +81,8 @@ impl BackupAgent {
         Ok(frame::send(session, &response, FRAME_TIMEOUT).await?)
     }
 
+    /// Captures the named volumes at one instant, and streams their data to the voter. Sends `Go` as a heartbeat during
+    /// the capture, and `Done` when it has succeeded.
     async fn capture(&self, session: &mut DuplexStream, names: Vec<String>) -> anyhow::Result<()> {
         let (captured, mut capturing) = oneshot::channel();
         let messages = self.read_images(move |disks| {
@@ -114,7 +120,8 @@ impl BackupAgent {
         receiver
     }
 
-    /// Receives a restored volume into a file.
+    /// Receives a restored volume into a file, from the checkpoint in `resume` if there is one. Asks for the data with
+    /// `Go` only if the import needs it. Returns the final response.
     async fn import(
         &self,
         session: &mut DuplexStream,
@@ -221,6 +228,7 @@ enum Message {
     Chunk(VolumeChunk),
 }
 
+/// Sends the sizes and chunks of volumes to the voter, until they end or the session breaks.
 async fn forward(
     session: &mut DuplexStream,
     mut messages: mpsc::Receiver<Message>,

@@ -46,6 +46,7 @@ impl Backups {
         })
     }
 
+    /// Reconciles the BackupPlan whenever it changes or a job is due. Runs until it is dropped.
     async fn lead(&self, leader_state: LeaderState) {
         let mut changes = Informer::new(self.store.clone(), plan_key().storage_key());
         changes.next().await;
@@ -111,6 +112,8 @@ impl Backups {
         Ok(())
     }
 
+    /// Runs a job until it ends or is cancelled, and records its progress and outcome in the plan's status. A
+    /// superseded job has no outcome, and so starts again.
     async fn run_job(
         &self,
         job: Job,

@@ -91,7 +91,9 @@ impl Backups {
         }
     }
 
-    /// Starts a restore by clearing the cluster, unless it was already cleared for this backup.
+    /// Starts a restore by clearing the cluster, unless it was already cleared for this backup. Each round of the loop
+    /// makes one guarded write: it creates the restore marker, deletes a batch of records, or, when none is left,
+    /// raises the store's revision to the requested one and enters the `Filling` phase.
     pub(super) async fn begin(&self, request: RestoreRequest) -> anyhow::Result<RestoreProgress> {
         let _exclusive = self.beginning.lock().await;
         loop {
@@ -129,6 +131,8 @@ impl Backups {
         }
     }
 
+    /// Fails unless this cluster can be the target of the restore: it is unused, has the backup's settings, runs one
+    /// version, and keeps its administrators' access.
     fn check_target(&self, view: &View, request: &RestoreRequest) -> anyhow::Result<()> {
         if let Some(record) = view.range("/registry/").find(|record| shows_use(&record.key)) {
             let object = record.key.trim_start_matches("/registry/");

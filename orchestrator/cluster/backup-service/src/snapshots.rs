@@ -83,6 +83,7 @@ pub(super) fn list_sources(view: &View) -> Vec<Source> {
     sources
 }
 
+/// Returns a local volume or snapshot as a candidate for the backup, or `None` if it has no data to back up.
 fn select_allotment(
     view: &View,
     Allotment { metadata, spec, status }: Allotment,
@@ -109,6 +110,8 @@ fn select_allotment(
     Some(Candidate { volume, first_claim: spec.claim })
 }
 
+/// Returns a replicated volume as a candidate for the backup, placed on its primary if it has one, or `None` if it has
+/// no data to back up.
 fn select_replicated(view: &View, replicated: ReplicatedVolume) -> Option<Candidate> {
     // A restored volume has data before it has a replica. Its backup must fail, so that its data in the bucket is
     // retained.
@@ -174,7 +177,8 @@ fn is_in_trash(view: &View, storage: &ObjectMeta) -> bool {
 }
 
 impl Backups {
-    /// Writes a snapshot file of the volume, unless the volume is one.
+    /// Has a node write a snapshot file of the volume, by creating an Allotment (a storage allocation) for it and
+    /// waiting until that is ready. A volume that is a snapshot is returned as it is.
     pub(super) async fn snapshot(&self, source: &Source) -> anyhow::Result<SnapshotFile> {
         let Volume { handle, node, disk, block, sort, bytes, .. } = source.volume.clone();
         let (node_name, origin) = match sort {

@@ -126,6 +126,8 @@ impl WorkerCopyStore {
         }
     }
 
+    /// Serves downloads of the stored backup. When too many connections are unauthenticated, a new one displaces the
+    /// oldest.
     async fn listen(self: Arc<Self>, listener: TcpListener) {
         let mut unauthenticated = VecDeque::<JoinHandle<()>>::new();
         loop {
