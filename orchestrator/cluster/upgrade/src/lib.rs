@@ -217,12 +217,13 @@ impl OsUpgrader {
             let mut slots = self.context.slots.clone();
             let mut inventory = self.inventory.subscribe();
             let mut progress = Progress::default();
-            let mut has_loader = false;
-            let mut tried = BootAttempts::read(&self.context.attempt_file);
+            let mut is_loader_renewed = false;
+            let mut boot_attempts = BootAttempts::read(&self.context.attempt_file);
             self.refresh_inventory().await;
             loop {
-                has_loader = has_loader || self.renew_loader().await;
-                match (self.publish_status(&progress, tried), progress.order.clone()) {
+                is_loader_renewed = is_loader_renewed || self.renew_loader().await;
+                // Publishing the status also decides the next action for the Machine's upgrade request (`order`).
+                match (self.publish_status(&progress, boot_attempts), progress.order.clone()) {
                     (Action::Fetch, Some(order)) if progress.is_due() => {
                         let upgrader = Arc::clone(&self);
                         progress.work.spawn(async move { upgrader.fetch(&order).await });
@@ -232,12 +233,13 @@ impl OsUpgrader {
                         continue;
                     }
                     (Action::Boot, Some(order)) if progress.is_due() => {
-                        let error = self.boot(&order, &mut tried).await;
+                        let error = self.boot(&order, &mut boot_attempts).await;
                         progress.back_off(error);
                         continue;
                     }
                     (Action::Fetch | Action::Check | Action::Boot | Action::Nothing, _) => {}
                 }
+                // The retry timer runs only while no download does.
                 let due = if progress.work.is_empty() { progress.due } else { None };
                 tokio::select! {
                     event = machines.next() => if let Some(order) = find_order(&event, &machine_key) {
@@ -369,10 +371,16 @@ impl OsUpgrader {
         let inspect_host = || (required_drivers::in_use(Path::new("/sys")), free_memory_bytes());
         let (drivers, memory_bytes) = spawn_blocking(inspect_host).await.unwrap_or_default();
         let inventory = self.inventory.borrow().clone();
-        let record = self.context.attempt_file.with_file_name("previous");
-        let confirm =
-            move || previous_image::confirm(&record, &inventory.running, inventory.other.as_ref());
-        let previous_digest = spawn_blocking(confirm).await.unwrap_or_default();
+        // The inactive slot's image counts as the previous one if it has passed boot assessment on this machine.
+        let assessment_record = self.context.attempt_file.with_file_name("previous");
+        let find_previous_digest = move || {
+            previous_image::confirm(
+                &assessment_record,
+                &inventory.running,
+                inventory.other.as_ref(),
+            )
+        };
+        let previous_digest = spawn_blocking(find_previous_digest).await.unwrap_or_default();
         PreflightInputs {
             name: self.name().to_owned(),
             running: self.running,
@@ -385,6 +393,7 @@ impl OsUpgrader {
             is_bios: grub::read_boot_partition().is_some(),
             slot_bytes: inventory.free_bytes,
             memory_bytes,
+            // An error if the running slot is not a valid rollback target.
             fallback: inventory.unfit.map_or(Ok(()), Err),
             voters: if will_reboot { self.voters() } else { Vec::new() },
         }
@@ -430,6 +439,7 @@ impl OsUpgrader {
         let path = self
             .partition()
             .ok_or_else(|| ReceiveError::Broken("the boot partition is unavailable".into()))?;
+        // The inactive slot is about to be overwritten, so its cached digest must go.
         self.digests.lock().await.retain(|(image, _), _| *image == self.running);
         let staged = spawn_blocking(move || {
             // Hold the lock until the write ends, even if the caller is cancelled.
@@ -449,8 +459,8 @@ impl OsUpgrader {
                 return Err(ReceiveError::Broken(format!("{:#}", anyhow::Error::from(error))));
             }
         }
-        let holds = |slot: &OsSlot| slot.digest == expected.image.digest;
-        if !self.inventory.borrow().other.as_ref().is_some_and(holds) {
+        let has_expected_image = |slot: &OsSlot| slot.digest == expected.image.digest;
+        if !self.inventory.borrow().other.as_ref().is_some_and(has_expected_image) {
             let message = format!("cannot verify {version} after writing it to the boot slot");
             return Err(ReceiveError::Broken(message));
         }

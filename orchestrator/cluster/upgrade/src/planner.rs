@@ -69,28 +69,36 @@ pub(crate) fn next(order: Option<&OsOrder>, slots: &Slots<'_>) -> (OsStatus, Act
     )
 }
 
+/// Compares an upgrade request with the boot slots. Returns the phase, the reason for a rollback (empty in other
+/// phases), and the next action.
 fn evaluate<'a>(order: &OsOrder, slots: &Slots<'a>) -> (OsPhase, &'a str, Action) {
-    let holds = |slot: &OsSlot| !slot.digest.is_empty() && slot.digest == order.image.digest;
+    let has_requested_image =
+        |slot: &OsSlot| !slot.digest.is_empty() && slot.digest == order.image.digest;
     // A machine without slots knows only its running version, not its digest.
-    let runs = slots.running.digest.is_empty() && slots.running.version == order.version;
-    if runs || holds(slots.running) {
+    let runs_requested_version =
+        slots.running.digest.is_empty() && slots.running.version == order.version;
+    if runs_requested_version || has_requested_image(slots.running) {
         let phase = if slots.running.blessed { OsPhase::Running } else { OsPhase::Trying };
         return (phase, "", Action::Nothing);
     }
-    let times = if slots.tried.generation == order.generation { slots.tried.times } else { 0 };
-    let refused = !slots.refusals.is_empty();
-    match (slots.other.filter(|slot| holds(slot)), slots.failed) {
-        (Some(_), Some(reason)) if times > 0 => (OsPhase::FellBack, reason, Action::Nothing),
-        (Some(_), _) if times >= BOOTS_MAX => {
+    let boot_attempts =
+        if slots.tried.generation == order.generation { slots.tried.times } else { 0 };
+    let has_failed_checks = !slots.refusals.is_empty();
+    // Match on the inactive slot, if it has the requested image, and on the reason why its boot failed.
+    match (slots.other.filter(|slot| has_requested_image(slot)), slots.failed) {
+        (Some(_), Some(reason)) if boot_attempts > 0 => {
+            (OsPhase::FellBack, reason, Action::Nothing)
+        }
+        (Some(_), _) if boot_attempts >= BOOTS_MAX => {
             let reason = "the new version did not boot after repeated attempts";
             (OsPhase::FellBack, reason, Action::Nothing)
         }
-        (Some(_), _) if order.boot && refused => (OsPhase::Refused, "", Action::Boot),
+        (Some(_), _) if order.boot && has_failed_checks => (OsPhase::Refused, "", Action::Boot),
         (Some(_), _) if order.boot => (OsPhase::Booting, "", Action::Boot),
         (Some(_), _) if !slots.is_checked => (OsPhase::Fetching, "", Action::Check),
-        (Some(_), _) if refused => (OsPhase::Refused, "", Action::Check),
+        (Some(_), _) if has_failed_checks => (OsPhase::Refused, "", Action::Check),
         (Some(_), _) => (OsPhase::Staged, "", Action::Nothing),
-        (None, _) if refused => (OsPhase::Refused, "", Action::Fetch),
+        (None, _) if has_failed_checks => (OsPhase::Refused, "", Action::Fetch),
         (None, _) => (OsPhase::Fetching, "", Action::Fetch),
     }
 }

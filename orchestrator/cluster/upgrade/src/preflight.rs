@@ -55,8 +55,8 @@ pub(crate) fn check_request(
     version: Option<&str>,
     machine: &PreflightInputs,
 ) -> Vec<OsRefusal> {
-    let version = version.and_then(|version| version.parse::<OsVersion>().err());
-    let version = version
+    let parse_error = version.and_then(|version| version.parse::<OsVersion>().err());
+    let version = parse_error
         .map(|error| refusal("version", error.to_string(), "specify the image's own version"));
     let fallback = machine.fallback.clone().map_err(|finding| {
         let advice = "wait until the running version is blessed; if it is damaged, install another version in the other slot";
@@ -181,6 +181,8 @@ pub(crate) fn check_manifest(
     [version, architecture, bios, config, store, drivers, space].into_iter().flatten().collect()
 }
 
+/// Rejects an image that lacks a driver which this machine uses. `used` maps each such driver to a device that needs
+/// it.
 fn check_drivers(manifest: &Manifest, used: &BTreeMap<String, String>) -> Option<OsRefusal> {
     // The kernel treats dashes and underscores in module names as equal.
     let normalize = |name: &str| name.replace('-', "_");

@@ -32,7 +32,9 @@ pub struct SlotInventory {
 /// Cached inspection results by image and size. Writing a slot must invalidate its entry.
 pub(crate) type DigestCache = BTreeMap<(OsImageId, u32), ImageInfo>;
 
-/// Inspects the slots. Blocks while it reads uncached images.
+/// Inspects the boot slots for their images' digests, the free space, and the lowest store level that the images
+/// support. `unfit` is set to the reason why the running slot is not a valid rollback target, if any. Blocks while it
+/// reads uncached images.
 pub(crate) fn scan(
     status: &SlotsStatus,
     running: OsImageId,
