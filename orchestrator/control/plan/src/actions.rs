@@ -10,7 +10,7 @@ use podium_types::kind::resources::{CLUSTER_UPGRADES, MACHINES, NODES};
 use podium_types::{ClusterUpgrade, Machine, ObjectKey, Step, object};
 use serde_json::{Value, json};
 
-use crate::findings::{Findings, Outage, describe};
+use crate::findings::{Outage, describe};
 use crate::fork::Fork;
 use crate::nodes::PLANNED_VERSION;
 use crate::simulation::Simulation;
@@ -138,8 +138,11 @@ pub(crate) fn reboot(simulation: &mut Simulation<'_>, machines: &[String]) -> Re
             quorum.available, quorum.voters
         );
         // A smaller cluster has no other way to reboot.
-        let record = if quorum.voters < 3 { Findings::warn } else { Findings::block };
-        record(&mut simulation.findings, "QuorumLost", "Cluster".to_owned(), message);
+        if quorum.voters < 3 {
+            simulation.findings.warn("QuorumLost", "Cluster".to_owned(), message);
+        } else {
+            simulation.findings.block("QuorumLost", "Cluster".to_owned(), message);
+        }
     }
     simulation.lowest_quorum = Some(quorum);
     simulation.nodes.restart(&simulation.snapshot.cache, simulation.driver.cache(), machines);

@@ -151,8 +151,15 @@ fn write(
     let previous = object::annotation(&fork.get(key), LAST_APPLIED)
         .and_then(|json| serde_json::from_str(json).ok());
     let Some(previous) = previous else {
-        return block_on(fork.pipeline.apply(user, &target, manifest.into(), true, &options))
-            .map(|(result, _)| result.warnings);
+        let force_conflicts = true;
+        return block_on(fork.pipeline.apply(
+            user,
+            &target,
+            manifest.into(),
+            force_conflicts,
+            &options,
+        ))
+        .map(|(result, _)| result.warnings);
     };
     // kubectl always records an `annotations` map, and never removes it as a whole.
     object::child_mut(object::metadata_mut(&mut manifest), "annotations");

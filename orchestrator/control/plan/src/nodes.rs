@@ -70,7 +70,8 @@ impl SimulatedNodes {
         }
     }
 
-    /// Completes the nodes' pending operations.
+    /// Acts for the simulated nodes on each queued object: starts and stops pods, upgrades machines, and provisions and
+    /// attaches volumes. Records the outage of the machines that reboot as a result.
     pub(crate) fn work(
         &mut self,
         fork: &Fork,
@@ -106,12 +107,12 @@ impl SimulatedNodes {
                 _ => {}
             }
         }
-        let down = &self.reboots[earlier_reboots..];
-        if !down.is_empty() {
+        let rebooting = &self.reboots[earlier_reboots..];
+        if !rebooting.is_empty() {
             findings.record_outage(
                 cache,
-                down,
-                &|node| self.is_up(node) && !down.iter().any(|name| name == node),
+                rebooting,
+                &|node| self.is_up(node) && !rebooting.iter().any(|name| name == node),
                 Outage::Reboot,
             );
         }

@@ -49,6 +49,7 @@ pub(crate) fn build(mut simulation: Simulation<'_>, request: &PlanRequest) -> Pl
             explain_pending(&mut findings, after, &workload, pod);
         }
         // Without quorum no pod is replaced, and that has its own blocker.
+        // If more pods were removed than added, the first of the surplus stands for them all.
         if let Some(unreplaced) = diff.removed.get(diff.added.len())
             && report.quorum.holds
             && !is_removal_intended(request, unreplaced)
@@ -259,15 +260,16 @@ fn count_ready_pods(
     is_up: IsUp<'_>,
 ) -> BTreeMap<String, usize> {
     let mut nodes = BTreeMap::<_, usize>::new();
-    for (group, counts) in cache.tallies(namespace) {
+    // The cache keeps the pods of a namespace in groups.
+    for (group, members) in cache.tallies(namespace) {
         let belongs = |pod: &Pod| workload_of(cache, &pod.key) == workload;
         // The pods of a group with a controller all have the same workload, so the first one decides.
         let is_managed = group.controller().is_some();
-        if is_managed && !counts.pods().next().is_some_and(|pod| belongs(pod)) {
+        if is_managed && !members.pods().next().is_some_and(|pod| belongs(pod)) {
             continue;
         }
         for pod in
-            counts.pods().filter(|pod| is_serving(pod, is_up) && (is_managed || belongs(pod)))
+            members.pods().filter(|pod| is_serving(pod, is_up) && (is_managed || belongs(pod)))
         {
             *nodes.entry(pod.node.to_string()).or_default() += 1;
         }

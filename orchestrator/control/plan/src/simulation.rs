@@ -67,6 +67,7 @@ impl<'a> Simulation<'a> {
             snapshot.reachable.iter().filter(|name| !lost.contains(name)).cloned().collect();
         let lease = cache.named::<Lease>(SYSTEM, leader_lease::NAME);
         let holder = lease.and_then(|lease| lease.spec.as_ref()?.holder_identity.as_ref());
+        // The leader stays if it is up. Otherwise the first voter that is up takes over.
         let leader = holder.into_iter().chain(snapshot.voters()).find(|name| up.contains(*name));
         let ca = cache
             .named::<ConfigMap>(SYSTEM, ROOT_CA)
