@@ -23,6 +23,8 @@ pub(crate) async fn evaluate(pipeline: Pipeline, request: SelectorRequest) -> Se
     SelectorResponse { selectors: request.selectors, slices: slices.map_err(|aborted| aborted.0) }
 }
 
+/// Evaluates the request's CEL selectors on the devices of each ResourceSlice, as one chain of filters. Returns for
+/// each slice the indexes of the devices that match all selectors, or the evaluation error.
 async fn match_slices(
     engine: &dyn CelEngine,
     request: &SelectorRequest,

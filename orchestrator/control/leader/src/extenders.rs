@@ -159,6 +159,7 @@ impl ExtenderClient<'_> {
         Outcome::Advised(advice)
     }
 
+    /// Calls an extender's filter, removes the nodes that it rejects from `advice`, and counts them by reason.
     async fn filter(
         &self,
         extender: &Extender,
@@ -193,6 +194,7 @@ impl ExtenderClient<'_> {
         Ok(())
     }
 
+    /// Calls an extender's prioritizer, and adds its weighted score to each node in `advice`.
     async fn prioritize(
         &self,
         extender: &Extender,
@@ -255,6 +257,7 @@ impl ExtenderClient<'_> {
         Ok(())
     }
 
+    /// Posts a JSON body to the extender's URL with `verb` appended, and decodes the response.
     async fn post<Response: DeserializeOwned>(
         &self,
         extender: &Extender,

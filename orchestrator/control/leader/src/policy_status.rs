@@ -12,7 +12,8 @@ use crate::LeaderEnv;
 
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Runs until it is dropped with the term.
+/// Type-checks the ValidatingAdmissionPolicies whenever one changes, and retries after a failure. Runs until it is
+/// dropped with the leader's term.
 pub(crate) async fn run(pipeline: Pipeline, environment: Arc<dyn LeaderEnv>) {
     let prefix = ObjectKey::prefix(&resources::VALIDATING_ADMISSION_POLICIES, None);
     loop {

@@ -212,7 +212,8 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Steps the driver. Returns the number of input items and actions.
+    /// Passes an input to the controllers' driver, and starts the actions that it returns. Returns the amount of work
+    /// done: the number of input items and actions.
     fn step(&mut self, input: Input) -> usize {
         let input_items = match &input {
             Input::Observed { events, .. } => events.len(),
@@ -236,7 +237,8 @@ impl<'a> Term<'a> {
         amount
     }
 
-    /// Starts an action. `planned` is the start time of the step that produced it.
+    /// Starts an action of the controllers as a future in `in_flight`, whose output is the input to feed back to them,
+    /// if any. `planned` is the start time of the step that produced the action.
     fn act(&self, action: Action, planned: Duration) {
         let pipeline = self.pipeline.clone();
         let future = match action {
@@ -297,17 +299,24 @@ pub fn execute_calls<'a>(
     call_in_order(pipeline, user, calls).boxed()
 }
 
+/// Makes the API calls in rounds, each call after the one that it depends on, and skips it unless that one has
+/// succeeded. Returns the results in the order of `calls`.
 async fn call_in_order(pipeline: &Pipeline, user: &User, calls: Vec<Call>) -> Vec<CallResult> {
     let mut results: Vec<Option<CallResult>> = vec![None; calls.len()];
     let mut waiting: Vec<(usize, Call)> = calls.into_iter().enumerate().collect();
     while !waiting.is_empty() {
-        let (mut due, mut skipped, mut later) = (Vec::new(), Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut skipped = Vec::new();
+        let mut later = Vec::new();
         for (index, call) in waiting {
-            // The result of the call that this one depends on.
-            match call.after.map(|dependency| &results[dependency]) {
-                None | Some(Some(CallResult::Done { .. })) => due.push((index, call.step)),
-                Some(Some(_)) => skipped.push((index, CallResult::Skipped)),
-                Some(None) => later.push((index, call)),
+            let Some(dependency) = call.after else {
+                due.push((index, call.step));
+                continue;
+            };
+            match &results[dependency] {
+                Some(CallResult::Done { .. }) => due.push((index, call.step)),
+                Some(_) => skipped.push((index, CallResult::Skipped)),
+                None => later.push((index, call)),
             }
         }
         for (index, result) in call_together(pipeline, user, due).await.into_iter().chain(skipped) {
@@ -318,13 +327,16 @@ async fn call_in_order(pipeline: &Pipeline, user: &User, calls: Vec<Call>) -> Ve
     results.into_iter().flatten().collect()
 }
 
-/// Makes independent calls. A Bind is one transaction with a result per pod.
+/// Makes independent API calls concurrently. Each step comes with an index, which is returned with its result. A Bind
+/// is one transaction with a result per pod. A panic becomes the result of its call.
 async fn call_together(
     pipeline: &Pipeline,
     user: &User,
     steps: Vec<(usize, Step)>,
 ) -> Vec<(usize, CallResult)> {
-    let (mut binds, mut others, mut other_indexes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut binds = Vec::new();
+    let mut others = Vec::new();
+    let mut other_indexes = Vec::new();
     for (index, step) in steps {
         if let Step::Bind { pods } = step {
             binds.push((index, pods));
@@ -359,13 +371,15 @@ fn result_of(result: Result<u64, Status>) -> CallResult {
     }
 }
 
-/// Combines per-pod results into the result of a Bind.
+/// Combines the result of each pod, a revision or a rejection, into the result of a Bind. One unknown outcome makes the
+/// whole unknown.
 fn combine_bind_results(results: Result<Vec<Result<u64, Status>>, Status>) -> CallResult {
     let results = match results {
         Ok(results) => results,
         Err(status) => return result_of(Err(status)),
     };
-    let (mut last_revision, mut refused) = (0, BTreeSet::new());
+    let mut last_revision = 0;
+    let mut refused = BTreeSet::new();
     for (index, result) in results.into_iter().enumerate() {
         match result {
             Ok(revision) => last_revision = last_revision.max(revision),

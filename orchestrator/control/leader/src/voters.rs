@@ -55,7 +55,8 @@ impl TermVoters {
         cache.nodes().all().nth(1).map(|_| self.next_reconcile)
     }
 
-    /// Reconciles the membership if due, and returns the work to run.
+    /// Reconciles the Raft membership, if that is due and no change is in progress. Returns the work to run: a
+    /// membership change, or else the clearing of `status.voter` on dead Machines that have been replaced.
     pub(crate) fn reconcile(
         &mut self,
         cache: &Cache,
@@ -69,6 +70,7 @@ impl TermVoters {
             u32::try_from(cache.nodes().count() / MACHINES_PER_INTERVAL).unwrap_or_default();
         let interval = RECONCILE_INTERVAL.saturating_mul(extra_intervals.saturating_add(1));
         self.next_reconcile = now.saturating_add(interval);
+        // The future of a running change holds the only strong reference.
         if self.in_progress.strong_count() > 0 {
             return None;
         }
@@ -116,6 +118,7 @@ fn list_members(snapshot: &MembershipSnapshot) -> Members {
     }
 }
 
+/// Carries out a membership change or a leadership transfer in the store.
 async fn apply_change(
     manager: &VoterManager,
     snapshot: &MembershipSnapshot,
