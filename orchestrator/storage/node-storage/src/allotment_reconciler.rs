@@ -87,6 +87,8 @@ struct Resync {
 }
 
 impl AllotmentReconciler {
+    /// Reconciles this node's Allotments (local volume allocations) forever, when they change and in periodic resyncs.
+    /// Each has at most one reconcile running, and each `WorkClass` at most `CONCURRENCY`.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let prefix = ObjectKey::prefix(&resources::ALLOTMENTS, None);
@@ -122,6 +124,7 @@ impl AllotmentReconciler {
                     }
                     Some(id) = work.next() => drop(running.remove(&id)),
                 }
+                // Start the due reconciles that may run now. The others stay due.
                 due.retain(|id| {
                     let Some(class) = assigned.get(id).map(WorkClass::of) else { return false };
                     let is_full =
@@ -179,6 +182,8 @@ impl AllotmentReconciler {
         id
     }
 
+    /// Performs the pending disk work of the named Allotment (a local volume allocation), if it belongs to this node,
+    /// and reports the node's capacity and the new status.
     async fn reconcile(self: &Arc<Self>, name: &str) -> anyhow::Result<()> {
         let key = ObjectKey::new(resources::ALLOTMENTS, "", name);
         let Some(stored) = self.client.get(&key).await? else { return Ok(()) };
@@ -189,6 +194,7 @@ impl AllotmentReconciler {
         let reconciler = Arc::clone(self);
         let uid = allotment.metadata.uid.clone();
         let object = key.clone();
+        // The result is `None` if the work has panicked, or if the status is unchanged.
         let work =
             move || quarantine::attempt("local-volumes", object, || reconciler.execute(&allotment));
         let Some(status) = spawn_blocking(work).await?.flatten() else {
@@ -232,6 +238,7 @@ impl AllotmentReconciler {
     /// Creates the file of a volume or snapshot, and returns the new status. Blocks.
     fn create(&self, spec: &FileSpec<'_>, before: &AllotmentStatus) -> AllotmentStatus {
         let report = |result| node_task::next_status(before, Task::Create, result);
+        // A snapshot of a replicated volume can only be finished from a capture that has begun, or from its file.
         let is_lost = spec.source.starts_with(SOURCE_PREFIX)
             && !self.disks.has_begun_snapshot(spec.name)
             && matches!(self.disks.size(spec.name), Ok(None));
@@ -305,6 +312,8 @@ impl AllotmentReconciler {
         }
     }
 
+    /// Measures the disks' capacity, and updates `status.room` of this node's Machine if the value to report has
+    /// changed.
     async fn report_capacity(&self) -> anyhow::Result<()> {
         let disks = Arc::clone(&self.disks);
         let measured = spawn_blocking(move || disks.room()).await?;

@@ -65,7 +65,8 @@ impl NfsDriver {
                     interrupt_overdue(&mounts, &pods, &state);
                     mounts.is_empty()
                 });
-                match scan.await {
+                let has_no_mounts = scan.await;
+                match has_no_mounts {
                     Ok(true) => self.mounted.notified().await,
                     Ok(false) | Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 }
@@ -93,6 +94,8 @@ impl VolumeDriver for NfsDriver {
         Ok(())
     }
 
+    /// Mounts the NFS export that the volume's attributes name at the request's target, unless that is a mount point
+    /// already.
     fn publish(&self, volume: &NodeVolume, request: &PublishRequest) -> Result<(), DriverError> {
         if is_mount_point(&request.target)? {
             return Ok(());

@@ -55,6 +55,8 @@ impl RepairReporter {
         mounted
     }
 
+    /// Reports the result of a file system check as an Event, and that of a repair also in the status. `storage` is the
+    /// Allotment or ReplicatedVolume with this key.
     fn publish_report(&self, key: ObjectKey, storage: &Value, report: RepairReport) {
         let failed = matches!(report, RepairReport::Failed { .. });
         let (outcome, undo) = match report {
@@ -116,6 +118,8 @@ impl RepairReporter {
         self.emit(key.clone(), &reference, reason, message);
     }
 
+    /// Sends a Warning Event in the background. `reference` has the `apiVersion`, `kind` and `uid` of the object with
+    /// this key.
     fn emit(&self, key: ObjectKey, reference: &Value, reason: &str, message: String) {
         let field = |name| str_at(reference, &[name]).unwrap_or_default().to_owned();
         let regarding = Regarding {

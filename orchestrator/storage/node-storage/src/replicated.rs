@@ -63,6 +63,8 @@ pub struct Replicator {
 pub struct ReplicatedDriver(pub Arc<Replicator>);
 
 impl Replicator {
+    /// Watches the ReplicatedVolumes forever, and notifies the task of each changed volume that has a replica or a task
+    /// on this node.
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             // Open volumes must not wait for cluster state: a partitioned node has none, but may have to kill pods.

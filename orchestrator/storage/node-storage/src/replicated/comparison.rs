@@ -39,6 +39,8 @@ impl Replicator {
         }
     }
 
+    /// Compares the replicas of a volume from the offset in `start`, and saves the progress and the result in its
+    /// status. Does nothing unless all replicas are in sync.
     async fn compare(&self, handle: &str, start: ComparisonProgress) -> anyhow::Result<()> {
         let disks = Arc::clone(&self.disks);
         let name = handle.to_owned();

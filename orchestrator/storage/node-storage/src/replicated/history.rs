@@ -67,6 +67,7 @@ fn locate(handle: &str) -> PathBuf {
     Path::new(DIRECTORY).join(format!("{handle}.json"))
 }
 
+/// Writes the latest requested history to `path` whenever it changes, and announces it on `completions` afterwards.
 async fn write_changes(
     path: PathBuf,
     mut requests: watch::Receiver<Option<ReplicaHistory>>,

@@ -33,6 +33,7 @@ pub(super) struct MountOptions {
 }
 
 impl Replicator {
+    /// Reads the volume's state from the kernel. A raw block volume counts as mounted while its device is published.
     pub(super) fn observe(&self, handle: &str) -> Result<ObservedVolume, DriverError> {
         let observed =
             self.disks.mirror(handle).and_then(|mirror| mirror.observe()).map_err(driver_error)?;
@@ -115,6 +116,8 @@ impl Replicator {
         result.map(|()| None).map_err(driver_error)
     }
 
+    /// Runs an operation that resolves I/O which is queued for a failed replica: reconnects or drops RAID members, or
+    /// kills the volume's pods.
     pub(super) fn run_io_hold_operation(
         &self,
         handle: &str,
@@ -122,10 +125,10 @@ impl Replicator {
     ) -> Result<(), DriverError> {
         let mirror = self.disks.mirror(handle).map_err(driver_error)?;
         match operation {
-            IoHoldOperation::Heal(leg, offer) => {
-                mirror.heal(*leg, &self.replica_location(offer)?).map_err(driver_error)
+            IoHoldOperation::Heal(replica, export) => {
+                mirror.heal(*replica, &self.replica_location(export)?).map_err(driver_error)
             }
-            IoHoldOperation::GiveUp(leg) => mirror.give_up(*leg).map_err(driver_error),
+            IoHoldOperation::GiveUp(replica) => mirror.give_up(*replica).map_err(driver_error),
             IoHoldOperation::Abandon => mirror.abandon().map_err(driver_error),
             IoHoldOperation::Kill(reason) => {
                 let agent = self.agent.get();

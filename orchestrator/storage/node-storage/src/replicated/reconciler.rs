@@ -99,6 +99,8 @@ impl Task {
         }
     }
 
+    /// Reconciles one volume after each message, completed operation or delay, until it has nothing more to do on this
+    /// node.
     pub(super) async fn run(mut self, mut messages: UnboundedReceiver<TaskMessage>) {
         let (mut history_file, history) = HistoryFile::open(&self.handle).await;
         self.reconciler = self.reconciler.with_history(history);
@@ -154,7 +156,7 @@ impl Task {
         if observed.open.is_some() {
             self.advance_generation();
         }
-        self.begin(plan)
+        self.start_operations(plan)
     }
 
     fn advance_generation(&mut self) {
@@ -183,17 +185,19 @@ impl Task {
         self.reconciler.plan(observed, cluster, now)
     }
 
-    fn begin(&mut self, Plan { call, work, io_hold, pause }: Plan) -> Duration {
-        let share = || (Arc::clone(&self.shared), Arc::clone(&self.handle));
+    /// Starts the plan's store call, disk operation and I/O hold operation concurrently. Returns the delay until the
+    /// next reconcile pass.
+    fn start_operations(&mut self, Plan { call, work, io_hold, pause }: Plan) -> Duration {
+        let clone_context = || (Arc::clone(&self.shared), Arc::clone(&self.handle));
         if let Some(call) = call {
-            let (shared, handle) = share();
+            let (shared, handle) = clone_context();
             self.in_flight.push(Box::pin(async move {
                 let outcome = tokio::time::timeout(shared.timings.call, shared.call(&handle, call));
                 Completion::Call(outcome.await.unwrap_or(CallOutcome::Unknown))
             }));
         }
         if let Some(operation) = work {
-            let (shared, handle) = share();
+            let (shared, handle) = clone_context();
             let for_thread = operation.clone();
             let options = match &self.caller {
                 Some((caller, _)) => {
@@ -207,7 +211,7 @@ impl Task {
                 .push(outcome.map(|outcome| Completion::Work(operation, outcome)).boxed());
         }
         if let Some(operation) = io_hold {
-            let (shared, handle) = share();
+            let (shared, handle) = clone_context();
             let for_thread = operation.clone();
             let outcome = run_on_thread(move || shared.run_io_hold_operation(&handle, &for_thread));
             self.in_flight
@@ -216,6 +220,7 @@ impl Task {
         pause
     }
 
+    /// Logs the result of a completed operation, and passes it to the volume's state machine.
     fn handle_completion(&mut self, completion: Completion) {
         let now = self.started.elapsed();
         match completion {
@@ -234,6 +239,7 @@ impl Task {
                 }
             }
             Completion::Work(operation, outcome) => {
+                // A join can reveal that the other replica has writes which this machine lost in a rollback.
                 if let DiskOperation::Join { leg, .. } = operation
                     && let Ok(volume) = self.shared.disks.mirror(&self.handle)
                     && volume.is_replica_newer(leg)
