@@ -9,6 +9,7 @@ mod primary;
 mod raid_members;
 mod redundancy;
 mod replica;
+mod replica_file;
 mod rollback;
 mod self_fencing;
 
@@ -317,6 +318,7 @@ impl VolumeReconciler {
         self.in_flight.backoffs.retain(|(_, until)| *until > now.monotonic);
         self.track_holds(observed, is_partitioned, now.monotonic);
         let record = self.store.record.clone();
+        // The record with this node's replica, if it has one.
         let local = record
             .as_ref()
             .and_then(|record| Some((record, record.volume.spec.copy_on(&self.own.node)?)));
@@ -344,6 +346,7 @@ impl VolumeReconciler {
         } else if self.store.has_responded {
             self.plan_without_replica(observed, &mut operations);
         }
+        // This may override the operations that were planned above.
         self.plan_local(observed, now.monotonic, &mut operations);
         let is_idle =
             operations.disk.is_empty() && self.in_flight.work.is_none() && self.request.is_none();
@@ -428,6 +431,7 @@ impl VolumeReconciler {
         let is_mounted = observed.open.as_ref().is_some_and(|open| open.mounted);
         if let Some(self_fence) = &mut self.session.self_fence {
             *operations = self_fence.next_operations(now);
+            // A frozen filesystem must be thawed before the volume is closed.
             if self.session.freeze_state != primary::FreezeState::None
                 && !operations.disk.is_empty()
             {
@@ -462,6 +466,7 @@ impl VolumeReconciler {
         let call = match (&store.record, &store.pending) {
             (Some(record), Some(status)) => {
                 store.committed_at = now;
+                // From this commit on, the primary may learn of the replica's new export and use it.
                 if self.file.export == ExportState::Unpublished {
                     self.file.export = ExportState::PublishedAt(record.revision);
                 }
@@ -556,61 +561,9 @@ impl Store {
     }
 }
 
-impl File {
-    /// Records what a completed disk operation, started in `epoch`, did to the replica file, and its error if any.
-    /// Operations that do not concern the file are ignored.
-    fn record_outcome(
-        &mut self,
-        operation: &DiskOperation,
-        epoch: u64,
-        outcome: &Result<(), String>,
-    ) {
-        match (operation, outcome) {
-            (DiskOperation::CopyOut { name, .. }, _) => {
-                let phase =
-                    outcome.as_ref().map_or(SnapshotPhase::Failed, |()| SnapshotPhase::Taken);
-                let message = outcome.clone().err().unwrap_or_default();
-                self.snapshot = Some(CopySnapshot { name: name.clone(), phase, message });
-                return;
-            }
-            // An existing file keeps its size.
-            (DiskOperation::Make { .. }, Ok(())) => {
-                self.sized_for = Some(0);
-                self.is_erased = false;
-                self.reservation = Reservation::Unknown;
-            }
-            (DiskOperation::Enlarge(bytes), Ok(())) => {
-                self.sized_for = Some(*bytes);
-                self.reservation = Reservation::Made(None);
-            }
-            (DiskOperation::Reserve(bytes), Ok(())) => self.reservation = Reservation::Made(*bytes),
-            (DiskOperation::Reserve(_), Err(_)) => self.reservation = Reservation::Failed,
-            (DiskOperation::Erase, Ok(())) => {
-                self.sized_for = None;
-                self.is_erased = true;
-            }
-            (DiskOperation::Offer, Ok(())) => self.export = ExportState::Unpublished,
-            (DiskOperation::Fence, Ok(())) => {
-                self.fenced_in = Some(epoch);
-                self.export = ExportState::MaybeUsed;
-            }
-            (DiskOperation::Open { .. } | DiskOperation::Grow(_), _) => {}
-            (
-                DiskOperation::Make { .. }
-                | DiskOperation::Enlarge(_)
-                | DiskOperation::Erase
-                | DiskOperation::Offer
-                | DiskOperation::Fence,
-                _,
-            ) => {}
-            _ => return,
-        }
-        self.last_error = outcome.clone().err().unwrap_or_default();
-    }
-}
-
 impl ReconcilePass<'_> {
-    /// Runs the pass and returns the desired status.
+    /// Runs the pass and returns the desired status. A status that changes anyway also loses the entries of removed
+    /// replicas.
     fn run(mut self) -> ReplicatedVolumeStatus {
         self.check_request();
         self.handle_hung_disk();
@@ -628,8 +581,8 @@ impl ReconcilePass<'_> {
         self.next_status
     }
 
-    /// Fails an outdated mount request. If another node has since taken over the volume for its pods, that node was
-    /// authorized more recently.
+    /// Fails a pending mount request if this node's replica is being erased, or if another node has taken over the
+    /// volume for its pods in a later epoch than the request's. That node was authorized more recently.
     fn check_request(&mut self) {
         let status = &self.volume.status;
         let Some(PendingRequest { kind: MountRequest::Mount, epoch }) =

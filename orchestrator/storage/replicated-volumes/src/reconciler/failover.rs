@@ -48,6 +48,7 @@ impl ReconcilePass<'_> {
         } else if is_primary && !status.open {
             self.fence_predecessor();
         } else if is_primary && self.is_alone() {
+            // No other replica is in sync or joining, so the volume can open with the local one only.
             self.open();
         } else {
             self.begin_epoch();

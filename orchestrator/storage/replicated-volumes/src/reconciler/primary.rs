@@ -76,8 +76,10 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Captures the local replica for a snapshot. A remote replica is detached instead, with the filesystem frozen; the
-    /// leader chooses one only if the local replica is unusable.
+    /// Advances a requested snapshot. The local replica is captured directly. A remote replica, which the leader
+    /// chooses only if the local one is unusable, takes several passes: freeze the filesystem, detach the replica by
+    /// marking it stale, wait until it has left the array, and thaw. A freeze that lasts too long is ended and retried
+    /// later.
     fn take_snapshot(&mut self, open: &OpenVolume) {
         let now = self.now.monotonic;
         let max_freeze = self.reconciler.timings.freeze;

@@ -50,8 +50,8 @@ struct IoHold {
 }
 
 impl Peer {
-    /// Returns how long the member's I/O has been held (queued). During a reconnect, the connection comes up before the
-    /// hold is released.
+    /// Records whether the member's I/O is held (queued), and returns for how long. A hold on a connected member means
+    /// a disk error, except during a reconnect, where the connection comes up before the hold is released.
     pub(super) fn track_hold(
         &mut self,
         member: Option<&RaidMember>,
@@ -94,6 +94,7 @@ impl ReconcilePass<'_> {
     pub(super) fn reconcile_members(&mut self, open: &OpenVolume) {
         for (&id, member) in &open.raid_members {
             let is_in_sync = self.volume.status.in_sync.contains(&id);
+            // The simulator injects these bugs to test itself.
             let early_release_bug =
                 if is_in_sync { Bug::ReleaseBeforeCommit } else { Bug::ReleaseInDoubt };
             let is_held = member.state == RaidMemberState::Held;
@@ -104,13 +105,15 @@ impl ReconcilePass<'_> {
             {
                 self.operations.io_holds.insert(0, IoHoldOperation::GiveUp(id));
             }
-            match (self.is_in_sync_or_joining(id), is_in_sync) {
-                (true, _) if member.state == RaidMemberState::Damaged => {
-                    self.discard_contents(id, open);
-                }
-                (true, true) => self.reconcile_in_sync_member(id, member, open),
-                (true, false) => self.follow_join(id, member),
-                (false, _) => {}
+            if !self.is_in_sync_or_joining(id) {
+                continue;
+            }
+            if member.state == RaidMemberState::Damaged {
+                self.discard_contents(id, open);
+            } else if is_in_sync {
+                self.reconcile_in_sync_member(id, member, open);
+            } else {
+                self.follow_join(id, member);
             }
         }
         let volume = self.volume;
@@ -267,6 +270,7 @@ impl ReconcilePass<'_> {
         let reported = self.volume.status.copy(id);
         let is_own = id == self.own_replica.id;
         let offer = if is_own { None } else { reported.offer.clone() };
+        // The local replica needs its file, and a remote one an export (`offer`) to connect to.
         let is_available = if is_own { self.observed.bytes.is_some() } else { offer.is_some() };
         let can_join = is_available
             && reported.phase == Some(AllotmentPhase::Ready)

@@ -86,6 +86,7 @@ impl ReconcilePass<'_> {
         if status.epoch == 0 {
             return;
         }
+        // Reserve the space for a requested expansion, report a completed one, or expand the file.
         if status.copy(id).bytes >= size {
             self.reserve((self.volume.spec.bytes > size).then_some(self.volume.spec.bytes));
         } else if self.reconciler.file.sized_for >= Some(size) {
@@ -135,7 +136,9 @@ impl ReconcilePass<'_> {
         let status = &self.volume.status;
         let id = self.own_replica.id;
         let reported = status.copy(id);
+        // The operation that takes a due snapshot from this replica. It runs only once the replica is fenced.
         let capture = self.plan_capture();
+        // A replica that counts as in sync or joining is exported again only in the boot in which it last was.
         let is_safe_to_export = !self.is_in_sync_or_joining(id)
             || reported.boot == self.reconciler.own.boot
             || planted_bugs::active(Bug::OfferAfterReboot);

@@ -34,32 +34,35 @@ impl VolumeReconciler {
         volume.suspension().is_some() || self.history().is_some_and(|history| history.newer)
     }
 
-    /// Stops all writes to the replica after a rollback of the store. Returns the status to commit, if any: first this
-    /// replica's saved history, then the resumption if the volume is closed here and this replica is the one to resume
-    /// from.
+    /// Stops all writes to the local replica after a rollback of the store, by closing the volume or revoking the
+    /// replica's export. Returns the next status to commit, if any. That is first one which reports the replica's saved
+    /// history. Later it is one which resumes the volume, if the replica is unused and is the one to resume from.
     pub(super) fn suspend(
         &mut self,
         volume: &ReplicatedVolume,
-        own: CopyId,
+        local_replica: CopyId,
         observed: &ObservedVolume,
         operations: &mut PendingOperations,
     ) -> Option<ReplicatedVolumeStatus> {
-        if observed.open.is_some() {
+        let is_open_here = observed.open.is_some();
+        let is_exported = observed.offer.is_some();
+        if is_open_here {
             self.self_fence("machines were rolled back, so the volume may lack writes");
-        } else if observed.offer.is_some() {
+        } else if is_exported {
             operations.disk.push(DiskOperation::Fence);
         }
-        let reported = volume.report_history(self.history()?);
-        if reported != volume.status {
-            return Some(reported);
+        let saved_history = self.history()?;
+        let status_with_history = volume.report_history(saved_history);
+        if status_with_history != volume.status {
+            return Some(status_with_history);
         }
-        let is_closed = observed.open.is_none()
-            && observed.offer.is_none()
-            && self.running_operation().is_none();
-        if !is_closed || volume.find_replica_to_resume() != Some(own) {
+        let is_unused = !is_open_here && !is_exported && self.running_operation().is_none();
+        if !is_unused || volume.find_replica_to_resume() != Some(local_replica) {
             return None;
         }
-        Some(volume.resume_from(own, observed.bytes?))
+        // A replica whose file is missing has no size, and cannot be resumed from.
+        let replica_bytes = observed.bytes?;
+        Some(volume.resume_from(local_replica, replica_bytes))
     }
 
     pub(super) fn increment_sequence(
