@@ -28,6 +28,8 @@ pub fn serve() -> ExitCode {
     }
 }
 
+/// The worker's main loop. Reads the limits from the socket on stdin, enters the sandbox, and then answers requests,
+/// each with a new CPU time allowance. Returns only on an error or when the parent closes the socket.
 fn serve_requests() -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut reader = BufReader::new(&socket);
@@ -53,6 +55,8 @@ fn read_frame(reader: &mut impl Read) -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
+/// Executes one request of the parent process and returns the response frame. `schemas` caches the CRD schemas that
+/// `Learn` stores and that `Judge` validates objects against.
 fn handle_request(
     interpreter: &Interpreter,
     schemas: &mut HashMap<usize, Node>,
@@ -85,11 +89,11 @@ fn handle_request(
         Request::CheckTypes { variables, expressions } => {
             wire::frame(&interpreter.find_type_errors(&variables, &expressions))
         }
-        Request::Learn { number, schema, alone } => {
-            if alone {
+        Request::Learn { number: cache_key, schema, alone: clears_cache } => {
+            if clears_cache {
                 schemas.clear();
             }
-            schemas.insert(number, Node::from_schema(&schema));
+            schemas.insert(cache_key, Node::from_schema(&schema));
             wire::frame(&())
         }
         Request::Judge { schema, object, old } => {

@@ -107,6 +107,8 @@ impl Interpreter {
         self.resolve(function, this, arguments).map_err(EvaluationError::from)
     }
 
+    /// Calls a function of the CEL library with evaluated operands. The library evaluates only expressions, so the
+    /// receiver `this` is bound to the variable `@` and the arguments to `@0`, `@1` and so on.
     fn resolve(
         &self,
         function: &str,

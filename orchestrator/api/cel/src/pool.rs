@@ -67,6 +67,8 @@ impl Pool {
         self.0.idle().children.iter().filter_map(|(child, _)| child.id()).collect()
     }
 
+    /// Waits in the fair queue under `flow`, sends a request to a worker process, and decodes the response. If the
+    /// worker fails, the flow is marked as suspect.
     async fn send<Response: DeserializeOwned>(
         &self,
         flow: FlowKey,
@@ -105,6 +107,7 @@ impl Pool {
         self.send(FlowKey::new(expressions, ""), &request, None).await
     }
 
+    /// Compiles expressions in batches, and returns each one's error, if any. `results` lists the allowed result types.
     async fn check_all(
         &self,
         expressions: &[String],
@@ -131,6 +134,8 @@ impl Pool {
         Ok(errors)
     }
 
+    /// Evaluates expressions in a worker process. A worker cannot call the authorizer, so it returns the access reviews
+    /// that it needs, and the evaluation is repeated with their decisions until none is pending.
     async fn evaluate_all(
         &self,
         evaluation: &Evaluation,
@@ -147,18 +152,19 @@ impl Pool {
                 expressions: expressions.into(),
                 decisions: authorizer.map(|_| Cow::Borrowed(&decisions[..])),
             };
-            let EvaluationResult { values, questions } = self.send(flow, &request, None).await?;
+            let EvaluationResult { values, questions: pending_reviews } =
+                self.send(flow, &request, None).await?;
             if values.len() != expressions.len() {
                 return Err(WorkerFailure::Crashed.into());
             }
             let Some(authorizer) = authorizer else { return Ok(values) };
-            if questions.is_empty() {
+            if pending_reviews.is_empty() {
                 return Ok(values);
             }
-            if decisions.len() + questions.len() > AUTHORIZER_CHECKS_MAX {
+            if decisions.len() + pending_reviews.len() > AUTHORIZER_CHECKS_MAX {
                 return Err(WorkerFailure::TooManyChecks.into());
             }
-            for spec in questions {
+            for spec in pending_reviews {
                 let decision = authorizer.review(&spec).await;
                 decisions.push((spec, decision));
             }
@@ -171,6 +177,8 @@ impl Shared {
         self.idle.lock_unpoisoned()
     }
 
+    /// Sends a request to an idle worker process, or to a new one, and returns its response. The worker then returns to
+    /// the idle list, unless it failed or retains too much memory; dropping it kills it.
     async fn exchange(
         self: &Arc<Self>,
         request: &[u8],

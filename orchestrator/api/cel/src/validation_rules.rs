@@ -55,6 +55,8 @@ struct RuleValidator<'a> {
 }
 
 impl RuleValidator<'_> {
+    /// Checks a value against the rules of its schema `node`, and descends into its fields or items. List items are
+    /// matched with their old values by the list's map keys.
     fn visit(&mut self, node: &Node, path: &str, change: Change<'_>) {
         if !node.has_rules || *change.new == Value::Null || self.violations.len() >= VIOLATIONS_MAX
         {
@@ -75,6 +77,7 @@ impl RuleValidator<'_> {
                         .collect(),
                     _ => HashMap::new(),
                 };
+                // For an item without an old value, the enclosing list tells whether anything changed.
                 let enclosing = change.old.map(|old| (change.new, old)).or(change.enclosing);
                 for (index, new) in items.iter().enumerate() {
                     let old =
@@ -109,6 +112,8 @@ impl RuleValidator<'_> {
         }
     }
 
+    /// Evaluates one rule and returns its violation, if any. A transition rule, which uses `oldSelf`, is skipped if
+    /// there is no old value, unless it sets `optionalOldSelf`.
     fn check_rule(
         &mut self,
         node: &Node,
@@ -135,6 +140,8 @@ impl RuleValidator<'_> {
         match self.scope.run(&rule.rule) {
             Ok(Value::Bool(true)) => None,
             Ok(Value::Bool(false)) => {
+                // Validation ratcheting: a value that the update leaves unchanged may keep failing a rule that is not a
+                // transition rule.
                 let compared = change.old.map(|old| (change.new, old)).or(change.enclosing);
                 let is_unchanged = compared.is_some_and(|(new, old)| self.scope.equal(new, old));
                 (is_transition || !is_unchanged)

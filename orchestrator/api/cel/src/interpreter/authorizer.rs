@@ -90,6 +90,8 @@ impl<'a> Authorizer<'a> {
         })
     }
 
+    /// Applies a builder method of the `authorizer` variable to a SubjectAccessReview spec. `check` ends the chain and
+    /// yields the decision; the other methods yield the extended builder.
     fn extend_spec(&mut self, mut spec: Json, name: &str, arguments: &[Value]) -> Outcome {
         let is_path = spec.get("nonResourceAttributes").is_some();
         let attributes = if is_path { "nonResourceAttributes" } else { "resourceAttributes" };

@@ -46,6 +46,7 @@ struct UndeclaredNames<'a> {
 }
 
 impl<'a> UndeclaredNames<'a> {
+    /// Walks an expression and records the names that it uses but that are not declared.
     fn visit(&mut self, tree: &'a IdedExpr) {
         if to_dotted_name(tree).is_some_and(|name| self.is_declared(&name)) {
             return;
@@ -86,6 +87,8 @@ impl<'a> UndeclaredNames<'a> {
         }
     }
 
+    /// Records the undeclared names in a call. The target of a namespaced function, such as `sets` in `sets.contains`,
+    /// is not a variable.
     fn visit_call(&mut self, call: &'a CallExpr) {
         if let Some(macro_call) = Macro::from_call(call) {
             self.visit(macro_call.target);

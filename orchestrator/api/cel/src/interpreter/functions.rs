@@ -29,6 +29,8 @@ impl Interpreter {
 }
 
 impl Scope<'_> {
+    /// Evaluates a call: an operator, a macro, an authorizer method, a function implemented here or, failing those, a
+    /// function of the CEL library.
     pub(super) fn call(&mut self, call: &CallExpr) -> Outcome {
         let name = call.func_name.as_str();
         if is_operator(name) {
@@ -45,8 +47,9 @@ impl Scope<'_> {
                     (None, Some(self.interpreter.find_qualified_name(call).ok_or(error)?))
                 }
             };
-        let inner = this.as_ref().and_then(values::as_optional);
-        match (name, inner, call.args.as_slice()) {
+        // `or` and `orValue` evaluate their argument only if the optional is empty.
+        let optional_receiver = this.as_ref().and_then(values::as_optional);
+        match (name, optional_receiver, call.args.as_slice()) {
             ("orValue", Some(Some(inner)), [_]) => return Ok(inner.clone()),
             ("or", Some(Some(inner)), [_]) => return Ok(values::optional(Some(inner.clone()))),
             ("or" | "orValue", Some(None), [other]) => return self.evaluate(other),
@@ -108,6 +111,7 @@ impl Scope<'_> {
     }
 }
 
+/// Calls a type conversion function, such as `string(x)`. Returns `None` if the call is left to the library.
 fn convert(name: &str, operands: &[&Value]) -> Option<Outcome> {
     let [value] = operands else { return None };
     let converted = match (name, value) {

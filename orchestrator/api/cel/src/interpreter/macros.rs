@@ -28,6 +28,8 @@ struct EvaluatedItem<'a> {
 }
 
 impl<'a> Macro<'a> {
+    /// Recognizes the macros that the parser leaves as calls: `cel.bind(variable, value, body)` and
+    /// `target.name(variables.., [filter,] body)`. Returns `None` for any other call.
     pub(super) fn from_call(call: &'a CallExpr) -> Option<Self> {
         let name = call.func_name.as_str();
         if let ("bind", Some(namespace), [variable, target, body]) =
@@ -57,6 +59,8 @@ impl<'a> Macro<'a> {
 }
 
 impl Scope<'_> {
+    /// Evaluates the loop that the parser generates for a standard macro, such as `all` or `map`. The accumulator and
+    /// the current item are temporary `(name, value)` entries of `locals`.
     pub(super) fn evaluate_comprehension(&mut self, expression: &ComprehensionExpr) -> Outcome {
         let items = match self.evaluate(&expression.iter_range)? {
             Value::List(items) => items,
@@ -84,6 +88,8 @@ impl Scope<'_> {
         result
     }
 
+    /// Evaluates a macro. `bind`, `optMap` and `optFlatMap` run their body for a single value, which has no key. The
+    /// others run it for each index and item of a list, or each key and value of a map.
     pub(super) fn expand(&mut self, macro_call: &Macro<'_>) -> Outcome {
         let target = self.evaluate(macro_call.target)?;
         if macro_call.name == "bind" {

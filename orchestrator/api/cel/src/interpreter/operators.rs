@@ -14,6 +14,7 @@ pub(super) fn is_operator(name: &str) -> bool {
 }
 
 impl Scope<'_> {
+    /// Evaluates an operator. It evaluates the operands itself, because `?:`, `&&` and `||` short-circuit.
     #[allow(clippy::arithmetic_side_effects, reason = "the range of durations is symmetric")]
     pub(super) fn apply_operator(&mut self, name: &str, operands: &[IdedExpr]) -> Outcome {
         match (name, operands) {
@@ -22,6 +23,8 @@ impl Scope<'_> {
                 self.evaluate(chosen)
             }
             (op::LOGICAL_AND | op::LOGICAL_OR, [left, right]) => {
+                // One true operand decides `||` and one false operand decides `&&`, even if the other operand is an
+                // error.
                 let decisive = name == op::LOGICAL_OR;
                 let left = self.evaluate_bool(left);
                 if left == Ok(decisive) || self.evaluate_bool(right)? == decisive {
@@ -43,6 +46,7 @@ impl Scope<'_> {
             },
             (_, [left, right]) => {
                 let left = match &left.expr {
+                    // A macro's accumulator has a name that starts with `@`. Moving it lets `+` append without copying.
                     Expr::Ident(variable) if name == op::ADD && variable.starts_with('@') => {
                         self.take_accumulator(variable)
                     }

@@ -64,6 +64,9 @@ fn index(collection: &Type, key: &Type) -> Option<Type> {
     is_valid.then(|| collection.element())
 }
 
+/// Looks up a call's result type among the signatures in `overloads.txt`. Returns `None` if none accepts the arguments,
+/// and `dyn` if the function is not listed or the matching signatures disagree. The result `same` stands for the first
+/// argument's type, and `element` for its element type. A size of 0 means unknown.
 fn declared_result(function: &str, arguments: &[Type]) -> Option<Type> {
     let Some(signatures) = SIGNATURES.get(function) else { return Some(Type::Dyn) };
     let mut matching = signatures.iter().filter(|(parameters, _)| {
@@ -71,8 +74,9 @@ fn declared_result(function: &str, arguments: &[Type]) -> Option<Type> {
         parameters.len() == arguments.len()
             && pairs.all(|(names, argument)| names.split('|').any(|name| argument.may_be(name)))
     });
-    Some(match matching.next()?.1 {
-        result if result == "dyn" || matching.any(|other| other.1 != result) => Type::Dyn,
+    let (_, declared) = matching.next()?;
+    Some(match *declared {
+        result if result == "dyn" || matching.any(|(_, other)| *other != result) => Type::Dyn,
         "same" => arguments.first()?.clone().with_size(0),
         "element" => arguments.first()?.element(),
         "strings" => Type::List(Type::STRING.into(), 0),

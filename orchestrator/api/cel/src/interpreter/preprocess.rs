@@ -3,7 +3,8 @@
 //! The parser mishandles raw strings, triple-quoted strings, and an escaped `"` in a single-quoted string or vice
 //! versa. It also parses `!!x` as `!x` and `--x` as `-x`.
 
-/// Rewrites an expression into an equivalent one that the CEL library parses correctly.
+/// Rewrites an expression into an equivalent one that the CEL library parses correctly: drops double negations (`!!`,
+/// `--`) and comments, and normalizes string literals.
 pub(super) fn rewrite(mut rest: &str) -> String {
     let mut output = String::with_capacity(rest.len());
     while let Some(first) = rest.chars().next() {

@@ -104,13 +104,15 @@ impl<'a> Scope<'a> {
             .ok_or_else(|| EvaluationError::UndeclaredReference(name.to_owned()))
     }
 
+    /// Evaluates `operand.field`, or `has(operand.field)` if the expression is a presence test. Selecting from an
+    /// optional yields an optional. `variables.NAME` and `authorizer.requestResource` are computed on demand.
     fn select(&mut self, select: &SelectExpr) -> Outcome {
-        let SelectExpr { operand, field, test } = select;
+        let SelectExpr { operand, field, test: is_presence_test } = select;
         if let Expr::Ident(name) = &operand.expr {
             match (name.as_str(), field.as_str()) {
                 ("variables", _) if self.find_binding(name).is_none() => {
                     let variable = self.evaluate_variable(field);
-                    return if *test { Ok(variable.is_ok().into()) } else { variable };
+                    return if *is_presence_test { Ok(variable.is_ok().into()) } else { variable };
                 }
                 ("authorizer", "requestResource") if self.authorizer.is_some() => {
                     return Ok(Authorizer::request_resource(&values::to_json(
@@ -121,13 +123,13 @@ impl<'a> Scope<'a> {
             }
         }
         let operand = self.evaluate(operand)?;
-        let inner = values::as_optional(&operand);
-        let value = match inner.unwrap_or(Some(&operand)) {
+        let optional_content = values::as_optional(&operand);
+        let value = match optional_content.unwrap_or(Some(&operand)) {
             Some(Value::Map(map)) => values::field(map, field),
             None | Some(Value::Null) => None,
             Some(_) => return Err(EvaluationError::NoSuchKey(field.clone())),
         };
-        match (test, inner) {
+        match (is_presence_test, optional_content) {
             (true, _) => Ok(value.is_some().into()),
             (false, Some(_)) => Ok(values::optional(value.cloned())),
             (false, None) => {

@@ -82,6 +82,7 @@ struct Checker<'a> {
 
 #[allow(clippy::arithmetic_side_effects, reason = "costs saturate")]
 impl<'a> Checker<'a> {
+    /// Returns the type and the estimated cost of an expression, or its first type error.
     fn check(&mut self, tree: &'a IdedExpr) -> Checked {
         match &tree.expr {
             Expr::Unspecified | Expr::Struct(_) => Ok((Type::Dyn, FREE)),
@@ -146,6 +147,7 @@ impl<'a> Checker<'a> {
         Ok((common.unwrap_or(Type::Dyn).with_size(0), total))
     }
 
+    /// Returns the result type and the estimated cost of a function or operator call, including its arguments.
     fn check_call(&mut self, call: &'a CallExpr) -> Checked {
         if let (op::OPT_SELECT, [operand, name]) = (call.func_name.as_str(), &call.args[..])
             && let Expr::Literal(LiteralValue::String(name)) = &name.expr
@@ -159,11 +161,12 @@ impl<'a> Checker<'a> {
         let qualified = self.interpreter.find_qualified_name(call);
         let function = qualified.as_deref().unwrap_or(&call.func_name);
         let receiver = if qualified.is_some() { None } else { call.target.as_deref() };
-        let outer = self.allows_mixed_literals;
+        let allowed_mixed_literals = self.allows_mixed_literals;
+        // The list that `format` takes may have elements of different types.
         self.allows_mixed_literals |= function == "format";
         let arguments = receiver.into_iter().chain(&call.args).map(|argument| self.check(argument));
         let (types, costs): (Vec<Type>, Vec<Cost>) = arguments.collect::<Result<_, _>>()?;
-        self.allows_mixed_literals = outer;
+        self.allows_mixed_literals = allowed_mixed_literals;
         let ty = overloads::find_result_type(function, &types).ok_or_else(|| {
             let types = types.iter().map(Type::to_string).collect::<Vec<_>>().join(", ");
             TypeError::NoOverload { function: function.to_owned(), types }
@@ -175,23 +178,30 @@ impl<'a> Checker<'a> {
         Ok((ty, cost + Saturating(overloads::estimate_cost(function, &types))))
     }
 
+    /// Returns the type and the estimated cost of the loop that the parser generates for a standard macro. The loop's
+    /// step is charged once for each element that the range may have.
     fn check_comprehension(&mut self, expression: &'a ComprehensionExpr) -> Checked {
         let (range, range_cost) = self.check(&expression.iter_range)?;
         let [key, value] = iteration_types(&range)?;
         let item = if matches!(range, Type::Map(..)) { key } else { value };
         let (accumulator, initial_cost) = self.check(&expression.accu_init)?;
-        let outer = self.variables.len();
+        let outer_variable_count = self.variables.len();
         self.variables
             .extend([(&*expression.accu_var, accumulator), (&*expression.iter_var, item)]);
-        let step_cost = self.check(&expression.loop_cond)?.1 + self.check(&expression.loop_step)?.1;
+        let (_, condition_cost) = self.check(&expression.loop_cond)?;
+        let (_, body_cost) = self.check(&expression.loop_step)?;
+        let step_cost = condition_cost + body_cost;
         let (mut ty, result_cost) = self.check(&expression.result)?;
+        // `map` and `filter` yield a list of what each step appends, at most as long as the range.
         if let Some(appended) = appended_list(&expression.loop_step) {
             ty = self.check(appended)?.0.with_size(range.size());
         }
-        self.variables.truncate(outer);
+        self.variables.truncate(outer_variable_count);
         Ok((ty, range_cost + initial_cost + result_cost + step_cost * Saturating(range.size())))
     }
 
+    /// Returns the type and the estimated cost of a macro call. The filter and the body are charged `size` times: once
+    /// per element of a list or map.
     fn check_macro(&mut self, name: &str, macro_call: &Macro<'a>) -> Checked {
         let (range, range_cost) = self.check(macro_call.target)?;
         let ([key, value], size) = match name {
@@ -199,13 +209,15 @@ impl<'a> Checker<'a> {
             "optMap" | "optFlatMap" => ([Type::Dyn, range.element().with_size(0)], 0),
             _ => (iteration_types(&range)?, range.size()),
         };
-        let outer = self.variables.len();
+        let outer_variable_count = self.variables.len();
+        // The last variable is the value. One before it is the key or index.
         self.variables
             .extend(macro_call.variable_names.iter().rev().copied().zip([value, key.clone()]));
         let (filter, filter_cost) =
             macro_call.filter.map_or(Ok((Type::BOOL, FREE)), |filter| self.check(filter))?;
         let (body, body_cost) = self.check(macro_call.body)?;
-        self.variables.truncate(outer);
+        self.variables.truncate(outer_variable_count);
+        // `condition` must be a bool: the body of a quantifier such as `all`, and the filter of any other macro.
         let (ty, condition) = match name {
             "sortBy" => (range, filter),
             "optMap" => (Type::Optional(body.into()), filter),

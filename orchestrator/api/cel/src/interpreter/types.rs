@@ -41,11 +41,13 @@ impl Type {
             "number" => Self::Scalar("double", 1),
             "string" => Self::from_string_schema(schema),
             "array" => {
+                // In JSON, each item takes 1 more byte, for its comma.
                 let (item, size) =
                     Self::measure_collection(schema, &schema["items"], "maxItems", 1)?;
                 Self::List(item, size)
             }
             _ if schema["additionalProperties"].is_object() => {
+                // In JSON, each entry is assumed to take 6 more bytes, for its key and punctuation.
                 let (value, size) = Self::measure_collection(
                     schema,
                     &schema["additionalProperties"],
@@ -89,6 +91,8 @@ impl Type {
         Some((Rc::new(element_type), size))
     }
 
+    /// Returns the CEL type that a string schema's `format` selects, with its maximum length in bytes. Without a limit
+    /// in the schema, that is the size of a request. Fixed-size types have the length 1.
     fn from_string_schema(schema: &Value) -> Self {
         let length = schema["maxLength"].as_u64();
         match schema["format"].as_str() {

@@ -166,6 +166,7 @@ pub(super) fn format_duration(length: TimeDelta) -> String {
 )]
 pub(crate) fn parse_duration(text: &str, loose: bool) -> Option<TimeDelta> {
     const SECOND: i128 = 1_000_000_000;
+    // Each unit's exact names, the prefixes of its loose names, and its length in nanoseconds.
     const UNITS: [(&str, &str, i128); 8] = [
         ("ns", "nano", 1),
         ("us µs μs", "micro", 1000),

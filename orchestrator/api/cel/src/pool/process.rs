@@ -120,7 +120,8 @@ impl Process {
         rest.split_whitespace().next()?.parse().ok()
     }
 
-    /// Sends a request and returns the response. The worker is unusable after an error.
+    /// Sends a request and returns the response. First uploads `schema` unless the worker has cached it; a full cache
+    /// is cleared on both sides. The worker is unusable after an error.
     pub(super) async fn send(
         &mut self,
         request: &[u8],
@@ -150,6 +151,8 @@ impl Process {
         response
     }
 
+    /// Writes a request frame and reads the length-prefixed response. An I/O error is taken to mean that the worker has
+    /// exited, and its exit signal gives the cause: SIGKILL stands for the CPU time limit.
     async fn exchange(&mut self, request: &[u8]) -> Result<Vec<u8>, WorkerFailure> {
         let socket = &mut self.socket;
         let response = async {
