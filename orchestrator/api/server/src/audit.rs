@@ -113,6 +113,8 @@ impl Auditor {
     ) -> Option<Box<AuditContext>> {
         let config = self.read_config()?;
         let decision = config.policy.evaluate(origin.user, request_info)?;
+        // Unauthenticated requests are audited at a limited rate. An admitted one reports how many were omitted before
+        // it.
         let omitted = match origin.is_unauthenticated() {
             true => {
                 let now = self.environment.clock.now().monotonic;

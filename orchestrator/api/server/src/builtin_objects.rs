@@ -2,7 +2,7 @@
 //! Gateway API), the IngressClass and the GatewayClass.
 //!
 //! Podium manages a bundled CRD until a user changes its spec. Until then, an OS image with a newer edition of the CRD
-//! ([`NUMBER`]) upgrades it; it is never downgraded. Podium's field manager ([`IMAGE_MANAGER`]) never causes
+//! ([`EDITION`]) upgrades it; it is never downgraded. Podium's field manager ([`IMAGE_MANAGER`]) never causes
 //! server-side apply conflicts, so users can apply the upstream CRDs over the bundled ones.
 //!
 //! The bundled schemas omit descriptions and CEL rules, so an unused CRD takes little memory and starts no CEL worker
@@ -27,9 +27,9 @@ const DEFINITIONS: &[&str] = &[
 ];
 
 /// Annotation with the edition number of a bundled CRD, used to detect an outdated one.
-const NUMBER: &str = "podium.dev/shipped";
+const EDITION: &str = "podium.dev/shipped";
 /// Annotation with the CRD's `metadata.generation` at the time Podium last wrote it.
-const GENERATION: &str = "podium.dev/shipped-generation";
+const WRITTEN_GENERATION: &str = "podium.dev/shipped-generation";
 
 /// Returns true if creating the object may require a bundled CRD.
 #[must_use]
@@ -81,14 +81,15 @@ fn read(state: &View, key: &ObjectKey) -> Result<Option<Value>, Status> {
 fn plan_write(mut bundled: Value, stored: Option<Value>) -> Option<Value> {
     let read_number = |crd: &Value, name| object::annotation(crd, name)?.parse::<i64>().ok();
     let Some(mut stored) = stored else {
-        object::set_annotation(&mut bundled, GENERATION, Some("1"));
+        object::set_annotation(&mut bundled, WRITTEN_GENERATION, Some("1"));
         return Some(bundled);
     };
     let generation = object::generation(&stored);
-    if generation > read_number(&stored, GENERATION)?
-        || read_number(&stored, NUMBER) >= read_number(&bundled, NUMBER)
-        || object::deletion_timestamp(&stored).is_some()
-    {
+    // A CRD without this annotation was not installed by Podium.
+    let written_generation = read_number(&stored, WRITTEN_GENERATION)?;
+    let is_changed_by_user = generation > written_generation;
+    let is_up_to_date = read_number(&stored, EDITION) >= read_number(&bundled, EDITION);
+    if is_changed_by_user || is_up_to_date || object::deletion_timestamp(&stored).is_some() {
         return None;
     }
     for (name, value) in object::annotations(&bundled) {
@@ -96,7 +97,7 @@ fn plan_write(mut bundled: Value, stored: Option<Value>) -> Option<Value> {
     }
     object::set_annotation(
         &mut stored,
-        GENERATION,
+        WRITTEN_GENERATION,
         Some(&generation.saturating_add(1).to_string()),
     );
     stored["spec"] = bundled["spec"].take();
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     fn edition(number: &str) -> Value {
-        json!({"metadata": {"annotations": {NUMBER: number}}, "spec": {"of": number}})
+        json!({"metadata": {"annotations": {EDITION: number}}, "spec": {"of": number}})
     }
 
     fn stored(written: Option<Value>, generation: i64) -> Option<Value> {

@@ -117,7 +117,8 @@ impl Converter {
         object
     }
 
-    /// Converts the objects that are not in the target version.
+    /// Converts the objects that are not in the target version, through the CRD's webhook if it has one, and prunes
+    /// them. `managedFields` are withheld from the webhook and restored afterwards.
     pub(crate) async fn objects(&self, objects: &mut [Value]) -> Result<(), Status> {
         let target_version = self.into.kind.api_version();
         let mut unconverted: Vec<&mut Value> =

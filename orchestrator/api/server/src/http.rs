@@ -283,7 +283,8 @@ impl Server {
         RequestInfo::parse(request.method(), request.uri(), served_by)
     }
 
-    /// Handles one request. Errors become responses.
+    /// Handles an authenticated request: resolves impersonation, routes it, and runs it under flow control. Errors
+    /// become responses.
     async fn handle(
         &self,
         request: Request<Incoming>,
@@ -291,6 +292,7 @@ impl Server {
         user: &User,
         memory: &MemoryPermit,
     ) -> Reply {
+        // A user's credential outlives the deletion of their Person object.
         if user.is_in(PEOPLE) && !is_on_record(user, &self.pipeline.store().local()) {
             return response::status(&Status::unauthorized());
         }
@@ -315,6 +317,7 @@ impl Server {
             memory,
             resources: &resources,
         };
+        // This one path bypasses flow control and the ordinary handlers.
         if let Some(open) = self.open_path.as_ref().filter(|open| open.path == context.path) {
             return answer_open(open, &context);
         }
@@ -333,12 +336,14 @@ impl Server {
         let reply = {
             let answer = pin!(self.answer(&context, &route, &parts, incoming));
             let work = pin!(admission.work(answer));
+            // A long computation must not monopolize the runtime.
             if is_long { podium_tasks::compute_in_turns(work).await } else { work.await }
         };
         admission.end(reply)
     }
 
-    /// Handles a request that flow control has admitted.
+    /// Dispatches a request that flow control has admitted to its handler. `Route::NotFound` covers every path that the
+    /// router does not know, which includes Podium's own endpoints. Errors become responses.
     async fn answer(
         &self,
         context: &RequestContext<'_>,

@@ -122,7 +122,9 @@ impl<Key> RotationRing<Key> {
         self.announced().is_some()
     }
 
-    /// Returns the step that is due, if any.
+    /// Returns the rotation step that is due, if any: promoting an announced key after its notice period, dropping
+    /// expired keys, or announcing a new key once the signing key is `period` seconds old. `Date` records the start
+    /// time of a signing key that has none.
     pub fn plan(
         &self,
         RotationInputs { now, has_propagated, period }: RotationInputs,

@@ -73,6 +73,7 @@ impl Origin<'_> {
     fn build_event(&self, request_info: &RequestInfo, id: &str, now: &str) -> Value {
         let is_exec =
             request_info.object.as_ref().is_some_and(|object| object.subresource == "exec");
+        // The URI of an authenticated exec holds the command, so more of it is kept.
         let is_short = self.is_unauthenticated() || !is_exec;
         let uri = cut(self.uri, if is_short { SHORT_URI_BYTES } else { URI_BYTES });
         let mut event = json!({
@@ -94,7 +95,7 @@ impl Origin<'_> {
 }
 
 impl AuditContext {
-    /// Starts tracking a request. `left_out` is the number of unauthenticated requests omitted before it.
+    /// Starts tracking a request. `omitted_requests` is the number of unauthenticated requests omitted before it.
     pub(super) fn begin(
         auditor: Arc<Auditor>,
         config: Arc<AuditConfig>,
@@ -198,6 +199,7 @@ impl AuditContext {
         let mut event: Value = serde_json::from_slice(&self.event).unwrap_or_default();
         let notes = self.notes();
         event["stage"] = json!(stage);
+        // Only a request that succeeded keeps a long URI.
         if self.code.is_none_or(|code| code >= 400) {
             let uri =
                 cut(event["requestURI"].as_str().unwrap_or_default(), SHORT_URI_BYTES).to_owned();

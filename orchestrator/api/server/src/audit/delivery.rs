@@ -88,6 +88,7 @@ impl Auditor {
                     );
                     return false;
                 }
+                // Log only the first failure.
                 Err(Failure::Transient(reason)) if backoff == BATCH_DELAY => {
                     tracing::warn!(
                         sink = sink.name(),
@@ -101,6 +102,7 @@ impl Auditor {
                 return false;
             }
             backoff = BACKOFF_MAX.min(backoff.saturating_mul(2));
+            // The sink may have been reconfigured or removed during the wait.
             let Some(config) = self.read_config() else { return false };
             let Some(current_sink) =
                 config.sinks.iter().find(|candidate| candidate.queue_index() == sink.queue_index())
@@ -119,6 +121,7 @@ impl Auditor {
                 let callbacks = &self.environment.callbacks;
                 return match callbacks.post(target, wrap_in_event_list(batch), WEBHOOK_LIMITS).await
                 {
+                    // `TooLarge` concerns the body of a successful response, which is not needed.
                     Ok(_) | Err(CallError::TooLarge(_)) => Ok(()),
                     Err(error @ CallError::Refused(400 | 413 | 422)) => {
                         Err(Failure::Permanent(error.to_string()))

@@ -125,10 +125,12 @@ impl OidcProviders {
         if token.claims["iss"] == self.cluster_issuer {
             return Err(SignInError::Unknown.into());
         }
-        let mut issuers =
+        let mut matching_providers =
             providers.iter().filter(|cached| cached.provider.has_issued(&token.claims)).peekable();
-        issuers.peek().ok_or(SignInError::Unknown)?;
-        let issuer = issuers.find(|cached| cached.provider.is_audience(&token.claims));
+        if matching_providers.peek().is_none() {
+            return Err(SignInError::Unknown.into());
+        }
+        let issuer = matching_providers.find(|cached| cached.provider.is_audience(&token.claims));
         let issuer = issuer.ok_or(SignInError::Audience)?;
         let expires = provider::check_lifetime(&token.claims, now)?;
         let keys = issuer.cache.keys(&self.environment, &self.runtime);
@@ -140,7 +142,7 @@ impl OidcProviders {
             });
         }
         let user = issuer.provider.user(&token.claims)?;
-        if is_a_person(&user, &state) {
+        if collides_with_person(&user, &state) {
             return Err(SignInError::Reserved(user.name).into());
         }
         Ok(VerifiedToken { user, expires, provider: Arc::clone(issuer), keys })
@@ -169,7 +171,7 @@ impl OidcProviders {
                 &token.provider.cache.keys(&self.environment, &self.runtime),
                 &token.keys,
             )
-            && !is_a_person(&token.user, &state)
+            && !collides_with_person(&token.user, &state)
     }
 
     /// Returns all providers, sorted by name.
@@ -200,6 +202,6 @@ impl OidcProviders {
 
 /// Returns true if a Person (a Podium user object) has this user's name. Roles bound to the name are meant for the
 /// holder of that Person's certificate.
-fn is_a_person(user: &User, state: &View) -> bool {
+fn collides_with_person(user: &User, state: &View) -> bool {
     state.get(&person::storage_key(&user.name)).is_some()
 }

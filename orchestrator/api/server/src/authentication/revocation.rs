@@ -64,6 +64,7 @@ impl RevocationWatcher {
         &self,
         chain: Option<&[CertificateDer<'_>]>,
     ) -> Option<(User, ConnectionCredential)> {
+        // Without a certificate the client may send tokens, so the connection is tied to a token-signing key.
         let Some(leaf) = chain.and_then(<[_]>::first) else {
             let signer = self
                 .token_keys

@@ -89,7 +89,8 @@ pub(super) fn check_owns_name(node: &str, uid: Option<&str>, state: &View) -> Re
     Err(Denial::NameReused(node.to_owned()))
 }
 
-/// Authorizes a node's request. The module's documentation lists the rules.
+/// Authorizes a node's request, with one rule per resource. Any other object is accessible only if a pod of the node
+/// references it or a storage rule allows it.
 pub(super) fn authorize(
     node: &str,
     verb: &str,
@@ -100,12 +101,12 @@ pub(super) fn authorize(
     let is_update = matches!(verb, "update" | "patch");
     let allow_if = |allowed: bool| if allowed { Ok(()) } else { Err(Denial::NoRule) };
     // Console logs and the proxy subresource are for users only.
-    let is_object = matches!(request.subresource, "" | "status");
+    let is_object_or_status = matches!(request.subresource, "" | "status");
     let resource = request.resource.stored_as();
     if [resources::NODES, resources::MACHINES].contains(resource) {
         return match is_update && request.name != node {
             true => Err(Denial::OtherNode(node.to_owned())),
-            false => allow_if(is_object && (is_read || is_update)),
+            false => allow_if(is_object_or_status && (is_read || is_update)),
         };
     }
     if *resource == resources::SERVICE_ACCOUNTS {
@@ -114,7 +115,7 @@ pub(super) fn authorize(
         return allow_if(requests_token || (request.subresource.is_empty() && is_read));
     }
     if CLUSTER_WIDE.contains(resource) {
-        return allow_if(is_object && is_read);
+        return allow_if(is_object_or_status && is_read);
     }
     if *resource == resources::LEASES && request.namespace == namespace::NODE_LEASES {
         return match verb {
@@ -133,8 +134,8 @@ pub(super) fn authorize(
     }
     if *resource == resources::PODS {
         return match (request.subresource, verb) {
-            ("" | "status", "get") => allow_bound(node, request, state),
-            ("", "list" | "watch") => allow_bound_selector(node, request),
+            ("" | "status", "get") => allow_if_bound_to_node(node, request, state),
+            ("", "list" | "watch") => allow_if_selects_node(node, request),
             ("", "delete") | ("status", "update" | "patch") => Ok(()),
             _ => Err(Denial::NoRule),
         };
@@ -143,11 +144,13 @@ pub(super) fn authorize(
         return allow_resource_claim(node, request, state);
     }
     if *resource == resources::RESOURCE_SLICES && matches!(verb, "get" | "delete") {
-        return allow_bound(node, request, state);
+        return allow_if_bound_to_node(node, request, state);
     }
     if *resource == resources::ALLOTMENTS {
         return match (request.subresource, verb) {
-            ("", "get") | ("status", "update" | "patch") => allow_bound(node, request, state),
+            ("", "get") | ("status", "update" | "patch") => {
+                allow_if_bound_to_node(node, request, state)
+            }
             _ => Err(Denial::NoRule),
         };
     }
@@ -163,8 +166,8 @@ pub(super) fn authorize(
         return match (request.subresource, verb) {
             // The pod is in the request body, so admission checks it.
             ("", "create") => Ok(()),
-            ("", "get") => allow_bound(node, request, state),
-            ("", "list" | "watch") => allow_bound_selector(node, request),
+            ("", "get") => allow_if_bound_to_node(node, request, state),
+            ("", "list" | "watch") => allow_if_selects_node(node, request),
             _ => Err(Denial::NoRule),
         };
     }
@@ -222,7 +225,11 @@ fn find_single_name(request: NodeRequest<'_>) -> Option<String> {
 }
 
 /// Allows access to a pod, PodCertificateRequest, ResourceSlice or Allotment that is bound to the node.
-fn allow_bound(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
+fn allow_if_bound_to_node(
+    node: &str,
+    request: NodeRequest<'_>,
+    state: &View,
+) -> Result<(), Denial> {
     let key = ObjectKey::new(request.resource.stored_as().clone(), request.namespace, request.name);
     allow_own(node, &key, state)
 }
@@ -268,7 +275,7 @@ fn allow_event(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(),
 }
 
 /// Allows a list or watch that selects only the objects bound to the node.
-fn allow_bound_selector(node: &str, request: NodeRequest<'_>) -> Result<(), Denial> {
+fn allow_if_selects_node(node: &str, request: NodeRequest<'_>) -> Result<(), Denial> {
     let selector = FieldSelector::parse(request.resource, request.fields);
     if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
         return Ok(());

@@ -183,6 +183,7 @@ impl RbacAuthorizer {
         mut visit: impl FnMut(&RoleKey, Option<&[PolicyRule]>) -> bool,
     ) -> bool {
         let bindings = ObjectKey::prefix(&resources::CLUSTER_ROLE_BINDINGS, Some(""));
+        // Until the store has any ClusterRoleBinding, the default roles and bindings apply.
         let state = if state.range(&bindings).next().is_some() { state } else { &BOOTSTRAP_VIEW };
         let in_namespace = || ObjectKey::prefix(&resources::ROLE_BINDINGS, Some(namespace));
         let prefixes = [Some(bindings), (!namespace.is_empty()).then(in_namespace)];

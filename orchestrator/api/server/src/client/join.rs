@@ -92,6 +92,7 @@ impl JoinRequest {
         if identity(&machine).is_some() {
             return self.ensure_node(client, machine).await;
         }
+        // The Machine has no identity key yet, so claim it with this machine's.
         self.take_over(&mut machine);
         client.call(update(&key, machine)).await?;
         self.complete(client).await

@@ -66,9 +66,10 @@ fn replace_protobuf_with_json(entry: &str) -> String {
     }
 }
 
-/// Adds the `Audit-Id` header, and keeps the audit context alive until the response body or the upgraded connection
-/// ends.
-pub(super) fn end(
+/// Records a response's status and adds the `Audit-Id` header. The final audit event is emitted when `audit` is
+/// dropped: at once, or, if the response is long-running or its body is recorded, when the body or the upgraded
+/// connection ends.
+pub(super) fn audit_response(
     mut audit: Box<AuditContext>,
     mut reply: Reply,
     authenticator: &Authenticator,
@@ -76,11 +77,12 @@ pub(super) fn end(
     if let Ok(id) = HeaderValue::from_str(audit.id()) {
         reply.headers_mut().insert("audit-id", id);
     }
-    if !audit.response_started(reply.status().as_u16()) {
+    let must_observe_body = audit.response_started(reply.status().as_u16());
+    if !must_observe_body {
         return reply;
     }
     if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
-        authenticator.end_with(audit);
+        authenticator.keep_until_connection_closes(audit);
         return reply;
     }
     if reply.headers().contains_key(CONTENT_ENCODING) {

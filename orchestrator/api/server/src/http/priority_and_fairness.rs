@@ -138,7 +138,8 @@ impl FlowController {
         self.policy.get_or_parse("", records, Policy::read)
     }
 
-    /// Classifies a request and estimates its seats.
+    /// Matches a request to a FlowSchema, and prepares its request for seats at that schema's priority level. An exempt
+    /// request needs no seat. The UIDs of the schema and the level are for the response headers.
     pub(super) fn classify(
         &self,
         context: &RequestContext<'_>,
@@ -161,6 +162,7 @@ impl FlowController {
             RequestId(seats.last_ticket)
         });
         let flow = self.flows.hash_one((name, schema.distinguisher(digest)));
+        // The width is the number of seats that the request occupies.
         let max_width = (self.allocator.seating.seats / 2).saturating_add(1);
         let width = work_estimate::width(context, route, digest.verb, state, max_width);
         let claim = SeatRequest { ticket, level: Arc::clone(level), flow, width };
@@ -216,7 +218,8 @@ impl Classification {
         Err(Status::retry_after(message, Duration::ZERO))
     }
 
-    /// Runs the request's future. The request must hold its seats whenever the future is polled.
+    /// Runs the request's future, which must hold its seats whenever it is polled. The dispatcher may take them away
+    /// while the future is suspended, so they are reacquired before the next poll.
     pub(super) async fn work<Work: Future>(&self, mut work: Pin<&mut Work>) -> Work::Output {
         let Some(seat) = &self.seat else { return work.await };
         loop {
@@ -242,6 +245,7 @@ impl Classification {
         }
         let is_complete = reply.body().size_hint().exact().is_some();
         let Some(seat) = self.seat else { return reply };
+        // Only the streamed body of a request that needs several seats stays under flow control.
         if is_complete || seat.claim.width <= 1 {
             return reply;
         }
@@ -256,28 +260,30 @@ impl Classification {
 }
 
 impl Seat {
-    /// Waits for seats. Returns false if a new request is rejected.
+    /// Waits for seats. `is_new` is false for a request that has already begun, which is never rejected. Returns false
+    /// if a new request is rejected because its queue is full.
     async fn acquire(&self, is_new: bool) -> bool {
-        let (entry, wakeup) = self.allocator.update(|seats, now| {
-            let entry = seats.dispatcher.enter(&self.claim, is_new, now);
-            if entry != DispatchResult::Waiting {
-                return (entry, None);
+        let (outcome, wakeup) = self.allocator.update(|seats, now| {
+            let outcome = seats.dispatcher.enter(&self.claim, is_new, now);
+            if outcome != DispatchResult::Waiting {
+                return (outcome, None);
             }
             let (waker, wakeup) = oneshot::channel();
             seats.wakers.insert(self.claim.ticket, waker);
-            (entry, Some(wakeup))
+            (outcome, Some(wakeup))
         });
         if let Some(mut wakeup) = wakeup {
+            // Suspended requests lose their seats after `min_hold`, but only when the dispatcher runs.
             while timeout(self.allocator.seating.min_hold, &mut wakeup).await.is_err() {
                 self.allocator.update(|seats, now| seats.dispatcher.dispatch(now));
             }
         }
-        if entry != DispatchResult::Refused && self.claim.width > 1 {
+        if outcome != DispatchResult::Refused && self.claim.width > 1 {
             // Without a yield, work finishes before other requests see the seats taken, so they queue unfairly in the
             // runtime instead. Yielding also lets the thread poll its sockets.
             yield_now().await;
         }
-        entry != DispatchResult::Refused
+        outcome != DispatchResult::Refused
     }
 
     fn run_as_working<T>(&self, work: impl FnOnce() -> T) -> T {

@@ -39,6 +39,7 @@ impl Server {
         };
         let timed_out = || Err(Status::timeout("timed out reading the request body"));
         let received = received.unwrap_or_else(|_| timed_out()).and_then(|body| {
+            // Also reserve memory for the stored object that the request may load.
             context.memory.require(self.stored_object_cost(target, &body))?;
             Ok(body)
         });

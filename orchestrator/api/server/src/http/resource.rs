@@ -52,35 +52,39 @@ impl Server {
         }
     }
 
-    /// Serves a read without a resourceVersion from the latest state. Without a leader it fails, except for
-    /// [`stale_reads`] and Tables.
+    /// Serves a get, list or watch. If a read of the latest state fails for lack of a leader, clients that accept
+    /// [`stale_reads`] or ask for a Table get the last known state with a warning. Resource version 0 means any locally
+    /// available state.
     async fn read_newest(
         &self,
         context: &RequestContext<'_>,
         target: Target<'_>,
         view: View,
     ) -> Result<Reply, Status> {
-        let requested = parse_resource_version(context)?;
+        let requested_version = parse_resource_version(context)?;
         let accepts_stale = view.form.shape == negotiate::Representation::Table
             || stale_reads::are_accepted(context.headers);
+        // The state of a diverged member is not the cluster's, so it serves only the diagnosis.
         if self.pipeline.leaderless().is_some()
             && self.pipeline.store().status().role == podium_store::Role::Diverged
             && target.resource.kind.name != "Trouble"
         {
             return Err(Status::from_store(&podium_store::StoreError::Diverged));
         }
+        // Without a leader, a resumed watch would receive no changes.
         if let Some(period) = self.pipeline.leaderless()
             && context.query.flag("watch")
-            && requested > Some(0)
+            && requested_version > Some(0)
             && !accepts_stale
         {
             return Err(Status::leaderless(&period).for_read());
         }
-        let leaderless = match self.read(context, target.clone(), view.clone(), requested).await {
-            Err(status) if status.is_leaderless() => status.for_read(),
-            result => return result,
-        };
-        if requested.is_some() || !accepts_stale {
+        let leaderless =
+            match self.read(context, target.clone(), view.clone(), requested_version).await {
+                Err(status) if status.is_leaderless() => status.for_read(),
+                result => return result,
+            };
+        if requested_version.is_some() || !accepts_stale {
             return Err(leaderless);
         }
         // An object that is missing from the last known state may exist.

@@ -210,6 +210,7 @@ impl Route {
         };
         let (namespace, rest) = match rest {
             [] => return Self::GroupVersion(group.to_owned(), version.to_owned()),
+            // In `namespaces/NAME/status`, the third segment is a subresource of the Namespace, not a resource in it.
             ["namespaces", namespace, resource, rest @ ..]
                 if find("namespaces")
                     .is_none_or(|served| served.subresource(resource).is_none()) =>

@@ -67,8 +67,9 @@ impl WatchMemory {
         }
     }
 
-    /// Reserves memory for an event and returns a function that attaches it to the encoded bytes. Returns `None` if the
-    /// client is not reading.
+    /// Reserves memory for an event and returns a function that attaches it to the encoded bytes. Only a watch that has
+    /// moved to the pool for idle watches needs a reservation. Retries with exponential backoff, and then returns
+    /// `None`, as the client is not reading.
     pub(super) async fn reserve(
         &self,
         bytes: usize,

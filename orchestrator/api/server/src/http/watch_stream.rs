@@ -185,6 +185,7 @@ impl WatchStream {
                         return Some(bookmark);
                     }
                 },
+                // Nothing else is ready, so a new watch moves to the memory pool for idle watches.
                 () = std::future::ready(()), if may_become_idle => self.memory.mark_idle(),
             }
         }
@@ -208,9 +209,9 @@ impl WatchStream {
             }
             next = (bytes < BATCH_BYTES).then(|| self.watcher.next().now_or_never()).flatten();
         };
-        let account = self.memory.reserve(bytes).await?;
+        let attach_reservation = self.memory.reserve(bytes).await?;
         self.paused_until = self.pacer.after_batch(bytes, Instant::now());
-        Some(account(self.encode(&events, error.as_deref())))
+        Some(attach_reservation(self.encode(&events, error.as_deref())))
     }
 
     fn bookmark(&mut self) -> Option<Bytes> {

@@ -55,7 +55,8 @@ impl WatchBatch {
         self.pieces.iter().map(BatchPart::bytes).sum()
     }
 
-    /// Converts the batch into individual events for a worker's watch cache.
+    /// Converts the batch into updates for a worker's watch cache. A snapshot is split into `Part`s of about
+    /// [`PART_BYTES`], and `Whole` marks its end.
     #[must_use]
     pub fn into_news(self) -> Vec<CacheUpdate> {
         let changes = self.pieces.iter().flat_map(BatchPart::changes);

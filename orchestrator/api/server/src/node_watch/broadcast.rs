@@ -64,7 +64,9 @@ impl BroadcastLog {
         }
     }
 
-    /// Sets or deletes a record in the state that all nodes receive.
+    /// Sets or deletes a record in the state that all nodes receive. Unless its revision is unchanged, updates the
+    /// snapshot pages and appends the change to the log's open batch, which is sealed when full. `end` is the sequence
+    /// number of the next change.
     pub(super) fn set(&mut self, key: &Arc<str>, record: Option<Arc<Record>>) {
         if self.get(key).map(|record| record.mod_revision)
             == record.as_ref().map(|record| record.mod_revision)
@@ -81,8 +83,8 @@ impl BroadcastLog {
         }
     }
 
-    /// Replaces or removes a key's record in its page. Then drops the page if it is empty, or splits it if it is too
-    /// large.
+    /// Replaces or removes a key's record in the snapshot, which is sorted and split into pages indexed by their lower
+    /// bound. Then drops the page if it is empty and not the first, or splits it if it is too large.
     fn update_page(&mut self, key: &str, put: Option<CacheChange>) {
         let mut preceding = self.pages.range_mut::<str, _>((Unbounded, Included(key)));
         let Some((lower_bound, page)) = preceding.next_back() else { return };

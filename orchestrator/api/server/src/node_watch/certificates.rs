@@ -58,7 +58,8 @@ impl Certificates {
         self.referenced.get(key) == Some(&true)
     }
 
-    /// Processes a changed key and returns the Secrets that were added or removed.
+    /// Updates the index for a changed key: a referenced object, an object that holds references, or one that affects
+    /// the whole index, which is then rebuilt. Returns the keys that started or stopped being sent to all nodes.
     pub(super) fn observe(&mut self, key: &Arc<str>, view: &View) -> Vec<Arc<str>> {
         let has_prefix_in =
             |prefixes: &[String]| prefixes.iter().any(|prefix| key.starts_with(prefix));
@@ -97,8 +98,8 @@ impl Certificates {
         }
     }
 
-    /// Rebuilds the set of referenced objects. Parses only those that are new, or that became or ceased to be a header
-    /// map.
+    /// Recomputes which objects are referenced, and whether each is sent to all nodes. The previous result is reused
+    /// for an object unless it became or ceased to be a header map: a ConfigMap that an Ingress references.
     fn rebuild_referenced(&mut self, view: &View) {
         let mut previous = std::mem::take(&mut self.referenced);
         let [ingresses, config_maps] = [&INGRESSES, &CONFIG_MAPS].map(prefix);

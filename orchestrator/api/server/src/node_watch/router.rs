@@ -114,7 +114,8 @@ impl Router {
         self.view.revision()
     }
 
-    /// Processes a key that changed since `before`.
+    /// Routes a key that changed since `before`: to the nodes that the object is assigned to, or else to the broadcast
+    /// for all nodes, if it belongs there, and to the streams that watch the key.
     pub(super) fn learn(&mut self, key: &Arc<str>, before: &View) {
         if let Some(target) = NodeTarget::for_key(key) {
             return self.update_assignment(key, target, before);
@@ -127,6 +128,7 @@ impl Router {
             self.common.set(key, self.view.get(key).cloned());
         }
         self.notify_key_watchers(key, NodeScope::touch);
+        // A PersistentVolume's change also concerns the streams that watch its PVC.
         if let Some(claim) = pvcs::holder(key, &self.view) {
             self.notify_key_watchers(&claim, NodeScope::touch);
         }
@@ -240,7 +242,8 @@ impl Router {
         self.woken.extend(self.followers.values_mut().filter_map(|follower| follower.waker.take()));
     }
 
-    /// Returns a node's next update, or registers its waker.
+    /// Returns the next update of a node's stream (a follower), or registers its waker. A stream that is new or has
+    /// node-specific changes gets an update of its own; any other reads the log shared by all nodes from its cursor.
     pub(super) fn poll(
         &mut self,
         id: FollowerId,
@@ -266,7 +269,9 @@ impl Router {
         }
     }
 
-    /// Builds the update that brings a node to the router's revision.
+    /// Builds the update that brings a node's stream (a follower) to the router's revision: the state shared by all
+    /// nodes, as a snapshot for a new stream and otherwise as the log since its cursor, followed by the node-specific
+    /// changes.
     pub(super) fn build_update(&mut self, id: FollowerId) -> Result<WatchBatch, FeedError> {
         let follower = self.followers.get_mut(&id).ok_or(FeedError::Ended)?;
         let assigned = &self.nodes.get(follower.scope.node()).ok_or(FeedError::Ended)?.keys;
@@ -287,6 +292,7 @@ impl Router {
         follower.cursor = Some(end);
         follower.is_touched = false;
         let (own_changes, toggled_keys) = follower.scope.changes(sources);
+        // Subscribe to the keys that the node started to watch, and unsubscribe from those that it stopped watching.
         for key in &toggled_keys {
             set_key_watcher(&mut self.key_watchers, key, id, follower.scope.named().contains(key));
         }

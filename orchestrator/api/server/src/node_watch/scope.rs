@@ -28,9 +28,9 @@ pub(super) struct NodeScope {
     pods: BTreeMap<Arc<str>, Pod>,
     pvc_dependencies: PvcDependencies,
     /// All keys watched by name, whether or not the object exists.
-    named: Keys,
+    watched_keys: Keys,
     /// The revision last sent for each key.
-    held: BTreeMap<Arc<str>, Revision>,
+    sent_revisions: BTreeMap<Arc<str>, Revision>,
     /// Keys whose objects may have changed since the last update to the node.
     stale: Keys,
 }
@@ -61,8 +61,8 @@ impl NodeScope {
             own_keys: [resources::NODES, resources::MACHINES].map(key),
             pods: BTreeMap::new(),
             pvc_dependencies: PvcDependencies::default(),
-            named: Keys::new(),
-            held: BTreeMap::new(),
+            watched_keys: Keys::new(),
+            sent_revisions: BTreeMap::new(),
             stale: Keys::new(),
         }
     }
@@ -72,7 +72,7 @@ impl NodeScope {
     }
 
     pub(super) fn named(&self) -> &Keys {
-        &self.named
+        &self.watched_keys
     }
 
     /// Marks every key in the node's scope as possibly changed.
@@ -92,7 +92,7 @@ impl NodeScope {
 
     /// Removes an object from the node's scope. No deletion is queued if the node never received the object.
     pub(super) fn withdraw(&mut self, key: &Arc<str>) {
-        match self.held.contains_key(key) {
+        match self.sent_revisions.contains_key(key) {
             true => self.touch(key),
             false => drop(self.stale.remove(key)),
         }
@@ -100,7 +100,7 @@ impl NodeScope {
 
     /// Resends an object that is no longer broadcast to all nodes, but that this node still needs.
     pub(super) fn lose(&mut self, key: &Arc<str>) {
-        self.held.remove(key);
+        self.sent_revisions.remove(key);
         self.touch(key);
     }
 
@@ -119,11 +119,15 @@ impl NodeScope {
     /// Returns the changes without the trimmed versions of objects that the node holds in full.
     pub(super) fn omit_trimmed(&self, changes: &[CacheChange]) -> BatchPart {
         BatchPart::Own(
-            changes.iter().filter(|change| !self.holds_whole(key_of(change))).cloned().collect(),
+            changes
+                .iter()
+                .filter(|change| !self.receives_untrimmed(key_of(change)))
+                .cloned()
+                .collect(),
         )
     }
 
-    fn holds_whole(&self, key: &Arc<str>) -> bool {
+    fn receives_untrimmed(&self, key: &Arc<str>) -> bool {
         match self.detail {
             NodeDetail::Digests => self.own_keys.contains(key),
             NodeDetail::Whole => projection::is_trimmed(key),
@@ -134,7 +138,8 @@ impl NodeScope {
     /// being watched.
     pub(super) fn changes(&mut self, sources: Sources<'_>) -> (Vec<CacheChange>, Keys) {
         let mut stale = std::mem::take(&mut self.stale);
-        let mut references_changed = self.named.is_empty();
+        // No keys are watched before the first update.
+        let mut references_changed = self.watched_keys.is_empty();
         for key in stale.iter().filter(|key| key.starts_with(&*PODS)) {
             let record = sources.assigned.get(key).and_then(|key| sources.view.get(key));
             references_changed |= self.read_pod(key, record);
@@ -154,7 +159,8 @@ impl NodeScope {
         (changes, toggled_keys)
     }
 
-    /// Returns true if the pod's references may have changed. Status-only changes skip decoding.
+    /// Records the keys of the objects that a pod refers to, or forgets the pod if `record` is `None`. Returns true if
+    /// its references may have changed. Status-only changes skip decoding.
     fn read_pod(&mut self, key: &Arc<str>, record: Option<&Arc<Record>>) -> bool {
         let Some(record) = record else { return self.pods.remove(key).is_some() };
         if let Some(cached) = self.pods.get_mut(key)
@@ -166,7 +172,8 @@ impl NodeScope {
         let pod: Value = crate::stored::parse(record);
         let mut names = References::of(&pod["spec"]).keys(object::namespace(&pod));
         names.extend(node_scope::pvcs::of(&pod).iter().map(ObjectKey::storage_key));
-        let intern = |name: String| self.named.get(&*name).cloned().unwrap_or_else(|| name.into());
+        let intern =
+            |name: String| self.watched_keys.get(&*name).cloned().unwrap_or_else(|| name.into());
         let names = names.into_iter().map(intern).collect();
         self.pods.insert(Arc::clone(key), Pod { record: Arc::clone(record), names });
         true
@@ -176,31 +183,30 @@ impl NodeScope {
     fn update_watched_keys(&mut self, view: &View) -> Keys {
         let pod_references = || self.pods.values().flat_map(|pod| &pod.names);
         self.pvc_dependencies.follow(pod_references(), &self.node, view);
-        let named: Keys = pod_references()
+        let watched_keys: Keys = pod_references()
             .chain(self.pvc_dependencies.keys())
             .chain(&self.own_keys)
             .cloned()
             .collect();
-        let toggled_keys = named.symmetric_difference(&self.named).cloned().collect();
-        self.named = named;
+        let toggled_keys = watched_keys.symmetric_difference(&self.watched_keys).cloned().collect();
+        self.watched_keys = watched_keys;
         toggled_keys
     }
 
     /// Returns the change, if any, that brings the node's copy of a key up to date, and records it as sent.
     fn take_change(&mut self, key: &Arc<str>, sources: Sources<'_>) -> Option<CacheChange> {
-        let is_in_scope =
-            sources.assigned.contains(key) || self.named.contains(key) || self.holds_whole(key);
-        match is_in_scope.then(|| sources.view.get(key)).flatten() {
-            Some(record) => {
-                let sent_revision = self.held.insert(Arc::clone(&record.key), record.mod_revision);
-                (sent_revision != Some(record.mod_revision))
-                    .then(|| CacheChange::Put(Arc::clone(record)))
-            }
-            None => {
-                let is_removed =
-                    self.held.remove(key).is_some() && !sources.certificates.include(key);
-                is_removed.then(|| CacheChange::Delete(Arc::clone(key)))
-            }
+        let is_in_scope = sources.assigned.contains(key)
+            || self.watched_keys.contains(key)
+            || self.receives_untrimmed(key);
+        if is_in_scope && let Some(record) = sources.view.get(key) {
+            let sent_revision =
+                self.sent_revisions.insert(Arc::clone(&record.key), record.mod_revision);
+            let is_outdated = sent_revision != Some(record.mod_revision);
+            return is_outdated.then(|| CacheChange::Put(Arc::clone(record)));
         }
+        let was_sent = self.sent_revisions.remove(key).is_some();
+        // Gateway and Ingress certificates are broadcast to all nodes, so the node keeps one that leaves its scope.
+        let must_delete = was_sent && !sources.certificates.include(key);
+        must_delete.then(|| CacheChange::Delete(Arc::clone(key)))
     }
 }

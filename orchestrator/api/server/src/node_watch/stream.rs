@@ -191,13 +191,13 @@ impl NodeWatches {
         let (result, woken, must_wake_reader) = {
             let mut router = self.lock();
             let router = router.as_mut()?;
-            let before = (router.has_pending_changes(), router.followers() > 0);
+            let had_pending_changes = router.has_pending_changes();
+            let had_followers = router.followers() > 0;
             let result = work(router);
-            (
-                result,
-                router.woken(),
-                before != (router.has_pending_changes(), router.followers() > 0),
-            )
+            let woken = router.woken();
+            let must_wake_reader = had_pending_changes != router.has_pending_changes()
+                || had_followers != (router.followers() > 0);
+            (result, woken, must_wake_reader)
         };
         woken.into_iter().for_each(std::task::Waker::wake);
         if must_wake_reader {

@@ -116,7 +116,8 @@ impl Dispatcher {
         self.dispatch(now);
     }
 
-    /// Requests seats for a new or resuming request.
+    /// Queues a request for seats and dispatches what fits. Only a new request, not a resuming one, is refused if its
+    /// queue is overfull. A request whose priority level no longer exists runs at once.
     pub(crate) fn enter(
         &mut self,
         claim: &SeatRequest,
@@ -180,8 +181,9 @@ impl Dispatcher {
         self.dispatched.drain(..)
     }
 
-    /// Gives seats to all queued requests that fit. While requests are queued, call this whenever a running request may
-    /// have passed its minimum hold time.
+    /// Gives seats to all queued requests that fit. If some remain queued, takes the seats of suspended requests that
+    /// have held them for `min_hold`, and tries again. While requests are queued, call this whenever a running request
+    /// may have passed that time.
     pub(crate) fn dispatch(&mut self, now: Duration) {
         self.fill(now);
         if self.waiting.is_empty() {

@@ -105,7 +105,9 @@ impl PriorityLevel {
         queue.is_some_and(|queue| queue.waiting.len() as u64 > self.config.length)
     }
 
-    /// Returns the next request to dispatch, if it fits.
+    /// Returns the next request to dispatch, if it fits in `capacity` seats. A request's width is the number of seats
+    /// that it needs, and a wide request needs more than one. Together, wide requests are limited to the level's
+    /// nominal seats.
     pub(super) fn next(&self, capacity: u64) -> Option<QueuePosition> {
         let first = self.find_earliest(|_| true)?;
         // Wide requests occupy a thread, and borrowed seats add no threads. An idle level always admits one, even if it
@@ -189,10 +191,11 @@ fn percent(seats: u64, percent: u64) -> u64 {
     seats.saturating_mul(percent).saturating_add(50) / 100
 }
 
-/// Returns a flow's `hand` distinct queue indices, sorted.
+/// Shuffle sharding, as in Kubernetes: uses the hash `flow` to select `hand` distinct queue indices below `queues`,
+/// like cards from a deck. Returns them in ascending order.
 #[allow(
     clippy::arithmetic_side_effects,
-    reason = "`left` is at least 1, and a card is below `queues`"
+    reason = "`remaining` is at least 1, and a card is below `queues`"
 )]
 pub(super) fn deal(mut flow: u64, queues: u64, hand: u64) -> Vec<u64> {
     let mut dealt = Vec::new();

@@ -43,6 +43,7 @@ impl RegisteredCrd {
         }
         definition["spec"]["names"] = json!(registered.outline.status.accepted_names);
         let digest = Sha256::new_with_prefix(object::uid(&definition));
+        // The digest of the UID and the spec identifies the definition.
         registered.digest =
             digest.chain_update(canonical::encode(&definition["spec"])).finalize().into();
         registered.versions = match previous.filter(|previous| previous.digest == registered.digest)

@@ -120,6 +120,7 @@ impl HttpsClient {
         let _ = self.streams.set(streams);
     }
 
+    /// Sends a request and returns the response body, following up to [`REDIRECTS_MAX`] redirects.
     async fn exchange(
         &self,
         callee: &WebhookTarget,

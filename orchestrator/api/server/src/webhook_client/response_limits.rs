@@ -49,6 +49,7 @@ impl ResponseBudget {
             if length > bytes_max {
                 return Err(CallError::TooLarge(bytes_max));
             }
+            // The first `OWN_BYTES` of each response are not charged to the shared budget.
             let additional = length.saturating_sub(OWN_BYTES) - permit.bytes;
             permit.bytes += additional;
             let in_use = self.0.fetch_add(additional, Ordering::Relaxed) + additional;

@@ -94,6 +94,7 @@ impl Key {
         // Some providers add a leading sign byte.
         let decode_integer =
             |field| Some(decode_field(field)?.into_iter().skip_while(|byte| *byte == 0).collect());
+        // The prefix 4 marks an uncompressed point (SEC 1).
         let decode_point = || Some([vec![4], decode_field("x")?, decode_field("y")?].concat());
         let public = match (text("use"), text("kty"), text("crv")) {
             ("" | "sig", "RSA", _) => {

@@ -59,18 +59,19 @@ pub(super) fn set_condition(
     now: Now,
 ) -> Option<Step> {
     let object = parse(record);
-    let status = if [PASSED, LOCAL.0].contains(&reason) { "True" } else { "False" };
-    let current = availability(&object).filter(|condition| condition["status"] == status);
-    if current
+    let (local_reason, _) = LOCAL;
+    let status = if [PASSED, local_reason].contains(&reason) { "True" } else { "False" };
+    let with_same_status = availability(&object).filter(|condition| condition["status"] == status);
+    if with_same_status
         .is_some_and(|condition| condition["reason"] == reason && condition["message"] == message)
     {
         return None;
     }
-    let since = current
+    let transition_time = with_same_status
         .map_or_else(|| now.time().into(), |condition| condition["lastTransitionTime"].clone());
     let mut conditions = list_at(&object, &["status", "conditions"]).to_vec();
     conditions.retain(|condition| condition["type"] != AVAILABLE);
-    let condition = json!({"type": AVAILABLE, "status": status, "reason": reason, "message": message, "lastTransitionTime": since});
+    let condition = json!({"type": AVAILABLE, "status": status, "reason": reason, "message": message, "lastTransitionTime": transition_time});
     conditions.insert(0, condition);
     let metadata =
         json!({"uid": object::uid(&object), "resourceVersion": record.mod_revision.0.to_string()});

@@ -36,9 +36,9 @@ impl Aggregator {
         let config_map_key = config_map.storage_key();
         let api_services = prefix();
         loop {
-            let standing = store.standing();
-            if !standing.leads {
-                store.standing_other_than(standing).await;
+            let leadership = store.standing();
+            if !leadership.leads {
+                store.standing_other_than(leadership).await;
                 continue;
             }
             let view = store.local();
@@ -64,7 +64,7 @@ impl Aggregator {
                 () = self.wait_for_change(&config_map_key, revision) => {}
                 () = self.wait_for_change(AUTHORITY, revision) => {}
                 () = self.wait_for_change(FRONT_PROXY_AUTHORITY, revision) => {}
-                _ = store.standing_other_than(standing) => {}
+                _ = store.standing_other_than(leadership) => {}
             }
         }
     }
@@ -107,10 +107,13 @@ fn plan_local_services(view: &View, now: Now) -> Vec<Step> {
     for record in view.range(&prefix()) {
         let stored = parse(record);
         let is_built_in = missing.remove(object::name(&stored)).is_some();
-        if !is_built_in && stored["spec"]["service"].is_object() {
+        let is_aggregated = !is_built_in && stored["spec"]["service"].is_object();
+        if is_aggregated {
             continue;
         }
-        if is_built_in || object::label(&stored, MANAGED) != Some("onstart") {
+        // An APIService that a server registered for a version that is no longer built in is deleted.
+        let is_obsolete = !is_built_in && object::label(&stored, MANAGED) == Some("onstart");
+        if !is_obsolete {
             steps.extend(availability::set_condition(record, LOCAL, now));
         } else if object::deletion_timestamp(&stored).is_none() {
             steps.push(Step::Delete {

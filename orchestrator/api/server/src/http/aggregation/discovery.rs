@@ -105,6 +105,7 @@ impl AggregatedServers {
             versions.push(version);
             self.sort_versions(&server.group, versions);
         }
+        // Highest priority first. A group has the highest priority among its servers, including this one.
         groups.sort_by_cached_key(|group| {
             let name = name_of(group);
             let local_priority =

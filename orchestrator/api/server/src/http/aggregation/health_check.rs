@@ -78,10 +78,10 @@ impl Aggregator {
     /// Keeps checking the APIService at a store key. On the leader, also writes its Available condition.
     async fn monitor(self: Arc<Self>, key: String) {
         let store = self.pipeline.store();
-        let mut last = None;
+        let mut last_check = None;
         loop {
             let view = store.local();
-            let standing = store.standing();
+            let leadership = store.standing();
             let revision = view.revision();
             let record = view.get(&key).cloned();
             let registered = record.and_then(|record| Some((self.read(&record)?, record)));
@@ -96,12 +96,13 @@ impl Aggregator {
             let service = ObjectKey::new(resources::SERVICES, namespace, name);
             let pods = availability::ready_addresses(&view, &service, *port);
             drop(view);
-            let ((reason, message), mut next_check) = self.evaluate(&server, pods, &mut last).await;
-            let step =
+            let ((reason, message), mut next_check) =
+                self.evaluate(&server, pods, &mut last_check).await;
+            let status_update =
                 availability::set_condition(&record, (reason, &message), self.pipeline.now());
-            if let Some(step) = step
-                && standing.leads
-                && !self.write(step).await
+            if let Some(status_update) = status_update
+                && leadership.leads
+                && !self.write(status_update).await
             {
                 next_check = Instant::now().saturating_add(RETRY_DELAY);
             }
@@ -111,7 +112,7 @@ impl Aggregator {
                 () = self.wait_for_change(&key, revision) => {}
                 () = self.wait_for_change(&service, revision) => {}
                 () = self.wait_for_change(&slices, revision) => {}
-                _ = store.standing_other_than(standing) => {}
+                _ = store.standing_other_than(leadership) => {}
                 () = sleep_until(next_check) => {}
             }
         }
@@ -137,17 +138,17 @@ impl Aggregator {
                 return (availability, Instant::now().saturating_add(PROBE_INTERVAL));
             }
         };
-        let check = match previous
-            .filter(|check| check.inputs == inputs && Instant::now() < check.next)
-        {
-            Some(check) => check,
-            None => {
-                let availability = self.check(server).await;
-                let interval =
-                    if availability.0 == PASSED { PROBE_INTERVAL } else { FAILURE_PROBE_INTERVAL };
-                Check { inputs, availability, next: Instant::now().saturating_add(interval) }
-            }
-        };
+        let check =
+            match previous.filter(|check| check.inputs == inputs && Instant::now() < check.next) {
+                Some(check) => check,
+                None => {
+                    let availability = self.check(server).await;
+                    let (reason, _) = &availability;
+                    let interval =
+                        if *reason == PASSED { PROBE_INTERVAL } else { FAILURE_PROBE_INTERVAL };
+                    Check { inputs, availability, next: Instant::now().saturating_add(interval) }
+                }
+            };
         let check = last.insert(check);
         (check.availability.clone(), check.next)
     }

@@ -106,9 +106,10 @@ impl State {
             let deadline = self.quiet_since.saturating_add(idle);
             return if now >= deadline { Err(CloseReason::Idle) } else { Ok(deadline) };
         }
-        let oldest = self.requests.values().flatten().min();
-        let deadline =
-            oldest.map_or(now.saturating_add(idle.min(stall)), |since| since.saturating_add(stall));
+        // Each request has the time since which its response has been unread, if it has.
+        let oldest_unread = self.requests.values().flatten().min();
+        let deadline = oldest_unread
+            .map_or(now.saturating_add(idle.min(stall)), |since| since.saturating_add(stall));
         if now >= deadline { Err(CloseReason::Stalled) } else { Ok(deadline) }
     }
 }

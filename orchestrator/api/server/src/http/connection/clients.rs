@@ -152,7 +152,8 @@ impl Clients {
     }
 
     /// Counts a connection against its user's limits. Returns `None` if the user or the client class is at its
-    /// connection limit.
+    /// connection limit. An anonymous client is accounted by source address and keeps its slot in the unauthenticated
+    /// pool, from which it can be evicted.
     pub(super) fn identify(
         &self,
         arrival: PendingConnection,

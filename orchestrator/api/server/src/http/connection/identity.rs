@@ -114,7 +114,8 @@ impl Authenticator {
         &self.client
     }
 
-    /// Authenticates a request from its headers without blocking.
+    /// Authenticates a request without blocking. The connection's client certificate takes precedence. Otherwise a
+    /// bearer token is tried as a service account token, a dashboard session token and an OIDC token, in that order.
     pub(super) fn authenticate(
         &self,
         server: &Server,
@@ -177,13 +178,14 @@ impl Authenticator {
     }
 
     /// Keeps an upgrade request's audit context alive until the connection closes.
-    pub(in crate::http) fn end_with(&self, audit: Box<AuditContext>) {
+    pub(in crate::http) fn keep_until_connection_closes(&self, audit: Box<AuditContext>) {
         if let Some(guards) = self.guards.upgrade() {
             guards.lock_unpoisoned().audit = Some(audit);
         }
     }
 
-    /// Authenticates an OIDC token. Does not wait.
+    /// Authenticates an OIDC token without blocking, and on success moves the connection under its user's limits. The
+    /// connection's last verified token is cached. Returns `KeyPending` if the provider's keys are being refreshed.
     fn authenticate_oidc(&self, server: &Server, text: String) -> AuthenticationResult {
         let providers = &server.providers;
         let mut cached = self.last_oidc_token.lock_unpoisoned();

@@ -192,14 +192,15 @@ async fn handle_accept_error(
     tokio::time::sleep(ACCEPT_PAUSE).await;
 }
 
-/// Authenticates and serves a connection. Authenticated clients move to the main runtime.
+/// Performs a connection's TLS handshake and serves it until it closes, its credential is revoked or its user is
+/// deleted. It runs on the handshake thread until it authenticates, and on the main runtime afterwards.
 async fn admit_and_serve(
     listener_state: Arc<ConnectionAcceptor>,
     stream: TcpStream,
     arrival: PendingConnection,
 ) {
     arrival.wait_for_admission().await;
-    let changes = listener_state.revocations.changes();
+    let revocation_changes = listener_state.revocations.changes();
     let handshaking = {
         let listener_state = Arc::clone(&listener_state);
         async move { handshake(&listener_state, stream, arrival).await }
@@ -211,7 +212,7 @@ async fn admit_and_serve(
     };
     let Accepted { user, credential, .. } = &accepted;
     let revocation = Arc::clone(&listener_state.revocations)
-        .wait_for_revocation(Arc::clone(credential), changes);
+        .wait_for_revocation(Arc::clone(credential), revocation_changes);
     let disconnect_signal = deleted_user::combine(
         deleted_user::watch_deletion(user, listener_state.server.pipeline.store()),
         revocation,
@@ -272,7 +273,9 @@ async fn handshake(
     }
 }
 
-/// Serves requests until the connection closes or times out.
+/// Counts a TLS connection against its client's limits, and serves HTTP on it until it closes, times out, is evicted or
+/// loses its credential. `kubelet_node` is set if the client addresses that node's kubelet API, whose paths are mapped
+/// to the node proxy. `authenticated_sender` reports when a bearer token authenticates the connection.
 async fn serve_requests(
     Accepted { stream, kubelet_node, user, credential, arrival }: Accepted,
     disconnect_signal: DisconnectSignal,
@@ -280,7 +283,7 @@ async fn serve_requests(
     authenticated_sender: watch::Sender<bool>,
     executor: RequestExecutor,
 ) {
-    let name = user.name.clone();
+    let user_name = user.name.clone();
     let address = arrival.address;
     let disconnect = Arc::new(tokio::sync::Notify::new());
     let disconnect_signal =
@@ -288,7 +291,7 @@ async fn serve_requests(
     let Some((client, guards, mut displaced)) = server.clients.identify(arrival, user, &disconnect)
     else {
         return tracing::debug!(
-            user = name,
+            user = user_name,
             "connection limit reached for the user or client class"
         );
     };
@@ -312,16 +315,11 @@ async fn serve_requests(
         let server = Arc::clone(server);
         let authenticator = Arc::clone(&authenticator);
         let in_flight = activity.begin();
-        let authentication = match contain(COMPONENT, || {
-            authenticator.authenticate(&server, request.headers())
-        }) {
-            Ok(authentication) if !authenticator.exceeds_stream_limit(&server, &authentication) => {
-                authentication
-            }
-            rejected => {
+        let authentication = match authenticate_within_limit(&server, &authenticator, &request) {
+            Ok(authentication) => authentication,
+            Err(status) => {
                 // Drop the request so that the rejection task stays small.
                 drop(request);
-                let status = rejected.map_or_else(Status::internal, |_| Status::busy());
                 let reply =
                     response::status(&status).map(|body| ResponseBody::new(body, in_flight, None));
                 return Either::Left(ready(Ok::<_, Infallible>(reply)));
@@ -338,20 +336,20 @@ async fn serve_requests(
         // The client address is forwarded to proxy backends.
         request.extensions_mut().insert(address);
         request.extensions_mut().insert(Arc::clone(&credential));
-        let is_multiplexed = request.version() == http::Version::HTTP_2;
+        let is_http2 = request.version() == http::Version::HTTP_2;
         let is_head = request.method() == http::Method::HEAD;
         let close_request = Arc::clone(&close_request);
         let answering = async move {
             let answering =
                 std::pin::pin!(answer(&server, &authenticator, authentication, request));
             let (mut reply, memory) = or_internal_error(answering).await;
-            if is_head && is_multiplexed {
+            if is_head && is_http2 {
                 // hyper drops the body only for HTTP/1.
                 *reply.body_mut() = response::empty(200).into_body();
             }
             if reply.status() == 503 && server.pipeline.leaderless().is_some() {
                 // The client's next connection may reach a voter that has a leader.
-                request_close(&mut reply, is_multiplexed, &close_request);
+                request_close(&mut reply, is_http2, &close_request);
             }
             Ok(reply.map(|body| ResponseBody::new(body, in_flight, memory)))
         };
@@ -363,10 +361,10 @@ async fn serve_requests(
     let result = tokio::select! {
         result = connection.as_mut() => result,
         () = authenticator.displaced(&mut displaced) => return tracing::debug!("evicted an unauthenticated connection"),
-        () = disconnect_signal => return tracing::debug!(user = name, "closing connection: user deleted, credential revoked or slot reassigned"),
+        () = disconnect_signal => return tracing::debug!(user = user_name, "closing connection: user deleted, credential revoked or slot reassigned"),
         reason = activity.timed_out() => match reason {
             CloseReason::Idle => close(connection, &authenticator, &mut displaced).await,
-            CloseReason::Stalled => return tracing::debug!(user = name, "closing connection: client is not reading responses"),
+            CloseReason::Stalled => return tracing::debug!(user = user_name, "closing connection: client is not reading responses"),
         },
         () = wait_until_idle(&activity), if kubelet_node.is_some() => close(connection, &authenticator, &mut displaced).await,
         () = close_request.notified() => close(connection, &authenticator, &mut displaced).await,
@@ -375,6 +373,21 @@ async fn serve_requests(
     if let Err(error) = result {
         tracing::debug!(error, "client connection closed with an error");
     }
+}
+
+/// Authenticates a request without blocking. Fails if that panics, or if an unauthenticated client has too many
+/// requests in flight.
+fn authenticate_within_limit(
+    server: &Server,
+    authenticator: &Authenticator,
+    request: &Request<Incoming>,
+) -> Result<AuthenticationResult, Status> {
+    let authenticate = || authenticator.authenticate(server, request.headers());
+    let authentication = contain(COMPONENT, authenticate).map_err(Status::internal)?;
+    if authenticator.exceeds_stream_limit(server, &authentication) {
+        return Err(Status::busy());
+    }
+    Ok(authentication)
 }
 
 /// Closes the connection after this response: by a header for HTTP/1, and by a graceful shutdown for HTTP/2.
@@ -437,7 +450,8 @@ fn build_http_settings(
     builder
 }
 
-/// Handles one request, unless the client exceeds its in-flight limits.
+/// Completes a request's authentication, reserves its memory, and handles it with auditing and metrics. Returns the
+/// response and the memory reservation, which must be held until the response is sent.
 async fn answer(
     server: &Server,
     authenticator: &Authenticator,
@@ -468,10 +482,15 @@ async fn answer(
         audit_filter::request_readable_response(audit, request.headers_mut());
     }
     let work = async {
-        match authenticated.and_then(|client| Ok(client.take()?)) {
+        let reservation = authenticated.and_then(|client| Ok(client.take()?));
+        match reservation {
             Ok(memory) => {
-                let is_certified = !authenticator.client().user.is_anonymous();
-                let requester = Requester { user: &sender, is_certified, memory: &memory };
+                let has_client_certificate = !authenticator.client().user.is_anonymous();
+                let requester = Requester {
+                    user: &sender,
+                    is_certified: has_client_certificate,
+                    memory: &memory,
+                };
                 (
                     server.handle_with_browser_checks(request, &request_info, requester).await,
                     Some(memory),
@@ -491,7 +510,7 @@ async fn answer(
         None => work.await,
         Some(audit) => {
             let (reply, memory) = audit.follow(work).await;
-            (audit_filter::end(audit, reply, authenticator), memory)
+            (audit_filter::audit_response(audit, reply, authenticator), memory)
         }
     };
     (timer.end(reply), memory)

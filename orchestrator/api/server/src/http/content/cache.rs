@@ -48,7 +48,8 @@ struct Entry {
 }
 
 impl EncodingCache {
-    /// Returns the result of `encode`, which must depend only on the object and the encoding.
+    /// Returns the cached encoding of a stored object, or else calls `encode`, which must depend only on the object and
+    /// the encoding. `when_full` selects whether a full cache is cleared for the new entry or kept as it is.
     pub(super) fn get_or_encode<E>(
         &self,
         object: &ServedObject,
@@ -65,7 +66,7 @@ impl EncodingCache {
         let encoded = encode()?;
         let mut state = self.lock();
         let bytes = encoded.len() + ENTRY_BYTES;
-        let is_first = state.bytes == 0;
+        let was_empty = state.bytes == 0;
         let capacity_bytes = API_ENCODING_CACHE_BYTES.get();
         match when_full {
             // Lists leave some room for watch events.
@@ -73,10 +74,11 @@ impl EncodingCache {
             WhenFull::Clear if state.bytes + bytes > capacity_bytes => *state = State::default(),
             WhenFull::Keep | WhenFull::Clear => {}
         }
-        if is_first {
+        if was_empty {
             podium_tasks::spawn(self.clone().expire());
         }
         state.bytes += bytes;
+        // The key holds addresses. These weak references keep them from being reused.
         let addresses = (Arc::downgrade(record), Arc::downgrade(resource));
         // The copy has no spare capacity.
         let entry = Entry { encoded: Bytes::copy_from_slice(&encoded), _addresses: addresses };

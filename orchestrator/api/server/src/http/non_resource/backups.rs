@@ -58,7 +58,8 @@ impl Server {
         Some((backups, path.strip_prefix(prefix)?))
     }
 
-    /// Streams an administrator's request to the backup handler, and rejects all other users.
+    /// Streams an administrator's request to the backup handler, and rejects all other users. The handler names the one
+    /// query parameter that it takes, and receives its value as `about`.
     pub(in crate::http) async fn handle_backups(
         &self,
         context: &RequestContext<'_>,

@@ -29,7 +29,8 @@ pub trait Recovery: Send + Sync {
     fn recover(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>>;
 }
 
-/// Handles an authorized recovery request. With the parameter `machine`, that voter handles it, because a load balancer
+/// Handles an authorized quorum recovery request. GET reports the state of the quorum; POST recovers without the `lost`
+/// voters that the query names. With the parameter `machine`, that voter handles the request, because a load balancer
 /// avoids a diverged one.
 pub(in crate::http) async fn answer(
     server: &Server,

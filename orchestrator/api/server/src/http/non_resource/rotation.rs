@@ -67,7 +67,8 @@ pub enum RotationRequest {
 }
 
 impl Server {
-    /// Handles a request under [`PATH`].
+    /// Handles a key rotation request under [`PATH`]. Any authenticated user may renew their own certificate; all other
+    /// requests need authorization for the path.
     pub(in crate::http) async fn rotate(
         &self,
         context: &RequestContext<'_>,
@@ -108,6 +109,7 @@ impl Server {
         credential: Option<&ConnectionCredential>,
     ) -> Result<Option<String>, Status> {
         let Some(ConnectionCredential::Certificate(leaf)) = credential else { return Ok(None) };
+        // An empty admin key matches no certificate, so this is the certificate's subject.
         let user = user_of(Some(std::slice::from_ref(leaf)), &AdminKey(Vec::new()));
         let is_same_user = user.name == context.user.name
             && user.uid == context.user.uid

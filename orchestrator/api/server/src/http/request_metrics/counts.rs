@@ -91,6 +91,7 @@ impl Counts {
         let mut state = self.lock();
         state.in_flight[class.in_flight_index()] =
             state.in_flight[class.in_flight_index()].saturating_sub(1);
+        // Half of the label sets are reserved for successful requests for built-in resources.
         let capacity = if class.is_built_in && code < 400 { CLASSES_MAX } else { CLASSES_MAX / 2 };
         // Two classes with equal labels would produce a duplicate series.
         let is_timed = !std::mem::take(&mut class.is_long_running);
@@ -106,6 +107,7 @@ impl Counts {
             };
         }
         let stats = state.classes.entry(class).or_default();
+        // Beyond the limit, a status code is rounded down to its class, such as 400.
         let has_room = stats.codes.len() < CODES_MAX || stats.codes.contains_key(&code);
         let code = if has_room { code } else { code.saturating_sub(code % 100) };
         let total = stats.codes.entry(code).or_default();

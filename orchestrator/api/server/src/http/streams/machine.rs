@@ -68,6 +68,7 @@ impl Server {
         // These must not wait for a quorum that was lost a moment ago, as it is for the last voter of a cluster that
         // shuts down.
         let is_urgent = method == Method::GET || matches!(action, Some(Action::MachinePower));
+        // Both branches authorize. Only the second reads the Machine through the pipeline.
         if is_urgent && self.pipeline.store().local().get(&target.key()).is_some() {
             self.pipeline.authorize_target(context.user, verb, &target).await?;
         } else {
@@ -88,12 +89,7 @@ impl Server {
             Some(Action::MachineConfig) => {
                 let digest = require_parameter(context, "digest")?;
                 let client = request.extensions().get::<std::net::IpAddr>().copied();
-                let active = machines.order(&path.name, MachineCommand::ShowConfig).await?;
-                if active["onTrial"] == true && active["digest"] != digest {
-                    return Err(Status::bad_request(format!("config {digest} is not in force")));
-                }
-                crate::lockout::check(&self.pipeline.store().local(), &active, client)
-                    .map_err(|error| Status::bad_request(error.to_string()))?;
+                self.check_config_confirmation(machines, &path.name, &digest, client).await?;
                 MachineCommand::KeepConfig { digest }
             }
             Some(Action::MachineInspect) => {
@@ -105,6 +101,7 @@ impl Server {
                     machines.inspect(&path.name, parse_capture(context)?).await?,
                 ));
             }
+            // The wire protocol carries power actions in its `Reset` command.
             Some(Action::MachinePower) => match require_parameter(context, "action")? {
                 what if what == "reboot" || what == "shutdown" => MachineCommand::Reset { what },
                 _ => return Err(Status::bad_request("action: must be reboot or shutdown")),
@@ -119,6 +116,23 @@ impl Server {
             return Err(Status::bad_request("dry run is supported only when applying a config"));
         }
         Ok(response::json(&machines.order(&path.name, command).await?))
+    }
+
+    /// Checks that the client may confirm the config with this digest: no other config is on trial, and this one does
+    /// not lock administrators out of the API.
+    async fn check_config_confirmation(
+        &self,
+        machines: &dyn MachineStreams,
+        machine: &str,
+        digest: &str,
+        client: Option<std::net::IpAddr>,
+    ) -> Result<(), Status> {
+        let active = machines.order(machine, MachineCommand::ShowConfig).await?;
+        if active["onTrial"] == true && active["digest"] != digest {
+            return Err(Status::bad_request(format!("config {digest} is not in force")));
+        }
+        crate::lockout::check(&self.pipeline.store().local(), &active, client)
+            .map_err(|error| Status::bad_request(error.to_string()))
     }
 
     /// Sends a config to the machine, which rolls it back unless it is confirmed in time.
@@ -235,6 +249,7 @@ impl Server {
         let result = consume(read(Arc::clone(&upload))).await;
         if result.is_err() {
             let mut upload = upload.lock().await;
+            // A client that waits for `100 Continue` sends nothing until the body is first read.
             if upload.is_read || !expects_continue {
                 // Drain the body, with a timeout. A client that is still writing when the connection closes may never
                 // see the error.

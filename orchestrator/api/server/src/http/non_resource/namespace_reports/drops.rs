@@ -86,7 +86,8 @@ impl Scope {
         Self { pods: pods.iter().flat_map(list_addresses).collect(), cluster_ranges }
     }
 
-    /// Queries the machines that run the namespace's pods. `now` is the time before the queries.
+    /// Builds the report of the namespace's dropped packets: queries the machines that run its pods, and sums the
+    /// packets of each redacted flow, keeping the age of its latest drop. `now` is the time before the queries.
     pub(super) async fn report(&self, machines: &dyn MachineStreams, now: Timestamp) -> Value {
         let hosts: BTreeSet<&str> = self.pods.values().map(|pod| pod.machine.as_str()).collect();
         let queries: Vec<_> = hosts.into_iter().map(|host| query(machines, host)).collect();
@@ -126,6 +127,7 @@ impl Scope {
         flow: &DroppedFlow,
         now: Timestamp,
     ) -> Option<VisibleFlow<'a>> {
+        // The drop belongs to the pod whose traffic was filtered: the sender on egress, the receiver on ingress.
         let protected = match flow.reason.as_str() {
             "egress" | "metadata" => flow.source,
             "ingress" | "closed" | "stranger" => flow.destination,
@@ -168,7 +170,8 @@ async fn query<'a>(
     (machine, report.map(|report| report.drops))
 }
 
-/// Lists the addresses that only this pod uses.
+/// Lists the addresses that only this pod uses, each with the time since which it has. A pod that has finished, uses
+/// the host network or has no sandbox has none.
 fn list_addresses(pod: &Value) -> Vec<(IpAddr, Owner)> {
     let is_finished = matches!(str_at(pod, &["status", "phase"]), Some("Succeeded" | "Failed"));
     if is_finished || object::bool_at(pod, &["spec", "hostNetwork"]) {

@@ -28,11 +28,15 @@ pub(super) async fn relay(
     options: &ExecRequest,
     protocol: &str,
 ) {
-    let resizes = options.tty && matches!(protocol, "v4.channel.k8s.io" | "v3.channel.k8s.io");
-    let flags = [options.stdin, options.stdout, options.stderr, resizes];
-    let count = 1 + flags.iter().filter(|flag| **flag).count();
+    let has_resize_stream =
+        options.tty && matches!(protocol, "v4.channel.k8s.io" | "v3.channel.k8s.io");
+    let flags = [options.stdin, options.stdout, options.stderr, has_resize_stream];
+    // The client always opens the error stream, and one more for each flag.
+    let stream_count = 1 + flags.iter().filter(|flag| **flag).count();
     let handle_streams = |opened| async {
-        match tokio::time::timeout(STREAM_CREATION_TIMEOUT, collect_streams(opened, count)).await {
+        match tokio::time::timeout(STREAM_CREATION_TIMEOUT, collect_streams(opened, stream_count))
+            .await
+        {
             Ok(streams) => run_session(streams, session, protocol).await,
             Err(_) => tracing::debug!(
                 "the exec or attach client did not open all the streams that it requested"

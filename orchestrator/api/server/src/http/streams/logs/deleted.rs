@@ -29,7 +29,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const TIME_BYTES: u64 = 40;
 
 impl Server {
-    /// Serves the log of a deleted pod. The caller must already be authorized for this pod name.
+    /// Serves the log of a deleted pod. Its node is unknown, so all nodes are asked, and the one with the latest log
+    /// line is used. The caller must already be authorized for this pod name.
     pub(in crate::http) async fn deleted_log(
         &self,
         context: &RequestContext<'_>,
@@ -43,7 +44,8 @@ impl Server {
         let query = |pod| self.read_last_line_time(pod, &options);
         let responses: Vec<_> =
             stream::iter(candidates).map(query).buffer_unordered(CONCURRENCY).collect().await;
-        if let Some((_, pod)) = responses.iter().flatten().flatten().max_by_key(|(time, _)| *time) {
+        let found_logs = responses.iter().filter_map(|response| response.as_ref().ok()?.as_ref());
+        if let Some((_, pod)) = found_logs.max_by_key(|(time, _)| *time) {
             // Any node can claim to have the log, so report its source.
             let source =
                 format!("the deleted pod's log was provided by node {}", pod["spec"]["nodeName"]);

@@ -28,6 +28,7 @@ pub(super) async fn serve(
     let (messages, waiting) = mpsc::channel(MESSAGES_WAITING);
     let mut inputs = Vec::with_capacity(ports.len());
     let mut connections = Vec::with_capacity(ports.len());
+    // Each port has two channels: an even one for data, and the next for errors.
     for (data_channel, port) in (0_u32..).step_by(2).zip(ports) {
         let (chunks, input) = multiplex::input();
         let outputs = [data_channel, data_channel.saturating_add(1)].map(|stream| Output {

@@ -99,7 +99,7 @@ pub(super) async fn proxy_to_pod(
     complete_upgrade(client_upgrade, response)
 }
 
-/// Proxies a request to a connected API server. `add` edits the request headers; the response is unmodified.
+/// Proxies a request to a connected API server. `edit_headers` edits the request headers; the response is unmodified.
 pub(in crate::http) async fn relay(
     connection: Connection,
     route: &ProxyRoute<'_>,

@@ -168,7 +168,8 @@ impl HtmlRewriter {
         out
     }
 
-    /// Writes the next token and returns its length, or 0 if it is incomplete.
+    /// Writes the next HTML token and returns its length, or 0 if it is incomplete. Inside a comment or a raw text
+    /// element such as `script`, input is copied unchanged up to `self.terminator`.
     fn write_token(&mut self, rest: &[u8], out: &mut Vec<u8>) -> usize {
         let write = |out: &mut Vec<u8>, length: usize| {
             out.extend_from_slice(&rest[..length]);
@@ -204,6 +205,7 @@ impl HtmlRewriter {
         }
         match Tag::read(rest) {
             Some(tag) => {
+                // Each terminator is `</` and the name of a raw text element.
                 self.terminator = TEXT_ENDS
                     .into_iter()
                     .find(|end| end[2..].eq_ignore_ascii_case(&rest[1..tag.name_end]));

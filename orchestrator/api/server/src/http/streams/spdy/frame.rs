@@ -73,10 +73,13 @@ impl Decoder {
     /// Returns the next frame, or `None` if more input is needed. Errors are fatal.
     pub(super) fn next(&mut self) -> Result<Option<Frame>, SpdyError> {
         loop {
+            // A data frame is returned in parts, as its payload arrives.
             if let Some(rest) = self.data {
                 return Ok(self.part(rest));
             }
             let Some(head) = self.bytes.first_chunk::<8>() else { return Ok(None) };
+            // The header has a 32-bit word, flags and a 24-bit length. The word is a data frame's stream ID, or the
+            // control bit, the version and a 16-bit frame type.
             let [a, b, c, d, flags, x, y, z] = *head;
             let word = u32::from_be_bytes([a, b, c, d]);
             let length = u32::from_be_bytes([0, x, y, z]) as usize;
