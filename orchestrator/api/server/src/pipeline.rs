@@ -535,7 +535,8 @@ impl Pipeline {
         self.commit_on(&mut read_basis::ReadBasis::default(), write).await
     }
 
-    /// Commits a write, which also confirms the view that it is based on.
+    /// Commits a write, which also confirms the view that it is based on. `basis` is the source of that view. If the
+    /// write would exceed its store size limit, evicts trash entries or fails.
     async fn commit_on(
         &self,
         basis: &mut read_basis::ReadBasis,

@@ -27,12 +27,13 @@ impl ValidatingPlugin for CrdValidationRules {
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
+            // This is `None` for a built-in kind, including the CRD itself.
             let version = review.resource.definition.custom.as_ref();
             let expressions = &review.pipeline.outside().expressions;
             let causes = match version.and_then(|version| version.rules.as_ref()) {
                 _ if review.operation == Operation::Delete => return Ok(()),
                 Some(schema) => expressions.judge(schema, object, review.old).await,
-                None if is_crd(review) => check(review, object).await,
+                None if is_crd(review) => compile_new_rules(review, object).await,
                 None => return Ok(()),
             };
             match causes {
@@ -59,7 +60,7 @@ fn is_crd(review: AdmissionRequest<'_>) -> bool {
 }
 
 /// Returns the compile errors of the expressions newly added to a CRD.
-async fn check(
+async fn compile_new_rules(
     review: AdmissionRequest<'_>,
     definition: &Value,
 ) -> Result<Vec<Cause>, EvaluationAborted> {
@@ -84,19 +85,23 @@ async fn check(
     if causes.is_empty() {
         causes = check_types_and_costs(review, definition).await?;
     }
+    Ok(merge_causes_of_shared_schema(definition, causes))
+}
+
+/// If all versions have the same schema, reports its errors once, under `spec.validation`, as Kubernetes does.
+fn merge_causes_of_shared_schema(definition: &Value, causes: Vec<Cause>) -> Vec<Cause> {
     let versions = object::list_at(definition, &["spec", "versions"]);
     if versions.iter().all(|version| schema_of(version) == schema_of(&versions[0])) {
-        // Kubernetes reports a schema that all versions share once, under this path.
         let to_shared_path = |cause: Cause| {
             let rest = cause.field.strip_prefix("spec.versions[0].schema")?;
             Some(Cause { field: format!("spec.validation{rest}"), ..cause })
         };
         let shared_causes: Vec<_> = causes.iter().cloned().filter_map(to_shared_path).collect();
         if !shared_causes.is_empty() {
-            causes = shared_causes;
+            return shared_causes;
         }
     }
-    Ok(causes)
+    causes
 }
 
 fn schema_of(version: &Value) -> &Value {

@@ -13,6 +13,7 @@ use crate::status::Status;
 pub struct DefaultTimes;
 
 impl MutatingPlugin for DefaultTimes {
+    /// Sets `timeAdded` on a ResourceSlice's device taints, and `lastPhaseTransitionTime` on a PersistentVolume.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

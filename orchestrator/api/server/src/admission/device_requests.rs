@@ -21,6 +21,7 @@ const ADMIN_ACCESS: &str = "resource.kubernetes.io/admin-access";
 pub struct DeviceRequests;
 
 impl ValidatingPlugin for DeviceRequests {
+    /// Rejects unauthorized `adminAccess`, and CEL selectors that do not compile, in DeviceClasses and resource claims.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

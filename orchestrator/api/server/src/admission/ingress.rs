@@ -30,6 +30,7 @@ impl MutatingPlugin for IngressAdmission {
         Box::pin(async move {
             let writes = matches!(review.operation, Operation::Create | Operation::Update)
                 && review.subresource.is_empty();
+            // Record when the object first listed each hostname, which decides conflicts between objects.
             if writes && WITH_HOSTS.contains(review.resource.stored_as()) {
                 note_hosts(object, review.old, review.now.wall);
             }
@@ -127,6 +128,7 @@ fn check_class(review: &AdmissionRequest<'_>, class: &Value) -> Result<(), Statu
     if is_unchanged || class["spec"]["controller"] != podium_types::gateway::CONTROLLER {
         return Ok(());
     }
+    // The source ranges are a setting of the class itself, not a default for its Ingresses.
     let mut defaults = class.clone();
     object::set_annotation(&mut defaults, podium_types::gateway::class::SOURCE_RANGES, None);
     for warning in annotations::list_warnings(&defaults) {

@@ -14,6 +14,7 @@ use crate::status::Status;
 pub struct IpFamilyProtection;
 
 impl ValidatingPlugin for IpFamilyProtection {
+    /// Rejects the deletion of the ServiceCIDR that provides the IPv6 pod CIDR.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

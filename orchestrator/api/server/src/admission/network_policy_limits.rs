@@ -48,6 +48,7 @@ fn warn(review: &AdmissionRequest<'_>, written: Policy) {
     });
     let objects = stored.filter_map(|record| serde_json::from_slice::<Value>(&record.value).ok());
     let mut policies: Vec<Policy> = objects.map(|object| Policy::of(&object)).collect();
+    // Assume one pod that the written policy selects, alone on its node.
     let pod = written.example_pod();
     policies.retain(|policy| policy.name != written.name);
     policies.push(written);

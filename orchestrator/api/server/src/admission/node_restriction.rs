@@ -65,6 +65,7 @@ const POD_FIELDS: [[&str; 2]; 4] = [
 pub struct NodeRestriction;
 
 impl ValidatingPlugin for NodeRestriction {
+    /// Applies the restrictions of the written resource if the user is a node.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -82,7 +83,7 @@ impl ValidatingPlugin for NodeRestriction {
             } else if *resource == resources::ALLOTMENTS {
                 check_allotment(node, review.old, object)
             } else if *resource == resources::REPLICATED_VOLUMES {
-                check_record(node, review.old, object)
+                check_replicated_volume(node, review.old, object)
             } else if *resource == resources::RESOURCE_SLICES {
                 check_slice(node, review.old)
             } else if *resource == resources::LEASES {
@@ -231,7 +232,11 @@ fn check_allotment(node: &str, old: Option<&Value>, new: &Value) -> Result<(), N
 
 /// Checks a node's write to a ReplicatedVolume. Allows only the changes that the replication protocol permits this node
 /// to make.
-fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), NodeWriteError> {
+fn check_replicated_volume(
+    node: &str,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<(), NodeWriteError> {
     let Some(old) = old else { return Err(NodeWriteError::Creation("replicated volumes")) };
     for field in ["finalizers", "ownerReferences"] {
         check_unchanged(old, new, &["metadata", field], field)?;
@@ -303,6 +308,7 @@ fn check_addresses_and_key(
     let new_key = tunnel_key(new).filter(|new_key| tunnel_key(old) != Some(*new_key));
     let mut claimed = addresses(new);
     let old_addresses = addresses(old);
+    // The node may keep its addresses, and may take the one from which it connects.
     claimed.retain(|address| !old_addresses.contains(address) && user.address != Some(*address));
     if new_key.is_none() && claimed.is_empty() {
         return Ok(());

@@ -24,11 +24,14 @@ impl MutatingPlugin for PausedNamespaces {
     }
 }
 
+/// Adds a scheduling gate to a new pod in a paused namespace. Rejects a pod with a `nodeName`, which would bypass the
+/// scheduler. Administrators are exempt.
 fn add_gate(review: AdmissionRequest<'_>, pod: &mut Value) -> Result<(), Status> {
     if !review.creates(&resources::PODS) || review.user.is_in(MASTERS) {
         return Ok(());
     }
     let namespace = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
+    // The search avoids parsing almost every Namespace.
     let namespace = namespace
         .filter(|record| memchr::memmem::find(&record.value, pause::NAME.as_bytes()).is_some());
     if namespace.is_none_or(|record| object::label(&parse(record), pause::NAME).is_none()) {

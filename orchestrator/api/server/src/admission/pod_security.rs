@@ -76,7 +76,8 @@ impl PodSecurity {
             {
                 return Ok(());
             }
-            return self.check_pod(review, object, true);
+            let is_pod = true;
+            return self.check_pod(review, object, is_pod);
         }
         if !review.subresource.is_empty() {
             return Ok(());
@@ -86,7 +87,10 @@ impl PodSecurity {
         }
         let mut candidates = TEMPLATES.into_iter().map(|path| object::at(object, path));
         match candidates.find(|template| object::at(template, &["spec", "containers"]).is_array()) {
-            Some(template) => self.check_pod(review, template, false),
+            Some(template) => {
+                let is_pod = false;
+                self.check_pod(review, template, is_pod)
+            }
             None => Ok(()),
         }
     }

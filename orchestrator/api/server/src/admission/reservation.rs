@@ -34,6 +34,7 @@ fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Statu
         return Ok(());
     }
     let namespace = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
+    // The reservations are an annotation of the Namespace. The search avoids parsing one without it.
     let Some(namespace) = namespace.filter(|record| {
         memchr::memmem::find(&record.value, reservation::NAME.as_bytes()).is_some()
     }) else {
@@ -48,6 +49,7 @@ fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Statu
         );
         Err(Status::forbidden(resource, &key.name, &reason))
     };
+    // Only the restore itself may create a reserved object.
     if reservations.contains_key(&key)
         && !matches!(review.options, Options::Write(options) if options.restores)
     {
@@ -57,6 +59,7 @@ fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Statu
         && !reservation::is_gated(object)
         && let Some(awaited) = reservation::find_awaited(object, &reservations)
     {
+        // A scheduling gate cannot stop a pod that already has a node.
         if object["spec"]["nodeName"].is_string() {
             return reject(&awaited);
         }

@@ -59,6 +59,7 @@ impl MutatingPlugin for Revocations {
         if let Some(old) = review.old
             && *review.resource.stored_as() == resources::MACHINES
         {
+            // The annotation records permanently that the machine once had a voting setting.
             let is_unset = old["spec"]["voting"].is_string() && machine["spec"]["voting"].is_null();
             if is_unset || object::annotation(old, WAS_ELIGIBLE).is_some() {
                 object::set_annotation(machine, WAS_ELIGIBLE, Some("true"));
@@ -96,6 +97,7 @@ fn check_machine(review: AdmissionRequest<'_>, machine: &Value) -> Result<(), Re
         return if is_leaving { Err(RevocationError::StillMember) } else { Ok(()) };
     }
     let key = &machine["spec"]["identityKey"];
+    // An expulsion is lifted by clearing it, by changing the key, or by giving an expelled key to another Machine.
     let lifts_expulsion = match review.old {
         Some(old) if is_expelled(old) => {
             !is_expelled(machine) || old["spec"]["identityKey"] != *key
@@ -133,7 +135,8 @@ fn check_quorum(review: AdmissionRequest<'_>, leaving: &Value) -> Result<(), Rev
     }
 }
 
-/// Rejects making a join token valid that is on the disk of an expelled machine.
+/// Rejects making a join token valid that is on the disk of an expelled machine. `FOUNDING` names the token in the
+/// machine config, which every machine has. A machine that is expelled to be reinstalled does not expose it.
 fn check_token(review: AdmissionRequest<'_>, token: &Value) -> Result<(), RevocationError> {
     if review.operation == Operation::Delete
         || token["spec"]["revoked"].is_string()

@@ -36,6 +36,8 @@ enum RuntimeClassError {
 }
 
 impl MutatingPlugin for RuntimeClasses {
+    /// Applies a new pod's RuntimeClass, and rejects the pod if the class is missing, unsupported or in conflict with
+    /// it.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

@@ -15,6 +15,7 @@ use crate::status::Status;
 pub(super) struct SystemEvents;
 
 impl ValidatingPlugin for SystemEvents {
+    /// Lets only the cluster's components and administrators write Events with a reserved reason.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

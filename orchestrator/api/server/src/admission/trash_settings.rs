@@ -34,6 +34,8 @@ impl MutatingPlugin for TrashSettings {
 }
 
 /// Keeps the trash settings that an update of `kube-system` omits, and lets only administrators weaken them.
+/// `RETENTION` is how long deleted objects are kept. A shorter one is weaker, and so is changing `EVICTION` from off to
+/// on.
 fn protect(request: &AdmissionRequest<'_>, old: &Value, new: &mut Value) -> Result<(), Status> {
     let refuse =
         |cause: &str| Err(Status::forbidden(&resources::NAMESPACES, namespace::SYSTEM, cause));

@@ -25,6 +25,7 @@ enum BundleError {
 }
 
 impl ValidatingPlugin for TrustBundles {
+    /// Requires a new or changed ClusterTrustBundle to contain only CA certificates.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

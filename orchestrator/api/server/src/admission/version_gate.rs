@@ -58,6 +58,7 @@ impl VersionGate {
         }
         let table = Table::built_in();
         let kind = &review.resource.definition.forms[0].kind;
+        // Only the strict requirements also apply to the cluster's own components.
         let requirements = match review.user.is_cluster() {
             true => table.strict_requirements(kind, object, review.old),
             false => table.requirements(kind, object, review.old),

@@ -137,6 +137,7 @@ impl Webhook {
         let name = config["name"].as_str().unwrap_or_default().to_owned();
         let seconds = config["timeoutSeconds"].as_u64().unwrap_or(10);
         let mut callee = WebhookTarget::of(&config["clientConfig"]);
+        // As in Kubernetes, the webhook learns its timeout from a query parameter.
         let (ServerLocation::Service { path: location, .. } | ServerLocation::Url(location)) =
             &mut callee.place;
         *location = format!("{location}?timeout={seconds}s");

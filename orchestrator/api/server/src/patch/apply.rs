@@ -66,6 +66,7 @@ pub fn apply(
             }
             result => result?,
         };
+    // Keep the annotation of client-side apply current, so that the user can switch back to it.
     if request.author.name == KUBECTL
         && object::annotation(&applied, LAST_APPLIED).is_some_and(|text| !text.is_empty())
     {
@@ -128,6 +129,7 @@ fn apply_configuration(
     let cursor = Cursor::root(&kind.schema);
     let mut applied = merge(cursor, live, configuration);
     if let Some(previous) = &previous {
+        // Remove the fields that this manager no longer applies, unless another manager owns them.
         let mut owned = fields.clone();
         for entry in &managers.0 {
             owned.unite(&entry.fields);
@@ -141,6 +143,7 @@ fn apply_configuration(
 
     let changes = Changes::between(kind, live, &applied);
     let mut conflicts = Vec::new();
+    // Fields of objects bundled with the OS image can be taken over without a conflict.
     for entry in managers.0.iter().filter(|entry| entry.manager != super::IMAGE_MANAGER) {
         let mut contested = entry.fields.common(&changes.written);
         contested.subtract(exempt);
@@ -152,7 +155,8 @@ fn apply_configuration(
         return Err(conflicts);
     }
     managers.disown(&changes);
-    let mut entry = Entry::new(author, true, fields);
+    let is_apply = true;
+    let mut entry = Entry::new(author, is_apply, fields);
     if changes.is_empty() {
         // The time is that of the manager's last change to the object.
         entry.time = previous.map(|entry| entry.time).unwrap_or_default();

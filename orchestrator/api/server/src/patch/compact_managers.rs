@@ -51,7 +51,8 @@ fn is_compact(entries: &Value) -> bool {
 }
 
 /// Updates compact `managedFields` without comparing objects, if the writer already owns the subresource or is its
-/// first owner. This covers the cluster's own writes. Returns `None` if a full comparison is needed.
+/// first owner. This covers the cluster's own writes. Returns `None` if a full comparison is needed. `author.part` is
+/// the subresource, which is empty for the object itself.
 pub(crate) fn update_in_place(
     entries: &Value,
     author: &FieldManager<'_>,
@@ -78,7 +79,8 @@ pub(crate) fn update_in_place(
     Some(list.into())
 }
 
-/// Returns the field managers of a stored object.
+/// Returns the field managers of a stored object. A compact entry lists no fields, and is expanded to all fields of its
+/// subresource.
 #[must_use]
 pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers {
     let kind = &definition.forms[0].kind;
@@ -107,7 +109,9 @@ pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers 
     Managers(expanded)
 }
 
-/// Returns the `metadata.managedFields` to store, in compact form if that loses no information.
+/// Returns the `metadata.managedFields` to store, in compact form if that loses no information. The compact form lists
+/// no fields, so it requires that the object and its status each have at most one manager, which owns all their fields
+/// through updates. `part` is the subresource.
 #[must_use]
 pub(crate) fn to_stored(
     definition: &ResourceDefinition,
@@ -159,7 +163,7 @@ fn to_compact_json(entry: &Entry, created: &str) -> Value {
 }
 
 /// Returns the `managedFields` to store for a new object. `requested` is the submitted object and `object` the server's
-/// result.
+/// result. If the author owns every field of the result, only its name is stored.
 #[must_use]
 pub(crate) fn stored_for_new(
     definition: &ResourceDefinition,

@@ -92,6 +92,7 @@ impl Changes {
                     &group_by_element(new, element),
                 );
             }
+            // An atomic value, or one whose type changed, is written as a whole.
             _ => self.written.unite(&FieldSet::member()),
         }
     }
@@ -117,14 +118,15 @@ impl Changes {
             match old.get(name) {
                 Some(before) => changes.compare(cursor, before, value),
                 None => {
-                    changes.written =
-                        FieldSet::of_value(cursor, granularity != Granularity::Fields, value);
+                    let is_map_entry = granularity != Granularity::Fields;
+                    changes.written = FieldSet::of_value(cursor, is_map_entry, value);
                 }
             }
             self.put(path_element::field(name), changes);
         }
         for name in old.keys().filter(|name| is_compared(name) && !new.contains_key(*name)) {
-            // Kubernetes sees an unset field that Go always serializes as a new value, null or zero.
+            // Go serializes some fields even when they are unset. Kubernetes then sees a write of null or zero, and not
+            // a removal, unless the value was already zero.
             let is_reset = old[name] != 0
                 && child_cursor(name).is_some_and(|field| {
                     field.is_always_serialized() && field.parts() == Granularity::Atomic

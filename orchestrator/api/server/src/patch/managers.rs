@@ -189,12 +189,14 @@ impl Managers {
     /// Merges the oldest Update entries into the one of [`ANCIENT`], until at most [`UPDATE_ENTRIES_MAX`] remain.
     fn merge_oldest_updates(&mut self) {
         while self.0.iter().filter(|entry| !entry.applies).count() > UPDATE_ENTRIES_MAX {
+            // Update entries sort before Apply entries, so the first entry is the oldest Update.
             let by_age = |entry: &Entry| (entry.applies, entry.time.clone(), entry.manager.clone());
             self.0.sort_by_key(by_age);
             let mut oldest = self.0.remove(0);
             match self.0.iter_mut().find(|entry| !entry.applies && entry.manager == ANCIENT) {
                 Some(ancient) => ancient.fields.unite(&oldest.fields),
                 None => {
+                    // Creating the entry reduces the count only if it replaces two.
                     oldest.fields.unite(&self.0.remove(0).fields);
                     self.0.push(Entry {
                         manager: ANCIENT.to_owned(),

@@ -27,22 +27,24 @@ pub(crate) struct DuplicateKey {
 }
 
 /// Merges an applied value into a live one. Structs, maps and non-atomic lists are merged; everything else is replaced.
+/// `cursor` is the position of both values in the schema.
 pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value {
     match (cursor.parts(), live, applied) {
         (
-            parts @ (Granularity::Fields | Granularity::Entries | Granularity::Any),
+            granularity @ (Granularity::Fields | Granularity::Entries | Granularity::Any),
             Value::Object(live),
             Value::Object(applied),
         ) => {
             let mut merged = live.clone();
             for (name, applied) in applied {
                 let child_cursor =
-                    if parts == Granularity::Any { Some(cursor) } else { cursor.field(name) };
+                    if granularity == Granularity::Any { Some(cursor) } else { cursor.field(name) };
                 let value = match (child_cursor, live.get(name)) {
                     (Some(cursor), Some(live)) => merge(cursor, live, applied),
+                    // A null for a field that a built-in struct does not have yet adds nothing.
                     (_, None)
                         if applied.is_null()
-                            && parts == Granularity::Fields
+                            && granularity == Granularity::Fields
                             && !cursor.is_custom() =>
                     {
                         continue;
@@ -54,8 +56,9 @@ pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value 
             Value::Object(merged)
         }
         // A null does not remove the fields and items of other managers.
-        (parts, _, Value::Null)
-            if !cursor.is_custom() && !matches!(parts, Granularity::Atomic | Granularity::Any) =>
+        (granularity, _, Value::Null)
+            if !cursor.is_custom()
+                && !matches!(granularity, Granularity::Atomic | Granularity::Any) =>
         {
             live.clone()
         }
@@ -81,7 +84,8 @@ pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value 
 }
 
 /// Copies the null fields of a raw configuration, which decoding drops, into the decoded one. Skips the fields in
-/// `except`.
+/// `except`. Those cannot be owned: the merge keys of a list item, and the metadata that identifies the object or that
+/// the server sets.
 pub(crate) fn restore_nulls(cursor: Cursor<'_>, decoded: &mut Value, raw: &Value, except: &[&str]) {
     match (cursor.parts(), decoded, raw) {
         (Granularity::Fields, Value::Object(decoded), Value::Object(raw)) => {
@@ -123,15 +127,17 @@ pub(crate) fn merge_policy_configuration(
     }
 }
 
-/// Returns the path of an atomic list or map that `applied` would replace with a different value.
+/// Returns the path of an atomic list or map that `applied` would replace with a different value. The path is relative
+/// to `cursor`, so it is empty if `live` is that list or map.
 fn find_replaced(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Option<String> {
     match (cursor.parts(), live, applied) {
         (
-            parts @ (Granularity::Fields | Granularity::Entries | Granularity::Any),
+            granularity @ (Granularity::Fields | Granularity::Entries | Granularity::Any),
             _,
             Value::Object(applied),
         ) => applied.iter().find_map(|(name, applied)| {
-            let child = if parts == Granularity::Any { cursor } else { cursor.field(name)? };
+            let child =
+                if granularity == Granularity::Any { cursor } else { cursor.field(name)? };
             Some(format!(".{name}{}", find_replaced(child, live.get(name)?, applied)?))
         }),
         (Granularity::Items(keys), Value::Array(live), Value::Array(applied)) => {
@@ -189,39 +195,42 @@ fn merge_lists(
 }
 
 /// Removes fields that are in `previous` but not in `owned`, and containers that become empty. Owning a field keeps its
-/// parent struct. A list item is removed entirely unless the item itself is owned.
+/// parent struct. A list item is removed entirely unless the item itself is owned. `previous` has the fields that the
+/// manager last applied, and `owned` those that any manager still owns.
 pub(super) fn prune(cursor: Cursor<'_>, value: &mut Value, previous: &FieldSet, owned: &FieldSet) {
-    let parts = cursor.parts();
-    match (parts, value) {
+    let granularity = cursor.parts();
+    match (granularity, value) {
         (Granularity::Fields | Granularity::Entries | Granularity::Any, Value::Object(map)) => {
-            let is_struct = parts == Granularity::Fields;
+            let is_struct = granularity == Granularity::Fields;
             map.retain(|name, value| {
                 let element = path_element::field(name);
                 let previous = previous.child(&element);
                 let owned = owned.child(&element);
                 let is_in = |set: &FieldSet| set.is_member() || is_struct && !set.is_empty();
                 let child_cursor =
-                    if parts == Granularity::Any { Some(cursor) } else { cursor.field(name) };
-                (!is_in(previous) || is_in(owned))
-                    && prune_child(child_cursor, value, previous, owned)
+                    if granularity == Granularity::Any { Some(cursor) } else { cursor.field(name) };
+                let is_released = is_in(previous) && !is_in(owned);
+                !is_released && prune_child(child_cursor, value, previous, owned)
             });
         }
         (Granularity::Values, Value::Array(items)) => items.retain(|value| {
             let element = path_element::value(value);
-            !previous.child(&element).is_member() || owned.child(&element).is_member()
+            let is_released =
+                previous.child(&element).is_member() && !owned.child(&element).is_member();
+            !is_released
         }),
         (Granularity::Items(keys), Value::Array(items)) => items.retain_mut(|item| {
             let element = path_element::item(keys, item);
             let previous = previous.child(&element);
             let owned = owned.child(&element);
-            (!previous.is_member() || owned.is_member())
-                && prune_child(cursor.item(), item, previous, owned)
+            let is_released = previous.is_member() && !owned.is_member();
+            !is_released && prune_child(cursor.item(), item, previous, owned)
         }),
         _ => {}
     }
 }
 
-/// Prunes a value and returns whether anything remains.
+/// Prunes a value like [`prune`], and returns whether to keep it: false only if pruning has emptied it.
 fn prune_child(
     cursor: Option<Cursor<'_>>,
     value: &mut Value,
@@ -249,9 +258,9 @@ pub(crate) fn find_duplicate_key(kind: &Kind, applied: &Value) -> Option<Duplica
 
 /// Searches `value`, which is at `path`, for a non-atomic list with two items of the same key.
 fn find_duplicate(cursor: Cursor<'_>, value: &Value, path: &str) -> Option<DuplicateKey> {
-    let parts = cursor.parts();
+    let granularity = cursor.parts();
     let items = match value {
-        Value::Object(map) if !matches!(parts, Granularity::Atomic | Granularity::Any) => {
+        Value::Object(map) if !matches!(granularity, Granularity::Atomic | Granularity::Any) => {
             return map.iter().find_map(|(name, value)| {
                 find_duplicate(cursor.field(name)?, value, &format!("{path}.{name}"))
             });
@@ -261,7 +270,7 @@ fn find_duplicate(cursor: Cursor<'_>, value: &Value, path: &str) -> Option<Dupli
     };
     let mut seen = BTreeSet::new();
     items.iter().find_map(|item| {
-        let element = match parts {
+        let element = match granularity {
             Granularity::Values => path_element::value(item),
             Granularity::Items(keys) => path_element::item(keys, item),
             _ => return None,

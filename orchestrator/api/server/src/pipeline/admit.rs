@@ -34,6 +34,7 @@ impl Pipeline {
         object: &mut Value,
     ) -> Result<bool, Status> {
         let mut rounds = Reinvocation::default();
+        // A change by a webhook or policy causes one more round.
         loop {
             // Built-in plugins handle only objects that are being stored.
             if review.operation == Operation::Update || review.is_creation() {

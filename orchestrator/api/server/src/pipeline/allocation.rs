@@ -17,6 +17,7 @@ use podium_types::{GroupResource, Resource, object};
 use serde_json::Value;
 
 use super::cluster_ips::{self, Allocator};
+use super::write::ObjectChange;
 use super::write::PendingWrite;
 use super::{Config, Pipeline, ip_families, node_ports, pod_cidrs};
 use crate::planted_bugs::{self, Bug};
@@ -24,7 +25,7 @@ use crate::status::Status;
 
 /// Returns the store keys that reserve an object's allocations: cluster IPs, node ports and pod CIDRs. [`cluster_ips`]
 /// handles the reservations of an IPAddress.
-pub(super) fn list_claims(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
+pub(super) fn list_allocation_keys(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     if *resource == resources::NODES {
         let ranges = object::list_at(object, &["spec", "podCIDRs"]).iter();
         return ranges.filter_map(Value::as_str).map(pod_cidrs::claim).collect();
@@ -72,7 +73,8 @@ pub(super) fn allocate(
     }
 }
 
-/// Allocates a Service's cluster IPs and node ports, and returns the validation errors of those that it specifies.
+/// Allocates a Service's cluster IPs and node ports, and returns the validation errors of those that it specifies. A
+/// claim is the store key that reserves one address or port.
 fn allocate_for_service(
     service: &mut Value,
     config: &Config,
@@ -80,7 +82,7 @@ fn allocate_for_service(
     random: u128,
 ) -> Vec<Cause> {
     let stored = find_stored(resources::SERVICES, service, view);
-    let mut own_claims = list_claims(&resources::SERVICES, &stored);
+    let mut own_claims = list_allocation_keys(&resources::SERVICES, &stored);
     let is_dns_service = object::namespace(service) == podium_types::namespace::SYSTEM
         && object::name(service) == "kube-dns";
     if is_dns_service {
@@ -115,11 +117,13 @@ pub(super) fn invalid(field: &str, value: &Value, detail: &str) -> Cause {
 
 impl Pipeline {
     /// Adds store operations that reserve the allocations of `new` for `owner`, and release those that only `old` has.
-    pub(super) fn update_claims(
+    /// An allocation is a cluster IP, node port or pod CIDR; its claim is a store key whose value is `owner`, the store
+    /// key of the object. Also adds the revocations that follow from removing a user or machine.
+    pub(super) fn update_allocations(
         &self,
         resource: &GroupResource,
         owner: &Arc<str>,
-        (old, new): (Option<&Value>, Option<&Value>),
+        ObjectChange { old, new }: ObjectChange<'_>,
         view: &View,
         write: &mut PendingWrite,
     ) {
@@ -127,8 +131,8 @@ impl Pipeline {
         if *resource == resources::IP_ADDRESSES {
             return cluster_ips::update_ip_address_claim(owner, (old, new), view, write);
         }
-        let old_claims = old.map(|old| list_claims(resource, old)).unwrap_or_default();
-        let new_claims = new.map(|new| list_claims(resource, new)).unwrap_or_default();
+        let old_claims = old.map(|old| list_allocation_keys(resource, old)).unwrap_or_default();
+        let new_claims = new.map(|new| list_allocation_keys(resource, new)).unwrap_or_default();
         if let Some(pods) = self.config.pods {
             pod_cidrs::guard_pod_network(
                 pods,

@@ -77,7 +77,9 @@ impl Pipeline {
                 applied.map_err(|conflicts| Status::apply_conflict(&conflicts))?;
             Ok(UpdatedObject { object, warnings: warnings.clone(), managers: Some(managers) })
         };
-        self.read_modify_write(user, "patch", target, options, &merge, &|_| None).await
+        // An apply rejects unknown fields, so the undecoded request has nothing more to preserve.
+        let no_undecoded_request = |_: &Value| None;
+        self.read_modify_write(user, "patch", target, options, &merge, &no_undecoded_request).await
     }
 
     /// Creates the object from an applied configuration. The client's field manager owns the fields that it specified.
@@ -155,11 +157,13 @@ fn decode_configuration(
     if let Some(duplicate) = patch::find_duplicate_key(kind, &object) {
         return Err(schema_violation(target, kind, &duplicate.to_string()));
     }
-    // Nulls claim their fields. Defaulting removes them, but only from built-in objects that a user writes.
+    // Applying `field: null` takes ownership of the field, so put back the nulls that decoding dropped.
+    // A body that is converted (another version, or a Scale) has other field paths than the stored object.
     let is_converted =
         target.resource.conversion().is_some() || target.action() == Some(Action::Scale);
-    let has_lost_nulls = !is_converted && !kind.schema.is_custom() && !user.is_cluster();
-    if has_lost_nulls {
+    // Defaulting removes the nulls again before storage, but only from built-in objects that a user writes.
+    let will_drop_nulls = !kind.schema.is_custom() && !user.is_cluster();
+    if will_drop_nulls && !is_converted {
         patch::restore_nulls(Cursor::root(&kind.schema), &mut object, &raw, &[]);
     }
     Ok(Decoded { object, warnings, unknown_fields })

@@ -55,6 +55,7 @@ impl Pipeline {
         if new["allocation"].is_null() {
             return Ok(());
         }
+        // A driver needs one of these verbs. `associated-node` suffices for a ServiceAccount on the allocated node.
         let mut verbs = vec![format!("arbitrary-node:{verb}")];
         if runs_on_allocated_node(user, &new["allocation"]) {
             verbs.insert(0, format!("associated-node:{verb}"));

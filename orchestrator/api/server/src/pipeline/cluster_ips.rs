@@ -170,6 +170,7 @@ impl<'a> Allocator<'a> {
     }
 
     /// Picks a free address: at random from the dynamic bands, then by scanning them, and last from the static bands.
+    /// The static band is the start of a range, and the dynamic band is the rest.
     #[allow(clippy::arithmetic_side_effects, reason = "offsets have 32 bits, and `size` is not 0")]
     fn find_free_address(&self, ipv6: bool) -> Option<IpAddr> {
         let ranges = self.ranges_of(ipv6);
@@ -265,7 +266,8 @@ pub(super) fn check_range(object: &Value, config: &Config, view: &View) -> Optio
     Some(invalid("spec.cidrs", &json!([range.to_string()]), &detail))
 }
 
-/// Checks that an IPAddress's address is unallocated or belongs to the Service that the IPAddress references.
+/// Checks that an IPAddress's address is unallocated or belongs to the Service that the IPAddress references. The value
+/// of the claim, the store key that reserves the address, is the store key of its holder.
 pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
     let name = object::name(object);
     let Some(holder) = view.get(&claim(name)) else { return Ok(()) };
@@ -282,7 +284,7 @@ pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
 }
 
 /// Reserves the address when an IPAddress is created, unless a Service already holds it. Releases it when the IPAddress
-/// is deleted.
+/// is deleted. The reservation is a store key whose value names the holder; `owner` is the IPAddress's store key.
 pub(super) fn update_ip_address_claim(
     owner: &Arc<str>,
     (old, new): (Option<&Value>, Option<&Value>),

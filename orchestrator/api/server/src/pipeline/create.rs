@@ -15,6 +15,7 @@ use super::read::check_verb;
 use super::read_basis::ReadBasis;
 use super::served_object::{ServedObject, parse};
 use super::store_capacity::Growth;
+use super::write::ObjectChange;
 use super::write::PendingWrite;
 use super::{
     ATTEMPTS_MAX, Input, Pipeline, Target, WriteOptions, WriteResult, allocation, decode,
@@ -99,6 +100,7 @@ impl Pipeline {
     ) -> Result<ServedWrite, Status> {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
+        // `question` is set for review APIs, such as TokenReview, which store nothing.
         let result = match (target.resource.definition.question, target.action()) {
             (Some(review_kind), _) => {
                 self.create_review(user, target, review_kind, input, options).await
@@ -129,13 +131,16 @@ impl Pipeline {
         loop {
             let result =
                 self.try_create_decoded(user, target, &requested, options, &mut basis).await;
+            // A result without a commit may come from a stale snapshot. Unless leadership is confirmed, run once more
+            // with linearizable reads.
             if basis.confirm(self).await {
                 return result;
             }
         }
     }
 
-    /// Admits and commits a new object. Retries after a conflicting write, or if a generated name is taken.
+    /// Admits and commits a new object. Retries after a conflicting write, or if a generated name is taken. `basis`
+    /// supplies the snapshots, which may be stale until the commit or the caller confirms them.
     async fn try_create_decoded(
         &self,
         user: &User,
@@ -166,44 +171,54 @@ impl Pipeline {
             let admission_warnings = write.warnings.take();
             if options.dry_run {
                 warnings.extend(admission_warnings);
-                let mut result = self.build_result(target, object, None, warnings);
-                object::set_metadata(
-                    &mut result.object,
-                    "resourceVersion",
-                    object::resource_version(requested).map(Value::from),
-                );
-                return Ok(result.into_served(target));
+                return Ok(self.build_dry_run_result(target, object, requested, warnings));
             }
             let key: Arc<str> = target.key_of(object::name(&object)).into();
-            write.finish_with(&key);
+            // The last operation gets the revision that the commit returns, which is the object's resourceVersion.
+            write.order_last(&key);
             let value = write.value(&key).cloned().unwrap_or_default();
-            // The response is built from the stored bytes, unless a webhook may have converted them. The next request
-            // reuses the tree's memory.
+            // The response is built from the stored bytes, unless a webhook may have converted them to another version.
+            // Only then is the parsed object kept during the commit.
             let is_converted =
                 target.resource.definition.custom.is_some() && !target.resource.is_stored_form();
-            let response_object = is_converted.then_some(object);
-            if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
-                warnings.extend(admission_warnings);
-                if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
-                    let _ = self.count_quotas(target.namespace).await;
-                }
-                if let Some(object) = response_object {
-                    return Ok(self
-                        .build_result(target, object, Some(revision.0), warnings)
-                        .into_served(target));
-                }
-                let record = Record {
-                    key,
-                    value,
-                    create_revision: revision,
-                    mod_revision: revision,
-                    version: 1,
-                };
-                let object = ServedObject::record(Arc::clone(&target.resource), Arc::new(record));
-                return Ok(ServedWrite { object, revision: revision.0, warnings });
+            let unconverted_object = is_converted.then_some(object);
+            let Outcome::Committed { revision } = self.commit_on(basis, write).await? else {
+                continue;
+            };
+            warnings.extend(admission_warnings);
+            if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
+                // A new quota has no usage yet. If counting fails, the next write in the namespace does it.
+                let _ = self.count_quotas(target.namespace).await;
             }
+            if let Some(object) = unconverted_object {
+                let result = self.build_result(target, object, Some(revision.0), warnings);
+                return Ok(result.into_served(target));
+            }
+            let record = Record {
+                key,
+                value,
+                create_revision: revision,
+                mod_revision: revision,
+                version: 1,
+            };
+            let object = ServedObject::record(Arc::clone(&target.resource), Arc::new(record));
+            return Ok(ServedWrite { object, revision: revision.0, warnings });
         }
         Err(last_error)
+    }
+
+    /// Builds the response to a dry run, which repeats the resourceVersion of the request.
+    fn build_dry_run_result(
+        &self,
+        target: &Target<'_>,
+        object: Value,
+        requested: &Value,
+        warnings: Vec<String>,
+    ) -> ServedWrite {
+        let mut result = self.build_result(target, object, None, warnings);
+        let version = object::resource_version(requested).map(Value::from);
+        object::set_metadata(&mut result.object, "resourceVersion", version);
+        result.into_served(target)
     }
 
     /// Creates objects of one resource and namespace like [`Pipeline::create`], hundreds per transaction. Returns, per
@@ -226,7 +241,8 @@ impl Pipeline {
         results
     }
 
-    /// Creates as many objects from the start of the list as fit in one transaction, and returns their results.
+    /// Creates as many objects from the start of the list as fit in one transaction, and returns their results. If
+    /// admission may block, at most `batch_size` are created.
     async fn commit_creation_batch(
         &self,
         user: &User,
@@ -241,7 +257,7 @@ impl Pipeline {
             };
             let mut write = PendingWrite::default();
             let results = if self.admission_may_block(&view, &target.resource) {
-                self.admit_batch_then_stage(user, target, (objects, batch_size), &view, &mut write)
+                self.admit_batch_then_stage(user, target, objects, batch_size, &view, &mut write)
                     .await
             } else {
                 self.stage_each(user, target, objects, &view, &mut write).await
@@ -287,12 +303,14 @@ impl Pipeline {
     }
 
     /// Runs admission for a group of objects before charging any to a ResourceQuota, so that the quota lock is not held
-    /// during webhook calls.
+    /// during webhook calls. Admits up to `batch_size` objects concurrently. Returns a result for each object handled,
+    /// with 0 in place of the revision.
     async fn admit_batch_then_stage(
         &self,
         user: &User,
         target: &Target<'_>,
-        (objects, batch_size): (&[Value], usize),
+        objects: &[Value],
+        batch_size: usize,
         view: &View,
         write: &mut PendingWrite,
     ) -> Vec<Result<u64, Status>> {
@@ -377,7 +395,8 @@ impl Pipeline {
         self.stage_creation(user, target, admitted, view, write).await
     }
 
-    /// Runs the first phase of creating an object, including admission. It may block on external calls.
+    /// Names, mutates and validates a new object, allocates its addresses and ports, and computes its `managedFields`.
+    /// Stores nothing. May block on webhook calls.
     pub(super) async fn admit_new<'a>(
         &self,
         user: &User,
@@ -437,6 +456,7 @@ impl Pipeline {
         }
         self.authorize_signer(user, target, None, &object).await?;
         self.admit(AdmissionRequest { name: object::name(&object), ..review }, &object).await?;
+        // Entries from an apply, a restore or the client are kept. An empty list means that no field has a manager.
         let owners = match managed_fields::get(requested) {
             Some(owners) if *owners == json!([]) => None,
             Some(owners) => Some(owners.clone()),
@@ -448,7 +468,8 @@ impl Pipeline {
         Ok(AdmittedObject { object, namespace, warnings: warnings.take() })
     }
 
-    /// Runs the final phase of creating an object. It holds the namespace's quota lock and waits only for the store.
+    /// Adds an admitted new object to the transaction, with its quota charges and its allocated addresses and ports.
+    /// Takes the namespace's quota lock.
     async fn stage_creation(
         &self,
         user: &User,
@@ -471,22 +492,25 @@ impl Pipeline {
             write.warnings.say(warning);
         }
         let key: Arc<str> = target.key_of(object::name(&object)).into();
-        let claims = allocation::list_claims(resource.stored_as(), &object);
-        let mut keys = claims.iter().map(String::as_str).chain([&*key]);
-        if view.get(&key).is_some() || keys.any(|key| write.value(key).is_some()) {
+        // An earlier object of the same batch may have taken the name, or an address or port that this one was given.
+        let allocation_keys = allocation::list_allocation_keys(resource.stored_as(), &object);
+        let is_taken_in_batch = write.value(&key).is_some()
+            || allocation_keys.iter().any(|key| write.value(key).is_some());
+        if view.get(&key).is_some() || is_taken_in_batch {
             return Err(Status::already_exists(&resource.names, object::name(&object)));
         }
-        let encoded = self.encode(user, target, (view, &object), write).await?;
-        self.charge_quotas(target, view, (None, Some(&object)), write).await?;
+        let encoded = self.encode(user, target, view, &object, write).await?;
+        let creation = ObjectChange { old: None, new: Some(&object) };
+        self.charge_quotas(target, view, creation, write).await?;
 
-        write.limit_store_size(self.check_store_share(view, user, target, Growth::New)?);
+        let store_limit = self.find_store_limit(view, user, target, Growth::New)?;
+        write.limit_store_size(store_limit);
         write.guard(Guard::Absent(key.clone()));
         if let Some(namespace) = namespace {
             write.guard_unchanged(namespace);
         }
         write.put(key.clone(), encoded);
-        let created = (None, Some(&object));
-        self.update_claims(resource.stored_as(), &key, created, view, write);
+        self.update_allocations(resource.stored_as(), &key, creation, view, write);
         Ok(object)
     }
 

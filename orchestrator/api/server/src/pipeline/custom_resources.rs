@@ -66,7 +66,8 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        (view, object): (&View, &Value),
+        view: &View,
+        object: &Value,
         write: &mut PendingWrite,
     ) -> Result<Vec<u8>, Status> {
         let resource = &target.resource;
@@ -84,6 +85,7 @@ impl Pipeline {
         if !kind.has(resource) {
             return Err(Status::redefined());
         }
+        // Updates by the cluster's own components keep the object's version, so they need no conversion webhook.
         if resource.is_stored_form() || (user.is_cluster() && !is_new) {
             return Ok(canonical::encode(object));
         }

@@ -23,6 +23,7 @@ use super::read::check_verb;
 use super::read_basis::ReadBasis;
 use super::served_object::parse;
 use super::trash::Capture;
+use super::write::ObjectChange;
 use super::write::PendingWrite;
 use super::{ATTEMPTS_MAX, DeleteOptions, ListOptions, Pipeline, ServedObject, Target};
 use crate::authentication::User;
@@ -156,6 +157,8 @@ impl Pipeline {
             let result = self
                 .try_delete_with_check(user, target, options, check_disruption, &mut basis)
                 .await;
+            // A result without a commit may come from a stale snapshot. Unless leadership is confirmed, run once more
+            // with linearizable reads.
             if basis.confirm(self).await {
                 return result;
             }
@@ -163,6 +166,8 @@ impl Pipeline {
     }
 
     /// Admits and commits a deletion, with a copy of the object for the trash. Retries after a conflicting write.
+    /// `basis` supplies the snapshots, which may be stale until the commit or the caller confirms them.
+    /// `check_disruption` is given for an eviction, and charges the PodDisruptionBudget.
     async fn try_delete_with_check(
         &self,
         user: &User,
@@ -188,7 +193,7 @@ impl Pipeline {
             object::set_resource_version(&mut stored, Some(record.mod_revision.0));
             let is_eviction = check_disruption.is_some();
             let warnings =
-                self.admit_deletion(user, target, (options, is_eviction), &stored, &view).await?;
+                self.admit_deletion(user, target, options, is_eviction, &stored, &view).await?;
             object::set_resource_version(&mut stored, None);
             let to_result = |stored, revision, gone| {
                 let object = self.build_result(target, stored, Some(revision), Vec::new()).object;
@@ -200,7 +205,7 @@ impl Pipeline {
             if let Some(check_disruption) = check_disruption {
                 check_disruption(&view, &mut stored, &mut write)?;
             }
-            let capture = Capture {
+            let trash = Capture {
                 pipeline: self,
                 user,
                 target,
@@ -208,21 +213,22 @@ impl Pipeline {
                 stored: &stored,
                 view: &view,
             };
+            // A restore names the trash entry that collects the objects which it replaces.
             match &options.trash_entry {
-                Some(entry) => capture.keep_replaced(entry, &mut write)?,
-                None => capture.keep_deleted(&mut write),
+                Some(entry) => trash.keep_replaced(entry, &mut write)?,
+                None => trash.keep_deleted(&mut write),
             }
             let stored_revision = record.mod_revision.0;
-            let step = plan(resource, &stored, options, self.now().wall);
+            let step = plan_deletion(resource, &stored, options, self.now().wall);
             let gone = match step {
                 Step::Nothing => {
                     return Ok(to_result(stored, stored_revision, false));
                 }
                 Step::Remove => {
                     write.delete(record.key.clone());
-                    let change = (Some(&stored), None);
+                    let change = ObjectChange { old: Some(&stored), new: None };
                     let stored_as = resource.stored_as();
-                    self.update_claims(stored_as, &record.key, change, &view, &mut write);
+                    self.update_allocations(stored_as, &record.key, change, &view, &mut write);
                     self.charge_quotas(target, &view, change, &mut write).await?;
                     if resource.definition.deletion == Deletion::Grace {
                         // The response shows a pod as terminating, even if it is removed at once.
@@ -232,10 +238,10 @@ impl Pipeline {
                 }
                 Step::Mark(mut object) => {
                     if !object::finalizers(&object).eq(object::finalizers(&stored)) {
-                        // Compact entries would also own the finalizer that the server adds.
+                        // `managedFields` without field lists would also own the finalizer that the server adds.
                         super::managed_fields::expand(&resource.definition, &stored, &mut object);
                     }
-                    let encoded = self.encode(user, target, (&view, &object), &mut write).await?;
+                    let encoded = self.encode(user, target, &view, &object, &mut write).await?;
                     write.put(record.key.clone(), encoded);
                     stored = object;
                     false
@@ -244,8 +250,10 @@ impl Pipeline {
             if options.dry_run {
                 return Ok(to_result(stored, stored_revision, gone));
             }
-            write.finish_with(&record.key);
+            // The last operation gets the revision that the commit returns.
+            write.order_last(&record.key);
             if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
+                // A removed object is returned with its last resourceVersion.
                 let reported_revision = if gone { stored_revision } else { revision.0 };
                 let deleted = to_result(stored, reported_revision, gone);
                 return Ok(DeleteResult { revision: revision.0, ..deleted });
@@ -259,7 +267,8 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        (options, is_eviction): (&DeleteOptions, bool),
+        options: &DeleteOptions,
+        is_eviction: bool,
         stored: &Value,
         view: &View,
     ) -> Result<Vec<String>, Status> {
@@ -282,6 +291,7 @@ impl Pipeline {
         if is_eviction {
             self.admit_built_in(review, stored).await?;
         } else {
+            // Mutating webhooks may deny a deletion, but get no object to change.
             self.mutate(review, &mut Value::Null).await?;
             self.admit(review, stored).await?;
         }
@@ -380,7 +390,7 @@ fn has_finalizers(resource: &Resource, object: &Value) -> bool {
 }
 
 /// Decides whether a delete request removes the object, marks it as terminating, or changes nothing.
-fn plan(
+fn plan_deletion(
     resource: &Resource,
     stored: &Value,
     options: &DeleteOptions,
@@ -396,6 +406,7 @@ fn plan(
             options.propagation.or(orphans_by_default.then_some(Propagation::Orphan)),
         );
     }
+    // A CRD gets a finalizer that keeps it until its custom resources are gone.
     if resource.definition.deletion == Deletion::Definition
         && object::deletion_timestamp(stored).is_none()
     {

@@ -128,6 +128,7 @@ impl Pipeline {
     ) -> Result<PendingDiagnosis<ServedObject>, Status> {
         self.authorize_target(user, "get", target).await?;
         let mut inputs = self.gather_inputs_for_user(user, target).await?;
+        // Webhooks get a dry run of the next pod only for the workload that this request is about.
         inputs.rehearsal.webhook_subject = target.name.split(':').next().map(str::to_owned);
         let resource = Arc::clone(&target.resource);
         let namespace = target.namespace.to_owned();
@@ -174,7 +175,7 @@ impl Pipeline {
     }
 
     /// Reads the state to diagnose, and determines how much of it the user may see. Without a leader, uses the last
-    /// known state.
+    /// known state. A user who may list Troubles in all namespaces sees cluster-level details.
     async fn gather_inputs_for_user(
         &self,
         user: &User,

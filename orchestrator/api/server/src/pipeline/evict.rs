@@ -95,6 +95,7 @@ fn charge_budget(
         ));
     }
     let read_status = |field| object::i64_at(&budget, &["status", field]).unwrap_or_default();
+    // An unready pod uses up no disruption if the policy always allows its eviction, or the budget is met.
     if !is_ready(pod) {
         let policy = object::str_at(&budget, &["spec", "unhealthyPodEvictionPolicy"]);
         let is_budget_met = read_status("currentHealthy") >= read_status("desiredHealthy");

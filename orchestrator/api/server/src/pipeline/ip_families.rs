@@ -86,6 +86,7 @@ pub(super) fn assign(spec: &mut Value, old: &Value, is_dual_stack: bool) -> Resu
     }
     check_distinct_families(spec)?;
     release_secondary_family(spec, old, &policy)?;
+    // A requested cluster IP without a listed family implies its own.
     let mut families = object::list_at(spec, &["ipFamilies"]).to_vec();
     let addresses = object::list_at(spec, &["clusterIPs"]).iter().filter_map(Value::as_str);
     let implied = addresses.take_while(|address| *address != "None").skip(families.len());
@@ -103,6 +104,7 @@ pub(super) fn assign(spec: &mut Value, old: &Value, is_dual_stack: bool) -> Resu
     if families.is_empty() {
         families.push(json!(IPV4));
     }
+    // A dual-stack Service gets the other family as its secondary one.
     if allows_both && policy != SINGLE && families.len() == 1 {
         families.push(json!(if families[0] == IPV4 { IPV6 } else { IPV4 }));
     }
@@ -117,6 +119,7 @@ fn inherit(spec: &mut Value, old: &Value) {
     match (primary, first_listed) {
         (None, Some(first_listed)) => spec["clusterIP"] = first_listed,
         (Some(primary), None) => spec["clusterIPs"] = json!([primary]),
+        // The client changed only `clusterIP`, so the list follows it.
         (Some(primary), Some(first_listed))
             if primary != first_listed && spec["clusterIPs"] == old["clusterIPs"] =>
         {
@@ -158,6 +161,7 @@ fn release_secondary_family(spec: &mut Value, old: &Value, policy: &str) -> Resu
         if policy != SINGLE && new_entries.len() == 1 && old_entries.len() > 1 {
             return refuse(format!("must be '{SINGLE}' to release the secondary {singular}"));
         }
+        // A switch to `SingleStack` may leave the list as it was, which is then cut to its first entry.
         if policy == SINGLE && new_entries.len() > 1 {
             if new_entries != old_entries {
                 return refuse(format!(

@@ -106,7 +106,7 @@ enum Step {
 
 impl Pipeline {
     /// Creates the JoinToken object that represents the token in the machine config, once per cluster. Later calls only
-    /// read local state.
+    /// read local state. The store key `FOUNDED` records the creation, so that a deleted token is not recreated.
     ///
     /// # Errors
     /// Returns store errors. The caller should retry.
@@ -207,12 +207,8 @@ fn decide(
         None => {}
     }
     let (record, token) = find_token(attempt, view).ok_or(JoinError::Unknown)?;
-    let exposure = Revocation::of_join_token(&token)
-        .is_in(view)
-        .then(|| InactiveReason::Revoked("it is on an expelled machine".to_owned()));
-    if let Some(why) = join_token::closed(&token, now).or(exposure) {
-        return Err(JoinError::Closed { name: object::name(&token).to_owned(), why });
-    }
+    check_token_active(&token, view, now)?;
+    // `spec.newcomer` records a join request that needs an administrator's approval.
     let newcomer = at(&machine, &["spec", "newcomer"]);
     let was_pending = newcomer.is_object();
     let is_approved = bool_at(newcomer, &["approved"]);
@@ -248,6 +244,17 @@ fn decide(
     Ok(Step::Admit(machine, record))
 }
 
+/// Rejects a join token that is no longer valid, or that is on the disk of an expelled machine.
+fn check_token_active(token: &Value, view: &View, now: Timestamp) -> Result<(), JoinError> {
+    let exposure = Revocation::of_join_token(token)
+        .is_in(view)
+        .then(|| InactiveReason::Revoked("it is on an expelled machine".to_owned()));
+    match join_token::closed(token, now).or(exposure) {
+        Some(why) => Err(JoinError::Closed { name: object::name(token).to_owned(), why }),
+        None => Ok(()),
+    }
+}
+
 fn find_token(attempt: &JoinAttempt, view: &View) -> Option<(Arc<Record>, Value)> {
     let Some(key) = &attempt.token else {
         return view.get(&token_key(FOUNDING)).map(|record| (Arc::clone(record), parse(record)));
@@ -271,7 +278,9 @@ fn count_token_use(record: &Record, write: &mut PendingWrite) {
     }
 }
 
-/// Adds the revocations that follow from removing a user, or from removing or expelling a machine.
+/// Adds the revocations that follow from removing a user, or from removing or expelling a machine. An expelled machine
+/// counts as stolen unless it is being reinstalled, and the join tokens on a stolen disk are exposed. `FOUNDING` names
+/// the token in the machine config. `new` is `None` for a removal.
 pub(super) fn add_revocations(
     resource: &GroupResource,
     (old, new): (Option<&Value>, Option<&Value>),
@@ -307,6 +316,7 @@ pub(super) fn add_revocations(
         reason = format!("it is on the disk of {name}, which was expelled");
     }
     write.put(removed_key(key), json!({"machine": name}).to_string());
+    // Keep the token of the machine config from being created later, unrevoked.
     if view.get(FOUNDED).is_none() {
         write.put(FOUNDED.into(), "{}");
     }

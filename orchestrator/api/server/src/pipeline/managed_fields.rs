@@ -155,7 +155,8 @@ impl Pipeline {
     }
 
     /// Returns the managers after a change from `stored` to `object`. `client_entries` holds client-supplied managed
-    /// fields.
+    /// fields. A compact entry lists no fields: its manager owns the whole object, or the whole status.
+    /// `Serialized(None)` turns tracking off.
     pub(super) fn compute_changed_owners(
         &self,
         user: &User,
@@ -185,9 +186,11 @@ impl Pipeline {
             return Owners::Serialized(Some(entries));
         }
         // Client-supplied managed fields apply only on the main resource.
-        let client_entries = client_entries.filter(|client_entries| {
-            author.part.is_empty() && !user.is_cluster() && Some(client_entries) != stored_entries
-        });
+        let may_set_entries = author.part.is_empty() && !user.is_cluster();
+        let client_entries = match client_entries {
+            Some(entries) if may_set_entries && Some(&entries) != stored_entries => Some(entries),
+            _ => None,
+        };
         if client_entries.as_ref().is_some_and(is_reset) {
             return Owners::Serialized(None);
         }
@@ -210,6 +213,7 @@ impl Pipeline {
         }
         let mut managers =
             client_managers.unwrap_or_else(|| compact_managers::managers_of(definition, stored));
+        // An object without managers stays untracked until the next server-side apply.
         if managers.is_empty() {
             return Owners::Serialized(None);
         }

@@ -132,11 +132,12 @@ pub(super) fn assign(
             continue;
         }
         let network = pods.network(view);
-        let subnet =
-            text.parse::<AllocatableCidr>().ok().filter(|subnet| network.contains(*subnet));
-        if subnet
-            .is_none_or(|subnet| subnet.prefix() != pods.node_prefix || subnet.to_string() != text)
-        {
+        let is_node_subnet = text.parse::<AllocatableCidr>().is_ok_and(|subnet| {
+            network.contains(subnet)
+                && subnet.prefix() == pods.node_prefix
+                && subnet.to_string() == text
+        });
+        if !is_node_subnet {
             let detail = format!("must be a /{} of {network}", pods.node_prefix);
             return Err(invalid("spec.podCIDRs", range, &detail));
         }
@@ -152,7 +153,8 @@ fn derive_ipv6_cidr(subnet: &Value, view: &View) -> Option<String> {
 }
 
 /// Adds transaction preconditions, so that a PodNetwork change cannot race with an allocation outside the configured
-/// cluster CIDR.
+/// cluster CIDR. `new_claims` are the store keys that reserve the new allocations of the object `owner`. Each such
+/// allocation writes the key `LAST_BEYOND`, which a PodNetwork change requires to be unchanged.
 pub(super) fn guard_pod_network<'a>(
     pods: PodRange,
     (resource, owner): (&GroupResource, &Arc<str>),

@@ -214,6 +214,7 @@ impl Pipeline {
         let Page { mut records, continue_token, remaining } =
             read_page(&view, &selection, &prefix, after.as_deref(), options.limit);
         let resource = &target.resource;
+        // Custom resources stored in another version need conversion before field selectors can be applied.
         if !records.iter().all(|record| is_current(resource, record)) {
             self.converter(resource)?.records(&mut records).await?;
             records.retain(|record| selection.matches(record));
@@ -235,7 +236,8 @@ impl Pipeline {
         let Some(continuation) = continuation else {
             let ListOptions { resource_version, resource_version_match, .. } = *options;
             let view = self.view_for(prefix, resource_version, resource_version_match).await?;
-            // A client watches from the list's revision, which must therefore not be one that a watch refuses.
+            // A client watches from the list's revision. A watch refuses a revision that several events may share, so
+            // commit an empty transaction to get a new one.
             let is_ambiguous = resource_version.is_none()
                 && self
                     .store
@@ -282,9 +284,9 @@ impl Pipeline {
                     return Ok(local);
                 }
                 let view = self.view().await?;
-                let convert_record = view.revision();
-                if convert_record < Revision(version) {
-                    return Err(Status::resource_version_too_large(version, convert_record.0));
+                let latest = view.revision();
+                if latest < Revision(version) {
+                    return Err(Status::resource_version_too_large(version, latest.0));
                 }
                 Ok(view)
             }
@@ -347,6 +349,7 @@ fn read_page(
         let after = last.key[prefix.len()..].to_owned();
         page.continue_token =
             Some(ContinueToken { revision: Some(view.revision().0), after }.print());
+        // As in Kubernetes, there is no count with selectors. One remaining record was consumed above.
         page.remaining =
             selection.is_everything().then(|| (matching.count() as u64).saturating_add(1));
     }

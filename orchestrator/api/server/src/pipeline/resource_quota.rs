@@ -23,6 +23,7 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::served_object::parse;
+use super::write::ObjectChange;
 use super::write::PendingWrite;
 use super::{ATTEMPTS_MAX, Pipeline, Target};
 use crate::planted_bugs::{self, Bug};
@@ -76,7 +77,7 @@ impl Pipeline {
         &self,
         target: &Target<'_>,
         view: &View,
-        (old, new): (Option<&Value>, Option<&Value>),
+        ObjectChange { old, new }: ObjectChange<'_>,
         write: &mut PendingWrite,
     ) -> Result<(), Status> {
         let resource = target.resource.stored_as();
@@ -101,6 +102,7 @@ impl Pipeline {
             write.quota_lock = self.quota_locks.take(view, target.namespace).await;
         }
         let skips_guard = planted_bugs::active(Bug::QuotaWithoutGuard);
+        // The quotas may have changed while this write waited for the lock, so read them again.
         let newest = if write.quota_lock.is_some() && !skips_guard {
             self.view().await?
         } else {
@@ -117,6 +119,7 @@ impl Pipeline {
             newest.range(&prefix).filter(|record| own_key.as_deref() != Some(&*record.key))
         {
             let mut quota = self.read_quota(record, write, &newest);
+            // Recount only once per transaction, because a recount would discard the charges that it already has.
             if quota::needs_recount(&quota.object["spec"], resource)
                 && write.value(&record.key).is_none()
             {
@@ -170,6 +173,7 @@ impl Pipeline {
             let view = self.view().await?;
             for record in view.range(&quota::prefix(namespace)) {
                 let quota = self.read_quota(record, &write, &view);
+                // `read_quota` marks the quotas whose usage it had to compute.
                 if quota.changed {
                     write.guard_unchanged(record);
                     write.put(record.key.clone(), quota.encode());

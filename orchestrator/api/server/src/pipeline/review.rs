@@ -38,13 +38,12 @@ impl Pipeline {
         for field in SERVER_FIELDS {
             object::set_metadata(&mut object, field, None);
         }
+        // `Access` is a SelfSubjectAccessReview, `AccessOf` a review of another user, and `Identity` a
+        // SelfSubjectReview.
         match review_kind {
             ReviewKind::Access | ReviewKind::AccessOf => {
-                let causes = validation::access_review(
-                    &object,
-                    review_kind == ReviewKind::AccessOf,
-                    target.namespace,
-                );
+                let needs_subject = review_kind == ReviewKind::AccessOf;
+                let causes = validation::access_review(&object, needs_subject, target.namespace);
                 if !causes.is_empty() {
                     return Err(Status::invalid(target.kind(), "", &causes));
                 }
@@ -72,7 +71,8 @@ impl Pipeline {
                     return Err(Status::bad_request("no namespace on request"));
                 }
                 let rules = json!(self.authorizer.rules(user, namespace, &self.store.local()));
-                (object["metadata"], object["spec"]) = (json!({}), json!({}));
+                object["metadata"] = json!({});
+                object["spec"] = json!({});
                 rules
             }
         };

@@ -27,10 +27,8 @@ impl Pipeline {
         let domain = signer.split('/').next().unwrap_or_default();
         let signers = self.resource_of("certificates.k8s.io", "signers");
         for name in [signer, &format!("{domain}/*")] {
-            let resource = &*signers;
-            let subresource = "";
-            let namespace = "";
-            let subject = Subject::Object { resource, subresource, namespace, name };
+            let subject =
+                Subject::Object { resource: &signers, subresource: "", namespace: "", name };
             if self.decide(Attributes { user, verb, subject, fields: "" }).await? == Decision::Allow
             {
                 return Ok(());

@@ -9,7 +9,7 @@ use podium_types::canonical::value_length;
 use crate::patch::compact_managers;
 
 /// Inserts `"resourceVersion"` (if given) at the start of the top-level `metadata` and expands managed fields. Returns
-/// `None` if there is no metadata.
+/// `None` if there is no metadata. Stored `managedFields` may be compact, which means that they lack their field lists.
 pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -> Option<Vec<u8>> {
     let (mut out, metadata_start) = copy_through_version(bytes, revision)?;
     let mut resume_at = metadata_start;

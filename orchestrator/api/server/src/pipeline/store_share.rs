@@ -55,7 +55,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// The write's namespace has used up its share. Administrators and status reports are exempt.
-    pub(super) fn check_store_share(
+    pub(super) fn find_store_limit(
         &self,
         view: &View,
         user: &User,
@@ -64,6 +64,7 @@ impl Pipeline {
     ) -> Result<Option<u64>, Status> {
         let quota = self.store_quota();
         let limit = store_capacity::limit(quota, user, target.resource.stored_as(), growth);
+        // Only writes whose size users control have a limit in this range. The others are not subject to the share.
         let user_limits = quota..=quota.saturating_add(quota / 16);
         let Some(store_limit) = limit else { return Ok(None) };
         if !user_limits.contains(&store_limit) || user.is_in(MASTERS) {

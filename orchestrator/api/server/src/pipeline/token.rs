@@ -89,6 +89,7 @@ impl Pipeline {
             )
         })?;
         let token = keys.sign(&claims).map_err(Status::internal)?;
+        // Report the granted lifetime, not `claims.exp`, which is extended for the default token of a pod.
         let expiry = Timestamp::from_second(claims.iat).unwrap_or_default();
         let expiry = expiry.saturating_add(SignedDuration::from_secs(seconds)).unwrap_or(expiry);
         let status = json!({"token": token, "expirationTimestamp": time::print_time(expiry)});
@@ -197,6 +198,7 @@ impl Pipeline {
         let requested = object::list_at(spec, &["audiences"]).iter();
         let requested: Vec<String> =
             requested.filter_map(Value::as_str).map(str::to_owned).collect();
+        // A token that the service account keys do not verify may be an OIDC token.
         let Some(claims) = self.token_keys().and_then(|keys| keys.open(token)) else {
             return Ok(match self.review_oidc_token(token, requested).await {
                 Ok(user) => authenticated_status(&user, std::slice::from_ref(&self.config.issuer)),

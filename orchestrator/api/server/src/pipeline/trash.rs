@@ -183,7 +183,8 @@ fn read_kept_volume(record: &Record) -> Option<KeptVolume> {
     })
 }
 
-/// Returns the entries, oldest first.
+/// Returns the entries, oldest first. An entry is one deletion in the trash, and its members are the objects that it
+/// took along.
 fn list_entries(view: &View) -> Vec<Entry<'_>> {
     let mut members = BTreeMap::<&str, Vec<Member<'_>>>::new();
     for member in view.range(OBJECTS).filter_map(Member::read) {
@@ -252,8 +253,8 @@ impl Pipeline {
         if let Some(id) = ids.first() {
             return Err(Status::path_not_found(format!("the trash has no entry {id:?}")));
         }
-        let missing = find_content(&view, &entries)
-            .or_else(|| find_dependent(&view, &entries))
+        let missing = find_undeleted_content(&view, &entries)
+            .or_else(|| find_uncollected_dependent(&view, &entries))
             .map(|key| key.to_string());
         let terminating = entries
             .iter()
@@ -266,9 +267,11 @@ impl Pipeline {
     }
 }
 
-/// Finds an object that the deletion of its namespace or CRD has yet to reach.
-fn find_content(view: &View, entries: &[Entry<'_>]) -> Option<ObjectKey> {
+/// Finds an object that the deletion of its namespace or CRD has yet to reach. An entry is one deletion in the trash,
+/// and its members are the objects that it took along.
+fn find_undeleted_content(view: &View, entries: &[Entry<'_>]) -> Option<ObjectKey> {
     let members = entries.iter().flat_map(|entry| &entry.members);
+    // The root of an entry is the object whose deletion was requested. Select those that still exist.
     let roots = members.filter(|member| {
         member.uid == member.entry
             && view
@@ -300,8 +303,9 @@ fn find_terminating(view: &View, entry: &Entry<'_>) -> Option<ObjectKey> {
     })
 }
 
-/// Finds an object that the garbage collector has yet to process.
-fn find_dependent(view: &View, entries: &[Entry<'_>]) -> Option<ObjectKey> {
+/// Finds an object that the garbage collector has yet to process. Such an object has an owner in one of these trash
+/// entries, and is not yet terminating.
+fn find_uncollected_dependent(view: &View, entries: &[Entry<'_>]) -> Option<ObjectKey> {
     let members = entries.iter().flat_map(|entry| &entry.members);
     // A retained PersistentVolume is copied with its claim, but not deleted.
     let deleted = members

@@ -18,6 +18,7 @@ use super::served_object::parse;
 use super::store_capacity::Growth;
 use super::trash::Capture;
 use super::version_skew::Skew;
+use super::write::ObjectChange;
 use super::write::PendingWrite;
 use super::{
     ATTEMPTS_MAX, FieldValidation, Input, Pipeline, Target, WriteOptions, WriteResult, allocation,
@@ -114,7 +115,7 @@ impl Pipeline {
         check_verb(target, Verb::Update)?;
         let decode_input =
             || decode::decode(target.kind(), input.clone(), options.field_validation);
-        // Few writes take a second attempt. They read the body again, so that the others need no copy of the object.
+        // The first attempt consumes this decoded object, which saves a copy. A retry decodes the body again.
         let first_decoded = Mutex::new(Some(decode_input()?));
         let update = |_: &Value, _: &Value| -> Result<UpdatedObject, Status> {
             let unused = first_decoded.lock_unpoisoned().take();
@@ -158,7 +159,8 @@ impl Pipeline {
         self.read_modify_write(user, "patch", target, options, &update, &undecoded).await
     }
 
-    /// Applies `update` to the current object, retrying on conflict.
+    /// Applies `update` to the current object, retrying on conflict. `undecoded` returns the requested object with the
+    /// fields that this release does not know.
     pub(super) async fn read_modify_write(
         &self,
         user: &User,
@@ -173,6 +175,8 @@ impl Pipeline {
             let result = self
                 .try_read_modify_write(user, target, verb, options, (update, undecoded), &mut basis)
                 .await;
+            // A result without a commit may come from a stale snapshot. Unless leadership is confirmed, run once more
+            // with linearizable reads.
             if basis.confirm(self).await {
                 return result;
             }
@@ -180,7 +184,9 @@ impl Pipeline {
     }
 
     /// Computes, admits and commits an update of the stored object. Retries after a conflicting write, and writes
-    /// nothing if the object is unchanged.
+    /// nothing if the object is unchanged. `update` computes the requested object, and `undecoded` returns it with the
+    /// fields that this release does not know. `basis` supplies the snapshots, which may be stale until the commit or
+    /// the caller confirms them.
     async fn try_read_modify_write(
         &self,
         user: &User,
@@ -203,9 +209,11 @@ impl Pipeline {
             self.check_identity(target, &requested.object, &served)
                 .map_err(|status| status.with_warnings(&warnings))?;
             set_namespace(target, &mut requested.object)?;
+            // Only a server-side apply has managers, and its result is already in storage version.
             if requested.managers.is_none() {
                 requested.object = to_storage_object(target, requested.object, &stored);
             }
+            // Keep the fields that this server, or the writing node, is too old to know.
             let skew = Skew::detect(user, target, &view);
             skew.preserve(target, &mut requested.object, &stored, || undecoded(&served));
             let admitted =
@@ -215,11 +223,8 @@ impl Pipeline {
             warnings.extend(admission_warnings);
             self.authorize_claim_status(user, verb, target, (&stored, &updated)).await?;
             if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
-                resource_quota::keep_status(
-                    &mut updated,
-                    &stored,
-                    strategy_subresource(target) == Some("status"),
-                );
+                let is_status_update = strategy_subresource(target) == Some("status");
+                resource_quota::keep_status(&mut updated, &stored, is_status_update);
             }
             let respond = |updated: Value, revision: u64| {
                 let mut result =
@@ -230,13 +235,14 @@ impl Pipeline {
                 result
             };
             let mut write = PendingWrite::default();
-            let encoded = self.encode(user, target, (&view, &updated), &mut write).await?;
+            let encoded = self.encode(user, target, &view, &updated, &mut write).await?;
             if encoded.as_slice() == &record.value[..] {
                 return Ok(respond(updated, record.mod_revision.0));
             }
             let growth =
                 Growth::By(managed_fields::growth(&encoded, &record.value, &updated, &stored));
             self.stage_update(target, (&updated, encoded), (&stored, &record), &view, &mut write);
+            // A restore keeps the version that it overwrites in the trash.
             if let Some(entry) = &options.trash_entry {
                 let capture = Capture {
                     pipeline: self,
@@ -248,17 +254,20 @@ impl Pipeline {
                 };
                 capture.keep_overwritten(entry, &mut write)?;
             }
-            write.limit_store_size(self.check_store_share(&view, user, target, growth)?);
+            let store_limit = self.find_store_limit(&view, user, target, growth)?;
+            write.limit_store_size(store_limit);
             let is_kept = !delete::is_finished(&target.resource, &updated);
-            let change = (Some(&stored), is_kept.then_some(&updated));
+            let change = ObjectChange { old: Some(&stored), new: is_kept.then_some(&updated) };
             let charged = self.charge_quotas(target, &view, change, &mut write).await;
             charged.map_err(|status| status.with_warnings(&warnings))?;
             if options.dry_run {
                 return Ok(respond(updated, record.mod_revision.0));
             }
-            write.finish_with(&record.key);
+            // The last operation gets the revision that the commit returns, which is the object's resourceVersion.
+            write.order_last(&record.key);
             if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
+                    // A changed spec clears the usage. If counting fails, the next write in the namespace does it.
                     let _ = self.count_quotas(target.namespace).await;
                 }
                 return Ok(respond(updated, revision.0));
@@ -327,14 +336,9 @@ impl Pipeline {
                 warnings.say(warning);
             }
         }
-        let client_entries = managed_fields::take(&mut object);
+        let client_managed_fields = managed_fields::take(&mut object);
         set_defaults(user, resource, &mut object, stored);
-        for field in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"]
-        {
-            let value = object::at(stored, &["metadata", field]);
-            object::set_metadata(&mut object, field, (!value.is_null()).then(|| value.clone()));
-        }
-        object::set_metadata(&mut object, "selfLink", None);
+        restore_server_fields(&mut object, stored);
 
         strategy::prepare_update(&resource.definition, &mut object, stored, subresource);
         self.authorize_signer(user, target, Some(stored), &object).await?;
@@ -345,7 +349,7 @@ impl Pipeline {
                 user,
                 target,
                 options,
-                client_entries,
+                client_managed_fields,
                 (stored, &object),
             ),
         };
@@ -364,7 +368,8 @@ impl Pipeline {
             warnings: &warnings,
             pipeline: self,
         };
-        if self.mutate(review, &mut object).await? {
+        let is_changed_by_webhook_or_policy = self.mutate(review, &mut object).await?;
+        if is_changed_by_webhook_or_policy {
             // A webhook may write no more than the client.
             strategy::prepare_update(&resource.definition, &mut object, stored, subresource);
             self.authorize_signer(user, target, Some(stored), &object).await?;
@@ -412,10 +417,10 @@ impl Pipeline {
             write.guard_unchanged(record);
         }
         let is_kept = !delete::is_finished(&target.resource, updated);
-        self.update_claims(
+        self.update_allocations(
             stored_as,
             &key,
-            (Some(stored), is_kept.then_some(updated)),
+            ObjectChange { old: Some(stored), new: is_kept.then_some(updated) },
             view,
             write,
         );
@@ -425,6 +430,15 @@ impl Pipeline {
             write.delete(key);
         }
     }
+}
+
+/// Resets the metadata that clients cannot change to its stored values, and drops `selfLink`.
+fn restore_server_fields(object: &mut Value, stored: &Value) {
+    for field in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
+        let value = object::at(stored, &["metadata", field]);
+        object::set_metadata(object, field, (!value.is_null()).then(|| value.clone()));
+    }
+    object::set_metadata(object, "selfLink", None);
 }
 
 fn is_scale(target: &Target<'_>) -> bool {
@@ -453,6 +467,7 @@ fn to_storage_object(target: &Target<'_>, object: Value, stored: &Value) -> Valu
     if is_scale(target) {
         return scale::apply_to(&target.resource.definition, stored, &object);
     }
+    // A Namespace's `finalize` subresource changes only `spec.finalizers`.
     if strategy_subresource(target) == Some("finalize") {
         let mut namespace = stored.clone();
         let finalizers = object::at(&object, &["spec", "finalizers"]);
@@ -494,10 +509,21 @@ fn apply_patch(
         PatchError::Malformed(detail) => Status::bad_request(detail),
         PatchError::Unfit(detail) => Status::unprocessable(detail),
     })?;
-    let invalid = |error: &str| {
-        let message = format!("Invalid value: {:?}: {error}", patch.to_string());
-        Status::invalid_field(" \"\"", "patch", "FieldValueInvalid", &message)
-    };
+
+    check_patched_type(kind, served, &patched, patch)?;
+    decode::set_header(kind, &mut patched);
+    let decoded = schema::check(kind, patched, validation)
+        .map_err(|error| invalid_patch(patch, &error.to_string()))?;
+    Ok(UpdatedObject { object: decoded.object, warnings: decoded.warnings, managers: None })
+}
+
+/// Rejects a patch that changes `apiVersion` or `kind`, or removes `apiVersion`.
+fn check_patched_type(
+    kind: &Kind,
+    served: &Value,
+    patched: &Value,
+    patch: &Patch,
+) -> Result<(), Status> {
     for (field, expected) in [("apiVersion", kind.api_version()), ("kind", &*kind.name)] {
         match patched[field].as_str().unwrap_or_default() {
             actual if actual == expected || patched[field] == served[field] => {}
@@ -506,12 +532,17 @@ fn apply_patch(
             "" if field == "kind" => {}
             "" => return Err(Status::bad_request("a patch may not remove apiVersion")),
             actual => {
-                return Err(invalid(&format!("{field} must be {expected:?}, not {actual:?}")));
+                return Err(invalid_patch(
+                    patch,
+                    &format!("{field} must be {expected:?}, not {actual:?}"),
+                ));
             }
         }
     }
-    decode::set_header(kind, &mut patched);
-    let decoded =
-        schema::check(kind, patched, validation).map_err(|error| invalid(&error.to_string()))?;
-    Ok(UpdatedObject { object: decoded.object, warnings: decoded.warnings, managers: None })
+    Ok(())
+}
+
+fn invalid_patch(patch: &Patch, error: &str) -> Status {
+    let message = format!("Invalid value: {:?}: {error}", patch.to_string());
+    Status::invalid_field(" \"\"", "patch", "FieldValueInvalid", &message)
 }

@@ -116,6 +116,7 @@ impl Pipeline {
             pending_bookmark = (is_watch_list && options.allow_bookmarks).then_some(start);
         }
         let watch = match self.store.watch(&prefix, start) {
+            // Make the client list again rather than lose events that share its start revision.
             Ok(watch) if resumes && self.may_skip_events(&watch, start).await? => {
                 Err(Status::too_old(start.0, start.next().0))
             }
@@ -139,6 +140,7 @@ impl Pipeline {
             return Ok(false);
         }
         let current = self.view().await?.revision();
+        // The store may have caught up during the read, so ask the watch again.
         if current < start || !watch.is_start_ambiguous() {
             return Ok(false);
         }
@@ -166,9 +168,11 @@ impl Watcher {
             if self.changes.initial.is_empty()
                 && let Some(revision) = self.changes.pending_bookmark.take()
             {
-                return Ok(self.bookmark_at(revision, true));
+                let initial_events_end = true;
+                return Ok(self.bookmark_at(revision, initial_events_end));
             }
             if let Some(custom_watch) = &mut self.custom_watch {
+                // Custom resources are converted in batches, whose events the next iteration returns.
                 self.is_over = !custom_watch.collect_changes(&mut self.changes).await?;
             } else if let Some(event) =
                 self.changes.next().await?.event(self.changes.selection.resource())

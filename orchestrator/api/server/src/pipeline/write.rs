@@ -13,6 +13,13 @@ const OPERATIONS_MAX: usize = 512;
 /// Size at which a transaction is full. One more object of any size still fits.
 const FULL_BYTES: usize = TRANSACTION_LIMIT_BYTES / 2;
 
+/// An object before and after a write. `old` is `None` for a creation, and `new` for a removal.
+#[derive(Clone, Copy)]
+pub(super) struct ObjectChange<'a> {
+    pub(super) old: Option<&'a serde_json::Value>,
+    pub(super) new: Option<&'a serde_json::Value>,
+}
+
 #[derive(Default)]
 pub(super) struct PendingWrite {
     pub(super) guards: Vec<Guard>,
@@ -60,7 +67,7 @@ impl PendingWrite {
     }
 
     /// Moves the operation on a key to the end, so that the transaction's revision is that key's resourceVersion.
-    pub(super) fn finish_with(&mut self, key: &str) {
+    pub(super) fn order_last(&mut self, key: &str) {
         if let Some(index) = self.operations.iter().position(|operation| **operation.key() == *key)
         {
             self.operations[index..].rotate_left(1);

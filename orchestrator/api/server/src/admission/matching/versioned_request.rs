@@ -142,7 +142,8 @@ impl VersionedRequest {
     }
 
     /// Replaces the object under admission with a mutated [`VersionedRequest::object`], pruning unknown fields and
-    /// applying defaults.
+    /// applying defaults. `changed` is the mutated copy, and `rounds` is told of a change so that earlier plugins run
+    /// again. A transient object, such as a Binding, is never stored and needs no conversion.
     ///
     /// # Errors
     /// Fails if the mutation changed the kind, name or namespace, or produced fields of the wrong type.
@@ -172,6 +173,7 @@ impl VersionedRequest {
         if review.is_scale() {
             changed = scale::apply_to(&review.resource.definition, object, &changed);
         } else if !is_transient(review) {
+            // Convert back to the version in which admission plugins receive the object, and apply its defaults.
             let working = working_version(review.resource);
             if self.resource != working && self.resource.is_stored_form() {
                 self.resource.rules().set_defaults(&mut changed);

@@ -217,11 +217,14 @@ fn only_an_in_sync_replica_can_become_primary() {
 fn node_cannot_change_the_minimum_of_in_sync_replicas() {
     let old = json!({"spec": {"copies": [{"id": 1, "nodeName": "n1"}]}});
     let mut new = old.clone();
-    assert_eq!(check_record("n1", Some(&old), &new).map_err(|error| error.to_string()), Ok(()));
+    assert_eq!(
+        check_replicated_volume("n1", Some(&old), &new).map_err(|error| error.to_string()),
+        Ok(())
+    );
     object::set_annotation(&mut new, MIN_IN_SYNC, Some("2"));
     let expected = format!("is not allowed to modify {MIN_IN_SYNC}");
     assert_eq!(
-        check_record("n1", Some(&old), &new).map_err(|error| error.to_string()),
+        check_replicated_volume("n1", Some(&old), &new).map_err(|error| error.to_string()),
         Err(expected)
     );
 }

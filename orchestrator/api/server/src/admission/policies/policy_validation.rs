@@ -53,15 +53,15 @@ impl ValidatingPlugin for PolicyValidator {
             .into_iter()
             .find(|kinds| kinds.policies == *resource || kinds.bindings == *resource);
         let is_changed = || review.old.is_none_or(|old| old["spec"] != object["spec"]);
-        let policies = match kinds {
+        let policy_resource = match kinds {
             Some(kinds) if review.operation != Operation::Delete && is_changed() => kinds.policies,
             _ => return Box::pin(std::future::ready(Ok(()))),
         };
         Box::pin(async move {
-            if policies == *resource {
+            if policy_resource == *resource {
                 check_policy(review, object).await
             } else {
-                check_binding(review, object, policies).await
+                check_binding(review, object, policy_resource).await
             }
         })
     }

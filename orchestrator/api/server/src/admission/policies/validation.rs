@@ -78,6 +78,7 @@ async fn evaluate_binding(
         let evaluation = PolicyEvaluation::new(review, &bound.policy, &versioned, parameter);
         let violations = match find_violations(bound, evaluation, annotations).await {
             Ok(violations) => violations,
+            // An error that belongs to no single validation is reported with index 0.
             Err(error) => Vec::from_iter(apply_failure_policy(bound, 0, &error)),
         };
         apply_actions(bound, review, &violations, annotations)?;
@@ -145,6 +146,7 @@ async fn find_violations<'a>(
             Err(detail) => detail,
         };
         let error = ExpressionError::failed(text(annotation, "valueExpression"), detail);
+        // An annotation has no index in `spec.validations`, so its error is reported with index 0.
         violations.extend(apply_failure_policy(bound, 0, &error));
     }
     Ok(violations)

@@ -99,7 +99,8 @@ impl<'de> Visitor<'de> for RootVisitor<'_, '_> {
         f.write_str("an object")
     }
 
-    /// Writes the field set of each top-level field, to the status set or the main one.
+    /// Writes the field set of each top-level field, to the status set or the main one. `self.entry` means that the
+    /// path of the value itself is in the set.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let root = Cursor::root(&self.kind.schema);
         while let Some(Key(name)) = map.next_key()? {
@@ -233,14 +234,14 @@ impl<'a> Seed<'_, 'a> {
 impl<'de> DeserializeSeed<'de> for Seed<'_, '_> {
     type Value = bool;
 
-    /// Writes an atomic value as a leaf, and visits any other.
+    /// Writes an atomic value as a leaf, and visits any other. Returns whether the value is in the field set.
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
         if self.keys.is_none() && self.cursor.parts() == Granularity::Atomic {
             if self.operation == ManagerOperation::Written
                 && !self.entry
                 && self.cursor.is_always_serialized()
             {
-                // The field existed before with its zero value.
+                // In Go, this field already existed with its zero value, so an update owns it only if it is not zero.
                 let is_zero = is_zero(&Value::deserialize(deserializer)?);
                 return Ok(!is_zero && self.leaf());
             }
@@ -283,6 +284,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
     }
 
     /// Writes the field set of a list: one child per item, unless the list is atomic. Returns whether it adds anything.
+    /// `self.entry` means that the path of the list itself is in the set.
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<bool, A::Error> {
         let granularity = self.cursor.parts();
         if !matches!(granularity, Granularity::Values | Granularity::Items(_)) {
@@ -294,6 +296,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         let mut item_starts = Vec::new();
         loop {
             let item_start = self.out.len();
+            // An item with merge keys writes its own `k:` element. An item of a set is written here, as a `v:` element.
             let is_member = if let (Granularity::Items(keys), Some(cursor)) =
                 (granularity, self.cursor.item())
             {
@@ -317,6 +320,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
             }
             is_empty = false;
         }
+        // `item_starts` has the output offset of each item, which is needed to merge items with the same key.
         if item_starts.len() > 1 && self.operation == ManagerOperation::Written {
             collapse_duplicates(self.out, &item_starts);
         }
@@ -338,10 +342,12 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         let start = self.open();
         let mut is_empty = true;
         let mut key_values = Vec::new();
+        // The fields that Go serializes even when unset, less those that the input has.
         let mut unset = self.cursor.unset_fields();
         while let Some(Key(name)) = map.next_key()? {
             is_empty = false;
             unset.remove(&name);
+            // The value of a merge key is collected for the path element of the list item.
             if keys.into_iter().flatten().any(|key| key.name == name) {
                 if granularity == Granularity::Fields {
                     push_name(self.out, start, &name);
@@ -360,8 +366,8 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            self.child(cursor, granularity != Granularity::Fields)
-                .write_field(&name, start, &mut map)?;
+            let is_map_entry = granularity != Granularity::Fields;
+            self.child(cursor, is_map_entry).write_field(&name, start, &mut map)?;
         }
         // kube-apiserver compares Go structs, so whoever adds one also owns its zero values.
         if self.operation == ManagerOperation::Written
@@ -414,7 +420,8 @@ fn push_name(out: &mut String, start: usize, name: &str) {
     out.push(':');
 }
 
-/// Rewrites the list items at the end of `out` so that items with the same key are owned as one value.
+/// Rewrites the list items at the end of `out` so that items with the same key are owned as one value. Each item has
+/// the form `"k:{KEY}":FIELDS`, and begins at an offset in `item_starts`.
 fn collapse_duplicates(out: &mut String, item_starts: &[usize]) {
     let ends = item_starts.iter().copied().skip(1).chain([out.len()]);
     let mut items = std::collections::BTreeMap::new();

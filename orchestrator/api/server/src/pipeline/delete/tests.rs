@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use podium_types::Propagation;
 
-use super::{DeleteOptions, Step, is_finished, plan};
+use super::{DeleteOptions, Step, is_finished, plan_deletion};
 use podium_types::{Resource, kinds};
 
 fn pods() -> &'static Resource {
@@ -33,23 +33,23 @@ fn marked(step: Step) -> Value {
 
 #[test]
 fn running_pod_gets_its_grace_period() {
-    let pod = marked(plan(pods(), &running(), &DeleteOptions::default(), now()));
+    let pod = marked(plan_deletion(pods(), &running(), &DeleteOptions::default(), now()));
     assert_eq!(pod["metadata"]["deletionTimestamp"], "2026-11-21T10:00:10Z");
     assert_eq!(pod["metadata"]["deletionGracePeriodSeconds"], 10);
     assert_eq!(pod["metadata"]["generation"], 2);
     assert!(!is_finished(pods(), &pod));
-    let again = plan(pods(), &pod, &DeleteOptions::default(), now());
+    let again = plan_deletion(pods(), &pod, &DeleteOptions::default(), now());
     assert!(matches!(again, Step::Nothing));
-    assert!(matches!(plan(pods(), &pod, &grace(60), now()), Step::Nothing));
+    assert!(matches!(plan_deletion(pods(), &pod, &grace(60), now()), Step::Nothing));
 }
 
 #[test]
 fn second_delete_can_only_shorten_the_grace_period() {
-    let pod = marked(plan(pods(), &running(), &grace(60), now()));
+    let pod = marked(plan_deletion(pods(), &running(), &grace(60), now()));
     let later = now() + jiff::SignedDuration::from_secs(20);
-    let sooner = marked(plan(pods(), &pod, &grace(5), later));
+    let sooner = marked(plan_deletion(pods(), &pod, &grace(5), later));
     assert_eq!(sooner["metadata"]["deletionTimestamp"], "2026-11-21T10:00:05Z");
-    assert!(matches!(plan(pods(), &sooner, &grace(0), later), Step::Remove));
+    assert!(matches!(plan_deletion(pods(), &sooner, &grace(0), later), Step::Remove));
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn non_running_pod_is_removed_immediately() {
     let mut ended = running();
     ended["status"]["phase"] = json!("Succeeded");
     for pod in [pending, ended] {
-        assert!(matches!(plan(pods(), &pod, &grace(30), now()), Step::Remove));
+        assert!(matches!(plan_deletion(pods(), &pod, &grace(30), now()), Step::Remove));
     }
 }
 
@@ -67,10 +67,13 @@ fn non_running_pod_is_removed_immediately() {
 fn finalizers_hold_an_object_until_the_last_is_gone() {
     let configs = kinds::stored(&resources::CONFIG_MAPS).expect("served");
     let object = json!({"metadata": {"name": "c", "finalizers": ["a/b"]}});
-    let mut going = marked(plan(configs, &object, &DeleteOptions::default(), now()));
+    let mut going = marked(plan_deletion(configs, &object, &DeleteOptions::default(), now()));
     assert_eq!(going["metadata"]["deletionGracePeriodSeconds"], 0);
     assert!(!is_finished(configs, &going));
-    assert!(matches!(plan(configs, &going, &DeleteOptions::default(), now()), Step::Nothing));
+    assert!(matches!(
+        plan_deletion(configs, &going, &DeleteOptions::default(), now()),
+        Step::Nothing
+    ));
     going["metadata"]["finalizers"] = json!([]);
     assert!(is_finished(configs, &going));
 }
@@ -81,11 +84,12 @@ fn propagation_policy_determines_the_finalizer() {
     let object = json!({"metadata": {"name": "d", "finalizers": ["orphan"]}});
     let with = |propagation| DeleteOptions { propagation, ..DeleteOptions::default() };
     let foreground =
-        marked(plan(deployments, &object, &with(Some(Propagation::Foreground)), now()));
+        marked(plan_deletion(deployments, &object, &with(Some(Propagation::Foreground)), now()));
     assert_eq!(foreground["metadata"]["finalizers"], json!(["foregroundDeletion"]));
-    let kept = marked(plan(deployments, &object, &with(None), now()));
+    let kept = marked(plan_deletion(deployments, &object, &with(None), now()));
     assert_eq!(kept["metadata"]["finalizers"], json!(["orphan"]));
-    let background = plan(deployments, &object, &with(Some(Propagation::Background)), now());
+    let background =
+        plan_deletion(deployments, &object, &with(Some(Propagation::Background)), now());
     assert!(matches!(background, Step::Remove));
 }
 
@@ -93,7 +97,7 @@ fn propagation_policy_determines_the_finalizer() {
 fn namespace_is_emptied_before_removal() {
     let namespaces = kinds::stored(&resources::NAMESPACES).expect("served");
     let object = json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
-    let mut going = marked(plan(namespaces, &object, &DeleteOptions::default(), now()));
+    let mut going = marked(plan_deletion(namespaces, &object, &DeleteOptions::default(), now()));
     assert_eq!(going["status"]["phase"], "Terminating");
     assert!(!is_finished(namespaces, &going));
     going["spec"]["finalizers"] = json!([]);

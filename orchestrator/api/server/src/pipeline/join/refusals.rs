@@ -34,10 +34,12 @@ impl Pipeline {
                     .map(drop);
             }
             None | Some(JoinError::PendingApproval { .. }) => return Ok(()),
+            // A server error is not a refusal.
             Some(JoinError::Refused(status)) if status.code >= 500 => return Ok(()),
             Some(error) => error,
         };
         let now = self.now();
+        // Limit how often an Event is renewed, and how many machines get one.
         let is_due = match &previous {
             Some(event) => time::time_of(&event["lastTimestamp"]).is_none_or(|last| {
                 now.wall.as_second().abs_diff(last.as_second()) >= RENEWAL_SECONDS

@@ -11,7 +11,7 @@ const CAUSES_MAX: usize = 100;
 struct Causes(Vec<Cause>);
 
 /// Validates an access review whose zero values have been removed. `namespace` is set only for a
-/// LocalSubjectAccessReview.
+/// LocalSubjectAccessReview. `needs_subject` requires the spec to name a user or group.
 pub(super) fn access_review(review: &Value, needs_subject: bool, namespace: &str) -> Vec<Cause> {
     let spec = &review["spec"];
     let mut causes = Causes::default();
@@ -27,9 +27,13 @@ pub(super) fn access_review(review: &Value, needs_subject: bool, namespace: &str
     if needs_subject && spec["user"].is_null() && spec["groups"].is_null() {
         causes.invalid("spec.user", &"".into(), "at least one of user or group must be specified");
     }
-    for (name, has_labels) in [("fieldSelector", false), ("labelSelector", true)] {
+    for (name, is_label_selector) in [("fieldSelector", false), ("labelSelector", true)] {
         if let Some(selector) = resource.get(name) {
-            causes.check_selector(&format!("spec.resourceAttributes.{name}"), selector, has_labels);
+            causes.check_selector(
+                &format!("spec.resourceAttributes.{name}"),
+                selector,
+                is_label_selector,
+            );
         }
     }
     let mut fields = review["metadata"].as_object().into_iter().flatten();
@@ -62,8 +66,8 @@ pub(super) fn access_review(review: &Value, needs_subject: bool, namespace: &str
 }
 
 impl Causes {
-    /// Validates a field selector, or a label selector if `has_labels` is set.
-    fn check_selector(&mut self, path: &str, selector: &Value, has_labels: bool) {
+    /// Validates a field selector, or a label selector if `is_label_selector` is set.
+    fn check_selector(&mut self, path: &str, selector: &Value, is_label_selector: bool) {
         let raw = &selector["rawSelector"];
         let requirements = object::list_at(selector, &["requirements"]);
         if raw.is_null() && requirements.is_empty() {
@@ -81,13 +85,13 @@ impl Causes {
             self.check_requirement(
                 &format!("{path}.requirements[{index}]"),
                 requirement,
-                has_labels,
+                is_label_selector,
             );
         }
     }
 
     /// Validates a selector requirement. Unknown operators are allowed, because authorizers ignore them.
-    fn check_requirement(&mut self, path: &str, requirement: &Value, has_labels: bool) {
+    fn check_requirement(&mut self, path: &str, requirement: &Value, is_label_selector: bool) {
         let key = requirement["key"].as_str().unwrap_or_default();
         let values = object::list_at(requirement, &["values"]);
         match (requirement["operator"].as_str(), values) {
@@ -102,7 +106,7 @@ impl Causes {
             }
             _ => {}
         }
-        if has_labels {
+        if is_label_selector {
             for detail in names::qualified_name(key) {
                 self.invalid(&format!("{path}.key"), &key.into(), &detail);
             }

@@ -34,6 +34,7 @@ impl Capture<'_> {
     /// objects that cannot be restored, or that a controller recreates.
     pub(in crate::pipeline) fn keep_deleted(&self, write: &mut PendingWrite) {
         let resource = self.target.resource.stored_as();
+        // History is kept only as part of the deletion that takes it along.
         let is_history = trash::is_history(resource, self.stored);
         if !(is_history || trash::is_restorable(resource, self.stored))
             || !self.is_first_deletion()
@@ -47,6 +48,7 @@ impl Capture<'_> {
         let is_recreated = object::controller_of(self.stored).is_some() && !has_data;
         let entry = match find_cause(self.view, self.target, self.stored) {
             Some(entry) => entry,
+            // A bound PVC always gets an entry, whoever deletes it, so that its volume's data is kept.
             None if has_volume && !active(Bug::CollectedClaimIsErased) => uid.to_owned(),
             None if self.user.is_cluster() || is_recreated || is_history => return,
             None => uid.to_owned(),
@@ -55,13 +57,15 @@ impl Capture<'_> {
             return tracing::warn!(key = %self.record.key, "the object's name is too long for the trash");
         };
         write.put(key, self.record.value.clone());
+        // The object starts a new entry, whose ID is its UID.
         if entry == uid {
             write.put(format!("{ENTRIES}{entry}").into(), json!(self.build_header()).to_string());
         }
         self.keep_volume(&entry, write);
     }
 
-    /// Keeps an object that a restore deletes, or fails.
+    /// Copies an object that a restore deletes into the trash entry with the ID `entry`. Fails if the object, or the
+    /// data of a PVC's volume, cannot be kept.
     pub(in crate::pipeline) fn keep_replaced(
         &self,
         entry: &str,
@@ -173,7 +177,8 @@ impl Capture<'_> {
         (self.is_claim() && is_bound_to(&volume, self.stored)).then_some((record, volume))
     }
 
-    /// Copies a claim's PersistentVolume, and labels its storage so that the reclaim policy does not erase it.
+    /// Copies a claim's PersistentVolume, and labels its storage so that the reclaim policy does not erase it. The
+    /// storage is the Allotment or ReplicatedVolume behind it. `None` only means that there was nothing more to keep.
     fn keep_volume(&self, entry: &str, write: &mut PendingWrite) -> Option<()> {
         let (record, volume) = self.find_volume()?;
         write.guard_unchanged(record);

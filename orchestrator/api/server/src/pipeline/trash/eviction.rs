@@ -114,7 +114,8 @@ impl Pipeline {
         self.remove_records(&records).await
     }
 
-    /// Replaces an entry's header, provided that the entry's first record is unchanged.
+    /// Replaces an entry's header, provided that the entry's first record is unchanged. That record is the old header,
+    /// or else one of the entry's objects.
     async fn write_header(
         &self,
         entry: &Entry<'_>,
@@ -134,7 +135,8 @@ impl Pipeline {
         .await
     }
 
-    /// The claims follow their header at once, so that the next sweep finishes an interrupted removal.
+    /// Removes entries from the trash, each with its header first. Its PVCs follow at once, so that the next sweep
+    /// finishes an interrupted removal.
     async fn remove_entries(&self, entries: &[Entry<'_>]) -> Result<(), Status> {
         let mut records = Vec::new();
         for entry in entries {

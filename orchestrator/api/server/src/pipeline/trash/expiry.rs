@@ -37,7 +37,8 @@ impl TrashTimers {
     }
 
     /// Decides whether an entry has expired, or needs its header updated. `retention` is the current setting, in
-    /// seconds.
+    /// seconds. An entry without a volume expires by the wall clock. One with a volume expires when `kept`, the seconds
+    /// that leaders have measured, reaches the longest retention since its deletion.
     pub(super) fn judge(
         &mut self,
         view: &View,
@@ -61,6 +62,7 @@ impl TrashTimers {
                 ..EntryHeader::default()
             });
         };
+        // Release 0.3.0 recorded no retention.
         let recorded_retention = match stored.retention {
             0 => {
                 trash::parse_retention(trash::DEFAULT_RETENTION).unwrap_or(Duration::MAX).as_secs()

@@ -60,7 +60,8 @@ impl CustomResourceWatch {
         Ok(self.ready.pop_front())
     }
 
-    /// Waits for changes or a CRD update. Returns false if the watch must end.
+    /// Waits for changes or a CRD update. Returns false if the watch must end. Otherwise, starts converting the changes
+    /// that are available, if any.
     pub(super) async fn collect_changes(&mut self, changes: &mut Changes) -> Result<bool, Status> {
         // An outdated schema would prune fields added since.
         let resources = self.pipeline.resources();
