@@ -7,7 +7,7 @@
 //!   survive a power loss.
 //! - Creating, renaming or removing a file is durable once [`Disk::sync_directory`] returns. Renames are atomic.
 //! - An open file stays readable after it is removed or replaced.
-//! - A transient error ([`passes`]) leaves existing data untouched, although the file may have been extended with
+//! - A transient error ([`is_transient`]) leaves existing data untouched, although the file may have been extended with
 //!   zeros. Lack of space is [`std::io::ErrorKind::StorageFull`] (or `QuotaExceeded`); descriptor exhaustion carries
 //!   its errno.
 //! - A sync error is never transient: whatever the cause, the file's contents are unknown afterwards.
@@ -79,7 +79,7 @@ const ENFILE: i32 = 23;
 pub(crate) const EMFILE: i32 = 24;
 
 /// Whether an error is transient resource exhaustion rather than a disk failure.
-pub(crate) fn passes(error: &io::Error) -> bool {
+pub(crate) fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
     matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory)
         || matches!(error.raw_os_error(), Some(ENFILE | EMFILE))

@@ -201,23 +201,32 @@ impl Keys {
         postcard::from_bytes(self.numbered(entry.key)?.decrypt(ENTRY, &mut bytes)?).ok()
     }
 
-    /// Adds a new current key, numbered at least `least`. Does nothing while the previous key still exists. `blank`
-    /// means that there are no files to re-encrypt.
-    pub(crate) async fn add(&self, least: u64, made_seconds: u64, blank: bool) -> io::Result<()> {
+    /// Adds a new current key, numbered at least `min_number`. Does nothing while the previous key still exists.
+    /// `is_store_empty` means that there are no files to re-encrypt.
+    pub(crate) async fn add(
+        &self,
+        min_number: u64,
+        made_seconds: u64,
+        is_store_empty: bool,
+    ) -> io::Result<()> {
         let file = self.file.lock().await;
         let (Some(file), Some(encryption)) = (&*file, &self.encryption) else {
             return Err(io::Error::other("encryption is not configured for this member"));
         };
-        let before = self.held().as_ref().map(|held| held.written.clone());
-        let (sequence, next, former) = match before {
-            None => (0, 1, if blank { v3::PreviousKey::Gone } else { v3::PreviousKey::Clear }),
+        let stored_keys = self.held().as_ref().map(|held| held.written.clone());
+        let (sequence, next_number, former) = match stored_keys {
+            // This is the first key, so any existing files are in plaintext.
+            None => {
+                (0, 1, if is_store_empty { v3::PreviousKey::Gone } else { v3::PreviousKey::Clear })
+            }
             Some(v3::Keys { sequence, current, former: v3::PreviousKey::Gone }) => {
-                let Some(next) = current.number.checked_add(1) else { return Ok(()) };
-                (sequence, next, v3::PreviousKey::Key(current))
+                let Some(next_number) = current.number.checked_add(1) else { return Ok(()) };
+                (sequence, next_number, v3::PreviousKey::Key(current))
             }
             Some(_) => return Ok(()),
         };
-        let mut current = v3::Key { number: next.max(least), made_seconds, secret: [0; 32] };
+        let mut current =
+            v3::Key { number: next_number.max(min_number), made_seconds, secret: [0; 32] };
         (encryption.random)(&mut current.secret)?;
         self.persist(&**file, v3::Keys { sequence, current, former }, encryption).await
     }

@@ -83,7 +83,8 @@ impl EpochFence {
         }
     }
 
-    /// Compares the recovery epoch in a sender's term with this member's.
+    /// Compares the recovery epoch in a sender's term with this member's. A member without an epoch adopts the
+    /// sender's. A later epoch marks this member as superseded, after which every sender counts as ahead.
     pub(crate) fn classify(&self, from: MemberId, term: u64) -> SenderEpoch {
         let theirs = era(term);
         let ours = {

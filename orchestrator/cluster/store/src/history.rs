@@ -133,7 +133,8 @@ impl History {
         self.end = cursor.next();
     }
 
-    /// Evicts and returns one event that is compacted, or that exceeds the limits for this state.
+    /// Evicts and returns one event that is compacted, or that exceeds the limits for this state. Over a limit, the
+    /// largest partition loses its oldest event.
     pub(crate) fn evict(
         &mut self,
         compacted: Revision,

@@ -143,6 +143,7 @@ impl Replica {
             if let (Command::Transact { transaction, .. }, Reply::Outcome(_)) = (command, &reply) {
                 inner.decided.record(position.index, transaction.id);
             }
+            // Below this feature level, the events of a transaction share one revision.
             if inner.state.level < FeatureLevel::EVENT_REVISIONS && events.len() > 1 {
                 inner.last_shared = inner.state.view.revision;
             }

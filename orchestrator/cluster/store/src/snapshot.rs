@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use podium_std_ext::MutexExt as _;
 
-use crate::disk::{Disk, DiskFile, passes};
+use crate::disk::{Disk, DiskFile, is_transient};
 use crate::encryption::Keys;
 use crate::encryption::file::OpenedFile;
 use crate::error::StoreError;
@@ -96,7 +96,9 @@ impl Snapshots {
                 (Some(describe(&state, file, bytes, false)), Some(state))
             }
         };
-        let (current, corrupt) = (Mutex::new(current), AtomicBool::new(false));
+        let current = Mutex::new(current);
+        let corrupt = AtomicBool::new(false);
+        // `damaged` builds a value without a snapshot, which supplies the remaining fields.
         Ok((Self { current, corrupt, ..Self::damaged((disk, keys), member) }, state))
     }
 
@@ -155,7 +157,7 @@ impl Snapshots {
     /// Writes a state as the current snapshot. The caller must hold the `changing` lock.
     async fn replace(&self, state: &State) -> io::Result<Snapshot> {
         let written = self.write_new(state).await;
-        let failure = written.as_ref().err().filter(|error| !passes(error));
+        let failure = written.as_ref().err().filter(|error| !is_transient(error));
         *self.failure.lock_unpoisoned() = failure.map(ToString::to_string);
         if written.is_err() {
             // Free the space. If this fails too, the next write replaces the file.
@@ -276,6 +278,7 @@ impl<'a> Output<'a> {
         Ok(self.offset)
     }
 
+    /// Writes the records of the state, in frames of about `BLOCK_BYTES`.
     async fn records(&mut self, state: &State) -> io::Result<()> {
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -293,6 +296,7 @@ impl<'a> Output<'a> {
         Ok(())
     }
 
+    /// Writes the remembered transaction outcomes, which make retries idempotent, in frames of up to 1024.
     async fn outcomes(&mut self, state: &State) -> io::Result<()> {
         let mut outcomes = Vec::new();
         for (index, id, kept) in state.outcomes.iter() {

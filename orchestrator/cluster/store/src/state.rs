@@ -168,6 +168,9 @@ impl State {
         Reply::Done
     }
 
+    /// Applies the transaction at log `index`, unless its ID was already applied, in which case the remembered outcome
+    /// is returned. `basis` is a log index that some member had applied before the first attempt: if later outcomes
+    /// have been evicted, a duplicate cannot be ruled out and the transaction expires.
     fn transact(
         &mut self,
         index: u64,
@@ -204,8 +207,11 @@ impl State {
         })
     }
 
+    /// Applies the operations of a transaction whose guards have passed, and returns their watch events. From the
+    /// feature level `EVENT_REVISIONS` on, each event has its own revision.
     fn commit(&mut self, operations: &[Operation]) -> (Outcome, Vec<Arc<WatchEvent>>) {
         let mut revision = self.view.revision.next();
+        // A write to `LEAP_KEY` raises the revision to at least its value, and compacts all earlier revisions.
         if let Some(least) = operations.iter().find_map(Operation::leap) {
             revision = revision.max(least);
             self.compacted = revision;

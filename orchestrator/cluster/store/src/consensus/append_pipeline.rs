@@ -57,6 +57,7 @@ pub(super) fn send<'a, Response: Send + 'a>(
 }
 
 impl<'a, Response: Send + 'a> Pipeline<'a, Response> {
+    /// Starts queued append requests until the limit on requests or bytes in flight is reached.
     fn fill(&mut self, context: &mut Context<'_>) {
         while self.in_flight.len() < REQUESTS_MAX
             && self.bytes < BYTES_MAX
@@ -75,6 +76,7 @@ impl<'a, Response: Send + 'a> Pipeline<'a, Response> {
         }
     }
 
+    /// Returns the next response in request order. The stream ends after the first request that is not accepted.
     fn poll_response(&mut self, context: &mut Context<'_>) -> Poll<Option<Response>> {
         self.fill(context);
         let finished = match self.in_flight.poll_next_unpin(context) {
@@ -87,6 +89,8 @@ impl<'a, Response: Send + 'a> Pipeline<'a, Response> {
             self.requests = None;
             self.in_flight = FuturesOrdered::new();
         }
+        // A request that overlapped an earlier one may have overtaken it, so its conflict proves nothing and is not
+        // reported.
         let is_unreliable = finished.verdict == Verdict::Conflict && finished.has_overlapped;
         Poll::Ready((!is_unreliable).then_some(finished.response))
     }

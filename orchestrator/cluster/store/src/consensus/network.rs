@@ -156,6 +156,9 @@ impl Connection {
         }
     }
 
+    /// Encodes an AppendEntries request, and returns its size with a future that sends it. The future yields a
+    /// `Verdict` for the pipeline and the response for openraft, whose outer error is a failed call and whose inner
+    /// error is the follower's rejection.
     fn prepare_append<R: AsyncRuntime>(
         &self,
         rpc: &AppendEntriesRequest<TypeConfig<R>>,
@@ -174,7 +177,8 @@ impl Connection {
             entries,
             commit: rpc.leader_commit.as_ref().map(|id| position(id).into()),
         });
-        let (bytes, previous) = (message.bytes.len(), rpc.prev_log_id);
+        let bytes = message.bytes.len();
+        let previous = rpc.prev_log_id;
         let last_entry = rpc.entries.last().map(|entry| entry.log_id);
         let exchange = async move {
             let reply = match last_entry {
@@ -226,17 +230,21 @@ impl Connection {
         }
     }
 
+    /// Sends a snapshot in chunks, each from the offset that the receiver asks for, until the receiver has installed it
+    /// or reports a higher vote.
     async fn send_snapshot<R: AsyncRuntime>(
         &self,
         vote: Vote,
         snapshot: &Snapshot,
     ) -> Result<SnapshotResponse<TypeConfig<R>>, CallError> {
         let mut offset = 0_u64;
-        let mut stuck = 0_u32;
+        let mut replies_without_progress = 0_u32;
         loop {
             let bytes = self.read_part(snapshot, offset).await?;
             let is_last = offset.saturating_add(bytes.len() as u64) >= snapshot.bytes;
-            let installing = if is_last { (snapshot.bytes / INSTALL_BYTES) as u32 } else { 0 };
+            // The last chunk gets extra time for the installation, in proportion to the size.
+            let install_timeouts =
+                if is_last { (snapshot.bytes / INSTALL_BYTES) as u32 } else { 0 };
             let part = v1::SnapshotPart {
                 vote: ballot(&vote),
                 applied: snapshot.applied.map(Into::into),
@@ -247,17 +255,17 @@ impl Connection {
                 bytes,
             };
             let time_limit =
-                self.timings.snapshot_part.saturating_mul(installing.saturating_add(1));
+                self.timings.snapshot_part.saturating_mul(install_timeouts.saturating_add(1));
             match self.call::<R, _>(MessageKind::Snapshot, &part, time_limit).await? {
                 v1::Reply::SnapshotInstalled(vote) | v1::Reply::HigherVote(vote) => {
                     return Ok(SnapshotResponse::new(super::vote(vote)));
                 }
                 v1::Reply::SnapshotNext(next) => {
                     // A receiver that has all bytes repeats this reply until it has installed them.
-                    stuck = if next > offset || next == snapshot.bytes {
+                    replies_without_progress = if next > offset || next == snapshot.bytes {
                         0
                     } else {
-                        stuck.saturating_add(1)
+                        replies_without_progress.saturating_add(1)
                     };
                     offset = next;
                 }
@@ -273,7 +281,7 @@ impl Connection {
                 }
                 _ => return Err(self.mismatch()),
             }
-            if stuck > 3 {
+            if replies_without_progress > 3 {
                 return Err(self.mismatch());
             }
         }

@@ -74,25 +74,33 @@ impl EncryptedFile {
         [&self.id[..], &piece.to_le_bytes()].concat()
     }
 
+    /// Encrypts and writes bytes at `offset`, which must be the end of the plaintext. A partial last block is rewritten
+    /// together with the new bytes.
     async fn append(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut end = self.end.lock().await;
-        let (first, begun) = &*end;
-        if offset != first.saturating_mul(BLOCK_BYTES).saturating_add(begun.len() as u64) {
+        let (first_block, partial_block) = &*end;
+        if offset
+            != first_block.saturating_mul(BLOCK_BYTES).saturating_add(partial_block.len() as u64)
+        {
             return Err(only_appended());
         }
-        let (first, clear) = (*first, [begun, bytes].concat());
-        let pieces = clear.len().div_ceil(BLOCK_BYTES as usize);
-        let mut out = Vec::with_capacity(pieces * WRITTEN_BYTES as usize);
-        for (number, piece) in (first..).zip(clear.chunks(BLOCK_BYTES as usize)) {
-            self.key.encrypt(&self.associated_data(number), piece, &mut out);
+        let first_block = *first_block;
+        let plaintext = [partial_block, bytes].concat();
+        let block_count = plaintext.len().div_ceil(BLOCK_BYTES as usize);
+        let mut ciphertext = Vec::with_capacity(block_count * WRITTEN_BYTES as usize);
+        for (number, block) in (first_block..).zip(plaintext.chunks(BLOCK_BYTES as usize)) {
+            self.key.encrypt(&self.associated_data(number), block, &mut ciphertext);
         }
         self.file
-            .write(HEAD_BYTES.saturating_add(first.saturating_mul(WRITTEN_BYTES)), out.into())
+            .write(
+                HEAD_BYTES.saturating_add(first_block.saturating_mul(WRITTEN_BYTES)),
+                ciphertext.into(),
+            )
             .await?;
-        let full = clear.len() as u64 / BLOCK_BYTES;
+        let full_blocks = plaintext.len() as u64 / BLOCK_BYTES;
         *end = (
-            first.saturating_add(full),
-            clear[full.saturating_mul(BLOCK_BYTES) as usize..].to_vec(),
+            first_block.saturating_add(full_blocks),
+            plaintext[full_blocks.saturating_mul(BLOCK_BYTES) as usize..].to_vec(),
         );
         Ok(())
     }

@@ -116,7 +116,9 @@ pub(crate) async fn recover(
     Ok(recovered)
 }
 
-/// Replays the log from its start, or from an anchor.
+/// Replays the log segments numbered `sequences`, from the start or from an `anchor`: a record after corruption that
+/// the snapshot covers. Stops at the first invalid data, which is truncated if it is a torn write and is otherwise
+/// reported as damage.
 async fn replay(
     disk: &dyn Disk,
     keys: &Keys,
@@ -135,37 +137,42 @@ async fn replay(
             continue;
         }
         let start = anchor.filter(|anchor| anchor.segment == *sequence).map(|anchor| anchor.offset);
-        let later = &sequences[number + 1..];
-        let gap = start.is_none()
+        let later_segments = &sequences[number + 1..];
+        let is_segment_missing = start.is_none()
             && reader
                 .recovered
                 .segments
                 .last()
                 .is_some_and(|last| last.sequence.saturating_add(1) != *sequence);
         let (file, bytes) = read_segment(disk, *sequence).await?;
-        let end = if gap {
+        // The end of the valid records and whether invalid data follows, or `None` if records fill the segment.
+        let valid_end = if is_segment_missing {
             Some((0, true))
         } else {
             reader.replay(*sequence, &bytes, start.unwrap_or(0))?
         };
-        let Some((offset, bad)) = end else {
+        let Some((offset, has_invalid_data)) = valid_end else {
             reader.keep(*sequence, file, bytes.len());
             continue;
         };
-        if bad && (gap || is_damage(&bytes, offset) || any_record(disk, later).await?) {
+        if has_invalid_data
+            && (is_segment_missing
+                || is_damage(&bytes, offset)
+                || any_record(disk, later_segments).await?)
+        {
             reader.recovered.damage = Some(Corruption {
                 from: reader.next_index(),
                 segment: *sequence,
                 offset: offset as u64,
             });
         }
-        if bad && reader.recovered.damage.is_none() {
+        if has_invalid_data && reader.recovered.damage.is_none() {
             tracing::info!(sequence, offset, "truncating a torn write in the log");
-            reader.truncate_torn(disk, &file, *sequence, &bytes, offset, later).await?;
+            reader.truncate_torn(disk, &file, *sequence, &bytes, offset, later_segments).await?;
         } else {
             reader.keep_at(*sequence, file, offset, bytes.len());
         }
-        if bad {
+        if has_invalid_data {
             break;
         }
     }
@@ -261,11 +268,12 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// Replays one record. Returns false if it is out of sequence.
+    /// Replays one record of the segment numbered `sequence`. Returns false if it is out of sequence. `is_first` marks
+    /// the first record of the segment, which must be its header.
     fn record(
         &mut self,
         sequence: u64,
-        first: bool,
+        is_first: bool,
         frame: &Frame<'_>,
     ) -> Result<bool, StoreError> {
         if frame.is::<v1::Segment>() {
@@ -278,16 +286,19 @@ impl Reader<'_> {
                 return Err(StoreError::Damaged { what });
             }
             let previous = segment.previous.map(Position::from);
-            let follows = previous.map_or(0, |it| it.index.saturating_add(1)) == self.next_index();
-            let anchors = std::mem::take(&mut self.unanchored) && follows;
-            if first && (self.recovered.segments.is_empty() || anchors) {
+            let continues_log = previous.map_or(0, |position| position.index.saturating_add(1))
+                == self.next_index();
+            // After a truncation into a deleted segment only the index of the preceding entry is known (`unanchored`).
+            // This header supplies its full position.
+            let restores_position = std::mem::take(&mut self.unanchored) && continues_log;
+            if is_first && (self.recovered.segments.is_empty() || restores_position) {
                 self.recovered.memory.previous = previous;
             }
-            return Ok(first
+            return Ok(is_first
                 && segment.sequence == sequence
                 && self.recovered.memory.last() == previous);
         }
-        if first {
+        if is_first {
             return Ok(false);
         }
         let memory = &mut self.recovered.memory;
@@ -306,8 +317,9 @@ impl Reader<'_> {
         } else if frame.is::<v1::Truncate>() {
             let v1::Truncate { from, .. } = decode(frame)?;
             memory.truncate(from);
-            if let Some(gone) = memory.previous.filter(|previous| previous.index >= from) {
-                memory.previous = from.checked_sub(1).map(|index| Position { index, ..gone });
+            // The truncation reaches into a deleted segment, so the term of the new last entry is unknown.
+            if let Some(truncated) = memory.previous.filter(|previous| previous.index >= from) {
+                memory.previous = from.checked_sub(1).map(|index| Position { index, ..truncated });
                 self.unanchored = true;
             }
         } else if frame.is::<v1::Reset>() {

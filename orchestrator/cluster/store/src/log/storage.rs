@@ -14,6 +14,7 @@ use crate::consensus::{Entry, LogId, TypeConfig, Vote, entry_bytes, log_id, posi
 const READ_LIMIT_BYTES: u64 = 1024 * 1024;
 
 impl<R: AsyncRuntime> Log<R> {
+    /// Returns the entries in `range` that fit into `limit_bytes`. The first is returned whatever its size.
     fn collect(&self, range: impl RangeBounds<u64>, limit_bytes: u64) -> Vec<Entry> {
         let memory = self.shared.memory();
         let first = memory.first_index();

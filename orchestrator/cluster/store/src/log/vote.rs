@@ -45,6 +45,7 @@ impl VoteFile {
             voted_for: newest.voted_for,
             committed: newest.committed,
         });
+        // Save the vote again, to repair the other slot in case it is torn.
         opened
             .save(&vote)
             .await

@@ -1,9 +1,9 @@
 //! WAL writer with group commit: all jobs that arrive during one sync go out in order, in one write and one sync.
 //!
-//! A transient error ([`passes`]: a full disk, too many open files) blocks the writer but not the member. The writer
-//! signals [`SpaceMonitor`](super::SpaceMonitor), so that callers get an error, and retries until it succeeds. Nothing
-//! is acknowledged meanwhile, and unsynced data is rewritten. Any other disk error is fatal: contents are unknown after
-//! a failed sync, so nothing is acknowledged again.
+//! A transient error ([`is_transient`]: a full disk, too many open files) blocks the writer but not the member. The
+//! writer signals [`SpaceMonitor`](super::SpaceMonitor), so that callers get an error, and retries until it succeeds.
+//! Nothing is acknowledged meanwhile, and unsynced data is rewritten. Any other disk error is fatal: contents are
+//! unknown after a failed sync, so nothing is acknowledged again.
 //!
 //! Invariants: a segment is preallocated and its header is durable before it takes entries. A segment is closed only
 //! when fully durable. Segments are deleted oldest first, each durably before the next.
@@ -22,7 +22,7 @@ use openraft::storage::IOFlushed;
 use super::recover::{RecoveredLog, Segment, Tail, segment_name};
 use super::{Job, Shared};
 use crate::consensus::{Entry, TypeConfig, entry_bytes, payload_to_v2, position};
-use crate::disk::{Disk, passes};
+use crate::disk::{Disk, is_transient};
 use crate::encryption::Keys;
 use crate::format::{self, v1, v2, v3};
 use crate::member::MemberId;
@@ -85,30 +85,32 @@ impl<R: AsyncRuntime> Writer<R> {
         }
     }
 
-    /// Runs until it is closed or all job senders are dropped.
+    /// Writes batches of jobs and notifies their callers. Runs until it is closed, a write fails, or all job senders
+    /// are dropped.
     pub(crate) async fn run(mut self) {
         loop {
             let (jobs, close) = self.next_batch().await;
             if jobs.is_empty() && close.is_none() {
                 return;
             }
-            let (mut waiting, mut syncs) = (Vec::new(), Vec::new());
-            let result = self.work(jobs, &mut waiting, &mut syncs).await;
+            let mut append_callbacks = Vec::new();
+            let mut sync_waiters = Vec::new();
+            let result = self.write_batch(jobs, &mut append_callbacks, &mut sync_waiters).await;
             let failure = result.as_ref().err().map(|error| (error.kind(), error.to_string()));
             // Record the failure before waking callers, which may query it.
-            if let Some(error) = result.as_ref().err().filter(|error| !passes(error)) {
+            if let Some(error) = result.as_ref().err().filter(|error| !is_transient(error)) {
                 self.shared.failure.get_or_init(|| error.to_string());
             }
-            for done in waiting {
+            for done in append_callbacks {
                 let error = failure.clone().map(|(kind, text)| io::Error::new(kind, text));
                 done.io_completed(error.map_or(Ok(()), Err));
             }
             if let Err(error) = result {
                 tracing::error!(%error, "the log can no longer be written");
-                drop(syncs);
+                drop(sync_waiters);
                 return self.fail_all(&error).await;
             }
-            for done in syncs {
+            for done in sync_waiters {
                 // The caller may have stopped waiting.
                 let _ = done.send(());
             }
@@ -158,53 +160,59 @@ impl<R: AsyncRuntime> Writer<R> {
         }
     }
 
-    async fn work(
+    /// Writes and syncs a batch of jobs, then purges. After an error nothing more is written, but the callbacks of all
+    /// jobs are still collected, so that the caller can notify them.
+    async fn write_batch(
         &mut self,
         jobs: Vec<Job<R>>,
-        waiting: &mut Vec<IOFlushed<TypeConfig<R>>>,
-        syncs: &mut Vec<oneshot::Sender<()>>,
+        append_callbacks: &mut Vec<IOFlushed<TypeConfig<R>>>,
+        sync_waiters: &mut Vec<oneshot::Sender<()>>,
     ) -> io::Result<()> {
-        let mut purge = None;
-        let mut failed = Ok(());
+        let mut purge_upto = None;
+        let mut result = Ok(());
         for job in jobs {
             match job {
                 Job::Append { entries, done } => {
-                    waiting.push(done);
+                    append_callbacks.push(done);
                     for entry in &entries {
-                        if failed.is_ok() {
-                            failed = self.append(entry).await;
+                        if result.is_ok() {
+                            result = self.append(entry).await;
                         }
                     }
                 }
-                Job::Truncate { last } if failed.is_ok() => failed = self.truncate(last).await,
-                Job::Reset { to } if failed.is_ok() => {
-                    failed = self.reset(to).await;
-                    purge = purge.max(Some(to.index));
+                Job::Truncate { last } if result.is_ok() => result = self.truncate(last).await,
+                Job::Reset { to } if result.is_ok() => {
+                    result = self.reset(to).await;
+                    purge_upto = purge_upto.max(Some(to.index));
                 }
-                Job::Purge { upto } => purge = purge.max(Some(upto)),
-                Job::Cut { done } if failed.is_ok() => failed = self.cut(done).await,
+                Job::Purge { upto } => purge_upto = purge_upto.max(Some(upto)),
+                Job::Cut { done } if result.is_ok() => result = self.cut(done).await,
                 Job::Committed { position } => self.committed = self.committed.max(Some(position)),
-                Job::Sync { done } => syncs.push(done),
+                Job::Sync { done } => sync_waiters.push(done),
                 Job::Truncate { .. } | Job::Reset { .. } | Job::Cut { .. } | Job::Close { .. } => {}
             }
         }
-        failed?;
+        result?;
+        // Add the commit marker only to a write that happens anyway.
         if let Some(position) = self.committed.take_if(|_| !self.buffer.is_empty()) {
             self.put(|durable| v1::Committed { durable, position: position.into() }).await?;
         }
         self.flush().await?;
-        if let Some(upto) = purge {
+        if let Some(upto) = purge_upto {
             self.purge(upto).await?;
         }
         Ok(())
     }
 
+    /// Buffers an entry in the oldest record format that can hold it: v3 if encrypted, v2 if it has a byte limit,
+    /// otherwise v1. `durable` is the number of synced bytes of the segment.
     async fn append(&mut self, entry: &Entry) -> io::Result<()> {
         let position = position(&entry.log_id);
         let at = v1::Position::from(position);
         match (self.keys.current(), payload_to_v2(&entry.payload)) {
             (Some(key), payload) => {
-                let (content, key) = (key.encrypt_entry(&(at, payload)), key.number());
+                let content = key.encrypt_entry(&(at, payload));
+                let key = key.number();
                 self.put(|durable| v3::Entry { durable, key, content: content.clone() }).await?;
             }
             (None, v2::Payload::First(payload)) => {
@@ -247,9 +255,9 @@ impl<R: AsyncRuntime> Writer<R> {
     async fn put<T: format::StableFormat>(&mut self, record: impl Fn(u64) -> T) -> io::Result<()> {
         let start = self.buffer.len();
         format::write(&record(self.synced), &mut self.buffer);
-        let end =
+        let free_bytes =
             self.tail.as_ref().map_or(u64::MAX, |tail| tail.reserved.saturating_sub(tail.offset));
-        if self.tail.is_some() && self.buffer.len() as u64 <= end {
+        if self.tail.is_some() && self.buffer.len() as u64 <= free_bytes {
             return Ok(());
         }
         let bytes = self.buffer.len() - start;
@@ -279,7 +287,7 @@ impl<R: AsyncRuntime> Writer<R> {
                     self.shared.space.set_full(false);
                     return Ok(());
                 }
-                Err(error) if passes(&error) => self.wait_for_space(&error).await?,
+                Err(error) if is_transient(&error) => self.wait_for_space(&error).await?,
                 Err(error) => return Err(error),
             }
         }
@@ -305,16 +313,18 @@ impl<R: AsyncRuntime> Writer<R> {
             return Ok(());
         };
         let bytes = Bytes::from(std::mem::take(&mut self.buffer));
-        let (file, offset, length) = (tail.file.clone(), tail.offset, bytes.len() as u64);
-        let unsound = planted_bugs::active(Bug::AcknowledgeBeforeSync);
+        let file = tail.file.clone();
+        let offset = tail.offset;
+        let length = bytes.len() as u64;
+        let is_sync_skipped = planted_bugs::active(Bug::AcknowledgeBeforeSync);
         loop {
-            let written = match unsound {
+            let written = match is_sync_skipped {
                 false => file.write_synced(offset, bytes.clone()).await,
                 true => file.write(offset, bytes.clone()).await,
             };
             match written {
                 Ok(()) => break,
-                Err(error) if passes(&error) => self.wait_for_space(&error).await?,
+                Err(error) if is_transient(&error) => self.wait_for_space(&error).await?,
                 Err(error) => return Err(error),
             }
         }
@@ -322,7 +332,7 @@ impl<R: AsyncRuntime> Writer<R> {
         if let Some(tail) = &mut self.tail {
             tail.offset = offset.saturating_add(length);
         }
-        if !unsound {
+        if !is_sync_skipped {
             self.synced = offset.saturating_add(length);
         }
         self.shared.memory().set_flushed(self.last);

@@ -28,6 +28,8 @@ pub(crate) async fn check(file: &Arc<dyn DiskFile>) -> Result<(State, u64), Stor
     walk(file, None).await
 }
 
+/// Reads and verifies a snapshot file, and returns its state and its length in bytes. Unchanged records are shared with
+/// `known`. Without `known`, records are only verified, and the state has none.
 async fn walk(file: &Arc<dyn DiskFile>, known: Option<&View>) -> Result<(State, u64), StoreError> {
     let mut input = Input { file, offset: 0, window: Vec::new(), begin: 0, checksum: 0 };
     let head: v1::SnapshotHead = input.expect().await?;
@@ -123,7 +125,7 @@ struct Content {
     outcomes: Outcomes,
     outcome_count: u64,
     /// Number of records verified but not retained.
-    passed: u64,
+    skipped_records: u64,
 }
 
 impl Content {
@@ -132,13 +134,13 @@ impl Content {
             view: View::empty(Revision(head.revision)),
             outcomes: Outcomes::after(head.forgotten),
             outcome_count: 0,
-            passed: 0,
+            skipped_records: 0,
         }
     }
 
     fn records(&mut self, block: v1::SnapshotRecords, known: Option<&View>) {
         let Some(known) = known else {
-            self.passed = self.passed.saturating_add(block.records.len() as u64);
+            self.skipped_records = self.skipped_records.saturating_add(block.records.len() as u64);
             return;
         };
         for record in block.records.into_iter().map(Record::from) {
@@ -160,8 +162,9 @@ impl Content {
         }
     }
 
+    /// Checks the numbers of records and outcomes against the header, and builds the state.
     fn finish(self, head: v1::SnapshotHead) -> Result<State, StoreError> {
-        if (self.view.len() as u64).saturating_add(self.passed) != head.records
+        if (self.view.len() as u64).saturating_add(self.skipped_records) != head.records
             || self.outcome_count != head.outcomes
         {
             return Err(damaged(FormatError::Corrupt));

@@ -69,6 +69,8 @@ impl Outcomes {
         }
     }
 
+    /// Records a transaction's outcome for retries. From the feature level `EVENT_REVISIONS` on, a refusal is kept
+    /// without the conflicting record if that is large.
     pub(crate) fn remember(
         &mut self,
         index: u64,

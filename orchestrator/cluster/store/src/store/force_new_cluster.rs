@@ -85,13 +85,14 @@ pub(super) struct SurvivingState<'a, R: AsyncRuntime> {
     pub(super) members: &'a Membership,
 }
 
-/// Runs or resumes the recovery and returns the new membership.
+/// Makes this member the only voter, by appending a membership entry in `term`, and returns the new membership. Each
+/// step is skipped if it is already done, so an interrupted recovery can resume.
 pub(super) async fn force_new_cluster<R: AsyncRuntime>(
-    remains: SurvivingState<'_, R>,
+    surviving: SurvivingState<'_, R>,
     me: MemberId,
     term: u64,
 ) -> Result<Membership, StoreError> {
-    let SurvivingState { disk, log, applied, members } = remains;
+    let SurvivingState { disk, log, applied, members } = surviving;
     let failed = |error| StoreError::disk("recovering quorum", error);
     let Some(own) = members.members.get(&me).cloned() else {
         return Err(StoreError::Membership {
@@ -100,12 +101,13 @@ pub(super) async fn force_new_cluster<R: AsyncRuntime>(
     };
     let alone =
         Membership { members: BTreeMap::from([(me, own)]), voters: vec![BTreeSet::from([me])] };
-    let voted = log.shared.memory().vote.map_or(0, |vote| vote.leader_id.term);
-    if voted < term {
+    let voted_term = log.shared.memory().vote.map_or(0, |vote| vote.leader_id.term);
+    if voted_term < term {
         let vote = Vote { leader_id: LeaderId { term, voted_for: me }, committed: false };
         log.save_vote(&vote).await.map_err(failed)?;
     }
     let last = log.shared.memory().last();
+    // If the snapshot is ahead of the log, restart the log after it.
     if let Some(applied) = applied.filter(|applied| Some(*applied) > last) {
         log.purge(log_id(applied)).await.map_err(failed)?;
     }

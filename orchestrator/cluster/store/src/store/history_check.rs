@@ -51,7 +51,8 @@ pub(super) enum HistoryError {
     Unanswered,
 }
 
-/// Runs for as long as the member does.
+/// Compares this member's history with its peers' every `ROUND_INTERVALS` maintenance intervals, and at every interval
+/// while there is a conflict. Runs for as long as the member does.
 pub(super) async fn compare_regularly<R: AsyncRuntime>(weak: Weak<Core<R>>) {
     for round in (1..=ROUND_INTERVALS).cycle() {
         let Some(interval) = weak.upgrade().map(|core| core.config.timings.maintenance) else {
@@ -105,7 +106,8 @@ impl<R: AsyncRuntime> Core<R> {
         &comparisons.found | &comparisons.reported
     }
 
-    /// Checks a leader before its message is used.
+    /// Checks that a leader's history has not diverged from this member's, before its message is used. The histories
+    /// are compared unless that was done for this leader and term. `entries` are those of the message.
     pub(super) async fn check_leader(
         &self,
         leader: MemberId,
@@ -155,6 +157,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
+    /// Answers a peer's history comparison with samples of this member's state hashes and log entries, and records
+    /// whether the peer reports a conflict.
     pub(super) fn summarize(&self, from: MemberId, request: &SummaryRequest) -> Summary {
         set_member(&mut self.lock_comparisons().reported, from, request.has_conflict);
         let leadership = standing(&self.raft.server_metrics());
@@ -202,6 +206,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
+    /// Compares this member's history with a peer's, and records the result. Within one recovery epoch, they conflict
+    /// if state hashes or log entries differ, or if the peer is a current leader that lacks an entry applied here.
     async fn compare(&self, peer: MemberId) -> Result<(), HistoryError> {
         let applied = self.replica.state().applied.unwrap_or_default();
         let last = self.log.shared.memory().last().unwrap_or_default().index.max(applied.index);
@@ -226,16 +232,19 @@ impl<R: AsyncRuntime> Core<R> {
                 .entries
                 .iter()
                 .any(|(at, _)| at.index == applied.index && at.term != applied.term);
-        let differs = self.replica.with_hashes(|hashes| hashes.contradicts(&summary.samples))
-            || summary
-                .entries
-                .iter()
-                .any(|entry| has_other_entry(&self.log.shared.memory(), *entry));
+        let has_different_history =
+            self.replica.with_hashes(|hashes| hashes.contradicts(&summary.samples))
+                || summary
+                    .entries
+                    .iter()
+                    .any(|entry| has_other_entry(&self.log.shared.memory(), *entry));
         // The epoch fence separates members after a quorum recovery.
         let is_conflict = era(summary.term) == era(own_term)
-            && (differs || (summary.leads && summary.term >= own_term && lacks_applied));
+            && (has_different_history
+                || (summary.leads && summary.term >= own_term && lacks_applied));
         let mut comparisons = self.lock_comparisons();
         set_member(&mut comparisons.found, peer, is_conflict);
+        // The result has changed, so discard the peer's report and any cached check of it as the leader.
         if is_conflict != has_conflict {
             comparisons.reported.remove(&peer);
             comparisons.leader.take_if(|(leader, ..)| *leader == peer);
@@ -243,6 +252,8 @@ impl<R: AsyncRuntime> Core<R> {
         if is_conflict { Err(HistoryError::Conflict) } else { Ok(()) }
     }
 
+    /// Compares histories with all peers. Marks this member as diverged if the voters that agree with it are no quorum,
+    /// or if a conflicting peer proves that it leads a quorum by serving a read index.
     async fn compare_all(&self) {
         let membership = self.status().membership;
         // A peer repeats its report in each round.
@@ -256,6 +267,7 @@ impl<R: AsyncRuntime> Core<R> {
             .filter(|(_, result)| matches!(result, Err(HistoryError::Conflict)));
         let conflicts: BTreeSet<MemberId> = conflicts.map(|(peer, _)| *peer).collect();
         if self.fence.is_diverged() {
+            // Already stopped: only check whether a quorum recovery has superseded this member.
             return self.probe_epoch(&peers).await;
         }
         let lacks_quorum =

@@ -49,8 +49,12 @@ impl<R: AsyncRuntime> Core<R> {
     /// Advances the rotation as far as possible. Never waits for disk space, because the caller is also responsible for
     /// freeing space.
     pub(super) async fn rotate(&self, rotation: &mut Rotation) {
-        let (key, applied) = (self.keys.status(), self.replica.state().applied);
+        let key = self.keys.status();
+        let applied = self.replica.state().applied;
+        // `alone` means that the previous key is already erased, so no rotation is in progress.
         let (Some(KeyStatus { alone: false, .. }), Some(applied)) = (key, applied) else { return };
+        // Cut the log, so that later entries are in segments with only the new key. Once the entries up to the cut are
+        // applied, a snapshot can replace the older segments.
         if let Rotation::NotBegun = rotation {
             *rotation = Rotation::Cutting(self.log.cut());
         }
@@ -72,10 +76,14 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
+    /// Erases the previous encryption key, after writing a snapshot that covers the log up to `index` and removing the
+    /// files that use that key.
     async fn retire(&self, index: u64) -> Result<(), StoreError> {
         self.snapshot().await?;
-        let current = self.snapshots.current().filter(|it| self.snapshots.has_current_key(it));
-        if current.and_then(|it| it.applied).is_none_or(|covered| covered.index < index) {
+        let current =
+            self.snapshots.current().filter(|snapshot| self.snapshots.has_current_key(snapshot));
+        if current.and_then(|snapshot| snapshot.applied).is_none_or(|covered| covered.index < index)
+        {
             // A snapshot from the leader was installed in the meantime.
             return Err(StoreError::Timeout);
         }

@@ -39,6 +39,9 @@ struct Damage {
     has_gap: bool,
 }
 
+/// Reads the vote, snapshot and log from disk. If files are damaged, a member with peers sets them aside and waits for
+/// a leader to repair it. A sole voter rebuilds its state if its log is complete, and otherwise fails without setting
+/// anything aside.
 pub(super) async fn load(
     config: &Config,
     disk: &Arc<dyn Disk>,
@@ -61,17 +64,17 @@ pub(super) async fn load(
     let log_start = recovered.memory.previous.map(|previous| previous.index);
     let damage =
         Damage { snapshot: snapshot_damage, has_gap: log_start > covered.map(|last| last.index) };
-    let description = damage.describe(&recovered);
+    let damage_description = damage.describe(&recovered);
     let mut damaged = recover::is_marked(&**disk).await?;
     reconcile_log(&mut recovered, state.as_ref());
     let mut memberships = list_memberships(state.as_ref(), &recovered);
-    if damaged || description.is_some() {
+    if damaged || damage_description.is_some() {
         memberships.extend(snapshots.peek_membership().await?);
         memberships.extend(saved_membership::read(&**disk).await?);
     }
     memberships.retain(|members| !members.membership.voters.is_empty());
     let members = memberships.into_iter().max_by_key(|members| members.position);
-    if let Some(what) = description {
+    if let Some(what) = damage_description {
         // If the membership is lost too, a leader will supply it. Without a leader this member stays damaged, as its
         // status shows.
         if members.as_ref().is_none_or(|members| !members.membership.is_alone(member)) {

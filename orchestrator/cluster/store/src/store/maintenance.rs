@@ -10,7 +10,7 @@ use podium_std_ext::MutexExt as _;
 use super::key_rotation::Rotation;
 use super::{Core, saved_membership, stopped};
 use crate::config::{LogLimits, Timings};
-use crate::disk::passes;
+use crate::disk::is_transient;
 use crate::error::StoreError;
 use crate::member::FeatureLevel;
 use crate::record::Revision;
@@ -18,7 +18,7 @@ use crate::state::{Command, Position};
 
 /// Runs for as long as the member does.
 pub(super) async fn maintain<R: AsyncRuntime>(core: Weak<Core<R>>, timings: Timings) {
-    let mut marks = MaintenanceState::<R>::new();
+    let mut progress = MaintenanceState::<R>::new();
     let short_interval = timings.heartbeat.min(timings.maintenance);
     let mut interval = short_interval;
     loop {
@@ -32,7 +32,7 @@ pub(super) async fn maintain<R: AsyncRuntime>(core: Weak<Core<R>>, timings: Timi
             tracing::error!(%fatal, "Raft has stopped");
             return core.replica.close(&fatal.to_string());
         }
-        core.maintain_once(&mut marks).await;
+        core.maintain_once(&mut progress).await;
         // A new cluster should reach its feature level before clients arrive.
         let is_new = core.replica.level() == FeatureLevel::FIRST
             && core.offered_level() >= FeatureLevel::EVENT_REVISIONS;
@@ -66,19 +66,21 @@ impl<R: AsyncRuntime> MaintenanceState<R> {
 }
 
 impl<R: AsyncRuntime> Core<R> {
-    async fn maintain_once(&self, marks: &mut MaintenanceState<R>) {
+    /// Runs each periodic task once, from leadership transfer and repair to snapshots, log purging and compaction.
+    /// Finally announces this member's feature level and, on the leader, raises the cluster's.
+    async fn maintain_once(&self, progress: &mut MaintenanceState<R>) {
         self.hand_over_if_full().await;
         self.repair().await;
-        self.save_membership(marks).await;
+        self.save_membership(progress).await;
         if self.wants_snapshot()
             && let Err(error) = self.snapshot().await
         {
             tracing::warn!(%error, "cannot write a snapshot");
         }
-        self.rotate(&mut marks.rotation).await;
-        self.purge(marks).await;
-        self.compact(marks).await;
-        self.announce(marks).await;
+        self.rotate(&mut progress.rotation).await;
+        self.purge(progress).await;
+        self.compact(progress).await;
+        self.announce(progress).await;
         self.raise().await;
     }
 
@@ -127,7 +129,7 @@ impl<R: AsyncRuntime> Core<R> {
             return Ok(());
         }
         self.save_hashes().await;
-        self.snapshots.write(&state).await.map_err(|error| match passes(&error) {
+        self.snapshots.write(&state).await.map_err(|error| match is_transient(&error) {
             true => StoreError::DiskFull { outcome_unknown: false },
             false => StoreError::disk("writing a snapshot", error),
         })?;
@@ -136,45 +138,46 @@ impl<R: AsyncRuntime> Core<R> {
 
     /// Purges the log covered by the snapshot, except for a tail kept for lagging members and bounded by count and
     /// size.
-    async fn purge(&self, marks: &mut MaintenanceState<R>) {
+    async fn purge(&self, progress: &mut MaintenanceState<R>) {
         let limits = self.limits();
         let Some(covered) = self.snapshots.current().and_then(|snapshot| snapshot.applied) else {
             return;
         };
-        let by_number = covered.index.checked_sub(limits.keep_records);
+        let upto_by_count = covered.index.checked_sub(limits.keep_records);
         // The retained tail counts towards the next snapshot threshold.
         let kept_bytes = (self.config.log.snapshot_bytes / 2).max(limits.snapshot_bytes / 8);
-        let by_size = self.log.index_leaving(kept_bytes);
-        let Some(upto) = by_number.max(by_size) else { return };
+        let upto_by_size = self.log.index_leaving(kept_bytes);
+        let Some(upto) = upto_by_count.max(upto_by_size) else { return };
         let upto = upto.min(covered.index);
         // Entries that a slow follower is still reading are not purged yet, so repeat the request until they are.
-        if upto < marks.purged || self.log.purged() >= Some(upto) {
+        if upto < progress.purged || self.log.purged() >= Some(upto) {
             return;
         }
-        marks.purged = upto;
+        progress.purged = upto;
         if let Err(fatal) = self.raft.trigger().purge_log(upto).await {
             tracing::debug!(%fatal, "cannot purge old Raft log entries");
         }
     }
 
     /// On the leader, proposes compaction of revisions older than the retention period.
-    async fn compact(&self, marks: &mut MaintenanceState<R>) {
+    async fn compact(&self, progress: &mut MaintenanceState<R>) {
         let now = R::Instant::now();
         let timings = &self.config.timings;
-        let due = marks
+        // Sample the revision at intervals. The newest sample older than the retention period is the compaction point.
+        let due = progress
             .samples
             .back()
             .is_none_or(|(at, _)| now.saturating_duration_since(*at) >= timings.compaction);
         if due {
-            marks.samples.push_back((now, self.replica.view().revision()));
+            progress.samples.push_back((now, self.replica.view().revision()));
         }
         let mut before = None;
-        while marks
+        while progress
             .samples
             .front()
             .is_some_and(|(at, _)| now.saturating_duration_since(*at) >= timings.history)
         {
-            before = marks.samples.pop_front().map(|(_, revision)| revision);
+            before = progress.samples.pop_front().map(|(_, revision)| revision);
         }
         let Some(before) = before else { return };
         if self.leader() == Some(self.member())
@@ -186,15 +189,15 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     /// Announces this member's feature level if the replicated state does not have it.
-    async fn announce(&self, marks: &mut MaintenanceState<R>) {
+    async fn announce(&self, progress: &mut MaintenanceState<R>) {
         let (member, knows) = (self.member(), self.offered_level());
-        marks.announced = self.replica.announced(member) == Some(knows);
+        progress.announced = self.replica.announced(member) == Some(knows);
         let belongs = self.replica.state().membership.members.contains_key(&member);
-        if marks.announced || !belongs || self.leader().is_none() {
+        if progress.announced || !belongs || self.leader().is_none() {
             return;
         }
         match self.attempt(&Command::Announce { member, knows }).await {
-            Ok(_) => marks.announced = true,
+            Ok(_) => progress.announced = true,
             Err(error) => {
                 tracing::debug!(%error, "cannot announce the store format (feature level) that this member supports");
             }

@@ -18,16 +18,18 @@ use crate::membership_admin::{MemberChange, MembershipAdmin, MembershipSnapshot}
 const LAG_MAX: u64 = 2_000;
 
 impl<R: AsyncRuntime> MembershipAdmin for Store<R> {
+    /// Returns the membership and the members that have caught up, or `None` if this member is not the leader.
     fn roll(&self) -> Option<MembershipSnapshot> {
         self.core.roll()
     }
 
+    /// Applies a membership change, provided that the leader's term and the membership are still those of `observed`.
     fn change<'a>(
         &'a self,
-        roll: &'a MembershipSnapshot,
+        observed: &'a MembershipSnapshot,
         change: MemberChange,
     ) -> BoxFuture<'a, Result<(), StoreError>> {
-        self.core.change(roll, change).boxed()
+        self.core.change(observed, change).boxed()
     }
 
     fn transfer_leadership(&self, to: MemberId) -> BoxFuture<'_, Result<(), StoreError>> {
@@ -65,41 +67,45 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
+    /// Returns a voter to transfer leadership to, provided that the other members which have the leader's whole log are
+    /// a quorum.
     fn choose_successor(&self) -> Option<MemberId> {
-        let mut roll = self.roll()?;
+        let mut snapshot = self.roll()?;
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let matched = metrics.replication.as_ref()?;
-        roll.caught_up.retain(|id| {
+        snapshot.caught_up.retain(|id| {
             let last = matched.get(id).and_then(Option::as_ref).map(|last| last.index);
             *id != self.member() && last == metrics.last_log_index
         });
-        let is_quorum = roll
+        let is_quorum = snapshot
             .membership
             .voters
             .iter()
-            .all(|voters| voters.intersection(&roll.caught_up).count() > voters.len() / 2);
-        if is_quorum { roll.successor() } else { None }
+            .all(|voters| voters.intersection(&snapshot.caught_up).count() > voters.len() / 2);
+        if is_quorum { snapshot.successor() } else { None }
     }
 
+    /// Returns the members that have caught up with this leader, including itself: they answered a heartbeat recently,
+    /// lag by at most `LAG_MAX` entries, and support the feature level.
     fn following(&self, metrics: &RaftMetrics<TypeConfig<R>>) -> BTreeSet<MemberId> {
-        let (now, time_limit) =
-            (R::Instant::now(), self.config.timings.election_max.saturating_mul(5));
+        let now = R::Instant::now();
+        let time_limit = self.config.timings.election_max.saturating_mul(5);
         let last = metrics.last_log_index.unwrap_or(0);
-        let answered = metrics.heartbeat.iter().flatten();
-        let answers = answered
+        let heartbeats = metrics.heartbeat.iter().flatten();
+        let recent_heartbeats = heartbeats
             .filter(|(_, at)| at.is_some_and(|at| now.saturating_duration_since(*at) < time_limit));
-        let held = |id: &MemberId| metrics.replication.as_ref()?.get(id)?.as_ref();
-        let follows = answers
-            .map(|(id, _)| *id)
-            .filter(|id| held(id).is_some_and(|held| held.index().saturating_add(LAG_MAX) >= last));
+        let matched = |id: &MemberId| metrics.replication.as_ref()?.get(id)?.as_ref();
+        let followers = recent_heartbeats.map(|(id, _)| *id).filter(|id| {
+            matched(id).is_some_and(|matched| matched.index().saturating_add(LAG_MAX) >= last)
+        });
         // An earlier release acknowledges entries of this level, and then stops when it applies them. It must not
         // become a voter.
         let level = self.replica.level();
-        let follows = follows.filter(|id| {
+        let followers = followers.filter(|id| {
             level < FeatureLevel::EVENT_REVISIONS || self.replica.announced(*id) >= Some(level)
         });
-        follows.chain([self.member()]).collect()
+        followers.chain([self.member()]).collect()
     }
 
     async fn change(

@@ -31,6 +31,7 @@ use crate::member::{MemberId, Membership};
 use crate::replica::Replica;
 use crate::transport::Transport;
 
+/// Loads the store from disk, runs a quorum recovery if one was requested, and starts Raft and the background tasks.
 pub(super) async fn open<R: AsyncRuntime>(
     config: Config,
     disk: Arc<dyn Disk>,
@@ -57,21 +58,23 @@ pub(super) async fn open<R: AsyncRuntime>(
     let memory = std::mem::take(&mut recovered.memory);
     let (mut log, queue) = Log::<R>::new(memory, vote);
     let shared = (log.shared.clone(), queue);
-    let (files, bytes) = ((disk.clone(), keys.clone()), config.log.segment_bytes);
-    let writer = Writer::<R>::new(files, config.member, bytes, shared, recovered);
+    let files = (disk.clone(), keys.clone());
+    let segment_bytes = config.log.segment_bytes;
+    let writer = Writer::<R>::new(files, config.member, segment_bytes, shared, recovered);
     // Dropping the handle detaches the task.
     drop(R::spawn(writer.run()));
     let applied = replica.state().applied;
     if let Some(term) = force_new_cluster::requested_term(&*disk).await? {
         let known = members.unwrap_or_default();
-        let remains = SurvivingState { disk: &*disk, log: &mut log, applied, members: &known };
-        members = Some(force_new_cluster::force_new_cluster(remains, config.member, term).await?);
+        let surviving = SurvivingState { disk: &*disk, log: &mut log, applied, members: &known };
+        members = Some(force_new_cluster::force_new_cluster(surviving, config.member, term).await?);
         damaged = false;
     }
     let others = members.as_ref().map(|members| others(members, config.member));
     let others = others.unwrap_or_default();
-    let last = log.last_term().max(applied.map(|applied| applied.term));
-    let fence = Arc::new(EpochFence::new(last, !others.is_empty()));
+    let last_term = log.last_term().max(applied.map(|applied| applied.term));
+    // The fence keeps this member out of Raft if it has missed a quorum recovery or its history has diverged.
+    let fence = Arc::new(EpochFence::new(last_term, !others.is_empty()));
     if peer_probe::is_superseded(&*disk).await? {
         fence.supersede();
     }
@@ -87,9 +90,10 @@ pub(super) async fn open<R: AsyncRuntime>(
         pre_votes: Arc::default(),
     };
     let pre_votes = network.pre_votes.clone();
-    let machine = StateMachine::new(replica.clone(), snapshots.clone(), config.supports);
+    let state_machine = StateMachine::new(replica.clone(), snapshots.clone(), config.supports);
+    // Only an intact member without peers may start elections at once. Others wait for the startup probe.
     let raft_config = Arc::new(raft_config(&config, !damaged && others.is_empty())?);
-    let raft = Raft::new(config.member, raft_config, network, log.clone(), machine)
+    let raft = Raft::new(config.member, raft_config, network, log.clone(), state_machine)
         .await
         .map_err(|fatal| StoreError::Damaged { what: format!("cannot start Raft: {fatal}") })?;
     if let Some(members) = members.filter(|_| !damaged) {

@@ -28,18 +28,18 @@ const PROBE_TIMEOUT_ELECTIONS: u32 = 8;
 /// leader with a quorum responds (that cluster proceeds regardless), or a timeout after the first contact. While no
 /// peer is reachable, this member's vote would be useless anyway.
 pub(super) async fn inquire<R: AsyncRuntime>(core: Weak<Core<R>>, others: Vec<MemberId>) {
-    let questions = others.iter().map(|other| probe_until_answered(core.clone(), *other));
-    let mut asked: FuturesUnordered<_> = questions.collect();
-    select(asked.next(), pin!(until_contacted(&core))).await;
+    let probes = others.iter().map(|other| probe_until_answered(core.clone(), *other));
+    let mut probes: FuturesUnordered<_> = probes.collect();
+    select(probes.next(), pin!(until_contacted(&core))).await;
     let Some(core) = core.upgrade() else { return };
-    let enough = async {
-        let all = pin!(async { while asked.next().await.is_some() {} });
+    let all_answered_or_led = async {
+        let all = pin!(async { while probes.next().await.is_some() {} });
         select(all, pin!(core.until_led(&others))).await;
     };
     // Peers that have not responded by the timeout are considered down.
     let _ = R::timeout(
         core.config.timings.election_max.saturating_mul(PROBE_TIMEOUT_ELECTIONS),
-        enough,
+        all_answered_or_led,
     )
     .await;
     if core.fence.check().is_ok() {
@@ -57,15 +57,16 @@ async fn until_contacted<R: AsyncRuntime>(core: &Weak<Core<R>>) {
     }
 }
 
+/// Probes a peer at every heartbeat interval until it answers, or until this member is closed or fenced off.
 async fn probe_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: MemberId) {
     loop {
-        let Some((question, pause)) = core.upgrade().and_then(|core| {
-            let runs = core.replica.closed().is_none() && core.fence.check().is_ok();
-            runs.then(|| (core.probe(other), core.config.timings.heartbeat))
+        let Some((probe, pause)) = core.upgrade().and_then(|core| {
+            let is_running = core.replica.closed().is_none() && core.fence.check().is_ok();
+            is_running.then(|| (core.probe(other), core.config.timings.heartbeat))
         }) else {
             return;
         };
-        match question.await {
+        match probe.await {
             Ok(_) => return,
             Err(error) => {
                 tracing::debug!(%other, %error, "cannot query a Raft member's term and log position");
@@ -120,7 +121,8 @@ impl<R: AsyncRuntime> Core<R> {
         let request =
             v1::VoteRequest { vote: self.ballot(), last: None, pre: true, transfer: false };
         let message = Message::encode(MessageKind::Vote, &request);
-        let (transport, fence) = (self.transport.clone(), self.fence.clone());
+        let transport = self.transport.clone();
+        let fence = self.fence.clone();
         let time_limit = self.config.timings.election_min;
         async move {
             let reply = call::<R>(&*transport, other, message, time_limit).await?;

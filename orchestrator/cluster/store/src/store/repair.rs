@@ -48,7 +48,9 @@ impl<R: AsyncRuntime> Core<R> {
         (repair.damaged && members.position > position).then(|| members.membership.clone())
     }
 
-    /// Checks once whether the repair is complete.
+    /// Checks once whether a damaged member is repaired, which is when its log holds the target: the leader's last
+    /// entry at the time it was asked. After `CHECKS_MAX` checks it asks again, because a later leader may have
+    /// overwritten that entry.
     pub(super) async fn repair(&self) {
         if !self.is_damaged() {
             return;

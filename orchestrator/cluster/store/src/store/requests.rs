@@ -49,7 +49,8 @@ impl<R: AsyncRuntime> Core<R> {
         if self.log.shared.space.is_full() {
             return Err(StoreError::DiskFull { outcome_unknown: false });
         }
-        let (required, supported) = (command.level(), self.replica.level());
+        let required = command.level();
+        let supported = self.replica.level();
         if required > supported {
             return Err(StoreError::TooNew { required, supported });
         }
@@ -181,6 +182,8 @@ impl<R: AsyncRuntime> Core<R> {
         R::timeout(self.config.timings.request, attempts).await.map_err(|_| StoreError::Timeout)?
     }
 
+    /// Makes one attempt to commit a command: proposes it if this member leads, and otherwise forwards it to the
+    /// leader. A failed call becomes `Timeout`, because its outcome is unknown.
     pub(super) async fn attempt(&self, command: &Command) -> Result<Reply, StoreError> {
         let leader = match self.leader() {
             None => return Err(StoreError::NotLeader { leader: None }),

@@ -22,8 +22,10 @@ impl<R: AsyncRuntime> Store<R> {
     /// Raises the revision to at least `to` and compacts all earlier ones. The caller must ensure that all members run
     /// this version; any that does not will stop. Fails like a write and may be retried.
     pub async fn leap(&self, to: Revision, id: TransactionId) -> Result<(), StoreError> {
-        let (level, mut behind) = (FeatureLevel::LEAP, None);
+        let level = FeatureLevel::LEAP;
+        let mut behind = None;
         for _ in 0..ATTEMPTS {
+            // Once the feature level is raised, writing `LEAP_KEY` raises the revision.
             let Reply::NotKnownBy(member) =
                 self.core.attempt(&Command::Raise { to: level }).await?
             else {
@@ -34,14 +36,17 @@ impl<R: AsyncRuntime> Store<R> {
                     .await
                     .map(drop);
             };
+            // A member has not announced the level yet, so announce it on every member's behalf and retry.
             behind = Some(member);
             let members = self.status().membership.members;
             let announcements: Vec<_> = members
                 .into_keys()
                 .map(|member| Command::Announce { member, knows: level })
                 .collect();
-            futures::future::try_join_all(announcements.iter().map(|word| self.core.attempt(word)))
-                .await?;
+            futures::future::try_join_all(
+                announcements.iter().map(|announcement| self.core.attempt(announcement)),
+            )
+            .await?;
         }
         Err(StoreError::NotKnownByAll { level, member: behind.unwrap_or(self.core.member()) })
     }

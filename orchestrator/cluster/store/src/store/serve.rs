@@ -95,6 +95,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
+    /// Handles Raft's AppendEntries, and acknowledges entries only once they are durable. Both `Ok` and `Err` are
+    /// replies to send; `Err` is a rejection or failure.
     async fn serve_append(
         &self,
         from: MemberId,
@@ -145,6 +147,8 @@ impl<R: AsyncRuntime> Core<R> {
         has_same_log && self.member() < rival && self.pre_votes.refuse(rival, request.vote.term)
     }
 
+    /// Handles Raft's RequestVote or a pre-vote. Both `Ok` and `Err` are replies to send; `Err` is a rejection or
+    /// failure.
     async fn serve_vote(&self, from: MemberId, message: &Message) -> Result<v1::Reply, v1::Reply> {
         let request: v1::VoteRequest = message.decode()?;
         self.check_epoch(from, request.vote)?;
@@ -181,6 +185,8 @@ impl<R: AsyncRuntime> Core<R> {
         })
     }
 
+    /// Returns the index that a member must apply for a linearizable read, or reports that this member is damaged or
+    /// not the leader. Both `Ok` and `Err` are replies to send; `Err` is a rejection or failure.
     async fn serve_read_index(&self, from: MemberId) -> Result<v1::Reply, v1::Reply> {
         if self.is_damaged() {
             return Ok(DAMAGED);
@@ -198,6 +204,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
+    /// Proposes a command that another member has forwarded. Both `Ok` and `Err` are replies to send; `Err` is a
+    /// rejection or failure.
     async fn serve_forward(
         &self,
         from: MemberId,
@@ -224,6 +232,8 @@ impl<R: AsyncRuntime> Core<R> {
         })
     }
 
+    /// Handles the leader's request to transfer leadership. Both `Ok` and `Err` are replies to send; `Err` is a
+    /// rejection or failure.
     async fn serve_transfer(
         &self,
         from: MemberId,
@@ -246,6 +256,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
+    /// Checks the sender of a snapshot chunk, and stores the chunk. Both `Ok` and `Err` are replies to send; `Err` is a
+    /// rejection or failure.
     async fn serve_snapshot(
         self: &Arc<Self>,
         from: MemberId,
@@ -263,7 +275,8 @@ impl<R: AsyncRuntime> Core<R> {
     }
 }
 
-/// Converts the leader's reply to a forwarded command.
+/// Converts the leader's reply to a forwarded command. Any other reply leaves the outcome unknown, which `Timeout`
+/// expresses.
 pub(super) fn command_reply(reply: v1::Reply) -> Result<Reply, StoreError> {
     match reply {
         v1::Reply::Outcome(outcome) => Ok(Reply::Outcome(outcome.into())),

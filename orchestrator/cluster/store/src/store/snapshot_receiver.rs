@@ -19,7 +19,7 @@ use podium_std_ext::MutexExt as _;
 use super::Core;
 use super::serve::failed;
 use crate::consensus::{SnapshotMeta, StoredMembership, ballot, log_id, raft_membership, vote};
-use crate::disk::passes;
+use crate::disk::is_transient;
 use crate::encryption::file::OpenedFile;
 use crate::error::StoreError;
 use crate::format::v1;
@@ -77,6 +77,9 @@ impl SnapshotReceiver {
 }
 
 impl<R: AsyncRuntime> Core<R> {
+    /// Stores one chunk of the leader's snapshot, and replies with the next offset to send. After the last chunk it
+    /// waits briefly for the installation; `SnapshotNext(total)` makes the leader ask again. Both `Ok` and `Err` are
+    /// replies to send; `Err` is a rejection or failure.
     pub(super) async fn receive_snapshot(
         self: &Arc<Self>,
         part: v1::SnapshotPart,
@@ -109,15 +112,16 @@ impl<R: AsyncRuntime> Core<R> {
             }
         };
         if let Err(error) = self.append_part(&mut transfer.state, &part).await {
-            // The file's contents are unknown after a failed sync.
-            current.take_if(|_| !passes(&error));
+            // The transfer can resume after a transient error, such as a full disk. After any other, the file's
+            // contents are unknown, so it must start again.
+            current.take_if(|_| !is_transient(&error));
             return Err(disk_error_reply(&error));
         }
-        let result = match &transfer.state {
+        let installation = match &transfer.state {
             TransferState::Receiving { offset, .. } => return Ok(v1::Reply::SnapshotNext(*offset)),
-            TransferState::Installing(result) => result.clone(),
+            TransferState::Installing(installation) => installation.clone(),
         };
-        let Ok(reply) = R::timeout(self.config.timings.election_min, result).await else {
+        let Ok(reply) = R::timeout(self.config.timings.election_min, installation).await else {
             return Ok(v1::Reply::SnapshotNext(part.total));
         };
         // A success is kept, in case this reply is lost.
@@ -157,13 +161,16 @@ impl<R: AsyncRuntime> Core<R> {
         Ok(())
     }
 
+    /// Verifies the received file and passes the snapshot to Raft. Both `Ok` and `Err` are replies to send; `Err` is a
+    /// rejection or failure.
     async fn install(&self, leader: v1::Ballot, file: OpenedFile) -> Result<v1::Reply, v1::Reply> {
         let snapshot = self.snapshots.finish_incoming(file).await.map_err(|error| match error {
             StoreError::Damaged { .. } => v1::Reply::SnapshotCorrupt,
             error => failed(error),
         })?;
         if snapshot.level > self.config.supports {
-            let (required, supported) = (snapshot.level, self.config.supports);
+            let required = snapshot.level;
+            let supported = self.config.supports;
             return Err(failed(StoreError::TooNew { required, supported }));
         }
         let meta = SnapshotMeta {
@@ -180,7 +187,7 @@ impl<R: AsyncRuntime> Core<R> {
 }
 
 fn disk_error_reply(error: &std::io::Error) -> v1::Reply {
-    match passes(error) {
+    match is_transient(error) {
         true => v1::Reply::DiskFull { outcome_unknown: false },
         false => failed(error),
     }

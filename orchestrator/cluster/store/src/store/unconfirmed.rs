@@ -52,6 +52,8 @@ impl<R: AsyncRuntime> Core<R> {
         Some((**linearizer.noop_log_id().committed_leader_id(), linearizer.read_log_id().index()))
     }
 
+    /// Only the first attempt proposes the transaction; later ones ask for its outcome. `None` means that such an
+    /// inquiry found it uncommitted.
     pub(super) async fn submit_in(
         &self,
         term: u64,

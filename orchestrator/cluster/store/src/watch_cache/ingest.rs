@@ -49,9 +49,10 @@ impl CacheWriter {
         Self { mirror, parts: Vec::new(), listed: false }
     }
 
-    /// Applies one message. On error, nothing is applied.
+    /// Applies one message of a voter's watch stream: first the parts of a full list, then `Whole` to complete it, then
+    /// changes. On error, nothing is applied.
     pub fn take(&mut self, message: CacheUpdate) -> Result<(), NewsError> {
-        let taken = match message {
+        let is_accepted = match message {
             CacheUpdate::Part(records) if !self.listed => {
                 self.parts.extend(records);
                 true
@@ -73,7 +74,7 @@ impl CacheWriter {
                 return Err(NewsError::OutOfOrder);
             }
         };
-        if !taken {
+        if !is_accepted {
             return Err(NewsError::Behind);
         }
         self.mirror.synced.store(self.listed, Ordering::Relaxed);

@@ -18,7 +18,8 @@ pub(super) struct Anchor {
     pub(super) previous: Position,
 }
 
-/// Returns the first anchor after the corruption. `covered` is the snapshot's last entry.
+/// Returns the first point after the corruption at which replay can resume: just after a record that ends the log at
+/// `covered`, the snapshot's last entry, or just before the entry that follows it.
 pub(super) async fn find(
     disk: &dyn Disk,
     keys: &Keys,
