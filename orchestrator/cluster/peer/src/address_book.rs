@@ -51,15 +51,15 @@ impl AddressBook {
         is_configured: bool,
         now: Duration,
     ) -> bool {
-        if key == Some(self.me) && !is_configured
-            || address.port() == 0
-            || address.ip().is_unspecified()
-        {
+        let is_own_discovered = key == Some(self.me) && !is_configured;
+        let is_dialable = address.port() != 0 && !address.ip().is_unspecified();
+        if is_own_discovered || !is_dialable {
             return false;
         }
         if let Some(entry) = self.entries.get_mut(&address) {
             entry.is_configured |= is_configured;
             let changed = key.is_some() && entry.key != key;
+            // An entry keeps its key while it is being dialled or has a session.
             if changed && !entry.is_busy {
                 entry.key = key;
                 entry.failures = 0;
@@ -158,9 +158,7 @@ impl AddressBook {
 
     /// Whether this source address is in the config or was reported by an authenticated peer.
     pub(crate) fn expects(&self, address: IpAddr) -> bool {
-        self.entries
-            .keys()
-            .any(|is_configured| is_configured.ip().to_canonical() == address.to_canonical())
+        self.entries.keys().any(|known| known.ip().to_canonical() == address.to_canonical())
     }
 
     /// Returns the addresses of all machines, to gossip to peers and to cache for the next process start.

@@ -37,6 +37,8 @@ pub async fn find(
     probes.filter_map(std::future::ready).next().await
 }
 
+/// Checks whether the machine at `address` has this machine's key. If so, returns its IP address and the strength of
+/// its claim to the identity.
 async fn probe(
     key: &NodeKey,
     address: SocketAddr,

@@ -40,6 +40,8 @@ pub(crate) async fn run(shared: Arc<Shared>, port: u16) {
     }
 }
 
+/// Multicasts this machine's announcement at every hello interval, and handles those of others. Returns only on a
+/// socket error.
 async fn announce(shared: &Shared, local_addresses: &[IpAddr], port: u16) -> io::Result<()> {
     let socket = listen(local_addresses, port)?;
     let mut tick = tokio::time::interval(shared.pace.hello);

@@ -166,6 +166,8 @@ pub(crate) async fn dial(shared: Arc<Shared>, address: SocketAddr) {
     shared.address_book_changed.notify_one();
 }
 
+/// Connects to an address, authenticates the peer and exchanges status messages (hellos) until the session ends. An
+/// error means that no session was established.
 async fn run_session(
     shared: &Arc<Shared>,
     address: SocketAddr,
@@ -223,6 +225,8 @@ async fn authenticate(
     }
 }
 
+/// Runs the dialling side of a session: exchanges status messages (hellos), and sends queued join requests and
+/// bootstrap proposals between them.
 async fn run_client(
     shared: &Arc<Shared>,
     secured: &mut AuthenticatedStream,
@@ -316,6 +320,8 @@ pub(crate) async fn serve(
     }
 }
 
+/// Answers a peer's status messages (hellos), join requests and bootstrap requests, as far as its `trust` level
+/// permits.
 async fn serve_requests(
     shared: &Arc<Shared>,
     secured: &mut AuthenticatedStream,
@@ -330,6 +336,7 @@ async fn serve_requests(
             frame::receive(&mut secured.stream, FRAME_BYTES, time_limit.saturating_mul(2)).await?;
         let reply = match request {
             RequestV1::Hello(hello) => {
+                // Also learn the address that the peer connects from, with the port that it listens on.
                 let ports = hello.addresses.iter().map(SocketAddr::port).take(1);
                 let observed_address: Vec<_> =
                     ports.map(|port| SocketAddr::new(secured.remote.ip(), port)).collect();
@@ -353,6 +360,7 @@ async fn serve_requests(
             RequestV1::Narrow(_) | RequestV1::Propose(_) if trust != TrustLevel::Full => {
                 ReplyV1::Refused(format!("the requester {UNPROVEN_VOTER_TOKEN}"))
             }
+            // An operator asks to bootstrap with only these machines.
             RequestV1::Narrow(only) => match shared.services.narrow(only).await {
                 Ok(()) => ReplyV1::Accepted,
                 Err(refusal) => ReplyV1::Refused(refusal.to_string()),
@@ -380,6 +388,7 @@ fn record_hello(
             let name = sanitize_name(&hello.machine.name);
             shared.warnings.record_once(format!("{name} (key {key}): {UNPROVEN_VOTER_TOKEN}"));
         }
+        // A machine that expects no initial voters is join-only.
         hello.expect = 0;
         hello.choice = None;
         hello.standing = BootstrapState::Blank { accepted: None };
@@ -400,13 +409,15 @@ fn join_request(shared: &Shared, machine: MachineIdentity) -> RequestV1 {
     }
 }
 
-/// Returns the join credential of the machine `key`, which has proven the cluster token.
+/// Returns the join credential of the machine `key`, which has proven the cluster token. `voucher` is its proof of the
+/// voter token, if it sent one.
 fn check_voter_token(
     shared: &Shared,
     key: Fingerprint,
     voucher: Option<[u8; 32]>,
 ) -> Result<JoinCredential, CredentialError> {
     let may_vote = match (&shared.voter_token, voucher) {
+        // This machine was configured as an initial voter without a voter token, so the cluster uses none.
         (None, _) if shared.hello().hello.expect > 0 => true,
         // A promoted worker has no voter token, but the cluster may still use one.
         (None, Some(_)) => return Err(CredentialError::NoVoterToken),

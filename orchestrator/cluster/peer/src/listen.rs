@@ -66,6 +66,8 @@ struct AuthenticatedSlots {
 }
 
 impl AuthenticatedSlots {
+    /// Selects the quota that a connection counts against. Members' Raft, heartbeat and discovery connections have
+    /// their own, so that other traffic cannot starve them.
     fn pool(&self, shared: &Shared, secured: &AuthenticatedStream) -> &Quota<Fingerprint> {
         match shared.pinned.borrow().member_of(&secured.key) {
             Some(_)
@@ -168,6 +170,8 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: TcpListener) {
     }
 }
 
+/// Serves an inbound connection. Until the peer is authenticated, it holds a pending `slot` and the handshake permit,
+/// and is closed if a newer connection displaces it.
 async fn run_connection(
     shared: &Arc<Shared>,
     stream: TcpStream,
@@ -222,7 +226,9 @@ async fn serve(
     match secured.protocol {
         Protocol::Meet => Box::pin(handshake::serve(shared, secured, identified)).await,
         Protocol::Store => Box::pin(store_transport::serve(shared, secured, identified)).await,
+        // A running node does not serve the maintenance protocol.
         Protocol::Setup => {}
+        // A clone of this machine asks how strong its claim to their shared identity is.
         crate::clone_probe::PROTOCOL if secured.fingerprint == shared.me => {
             shared.last_clone.send_replace(Some((remote.ip(), shared.now())));
             let claim = *shared.claim.borrow();

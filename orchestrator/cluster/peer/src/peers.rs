@@ -497,6 +497,7 @@ impl Shared {
 
     /// Adds addresses to the address book, with the machine's key if known.
     pub(crate) fn learn(&self, addresses: &[SocketAddr], key: Option<Fingerprint>) {
+        // An address of another machine with this machine's key may belong to a clone.
         if key == Some(self.me) {
             let mut hints = self.clone_hints.lock_unpoisoned();
             let capacity = crate::address_book::PER_MACHINE_MAX.saturating_sub(hints.len());
@@ -508,6 +509,7 @@ impl Shared {
                     .take(capacity),
             );
         }
+        // In a large cluster, discovery tracks only some of the machines.
         if key.is_some_and(|key| !self.discovery_scope().has(&key)) {
             return;
         }

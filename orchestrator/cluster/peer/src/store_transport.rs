@@ -114,6 +114,8 @@ struct BackOff {
     reason: String,
 }
 
+/// Sends the queued calls to one member, connecting on demand. After a failed connection attempt, calls fail
+/// immediately until the backoff ends or the addresses of the member change.
 async fn run(shared: Arc<Shared>, to: MemberId, mut calls: mpsc::Receiver<Call>) {
     let mut back_off: Option<BackOff> = None;
     let mut addresses = Vec::new();
@@ -220,6 +222,8 @@ fn lock(pending: &Mutex<Pending>) -> std::sync::MutexGuard<'_, Pending> {
     pending.lock_unpoisoned()
 }
 
+/// Writes `first` and then the queued calls, in batches, until the connection or the queue is closed. Each call gets a
+/// number, under which `pending` keeps its reply channel.
 async fn write_calls(
     outgoing: &mut (impl AsyncWrite + Unpin),
     pending: &Mutex<Pending>,
@@ -231,22 +235,22 @@ async fn write_calls(
     let mut next = Some(first);
     let mut batch = Vec::new();
     loop {
-        let Some(call) = next.take() else {
-            match calls.recv().await {
-                Some(call) => next = Some(call),
-                None => return FrameError::Closed,
-            }
-            continue;
-        };
-        let mut taken = Some(call);
-        while let Some(Call { message, reply }) = taken {
+        if next.is_none() {
+            next = calls.recv().await;
+        }
+        if next.is_none() {
+            return FrameError::Closed;
+        }
+        while let Some(Call { message, reply }) = next.take() {
             // The caller may have cancelled while the request was queued.
             if !reply.is_closed() {
                 frame::append_numbered(&mut batch, number, &message.bytes);
                 lock(pending).replies.insert(number, (Instant::now(), reply));
                 number = number.wrapping_add(1);
             }
-            taken = if batch.len() < BATCH_BYTES { calls.try_recv().ok() } else { None };
+            if batch.len() < BATCH_BYTES {
+                next = calls.try_recv().ok();
+            }
         }
         if let Err(error) = frame::write(outgoing, &batch, time_limit).await {
             return error;
@@ -342,6 +346,8 @@ async fn reject_non_member(shared: &Shared, mut secured: AuthenticatedStream) ->
     FrameError::Closed
 }
 
+/// Handles a member's Raft requests concurrently, up to `SERVED_MAX` at a time, until the connection fails or the
+/// member is removed. Each reply carries the number of its request.
 async fn serve_member(
     shared: &Arc<Shared>,
     member: MemberId,

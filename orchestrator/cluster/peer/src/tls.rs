@@ -173,6 +173,7 @@ impl Tls {
     ) -> io::Result<AuthenticatedStream> {
         self.tune(&stream);
         let mut client = self.client.clone();
+        // An older voter has no multiplexed protocol (`Trunk`), so offer a plain node session as the fallback.
         let offered = [Some(protocol), (protocol == Protocol::Trunk).then_some(Protocol::Node)];
         client.alpn_protocols =
             offered.iter().flatten().map(|protocol| protocol.name().to_vec()).collect();

@@ -104,7 +104,8 @@ pub(crate) struct AuthenticatedPeer {
     pub(crate) is_vouched: bool,
 }
 
-/// Sends this side's token proofs and verifies the peer's.
+/// Sends this side's token proofs and verifies the peer's. The proof of the cluster token is an HMAC bound to this TLS
+/// session. A `voucher` proves the voter token; without a voter token on this side, every peer counts as vouched for.
 pub(crate) async fn exchange(
     secured: &mut AuthenticatedStream,
     side: Side,

@@ -33,6 +33,8 @@ impl RateLimitedWarnings {
         self.insert(text, None);
     }
 
+    /// Logs a warning if it is new, or if it was last logged at least `repeat` ago. With `None`, it is not repeated
+    /// while it keeps occurring. New warnings are dropped while `KINDS_MAX` are tracked.
     fn insert(&self, text: String, repeat: Option<Duration>) {
         let now = Instant::now();
         let mut warnings = self.0.lock_unpoisoned();
