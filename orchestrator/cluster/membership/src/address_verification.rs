@@ -70,6 +70,7 @@ pub fn prove(
             };
             for (id, machine) in informer::with_deletions::<Machine>(&event, pending.keys()) {
                 match machine.as_ref().and_then(find_unverified) {
+                    // The same addresses are already pending: keep their backoff.
                     Some(unverified)
                         if pending.get(&id).is_some_and(|check| check.unverified == unverified) => {
                     }
@@ -116,6 +117,8 @@ async fn probe(name: &str, check: &mut PendingCheck, client: &SharedClient, peer
     check.wait = BACKOFF_MAX.min(check.wait.saturating_mul(2));
 }
 
+/// Adds the addresses at which the machine was reached to its annotation of proven addresses. Does nothing if the
+/// Machine is gone or no longer has the identity key `key`.
 async fn record(
     client: &SharedClient,
     name: &str,
@@ -125,8 +128,8 @@ async fn record(
     let path = ObjectKey::new(resources::MACHINES, "", name);
     let Some(mut object) = client.get(&path).await? else { return Ok(()) };
     let machine = podium_types::from_value::<Machine>(&object).ok();
-    let same = machine.filter(|machine| machine_directory::entry(machine).key == key);
-    let Some(proven) = same.and_then(|machine| format_proven(&machine, reached)) else {
+    let machine_with_key = machine.filter(|machine| machine_directory::entry(machine).key == key);
+    let Some(proven) = machine_with_key.and_then(|machine| format_proven(&machine, reached)) else {
         return Ok(());
     };
     object::set_annotation(&mut object, PROVEN_ADDRESSES, Some(&proven));

@@ -316,6 +316,7 @@ impl NodeBootstrap {
             let next_hello = self.bootstrapper.news();
             let status = self.store.status();
             self.pin(&others, cluster, initial_members);
+            // Refresh the voters' keys and the published member list from the store.
             self.voters.replace(voters::pinned(&status.membership));
             self.count();
             let now = host.now();
@@ -323,23 +324,25 @@ impl NodeBootstrap {
             self.forgotten_peers.send_modify(|times| times.update(forgotten, now));
             let listing = self.listing.borrow().clone();
             // A leader that has forgotten this member is reachable, but refuses its reads.
-            let is_led = self.has_leader(&status, now) && listing == Listing::Listed;
-            let timeouts = if is_led { SLOW_READ_TIMEOUTS } else { 1 };
+            let is_served_by_leader = self.has_leader(&status, now) && listing == Listing::Listed;
+            let tolerated_timeouts = if is_served_by_leader { SLOW_READ_TIMEOUTS } else { 1 };
             match self.bootstrapper.reconcile().await {
                 Ok(result) => {
                     let seen = result.hello.sees.clone();
                     others.publish_hello(result.hello);
+                    // The cluster counts as leaderless once the reads of `probe_leader` have failed for too long.
                     let last_read_at = *last_read.borrow();
                     let is_leaderless = status.role == Role::Diverged
-                        || now.saturating_sub(last_read_at) > peer_timeout.saturating_mul(timeouts);
-                    let voters = status.membership.members.values();
-                    let members = voters.filter(|member| status.membership.is_voter(member.id));
+                        || now.saturating_sub(last_read_at)
+                            > peer_timeout.saturating_mul(tolerated_timeouts);
+                    let members = status.membership.members.values();
+                    let voters = members.filter(|member| status.membership.is_voter(member.id));
                     let problem = is_leaderless.then(|| match &listing {
                         Listing::Forgotten { by } => format!(
                             "the cluster of {by} was rolled back, and runs without this voter: run `podium cluster recover --keep {by}`"
                         ),
                         Listing::Listed | Listing::Leaving | Listing::Left => {
-                            self.describe_missing(cluster, members, &seen) + &describe_own_store(&status)
+                            self.describe_missing(cluster, voters, &seen) + &describe_own_store(&status)
                         }
                     });
                     self.record_leaderless(problem.as_ref(), now.saturating_sub(last_read_at));
@@ -351,14 +354,16 @@ impl NodeBootstrap {
         }
     }
 
-    /// Only a member with a leader can tell, because the state of another may be old.
+    /// Lists the reachable peers that claim a place in this cluster which the store does not record. Expelled machines
+    /// are left out. Returns nothing without a leader, because this member's state may then be old.
     fn find_forgotten(
         &self,
         cluster: ClusterId,
         status: &Status,
         now: Duration,
     ) -> Vec<PeerConflict> {
-        if self.silence().is_some() || self.sessions.get().is_none() {
+        let is_leaderless = self.silence().is_some();
+        if is_leaderless || self.sessions.get().is_none() {
             return Vec::new();
         }
         let config = self.bootstrapper.config();
@@ -485,6 +490,8 @@ fn list_pinned_keys<'a>(
 }
 
 impl LeaderMonitor for NodeBootstrap {
+    /// Lists this member's disagreements with peers: diverged histories, machines of another cluster, and machines
+    /// missing from the member list or the store. In each, `odd` names the machine that deviates from the cluster.
     fn list_conflicts(&self) -> Vec<PeerConflict> {
         let config = self.bootstrapper.config();
         let status = self.store.status();

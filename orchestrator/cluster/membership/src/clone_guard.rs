@@ -45,7 +45,9 @@ pub struct CloneGuard {
 }
 
 impl CloneGuard {
-    /// Runs before this machine contacts its peers. Never returns on a clone.
+    /// Runs before this machine contacts its peers. Never returns on a clone. `ORIGINAL` records the address of a
+    /// machine that kept this identity earlier. Such a known clone waits `ORIGINAL_WAIT` for that machine to appear,
+    /// and then takes its place.
     pub async fn check_at_start(&self, problem: &watch::Sender<Option<String>>) {
         let original = self.read(ORIGINAL);
         let candidates = [self.read(ADDRESSES), original.clone()].concat();
@@ -102,7 +104,8 @@ impl CloneGuard {
         }
     }
 
-    /// Like [`Self::probe`], but also looks for a copy with this machine's own address.
+    /// Like [`Self::probe`], but also looks for a copy with this machine's own address. Returns the address at which a
+    /// copy answered. `original` has the address of the machine that kept the identity earlier, if any.
     async fn probe_at_start(&self, candidates: &[IpAddr], original: &[IpAddr]) -> Option<IpAddr> {
         if let Some(address) = self.probe(candidates).await {
             return Some(address);
@@ -164,8 +167,9 @@ impl CloneGuard {
         self.confirmed_at.send_replace(Some(Instant::now()));
     }
 
-    /// The leader replicates to only one of two voters with the same key, so the other never reads the current
-    /// addresses.
+    /// Searches for a copy of this machine whenever the cluster has not confirmed it recently, and yields to a copy
+    /// with a stronger [`Claim`] to the identity. The search continues after boot because the leader replicates to only
+    /// one of two voters with the same key, so the other never reads the current addresses.
     pub async fn search_while_unconfirmed(self: Arc<Self>, peers: Arc<Peers>) {
         let mut confirmations = self.confirmed_at.subscribe();
         loop {
@@ -184,15 +188,15 @@ impl CloneGuard {
             };
             peers.set_claim(claim);
             candidates.extend(peers.take_clone_hints());
-            if let Some((address, other)) = self.find(&candidates).await
+            if let Some((address, other_claim)) = self.find(&candidates).await
                 && *confirmations.borrow() == confirmed_at
             {
                 // Between equal claims, the lower address keeps the identity.
-                let is_lower = local
+                let has_lower_address = local
                     .iter()
                     .filter(|local| local.is_ipv4() == address.is_ipv4())
                     .all(|local| address < *local);
-                if other > claim || (other == claim && is_lower) {
+                if other_claim > claim || (other_claim == claim && has_lower_address) {
                     self.yield_to(address).await;
                 }
             }
@@ -200,6 +204,7 @@ impl CloneGuard {
         }
     }
 
+    /// Leaves the identity to the copy at `address`: records it as the original and reboots. Never returns.
     async fn yield_to(&self, address: IpAddr) {
         self.write(ORIGINAL, &[address]);
         loop {

@@ -52,6 +52,8 @@ pub(crate) async fn poll(
     replies.into_iter().flatten().flatten().collect()
 }
 
+/// Fetches a voter's member list, and finds out whether its cluster has forgotten this machine: even after a quorum
+/// read, the list omits it and is no newer than this machine's own list, at `position`.
 async fn ask_voter(
     session: &mut impl Session,
     voter: Vec<u8>,

@@ -92,8 +92,9 @@ impl MembershipContext {
         }
     }
 
-    /// On a Raft member, waits for demotion to worker, and returns once the worker state is persisted.
-    /// `worker_settings` holds the settings that the machine needs as a worker.
+    /// On a Raft member, polls the other voters until this machine must restart, and returns the reason: it was removed
+    /// from the member list, an administrator discarded its history, or its history has diverged. In the first two
+    /// cases its state as a worker, with `worker_settings`, is persisted first.
     pub async fn await_demotion(
         &self,
         store: &RaftStore,
@@ -119,24 +120,26 @@ impl MembershipContext {
             if members < 2 || has_diverged() {
                 continue;
             }
-            let is_requested = *listing.borrow_and_update() == Listing::Leaving;
+            let is_leave_requested = *listing.borrow_and_update() == Listing::Leaving;
             let replies = self.former.poll_voters(others).await;
             for reply in &replies {
                 if self.has_left(store, &reply.list, &worker_settings).await {
                     return "this machine is no longer a Raft member";
                 }
             }
+            // A voter whose cluster was rolled back to before this machine's promotion has forgotten it. This machine
+            // then keeps its history until an administrator asks it to leave.
             match replies.into_iter().find(|reply| reply.has_forgotten) {
-                Some(Reply { list, .. }) if is_requested => {
+                Some(Reply { list, .. }) if is_leave_requested => {
                     self.leave(&worker_settings, &MembershipState { member: None, list }).await;
                     self.former.listing.send_replace(Listing::Left);
                     return "an administrator has discarded this voter's history";
                 }
                 Some(Reply { voter, .. }) => {
                     let by = self.former.name_member(&voter);
-                    self.record_listing(Listing::Forgotten { by }, is_requested);
+                    self.record_listing(Listing::Forgotten { by }, is_leave_requested);
                 }
-                None => self.record_listing(Listing::Listed, is_requested),
+                None => self.record_listing(Listing::Listed, is_leave_requested),
             }
         }
     }
@@ -156,6 +159,7 @@ impl MembershipContext {
             at.index = at.index.saturating_sub(1);
         }
         let state = MembershipState { member: Some(me.0), list: MemberList::new(at, &membership) };
+        // `Take` means a new member ID, so the present membership has ended in that case too.
         let (MembershipAction::Leave(state) | MembershipAction::Take(state)) =
             state.transition(&self.key, received)
         else {

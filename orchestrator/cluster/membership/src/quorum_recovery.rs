@@ -50,6 +50,8 @@ pub struct QuorumRecovery {
 }
 
 impl QuorumRecovery {
+    /// Asks all voters for their state, and reports which respond (`here`), which are missing or damaged, and which has
+    /// a later log than this member (`ahead`).
     async fn survey_voters(&self) -> QuorumReport {
         let (log_positions, damaged, replies) = tokio::join!(
             self.store.ask_around(),
@@ -66,11 +68,11 @@ impl QuorumRecovery {
         let name = |member: &Member| {
             names.get(&Fingerprint::of(&member.public_key)).cloned().unwrap_or_default()
         };
-        let is_here = |id: MemberId| {
+        let has_responded = |id: MemberId| {
             id == status.member || log_positions.contains_key(&id) || damaged.contains(&id)
         };
         let (present, missing): (Vec<&Member>, Vec<&Member>) =
-            voters.iter().partition(|member| is_here(member.id));
+            voters.iter().partition(|member| has_responded(member.id));
         let sort_names = |members: Vec<&Member>| {
             Vec::from_iter(members.into_iter().map(name).collect::<BTreeSet<_>>())
         };
@@ -97,6 +99,9 @@ impl QuorumRecovery {
         }
     }
 
+    /// Continues the cluster without the voters in `lost`, a comma-separated list of names. This member normally
+    /// becomes the only voter of a new cluster. If histories have diverged and `lost` names this member, it discards
+    /// its history instead.
     async fn recover_without(&self, lost: &str) -> Result<QuorumReport, Status> {
         if podium_api::revocations::is_name_expelled(&self.store.local(), &self.name) {
             return Err(Status::bad_request(format!(
@@ -105,18 +110,19 @@ impl QuorumRecovery {
             )));
         }
         let survey = self.survey_voters().await;
+        // The survey also reports divergence if the other voters run without this one in their member list.
         let is_forgotten = survey.diverged && self.store.status().role != Role::Diverged;
         if is_forgotten {
             return self.become_worker(survey, lost).await;
         }
-        let discards = survey.diverged && lost == survey.node;
-        let prevails = survey.diverged && lost == survey.format_others();
-        if !discards && !prevails {
+        let discards_own_history = survey.diverged && lost == survey.node;
+        let keeps_own_history = survey.diverged && lost == survey.format_others();
+        if !discards_own_history && !keeps_own_history {
             check_lost(&survey, lost)?;
             check_stopped(&survey.missing, &self.former.list_running_members())?;
         }
         tracing::warn!(lost, "an administrator requested quorum recovery without the lost voters");
-        let result = if discards {
+        let result = if discards_own_history {
             self.store.discard_history().await
         } else {
             self.store.force_new_cluster().await
@@ -161,11 +167,14 @@ impl QuorumRecovery {
     }
 }
 
+/// Checks that recovery is possible, and that the comma-separated names in `lost` are exactly the voters that do not
+/// answer.
 fn check_lost(survey: &QuorumReport, lost: &str) -> Result<(), Status> {
     if let Some(obstacle) = survey.obstacle() {
         return Err(Status::bad_request(obstacle));
     }
     let mut named: BTreeSet<&str> = lost.split(',').filter(|name| !name.is_empty()).collect();
+    // Other damaged voters answer, but the administrator may list them as lost.
     named.retain(|name| {
         *name == survey.node || !survey.damaged.iter().any(|damaged| damaged == name)
     });

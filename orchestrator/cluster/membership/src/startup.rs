@@ -199,7 +199,8 @@ impl OpenedMachine {
         })
     }
 
-    /// Discovers peers and returns once this machine is in a cluster.
+    /// Discovers peers and returns once this machine is in a cluster. Starts the peer service, bootstraps or joins a
+    /// cluster, and then starts the background tasks of a worker or a Raft member.
     pub async fn meet(self, discovery: DiscoveryConfig) -> anyhow::Result<Cluster> {
         let Self {
             identity,
@@ -250,6 +251,7 @@ impl OpenedMachine {
         let _ = transport.0.set(peers.transport());
         let key = identity.key.public().to_vec();
         let others = PeerClient { peers: Arc::clone(&peers), problem: discovery.problem };
+        // A blank machine looks for an existing cluster before it creates one of its own.
         if may_found_alone {
             search_for_cluster(&others, pace, has_listed_peers).await;
         }
@@ -266,6 +268,7 @@ impl OpenedMachine {
             transport,
             options,
         });
+        // Only a worker has a saved join response. It needs no store replica.
         let joined = match bootstrap_state {
             BootstrapState::Worker(_) => {
                 store.shutdown().await;
@@ -388,6 +391,7 @@ fn read_hints(file: &Path) -> Vec<SocketAddr> {
     text.lines().filter_map(|line| line.parse().ok()).take(HINTS_MAX).collect()
 }
 
+/// Periodically saves the known peer addresses, as hints for discovery at the next start.
 async fn save_hints(peers: std::sync::Weak<Peers>, file: PathBuf) {
     let mut written = read_hints(&file);
     loop {

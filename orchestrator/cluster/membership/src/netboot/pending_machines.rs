@@ -119,6 +119,8 @@ impl ApprovalHandler {
         }
     }
 
+    /// Asks a network-booted machine to describe itself, then records it as a Machine pending approval, or admits it if
+    /// it is approved. If the machine rejects its image or config, the reason is recorded in the Machine.
     async fn handle_announcement(
         &self,
         endpoint: &MaintenanceEndpoint,
@@ -153,19 +155,17 @@ impl ApprovalHandler {
                 "network-booted machine {name:?} at {} is waiting for approval",
                 announced.address
             ),
-            NextAction::Admit => match self
-                .admit(
-                    endpoint,
-                    address,
-                    existing.as_ref().unwrap_or(&Value::Null),
-                    &announced.fingerprint,
-                )
-                .await?
-            {
-                None => return Ok(()),
-                refusal => announced.refusal = refusal,
-            },
+            NextAction::Admit => {
+                let machine = existing.as_ref().unwrap_or(&Value::Null);
+                let refusal =
+                    self.admit(endpoint, address, machine, &announced.fingerprint).await?;
+                if refusal.is_none() {
+                    return Ok(());
+                }
+                announced.refusal = refusal;
+            }
         }
+        // The pause limits the rate of writes, because further announcements are ignored while this task runs.
         let pause = if existing.is_some() { PAUSE_AFTER_REPLACING } else { Duration::ZERO };
         let step = match existing {
             Some(mut object) => {
@@ -208,6 +208,7 @@ impl ApprovalHandler {
             (MaintenanceRequest::Config { text, dry_run: false }, &[]),
         ];
         for (request, bytes) in requests {
+            // Create the join token only after the image was accepted, just before the config that contains it.
             if matches!(request, MaintenanceRequest::Config { .. }) {
                 let object = build_join_token(machine, &JoinToken::new(&secret), Timestamp::now());
                 self.client.call(Step::Create { resource: resources::JOIN_TOKENS, object }).await?;

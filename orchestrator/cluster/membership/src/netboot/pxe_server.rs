@@ -129,6 +129,7 @@ impl Image {
         self.file.read_exact_at(&mut bytes, part.start).map(|()| bytes)
     }
 
+    /// Serves the image over TFTP, retransmitting until the client acknowledges. Returns whether it was delivered.
     fn send_by_tftp(&self, mut transfer: Transfer, to: SocketAddr) -> io::Result<bool> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect(to)?;
@@ -137,24 +138,25 @@ impl Image {
             return socket.send(tftp::NOT_FOUND).map(|_| false);
         }
         let started = Instant::now();
-        let mut tries = 0_u32;
+        let mut unacknowledged_sends = 0_u32;
         let mut buffer = [0; 512];
-        while tries < TRIES && started.elapsed() < TRANSFER_TIMEOUT {
-            let due = transfer.due();
-            if due.is_empty() {
+        while unacknowledged_sends < TRIES && started.elapsed() < TRANSFER_TIMEOUT {
+            let packets = transfer.due();
+            if packets.is_empty() {
                 return Ok(true);
             }
-            for (head, part) in due {
-                socket.send(&[head, self.read(part)?].concat())?;
+            for (header, byte_range) in packets {
+                socket.send(&[header, self.read(byte_range)?].concat())?;
             }
             let sent = Instant::now();
-            tries = tries.saturating_add(1);
-            while tries > 0 && sent.elapsed() < RETRANSMIT_TIMEOUT {
+            unacknowledged_sends = unacknowledged_sends.saturating_add(1);
+            while unacknowledged_sends > 0 && sent.elapsed() < RETRANSMIT_TIMEOUT {
                 match socket
                     .recv(&mut buffer)
                     .map(|length| transfer.receive(buffer.split_at(length).0))
                 {
-                    Ok(Some(true)) => tries = 0,
+                    // The client has acknowledged new data.
+                    Ok(Some(true)) => unacknowledged_sends = 0,
                     Ok(Some(false)) => {}
                     // Firmware aborts like this when it only queries the file size.
                     Ok(None) => return Ok(false),
@@ -166,7 +168,8 @@ impl Image {
         Err(ErrorKind::TimedOut.into())
     }
 
-    /// Serves the image over HTTP. Firmware asks for the size and then for the file, on one connection.
+    /// Serves the image over HTTP. Firmware asks for the size and then for the file, on one connection. Returns whether
+    /// the image was delivered.
     fn send_by_http(&self, mut stream: TcpStream) -> io::Result<bool> {
         stream.set_read_timeout(Some(RETRANSMIT_TIMEOUT.saturating_mul(TRIES)))?;
         stream
@@ -174,6 +177,7 @@ impl Image {
         let mut lines = BufReader::new(stream.try_clone()?.take(HEAD_BYTES_MAX)).lines();
         let started = Instant::now();
         while let Some(request) = lines.next().transpose()? {
+            // Skip the headers.
             while lines.next().transpose()?.is_some_and(|header| !header.is_empty()) {}
             let words: Vec<&str> = request.split(' ').collect();
             let &[method @ ("GET" | "HEAD"), path, _] = words.as_slice() else { break };
