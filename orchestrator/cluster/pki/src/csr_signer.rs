@@ -106,6 +106,8 @@ impl Signer {
         is_done
     }
 
+    /// Signs an approved CertificateSigningRequest, or marks it as failed. Returns false if the status update must be
+    /// retried.
     async fn reconcile(&self, record: &Record) -> bool {
         let Some(key) = ObjectKey::parse(&record.key) else { return true };
         // A record that cannot be parsed has no approval, so `evaluate` ignores it.
@@ -117,6 +119,7 @@ impl Signer {
                 Some(self.authority.sign_client(&client).map_err(|error| format!("{error:#}")))
             }
         };
+        // A request that makes the signer panic is skipped, like one that needs no signature.
         let Some(signed) = quarantine::attempt("certificate-signer", key.clone(), sign).flatten()
         else {
             return true;

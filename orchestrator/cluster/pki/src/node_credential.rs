@@ -117,14 +117,15 @@ impl CredentialRenewer {
         }
     }
 
-    /// Runs forever, publishing the stored certificate's expiry through `expiry`.
+    /// Renews the node's certificate when it is missing or due, and publishes its expiry through `expiry`. Never
+    /// returns.
     pub fn run(self, expiry: watch::Sender<Option<OffsetDateTime>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let renewal = Renewal::of(NODE_LIFE);
             let mut published = self.published.clone();
             published.mark_unchanged();
             let mut until = self.read().map(|credential| credential.until);
-            // Set for a certificate that has been due ever since it arrived.
+            // When the certificate arrived, if it has been due ever since. This limits the rate of renewals.
             let mut receipt: Option<Receipt> = None;
             loop {
                 expiry.send_if_modified(|known| std::mem::replace(known, until) != until);
@@ -135,9 +136,9 @@ impl CredentialRenewer {
                 {
                     receipt = None;
                 }
-                let age = receipt.map(|receipt| receipt.monotonic.elapsed());
+                let time_since_receipt = receipt.map(|receipt| receipt.monotonic.elapsed());
                 let mut delay = self.intervals.check;
-                if until.is_none_or(|until| renewal.is_due_remote(until, now, age)) {
+                if until.is_none_or(|until| renewal.is_due_remote(until, now, time_since_receipt)) {
                     match self.renew().await {
                         Ok(credential) => {
                             tracing::info!(until = %credential.until.date(), "this node has a new certificate");

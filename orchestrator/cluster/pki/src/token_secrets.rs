@@ -54,6 +54,8 @@ impl TokenController {
         })
     }
 
+    /// Reconciles token Secrets while this member is the leader. A changed Secret or ServiceAccount reconciles the
+    /// Secrets that it affects; a relist, a change of the signing keys or a retry reconciles all.
     async fn lead(&self) {
         let follow = |prefix| Informer::new(Arc::clone(self.pipeline.store()), prefix);
         let all_secrets = ObjectKey::prefix(&resources::SECRETS, None);
@@ -108,6 +110,8 @@ impl TokenController {
         is_done
     }
 
+    /// Returns the write that a service account token Secret needs, if any: deletion if its ServiceAccount is gone or
+    /// was replaced, and otherwise an update of its token, CA certificate and namespace.
     fn plan(&self, key: ObjectKey, record: &Record, view: &View) -> Option<Step> {
         if canonical::pick(str::from_utf8(&record.value).ok()?, ["type"]) != [Some(TYPE)] {
             return None;
@@ -121,8 +125,11 @@ impl TokenController {
         let account = view
             .get(&account.storage_key())
             .and_then(|record| canonical::decode(&record.value).ok());
-        let owner = object::annotation(&secret, ACCOUNT_UID).filter(|uid| !uid.is_empty());
-        if owner.is_some() && owner != account.as_ref().map(object::uid) {
+        let recorded_account_uid =
+            object::annotation(&secret, ACCOUNT_UID).filter(|uid| !uid.is_empty());
+        if recorded_account_uid.is_some()
+            && recorded_account_uid != account.as_ref().map(object::uid)
+        {
             let uid = object::uid(&secret).to_owned();
             return Some(Step::Delete {
                 key,
@@ -159,11 +166,14 @@ impl TokenController {
         };
         let stored = STANDARD.decode(secret["data"]["token"].as_str().unwrap_or_default()).ok()?;
         let text = String::from_utf8_lossy(&stored);
-        let is_current = Keys::key_id_of(&text).map_or(!stored.is_empty(), |id| {
-            keys.ids().first() == Some(&id)
-                && keys.open(&text).is_some_and(|claims| claims.bound == bound)
-        });
-        if is_current {
+        let keeps_stored = match Keys::key_id_of(&text) {
+            Some(id) => {
+                let has_signing_key = keys.ids().first() == Some(&id);
+                has_signing_key && keys.open(&text).is_some_and(|claims| claims.bound == bound)
+            }
+            None => !stored.is_empty(),
+        };
+        if keeps_stored {
             return Some(stored);
         }
         let issuer = &self.pipeline.config().issuer;

@@ -38,10 +38,13 @@ pub fn follow_key_revision(store: Arc<dyn StoreHandle>) -> watch::Receiver<Optio
     receiver
 }
 
+/// Lists the machines that may still accept replaced keys: those that have not caught up with the latest key change,
+/// and expelled machines that are still Raft members.
 pub(super) fn list_unreached(store: &dyn StoreHandle, view: &View) -> Unreached {
     let mut unreached = Unreached::default();
     let machines = revocations::list_machines(view);
     let membership = store.status().membership;
+    // A member whose Machine was deleted cannot report its key revision.
     for member in membership.members.values() {
         if !machines.iter().any(|machine| revocations::has_identity(machine, &member.public_key)) {
             unreached.voters.extend(revocations::find_removed_name(view, &member.public_key));

@@ -50,6 +50,8 @@ impl RootCa {
         parameters.not_before = not_before()?;
         parameters.not_after = no_expiry()?;
         let certificate = parameters.self_signed(&key)?.pem();
+        // The lineage is the chain of cross-signed certificates by which a client that trusts only an earlier root
+        // verifies this one.
         let mut lineage = Vec::new();
         if let Some(predecessor) = predecessor {
             parameters.use_authority_key_identifier_extension = true;

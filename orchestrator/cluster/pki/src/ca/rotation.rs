@@ -116,6 +116,7 @@ impl RotationController {
         !is_published || !self.publications.is_empty()
     }
 
+    /// Returns the CA record after its next rotation step, or `None` if no step is due.
     fn rotate_roots(
         &mut self,
         purpose: CaPurpose,
@@ -160,6 +161,7 @@ impl RotationController {
         let publication = self.publications.remove(&record.key);
         let publication =
             publication.filter(|publication| publication.revision == record.mod_revision);
+        // A step that is due only once the keys have propagated waits for `propagation_delay` after their publication.
         let step = plan(true)?;
         let needs_propagation = plan(false) != Some(step);
         let has_propagated = publication

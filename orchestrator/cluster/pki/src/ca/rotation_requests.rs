@@ -67,6 +67,8 @@ impl Rotation for RotationHandler {
 }
 
 impl RotationHandler {
+    /// Returns the transaction that carries out a request, guarded against concurrent changes of its records, or `None`
+    /// for a request that writes nothing.
     fn plan_transaction(
         &self,
         request: &RotationRequest,
@@ -95,6 +97,7 @@ impl RotationHandler {
         // The store has no private half of an admin key.
         let creates_secret =
             matches!(request, RotationRequest::Authority { .. } | RotationRequest::Tokens { .. });
+        // An expelled machine that still replicates the store would receive the new private key.
         if creates_secret {
             revocations::check_expulsions_complete(&*self.store, view)?;
         }
