@@ -304,6 +304,7 @@ pub fn evaluate_proposal(
         BootstrapState::Blank { accepted: None } => {}
     }
     let me = inputs.me.fingerprint();
+    // The set must be the machines that an operator named, or else have the configured size.
     match inputs.only {
         Some(only) if !only.iter().eq(proposed.machines.keys()) => {
             return Err(RejectReason::NotNamed);
@@ -316,6 +317,7 @@ pub fn evaluate_proposal(
         }
         Some(_) | None => {}
     }
+    // Only the machine with the lowest key of a set may propose it.
     if proposed.proposer() != Some(from) || from == me {
         return Err(RejectReason::NotLowest);
     }
@@ -452,6 +454,8 @@ impl<'a> DecisionInputs<'a> {
             return vec![Intent::Join { cluster, through: self.select_join_handlers(through) }];
         }
         let me = self.me.fingerprint();
+        // Only the machine with the lowest key of the candidate set proposes it, once all others have chosen the same
+        // set.
         let Some(choice) = choice.filter(|choice| choice.first() == Some(&me)) else {
             return Vec::new();
         };
@@ -471,6 +475,9 @@ impl<'a> DecisionInputs<'a> {
         vec![Intent::Accept(MemberSet::new(self.fresh, machines))]
     }
 
+    /// Decides for a machine that has accepted `set`. It initialises the store once all others have accepted the set or
+    /// one is already a member, and releases the set if one belongs to another cluster. Otherwise the proposer sends
+    /// the set to the machines that have accepted none.
     fn decide_accepted(&self, set: &MemberSet) -> Vec<Intent> {
         let me = self.me.fingerprint();
         let others = || set.machines.keys().filter(|key| **key != me);

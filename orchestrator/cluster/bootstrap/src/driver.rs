@@ -107,7 +107,7 @@ impl Bootstrapper {
     pub async fn form(&self, peers: &dyn BootstrapPeers) -> Result<BootstrapState, FormError> {
         let mut proposing = FuturesUnordered::new();
         let mut pending_proposals = BTreeSet::new();
-        let mut refused = None;
+        let mut join_error = None;
         loop {
             let current = self.state.lock().await.bootstrap_state.clone();
             if current.cluster().is_some() {
@@ -116,19 +116,21 @@ impl Bootstrapper {
             let changed = self.news();
             let reconcile = self.reconcile().await?;
             peers.publish_hello(reconcile.hello);
-            let last_error = refused.take().or_else(|| peers.last_error());
+            let last_error = join_error.take().or_else(|| peers.last_error());
             let last_error = last_error.map(|text| format!("; {text}")).unwrap_or_default();
             peers.report_problem(Some(reconcile.report + &last_error));
             if !reconcile.join.is_empty() {
-                refused =
+                join_error =
                     self.join(peers, &reconcile.join).await?.err().map(|error| error.to_string());
-                if refused.is_none() {
+                if join_error.is_none() {
                     continue;
                 }
             }
             if let Some((set, recipients)) = reconcile.proposals {
-                for to in recipients.into_iter().filter(|to| pending_proposals.insert(*to)) {
-                    proposing.push(self.propose_to(peers, to, set.clone()));
+                for to in recipients {
+                    if pending_proposals.insert(to) {
+                        proposing.push(self.propose_to(peers, to, set.clone()));
+                    }
                 }
             }
             let mut changed = changed.fuse();
@@ -223,6 +225,7 @@ impl Bootstrapper {
                     Intent::Join { through, .. } => join = through,
                 }
             }
+            // Decide again after each state change. Proposals and joins are left to the caller.
             if let Some(next) = next {
                 state.bootstrap_state = next;
                 continue;
@@ -264,6 +267,7 @@ impl Bootstrapper {
             match peers.join(*to, self.config.me.clone()).await {
                 Ok(joined) => {
                     let mut state = self.state.lock().await;
+                    // This machine has accepted a member set during the request, and is bound to it.
                     if state.bootstrap_state != (BootstrapState::Blank { accepted: None }) {
                         return Ok(Ok(()));
                     }

@@ -38,6 +38,8 @@ impl HelloTracker {
         is_response: bool,
         now: Duration,
     ) -> bool {
+        // Only a response shows that the peer is reachable from here, so only a response adds a peer or refreshes its
+        // time. A hello that was overtaken by a newer one does not replace it.
         let is_outdated = self.is_older(key, order);
         let Some(previous) = hellos.get_mut(&key) else {
             if is_response {

@@ -65,6 +65,8 @@ pub fn conflict(inputs: &DecisionInputs<'_>) -> Option<String> {
     ))
 }
 
+/// Returns the status line of a machine that has accepted no member set. `choice` is its candidate set, whose first
+/// machine makes the proposal.
 fn describe_blank(inputs: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerprint>>) -> String {
     let clusters = inputs.clusters();
     let mut ids = clusters.keys();
@@ -87,8 +89,8 @@ fn describe_blank(inputs: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerpr
         inputs.expected(),
         candidate_names(inputs)
     );
-    if let Some(find_obstacle) = find_obstacle(inputs, me) {
-        line = format!("{line}; {find_obstacle}");
+    if let Some(obstacle) = find_obstacle(inputs, me) {
+        line = format!("{line}; {obstacle}");
     } else if count < inputs.expected() {
         line = format!("{line}; waiting for {} more", inputs.expected() - count);
     } else if choice.is_some_and(|choice| choice.first() != Some(&me)) {
@@ -151,6 +153,8 @@ fn find_stuck_peer(inputs: &DecisionInputs<'_>, me: Fingerprint) -> Option<Strin
     })
 }
 
+/// Describes the first pair of machines of which one does not see the other, if there is one. Pairs that include this
+/// machine come first.
 fn find_partition(inputs: &DecisionInputs<'_>, me: Fingerprint) -> Option<String> {
     let seen: BTreeMap<Fingerprint, &Hello> = inputs.list_reachable().collect();
     for hello in seen.values() {
