@@ -79,6 +79,8 @@ impl Project {
     }
 }
 
+/// Loads a Compose project: finds its files, variables and name, merges the files, applies the profiles and fills in
+/// the defaults.
 pub fn load(files: &dyn Files, options: &LoadOptions) -> Result<Project, Error> {
     let absolute = |path: &PathBuf| clean(&options.working_directory.join(path));
     let mut paths: Vec<PathBuf> = options.files.iter().map(absolute).collect();
@@ -91,6 +93,7 @@ pub fn load(files: &dyn Files, options: &LoadOptions) -> Result<Project, Error> 
     let mut environment = loader.read_environment(&options.environment, &env_files, &directory)?;
     if paths.is_empty() {
         paths = loader.find_files(&environment)?;
+        // `COMPOSE_FILE` may name a file in another directory, which then is the project directory.
         if options.project_directory.is_none()
             && let Some(parent) = paths[0].parent()
         {
@@ -99,7 +102,7 @@ pub fn load(files: &dyn Files, options: &LoadOptions) -> Result<Project, Error> 
     }
     let name = match options.name.as_ref().or(environment.get("COMPOSE_PROJECT_NAME")) {
         Some(name) if !name.is_empty() => name.clone(),
-        _ => loader.find_name(&paths, &environment)?,
+        _ => loader.find_project_name(&paths, &environment)?,
     };
     environment.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
     let mut root = loader.load_files(&paths, &loader.directory.clone(), &environment)?;
@@ -145,6 +148,8 @@ impl Loader<'_> {
             .map_or(true, |info| info.is_some_and(|info| info.kind != FileKind::Directory))
     }
 
+    /// Returns the files that `COMPOSE_FILE` lists, or else the default Compose file and its override file, if there is
+    /// one.
     fn find_files(&self, environment: &Environment) -> Result<Vec<PathBuf>, Error> {
         if let Some(list) = environment.get("COMPOSE_FILE").filter(|list| !list.is_empty()) {
             let separator = environment.get("COMPOSE_PATH_SEPARATOR").map_or(":", String::as_str);
@@ -165,7 +170,13 @@ impl Loader<'_> {
         Ok([main].into_iter().chain(find(OVERRIDE_FILES)).collect())
     }
 
-    fn find_name(&self, paths: &[PathBuf], environment: &Environment) -> Result<String, Error> {
+    /// Returns the last `name` in the files, or else the directory's name, reduced to the characters that Compose
+    /// allows.
+    fn find_project_name(
+        &self,
+        paths: &[PathBuf],
+        environment: &Environment,
+    ) -> Result<String, Error> {
         let mut name =
             self.directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
         for path in paths {
@@ -181,7 +192,8 @@ impl Loader<'_> {
         Ok(name.trim_start_matches(['-', '_']).to_ascii_lowercase())
     }
 
-    /// Returns `outer` with the variables that only the files define.
+    /// Returns the variables of `outer`, and those of the env files at `paths` that it does not have. Without `paths`,
+    /// the `.env` of `directory` is read, if it exists.
     fn read_environment(
         &mut self,
         outer: &Environment,
@@ -223,6 +235,8 @@ impl Loader<'_> {
         Ok(documents)
     }
 
+    /// Reads Compose files, resolves their `extends` and `include`, and merges them in order. Relative paths in them
+    /// start at `base`.
     fn load_files(
         &mut self,
         paths: &[PathBuf],
@@ -233,18 +247,20 @@ impl Loader<'_> {
             Node::new(Map::new(), &paths.first().map(|path| self.locate(path)).unwrap_or_default());
         for path in paths {
             for mut document in self.read_file(path, base, environment, &self.locate(path))? {
+                // `extends` refers to the services as they are written.
                 let original = document.clone();
                 for (_, service) in
                     document.get_mut("services").into_iter().flat_map(Node::entries_mut)
                 {
-                    *service = self.extend(service.clone(), &original, base, environment)?;
+                    *service =
+                        self.resolve_extends(service.clone(), &original, base, environment)?;
                 }
                 if let Some(includes) = document.remove("include") {
                     for include in includes.check_list()? {
-                        let included = self.nest(include, |loader| {
+                        let included = self.with_depth_limit(include, |loader| {
                             loader.load_include(include, base, environment)
                         })?;
-                        import(&mut document, &included)?;
+                        import_definitions(&mut document, &included)?;
                     }
                 }
                 merge::merge(&mut root, document, &mut Vec::new());
@@ -254,7 +270,7 @@ impl Loader<'_> {
         Ok(root)
     }
 
-    fn nest(
+    fn with_depth_limit(
         &mut self,
         cause: &Node,
         step: impl FnOnce(&mut Self) -> Result<Node, Error>,
@@ -268,8 +284,9 @@ impl Loader<'_> {
         result
     }
 
-    /// Resolves the `extends` of a service of `document`.
-    fn extend(
+    /// Merges `service` over the service that its `extends` names, recursively. That service is in the file that
+    /// `extends` gives, or else in `document`. Relative paths start at `base`.
+    fn resolve_extends(
         &mut self,
         mut service: Node,
         document: &Node,
@@ -289,13 +306,16 @@ impl Loader<'_> {
             document.and_then(|document| Some((document.get("services")?.get(&name)?, document)));
         let (parent, document) =
             extended_service.ok_or_else(|| extends.location.undefined("service", &name))?;
-        let mut extended = self
-            .nest(&extends, |loader| loader.extend(parent.clone(), document, base, environment))?;
+        let mut extended = self.with_depth_limit(&extends, |loader| {
+            loader.resolve_extends(parent.clone(), document, base, environment)
+        })?;
         extended.location = service.location.clone();
         merge::merge(&mut extended, service, &mut vec!["services".to_owned(), name]);
         Ok(extended)
     }
 
+    /// Loads the project that one item of `include` names, with its own directory and variables. The item is a path, or
+    /// a mapping whose `path` and `env_file` are each a path or a list.
     fn load_include(
         &mut self,
         include: &Node,
@@ -317,13 +337,13 @@ impl Loader<'_> {
             items.iter().map(|item| Ok(resolve_path(&item.text()?, base, environment))).collect()
         };
         let paths = resolve(include.get("path").unwrap_or(include))?;
-        let first = paths
+        let first_directory = paths
             .first()
             .and_then(|path| path.parent())
             .ok_or_else(|| include.expected("a path"))?;
         let directory =
             include.text_at("project_directory").map(|path| resolve_path(&path, base, environment));
-        let directory = directory.unwrap_or_else(|| first.to_owned());
+        let directory = directory.unwrap_or_else(|| first_directory.to_owned());
         let env_files = include.get("env_file").map(resolve).transpose()?.unwrap_or_default();
         let environment = self.read_environment(environment, &env_files, &directory)?;
         let mut included = self.load_files(&paths, &directory, &environment)?;
@@ -351,6 +371,7 @@ impl Loader<'_> {
                 let explicit = service
                     .entries_at(map_key)
                     .filter_map(|(name, node)| Some((name.clone(), node.as_text()?)));
+                // The variables that the files can refer to. The environment takes precedence.
                 let outer: Environment = explicit.chain(environment.clone()).collect();
                 let mut variables = Environment::new();
                 for file in list.items() {
@@ -390,7 +411,7 @@ impl Loader<'_> {
 }
 
 /// Adds the definitions of an included project. The including file may override their keys.
-fn import(document: &mut Node, included: &Node) -> Result<(), Error> {
+fn import_definitions(document: &mut Node, included: &Node) -> Result<(), Error> {
     for section in ["services"].into_iter().chain(RESOURCES) {
         for (name, definition) in included.entries_at(section) {
             let target = document.ensure_map(section)?;

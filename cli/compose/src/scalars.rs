@@ -68,12 +68,13 @@ pub(crate) fn parse_bytes(text: &str) -> Option<u64> {
     Some((number * 1024_f64.powi(power as i32)) as u64)
 }
 
-/// Splits a command line into words, with the quoting of a shell but without expansion or comments.
-///
-/// Returns the words, and whether an unquoted shell operator ended the line early, as it does in Docker Compose.
+/// Splits a command line into words, with the quoting of a shell but without expansion or comments. Returns the words,
+/// and whether an unquoted shell operator ended the line early, as it does in Docker Compose. Returns `None` if the
+/// line ends inside quotes or after a backslash.
 pub(crate) fn split_words(line: &str) -> Option<(Vec<String>, bool)> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
+    // The character that ends the current quotation or command substitution.
     let mut quote = None;
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
@@ -97,6 +98,7 @@ pub(crate) fn split_words(line: &str) -> Option<(Vec<String>, bool)> {
             }
             (None, ' ' | '\t' | '\r' | '\n') => words.extend(word.take()),
             (None, ';' | '&' | '|' | '<' | '>') => {
+                // The `2` of `2>file` is a file descriptor, and belongs to the redirection.
                 let is_descriptor = |word: &String| {
                     character == '>' && word.starts_with(|first: char| first.is_ascii_digit())
                 };

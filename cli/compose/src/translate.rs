@@ -160,8 +160,11 @@ pub fn translate(
     Ok(Stack { warnings, ..stack })
 }
 
+/// Translates each service, after its dependencies, to a workload and its supporting objects. Errors are collected in
+/// `context.report`.
 fn translate_project(context: &Context<'_>) -> Stack {
     let root = Section::new("", &context.project.root, &context.report);
+    // These keys are read elsewhere. A key that is neither read nor accepted is reported.
     root.accept(&["name", "networks", "volumes", "secrets", "configs"]);
     let services: BTreeMap<&str, Section<'_>> =
         root.named_sections("services", "service").into_iter().collect();
@@ -187,9 +190,10 @@ fn translate_project(context: &Context<'_>) -> Stack {
         image_volumes::annotate(context, &mounts[name], &mut pod);
         let published = ports::configure(context, service, &networks, &mut pod);
         networks.configure(context, service, &published, &mut pod);
-        let inherited: Vec<&String> =
+        // These are hashed into the revision, so that the service restarts when such a dependency changes.
+        let dependency_revisions: Vec<&String> =
             graph.restart_causes(name).filter_map(|cause| revisions.get(cause)).collect();
-        let workload = workload::build(context, service, &graph, &inherited, &mut pod);
+        let workload = workload::build(context, service, &graph, &dependency_revisions, &mut pod);
         revisions.insert(*name, workload.revision.clone());
         for object in pod.objects {
             add_object(&mut stack.objects, object, service);

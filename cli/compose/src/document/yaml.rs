@@ -14,7 +14,7 @@ const NODES_MAX: usize = 250_000;
 /// Parses each document of a file.
 pub(crate) fn parse(text: &str, file: &Location) -> Result<Vec<Node>, Error> {
     let parser = Parser::new_from_str(text);
-    let mut reader = Reader { parser, file, anchors: BTreeMap::new(), nodes: 0 };
+    let mut reader = Reader { parser, file, anchors: BTreeMap::new(), node_count: 0 };
     let mut documents = Vec::new();
     while let Some(document) = reader.read_node(file)? {
         documents.push(document);
@@ -27,11 +27,11 @@ struct Reader<'a> {
     file: &'a Location,
     /// Each anchor's node, with the number of nodes in it.
     anchors: BTreeMap<usize, (Node, usize)>,
-    nodes: usize,
+    node_count: usize,
 }
 
 impl Reader<'_> {
-    /// Returns `None` at the end of a collection or of the file.
+    /// Reads the next YAML node with its children. Returns `None` at the end of a collection or of the file.
     fn read_node(&mut self, parent: &Location) -> Result<Option<Node>, Error> {
         while let Some(next) = self.parser.next_event() {
             let (event, span) = next.map_err(|error| {
@@ -39,15 +39,15 @@ impl Reader<'_> {
                 location.error(ErrorKind::Yaml(error.info()))
             })?;
             let location = Location { line: span.start.line(), ..parent.clone() };
-            let nodes_before = self.nodes;
+            let count_before = self.node_count;
             let value = match &event {
                 Event::SequenceEnd | Event::MappingEnd | Event::StreamEnd => break,
-                Event::Alias(anchor) => return self.expand(*anchor, &location).map(Some),
+                Event::Alias(anchor) => return self.expand_alias(*anchor, &location).map(Some),
                 Event::Scalar(text, style, _, tag) => {
                     let is_text =
                         tag.as_ref().is_some_and(|tag| tag.is_yaml_core_schema_tag("str"));
                     if *style == ScalarStyle::Plain && !is_text {
-                        type_scalar(text)
+                        infer_scalar_type(text)
                     } else {
                         Value::from(&**text)
                     }
@@ -56,21 +56,22 @@ impl Reader<'_> {
                 Event::MappingStart(..) => self.read_map(&location)?.into(),
                 _ => continue,
             };
-            self.nodes += 1;
+            self.node_count += 1;
             let node = Node { value, tag: read_tag(event.tag(), &location)?, location };
+            // An anchor's size is kept in order to limit what aliases expand to.
             if let Some(anchor) = event.anchor_id() {
-                self.anchors.insert(anchor, (node.clone(), self.nodes - nodes_before));
+                self.anchors.insert(anchor, (node.clone(), self.node_count - count_before));
             }
             return Ok(Some(node));
         }
         Ok(None)
     }
 
-    fn expand(&mut self, anchor: usize, location: &Location) -> Result<Node, Error> {
+    fn expand_alias(&mut self, anchor: usize, location: &Location) -> Result<Node, Error> {
         let cycle = || location.error(ErrorKind::Cycle("the alias".to_owned()));
         let (node, size) = self.anchors.get(&anchor).ok_or_else(cycle)?;
-        self.nodes += size;
-        if self.nodes > NODES_MAX {
+        self.node_count += size;
+        if self.node_count > NODES_MAX {
             return Err(
                 location.error(ErrorKind::Yaml("the aliases expand to too many values".to_owned()))
             );
@@ -86,6 +87,8 @@ impl Reader<'_> {
         Ok(items)
     }
 
+    /// Reads a mapping up to its end. The mappings under a merge key (`<<`) supply the keys that it does not have
+    /// itself.
     fn read_map(&mut self, location: &Location) -> Result<Map, Error> {
         let mut map = Map::new();
         let mut merged = Vec::new();
@@ -121,7 +124,7 @@ fn read_tag(tag: Option<&granit_parser::Tag>, location: &Location) -> Result<Tag
     }
 }
 
-fn type_scalar(text: &str) -> Value {
+fn infer_scalar_type(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
         "true" | "True" | "TRUE" => Value::Bool(true),
@@ -130,6 +133,8 @@ fn type_scalar(text: &str) -> Value {
     }
 }
 
+/// Parses a YAML integer (decimal, `0x`, `0o`, `0b`, or octal with a leading zero) or decimal fraction. Underscores are
+/// ignored.
 fn parse_number(text: &str) -> Option<Value> {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     if !unsigned.starts_with(|first: char| first.is_ascii_digit() || first == '.') {

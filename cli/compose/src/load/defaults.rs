@@ -45,6 +45,8 @@ pub(super) fn inherit_variables(variables: Option<&mut Node>, environment: &Envi
     }
 }
 
+/// Fills in the project's name and the defaults of its services and resources, and checks their references. `inactive`
+/// has the services that the profiles leave out.
 pub(super) fn complete(
     root: &mut Node,
     project: &str,
@@ -64,6 +66,7 @@ pub(super) fn complete(
     Ok(())
 }
 
+/// Removes duplicate list items of a service, and sets the defaults of its build, its secrets' targets and its network.
 fn complete_service(service: &mut Node, directory: &Path) -> Result<(), Error> {
     if service.get("build").is_none() {
         service.require("image")?;
@@ -95,30 +98,55 @@ fn complete_service(service: &mut Node, directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
+/// A dependency that follows from a reference to another service.
+struct ImpliedDependency {
+    name: String,
+    /// An empty entry for `depends_on`, with the location of the reference.
+    entry: Node,
+    restarts: bool,
+}
+
+/// Lists the services that `links`, `volumes_from` and the namespace modes `service:NAME` refer to.
+fn list_implied_dependencies(service: &Node) -> Result<Vec<ImpliedDependency>, Error> {
+    let mut implied = Vec::new();
+    for (key, restarts) in [("links", true), ("volumes_from", false)] {
+        for item in service.items_at(key) {
+            let text = item.text()?;
+            // `container:NAME` does not refer to a service.
+            if let Some(name) = text.split(':').next()
+                && name != "container"
+            {
+                implied.push(ImpliedDependency {
+                    name: name.to_owned(),
+                    entry: item.derive(Value::Null),
+                    restarts,
+                });
+            }
+        }
+    }
+    for mode in ["network_mode", "ipc", "pid"].iter().filter_map(|key| service.get(key)) {
+        if let Some(name) = mode.text()?.strip_prefix("service:") {
+            implied.push(ImpliedDependency {
+                name: name.to_owned(),
+                entry: mode.derive(Value::Null),
+                restarts: true,
+            });
+        }
+    }
+    Ok(implied)
+}
+
+/// Adds the implied dependencies to a service's `depends_on`, and sets the defaults of all. Each must name a defined
+/// service, and a required one must name a service whose profile is active.
 fn complete_dependencies(
     service: &mut Node,
     active: &BTreeSet<String>,
     inactive: &BTreeSet<String>,
 ) -> Result<(), Error> {
-    let mut implied = Vec::new();
-    for (key, restarts) in [("links", true), ("volumes_from", false)] {
-        for item in service.items_at(key) {
-            let text = item.text()?;
-            let name = text.split(':').next().filter(|name| *name != "container");
-            implied.extend(name.map(|name| (name.to_owned(), item.derive(Value::Null), restarts)));
-        }
-    }
-    for mode in ["network_mode", "ipc", "pid"].iter().filter_map(|key| service.get(key)) {
-        let text = mode.text()?;
-        implied.extend(
-            text.strip_prefix("service:")
-                .map(|name| (name.to_owned(), mode.derive(Value::Null), true)),
-        );
-    }
-    for (name, mut dependency, restarts) in implied {
+    for ImpliedDependency { name, mut entry, restarts } in list_implied_dependencies(service)? {
         if !service.entries_at("depends_on").any(|(declared, _)| *declared == name) {
-            dependency.set("restart", restarts);
-            service.ensure_map("depends_on")?.insert(&name, dependency);
+            entry.set("restart", restarts);
+            service.ensure_map("depends_on")?.insert(&name, entry);
         }
     }
     for (name, dependency) in service.get_mut("depends_on").into_iter().flat_map(Node::entries_mut)
@@ -138,7 +166,8 @@ fn complete_dependencies(
     Ok(())
 }
 
-/// Names the resources of one section that services use, and drops the others.
+/// Reduces a top-level section (`networks`, `volumes`, `secrets` or `configs`) to the resources that services use, and
+/// gives each its default name. Only the network `default` may be used without a declaration.
 fn complete_resources(root: &mut Node, section: &'static str, project: &str) -> Result<(), Error> {
     let declared = root.remove(section);
     let mut used = Map::new();

@@ -6,7 +6,8 @@ use super::Environment;
 use super::interpolate::Interpolator;
 use crate::error::{Error, ErrorKind, Location, Warning};
 
-/// Adds a file's variables to `variables`. In interpolation, `outer` takes precedence over them.
+/// Parses a `.env` file, and adds its variables to `variables`. `outer` is the surrounding environment, which takes
+/// precedence over them in interpolation.
 pub(super) fn parse(
     text: &str,
     file: &Location,
@@ -33,6 +34,7 @@ pub(super) fn parse(
         {
             return Err(location.error(ErrorKind::Expected("NAME=value")));
         }
+        // A name without a value takes its value from `outer`, if it has one there.
         let Some(after) = after.strip_prefix(['=', ':']) else {
             variables.extend(outer.get(name).map(|value| (name.to_owned(), value.clone())));
             rest = after.trim_start();
@@ -63,7 +65,8 @@ fn split_line(text: &str) -> (&str, &str) {
     text.split_once('\n').unwrap_or((text, ""))
 }
 
-/// Splits off a value, and returns it as a template for interpolation.
+/// Splits a quoted or unquoted value off `text`. Returns it as a template for interpolation, in which a literal `$` is
+/// `$$`, and the remaining text. Returns `None` if the closing quote is missing.
 fn split_value(text: &str) -> Option<(String, &str)> {
     let mut characters = text.chars();
     let Some(quote @ ('"' | '\'')) = characters.next() else {

@@ -25,6 +25,7 @@ impl Interpolator<'_> {
         Ok(())
     }
 
+    /// Replaces each `$NAME` and `${...}` in `text`. `$$`, or a `$` that no name follows, gives a literal `$`.
     pub(super) fn expand(&mut self, text: &str, location: &Location) -> Result<String, Error> {
         let mut expanded = String::new();
         let mut rest = text;
@@ -48,6 +49,9 @@ impl Interpolator<'_> {
         Ok(expanded + rest)
     }
 
+    /// Evaluates `NAME` or `NAME<operator>text`, as a shell does: `-` gives `text` if the variable is unset, `+` gives
+    /// `text` if it is set, and `?` fails with `text` if it is unset. With `:` before the operator, an empty variable
+    /// counts as unset.
     fn evaluate(&mut self, expression: &str, location: &Location) -> Result<String, Error> {
         let (name, modifier) = split_name(expression);
         if name.is_empty() {

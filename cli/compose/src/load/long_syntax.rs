@@ -19,6 +19,8 @@ pub(super) struct Rewriter<'a> {
 }
 
 impl Rewriter<'_> {
+    /// Rewrites each service, network, volume, secret and config of a document in the long syntax, and drops the
+    /// obsolete `version`.
     pub(super) fn rewrite(&mut self, document: &mut Node) -> Result<(), Error> {
         document.check_map()?;
         document.remove("version");
@@ -46,31 +48,35 @@ impl Rewriter<'_> {
             resource.insert("name", name);
             resource.set("external", true);
         }
-        resource.get_mut("labels").map(rewrite_pairs).transpose()?;
-        resource.get_mut("driver_opts").map(rewrite_pairs).transpose()?;
+        resource.get_mut("labels").map(rewrite_as_string_map).transpose()?;
+        resource.get_mut("driver_opts").map(rewrite_as_string_map).transpose()?;
         resource.get_mut("file").map(|file| self.resolve(file)).transpose()?;
         Ok(())
     }
 
+    /// Rewrites each key of a service that has several notations in its long one. Null and `!reset` values are left for
+    /// the merge.
     fn rewrite_service(&mut self, service: &mut Node) -> Result<(), Error> {
         for (key, node) in
             service.entries_mut().filter(|(_, node)| !node.is_null() && node.tag != Tag::Reset)
         {
             match key.as_str() {
-                "annotations" | "environment" | "labels" | "sysctls" => rewrite_pairs(node)?,
+                "annotations" | "environment" | "labels" | "sysctls" => {
+                    rewrite_as_string_map(node)?;
+                }
                 "build" => self.rewrite_build(node)?,
                 "command" | "entrypoint" => self.rewrite_command(node)?,
                 "configs" | "secrets" => {
-                    rewrite_items(node, |item| Ok(vec![wrap(item, "source")]))?;
+                    rewrite_items(node, |item| Ok(vec![wrap_in_map(item, "source")]))?;
                 }
-                "depends_on" | "networks" => rewrite_names(node)?,
-                "deploy" => drop(node.get_mut("labels").map(rewrite_pairs).transpose()?),
+                "depends_on" | "networks" => rewrite_names_as_map(node)?,
+                "deploy" => drop(node.get_mut("labels").map(rewrite_as_string_map).transpose()?),
                 "devices" => rewrite_items(node, |item| {
                     Ok(vec![parse_unless_map(item, short_syntax::parse_device)?])
                 })?,
-                "dns" | "dns_search" | "tmpfs" => rewrite_single(node),
+                "dns" | "dns_search" | "tmpfs" => wrap_scalar_in_list(node),
                 "env_file" | "label_file" => {
-                    rewrite_single(node);
+                    wrap_scalar_in_list(node);
                     rewrite_items(node, |item| Ok(vec![self.rewrite_env_file(item)?]))?;
                 }
                 "expose" | "group_add" => {
@@ -84,7 +90,7 @@ impl Rewriter<'_> {
                             vec![test.derive("CMD-SHELL"), test.derive(test.text()?)].into();
                     }
                 }
-                "logging" => drop(node.get_mut("options").map(rewrite_pairs).transpose()?),
+                "logging" => drop(node.get_mut("options").map(rewrite_as_string_map).transpose()?),
                 "ports" => rewrite_items(node, rewrite_port)?,
                 "volumes" => rewrite_items(node, |item| Ok(vec![self.rewrite_volume(item)?]))?,
                 _ => {}
@@ -98,11 +104,14 @@ impl Rewriter<'_> {
         Ok(())
     }
 
+    /// Rewrites `build` as a mapping, and makes its local context paths absolute.
     fn rewrite_build(&self, build: &mut Node) -> Result<(), Error> {
-        build.value = wrap(build, "context").value;
+        build.value = wrap_in_map(build, "context").value;
         for key in ["args", "labels", "additional_contexts"] {
-            build.get_mut(key).map(rewrite_pairs).transpose()?;
+            build.get_mut(key).map(rewrite_as_string_map).transpose()?;
         }
+        // The default context of a file in another directory is that directory, which is no longer known after the
+        // merge.
         if self.base != self.project_directory {
             build.set_default("context", ".");
         }
@@ -112,7 +121,7 @@ impl Rewriter<'_> {
                 "additional_contexts" => node.entries_mut().map(|(_, context)| context).collect(),
                 _ => continue,
             };
-            // A URL, a Git address and an image all have a colon.
+            // Only local paths are resolved. A URL, a Git address and an image all have a colon.
             for context in contexts
                 .into_iter()
                 .filter(|context| context.as_text().is_some_and(|text| !text.contains(':')))
@@ -139,7 +148,7 @@ impl Rewriter<'_> {
     }
 
     fn rewrite_env_file(&self, item: &Node) -> Result<Node, Error> {
-        let mut file = wrap(item, "path");
+        let mut file = wrap_in_map(item, "path");
         if let Some((_, unknown)) =
             file.entries().find(|(key, _)| !["path", "required", "format"].contains(&key.as_str()))
         {
@@ -150,6 +159,8 @@ impl Rewriter<'_> {
         Ok(file)
     }
 
+    /// Rewrites an item of a service's `volumes` as a mapping. A bind mount gets its source twice: as an absolute path,
+    /// and under [`PORTABLE_SOURCE`] in a form that does not depend on where the project is checked out.
     fn rewrite_volume(&self, item: &Node) -> Result<Node, Error> {
         let mut volume = parse_unless_map(item, short_syntax::parse_volume)?;
         let target = volume.require("target")?.text()?;
@@ -161,6 +172,7 @@ impl Rewriter<'_> {
             let written = volume.require("source")?.text()?;
             let source = resolve_path(&written, self.base, self.environment);
             let portable = match written.chars().next() {
+                // A path in the home directory keeps its `~`, and is only normalized.
                 Some('~') => {
                     path_text(&Path::new(&written).components().collect::<std::path::PathBuf>())
                 }
@@ -176,7 +188,7 @@ impl Rewriter<'_> {
 }
 
 /// Turns a scalar into a mapping with one key.
-fn wrap(node: &Node, key: &str) -> Node {
+fn wrap_in_map(node: &Node, key: &str) -> Node {
     match node.value {
         Value::Map(_) => node.clone(),
         _ => node.derive(Map::from([(key.to_owned(), node.derive(node.value.clone()))])),
@@ -187,7 +199,7 @@ fn parse_unless_map(node: &Node, parse: fn(&Node) -> Result<Node, Error>) -> Res
     if matches!(node.value, Value::Map(_)) { Ok(node.clone()) } else { parse(node) }
 }
 
-fn rewrite_single(node: &mut Node) {
+fn wrap_scalar_in_list(node: &mut Node) {
     if let Some(text) = node.as_text() {
         node.value = vec![node.derive(text)].into();
     }
@@ -203,7 +215,7 @@ fn rewrite_items(
 }
 
 /// Turns a list of names into a mapping to null.
-fn rewrite_names(node: &mut Node) -> Result<(), Error> {
+fn rewrite_names_as_map(node: &mut Node) -> Result<(), Error> {
     if let Value::List(items) = &node.value {
         let entries = items.iter().map(|item| Ok((item.text()?, item.derive(Value::Null))));
         node.value = entries.collect::<Result<Map, Error>>()?.into();
@@ -212,7 +224,7 @@ fn rewrite_names(node: &mut Node) -> Result<(), Error> {
 }
 
 /// Turns a list of `NAME=value`, or a mapping of scalars, into a mapping of strings and nulls.
-fn rewrite_pairs(node: &mut Node) -> Result<(), Error> {
+fn rewrite_as_string_map(node: &mut Node) -> Result<(), Error> {
     if let Value::List(items) = &node.value {
         let mut map = Map::new();
         for item in items {
@@ -239,7 +251,7 @@ fn rewrite_hosts(node: &mut Node) -> Result<(), Error> {
     };
     for (name, addresses) in node.entries() {
         let mut addresses = addresses.clone();
-        rewrite_single(&mut addresses);
+        wrap_scalar_in_list(&mut addresses);
         for address in addresses.check_list()? {
             add(address, name, &address.text()?);
         }

@@ -2,10 +2,11 @@
 
 use crate::document::{Node, Tag, Value};
 
-/// Merges `other` into `base`. `path` has the keys that lead to both.
+/// Merges `other` into `base`: mappings merge, lists append and scalars replace. A `!reset` or `!override` tag replaces
+/// the whole value. `path` has the keys that lead to both.
 pub(super) fn merge(base: &mut Node, other: Node, path: &mut Vec<String>) {
     let keys: Vec<&str> = path.iter().map(String::as_str).collect();
-    if other.tag != Tag::None || base.tag == Tag::Reset || is_replaced(&keys, base, &other) {
+    if other.tag != Tag::None || base.tag == Tag::Reset || is_replaced_whole(&keys, base, &other) {
         *base = other;
         return;
     }
@@ -27,7 +28,7 @@ pub(super) fn merge(base: &mut Node, other: Node, path: &mut Vec<String>) {
     }
 }
 
-fn is_replaced(path: &[&str], base: &Node, other: &Node) -> bool {
+fn is_replaced_whole(path: &[&str], base: &Node, other: &Node) -> bool {
     match path {
         ["services", _, "command" | "entrypoint"]
         | ["services", _, "healthcheck", "test"]
@@ -55,7 +56,8 @@ pub(super) fn remove_resets(node: &mut Node) {
 /// In each list of a service whose items must be unique, lets a later item take the place of an earlier one.
 pub(super) fn remove_duplicates(service: &mut Node) {
     for (key, node) in service.entries_mut() {
-        let fields: &[&str] = match key.as_str() {
+        // The fields that identify an item. A scalar item is identified by its text.
+        let identifying_fields: &[&str] = match key.as_str() {
             "volumes" | "devices" => &["target"],
             "secrets" | "configs" => &["target", "source"],
             "ports" => &["host_ip", "published", "target", "protocol"],
@@ -64,8 +66,9 @@ pub(super) fn remove_duplicates(service: &mut Node) {
             _ => continue,
         };
         let identify = |item: &Node| -> Vec<Option<String>> {
-            let is_by_target = key != "ports" && item.get("target").is_some();
-            let fields = if is_by_target { &["target"] } else { fields };
+            // Two mounts at one path are duplicates, whatever their sources.
+            let has_mount_path = key != "ports" && item.get("target").is_some();
+            let fields = if has_mount_path { &["target"] } else { identifying_fields };
             fields.iter().map(|field| item.text_at(field)).chain([item.as_text()]).collect()
         };
         let Value::List(items) = &mut node.value else { continue };

@@ -16,14 +16,18 @@ pub(super) fn render(root: &Node) -> Json {
     render_value("", root)
 }
 
+/// Renders a node as `docker compose config` does. `key` is the key that holds the node, and determines its type; it is
+/// empty for list items and named definitions.
 fn render_value(key: &str, node: &Node) -> Json {
     match &node.value {
         Value::Map(_) if FREE_FORM.contains(&key) || key.starts_with("x-") => render_verbatim(node),
         Value::Map(map) if NAMED.contains(&key) => {
+            // A ulimit that is a single value is a number, like its field `soft`.
             let item_key = if key == "ulimits" { "soft" } else { "" };
             map.iter().map(|(name, item)| (name.clone(), render_value(item_key, item))).collect()
         }
         Value::Map(map) => {
+            // The loader's internal keys start with `#`.
             let fields = map.iter().filter(|(key, _)| !key.starts_with('#'));
             let fields = fields.map(|(key, field)| (key.clone(), render_value(key, field)));
             fields.filter(|(key, value)| !is_omitted(key, value)).collect()
@@ -37,12 +41,14 @@ fn render_value(key: &str, node: &Node) -> Json {
         }
         _ => node
             .as_text()
-            .and_then(|text| cast(key, &text, node))
+            .and_then(|text| convert_scalar(key, &text, node))
             .unwrap_or_else(|| render_verbatim(node)),
     }
 }
 
-fn cast(key: &str, text: &str, node: &Node) -> Option<Json> {
+/// Converts a scalar to the type and notation that `docker compose config` prints for `key`. `text` is the text of
+/// `node`. Returns `None` if the value is to be printed unchanged.
+fn convert_scalar(key: &str, text: &str, node: &Node) -> Option<Json> {
     match key {
         "attach" | "attachable" | "create_host_path" | "disable" | "enable_ipv4"
         | "enable_ipv6" | "external" | "init" | "internal" | "no_cache" | "nocopy"
@@ -89,6 +95,8 @@ fn cast(key: &str, text: &str, node: &Node) -> Option<Json> {
     }
 }
 
+/// Whether `docker compose config` leaves a field out. It omits null, false and empty values, except for the keys
+/// listed here.
 fn is_omitted(key: &str, value: &Json) -> bool {
     match value {
         Json::Null => true,

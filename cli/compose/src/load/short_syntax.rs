@@ -18,9 +18,9 @@ pub(super) fn parse_ports(node: &Node) -> Result<Vec<Node>, Error> {
         published_text.map(|part| parse_range(part).ok_or_else(invalid)).transpose()?;
     let host_ip =
         parts.next().map(|part| part.trim_matches(['[', ']'])).filter(|part| !part.is_empty());
-    let is_range = targets.len() > 1;
+    let is_target_range = targets.len() > 1;
     if host_ip.is_some_and(|address| address.parse::<IpAddr>().is_err())
-        || (is_range && published.as_ref().is_some_and(|range| range.len() != targets.len()))
+        || (is_target_range && published.as_ref().is_some_and(|range| range.len() != targets.len()))
     {
         return Err(invalid());
     }
@@ -30,7 +30,8 @@ pub(super) fn parse_ports(node: &Node) -> Result<Vec<Node>, Error> {
         port.set("target", Value::Integer(target.into()));
         port.set("protocol", protocol.to_ascii_lowercase());
         match &mut published {
-            Some(range) if !is_range && range.len() > 1 => {
+            // A single target keeps the whole published range. Otherwise the two ranges are paired port by port.
+            Some(range) if !is_target_range && range.len() > 1 => {
                 port.set("published", format!("{}-{}", range.start(), range.end()));
             }
             Some(range) => port.set("published", range.next().ok_or_else(invalid)?.to_string()),

@@ -32,7 +32,8 @@ pub(super) struct Packer<'a> {
 }
 
 impl Packer<'_> {
-    /// Packs a directory without `.git`, or a single file.
+    /// Returns a tar archive of the directory (without `.git`) or single file at `root`, which `info` describes.
+    /// Symlinks below `root` are stored as links, and special files are skipped.
     pub(super) fn pack(&self, root: &Path, info: FileInfo) -> Result<Vec<u8>, Error> {
         if info.kind != FileKind::Directory {
             return Ok(pack_file(&self.read(root, info)?, info));
@@ -60,7 +61,9 @@ impl Packer<'_> {
             else {
                 continue;
             };
-            if !self.keeps_owners && info.mode & 0o004 != 0 {
+            // The owner of a file that everyone can read is reset, so that it does not matter who deploys.
+            let is_world_readable = info.mode & 0o004 != 0;
+            if !self.keeps_owners && is_world_readable {
                 info = FileInfo { uid: 0, gid: 0, ..info };
             }
             let (kind, content) = match info.kind {

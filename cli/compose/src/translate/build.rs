@@ -22,6 +22,8 @@ pub struct Build {
     pub(super) image: Option<String>,
 }
 
+/// Lists the images to build. A service that also has an `image` is skipped if it always pulls, or if the user prefers
+/// images.
 pub(super) fn read_all(
     context: &Context<'_>,
     services: &BTreeMap<&str, Section<'_>>,
@@ -49,6 +51,8 @@ pub(super) fn read_all(
     builds
 }
 
+/// Translates a service's `build` to options of the builder's `build` command. `directory` is the build context, which
+/// may also be a URL.
 fn read_options(
     context: &Context<'_>,
     service: &Section<'_>,

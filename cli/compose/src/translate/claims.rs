@@ -44,7 +44,7 @@ pub(super) struct Claim {
 }
 
 /// A local path whose content is in a claim.
-struct Root {
+struct ClaimedPath {
     path: PathBuf,
     is_file: bool,
     claim: String,
@@ -62,7 +62,7 @@ pub(super) struct Claims {
     claims: BTreeMap<String, Claim>,
     /// The claim of each named volume, by its key.
     volumes: BTreeMap<String, String>,
-    roots: Vec<Root>,
+    claimed_paths: Vec<ClaimedPath>,
     /// The files that read-only mounts take from the project, although their directory has a claim.
     project_files: BTreeSet<PathBuf>,
     /// Sets of claims that must be on one machine, because services share some of them.
@@ -70,6 +70,8 @@ pub(super) struct Claims {
 }
 
 impl Claims {
+    /// Decides which PersistentVolumeClaims the project needs: one for each named volume, anonymous volume and writable
+    /// local path. Reports changes after which a service would lose its data.
     pub(super) fn plan(context: &Context<'_>, mounts: &Mounts<'_>) -> Self {
         let mut claims = Self::default();
         for (key, node) in context.project.root.entries_at("volumes") {
@@ -77,6 +79,7 @@ impl Claims {
         }
         let all_mounts: Vec<&Mount> = mounts.values().flatten().collect();
         for mount in &all_mounts {
+            // An anonymous volume of a service with several pods is an emptyDir instead.
             if let Source::Anonymous { service, is_per_pod: false, .. } = &mount.source {
                 let source = format!("anonymous {service}:{}", mount.target);
                 claims.add(
@@ -87,12 +90,12 @@ impl Claims {
                 );
             }
         }
-        claims.keep_existing_roots(context, &all_mounts);
-        claims.add_new_roots(context, &all_mounts);
+        claims.keep_local_path_claims(context, &all_mounts);
+        claims.add_local_path_claims(context, &all_mounts);
         claims.record_targets(context, &all_mounts);
         claims.find_project_files(context, &all_mounts);
         for mounts in mounts.values() {
-            claims.join_group(mounts);
+            claims.group_on_one_machine(mounts);
         }
         claims.check_groups(context);
         claims.check_abandoned(context, &all_mounts);
@@ -109,7 +112,7 @@ impl Claims {
             .collect()
     }
 
-    /// Returns the claim that holds a mount's source, if one does.
+    /// Returns the PVC that holds a mount's source, if one does, with the path of the source in it.
     pub(super) fn find(&self, mount: &Mount) -> Option<ClaimMount<'_>> {
         let (name, inside) = match &mount.source {
             Source::Named { key, sub_path, .. } => (
@@ -120,8 +123,8 @@ impl Claims {
                 (name_anonymous(service, &mount.target), PathBuf::new())
             }
             Source::Local { path, .. } => {
-                let root = self.find_root(path)?;
-                (root.claim.clone(), root.inside(path))
+                let root = self.find_claimed_path(path)?;
+                (root.claim.clone(), root.to_path_in_claim(path))
             }
             _ => return None,
         };
@@ -132,12 +135,12 @@ impl Claims {
     pub(super) fn find_nested(&self, mount: &Mount) -> Vec<(&Path, ClaimMount<'_>)> {
         let Source::Local { path, .. } = &mount.source else { return Vec::new() };
         let mut nested = Vec::new();
-        for root in self.roots.iter().filter(|root| root.path != *path) {
+        for root in self.claimed_paths.iter().filter(|root| root.path != *path) {
             if let Ok(below) = root.path.strip_prefix(path) {
                 let target = path_text(&Path::new(&mount.target).join(below));
                 nested.push((
                     root.path.as_path(),
-                    self.claims[&root.claim].mount(&root.inside(&root.path), target),
+                    self.claims[&root.claim].mount(&root.to_path_in_claim(&root.path), target),
                 ));
             }
         }
@@ -153,8 +156,8 @@ impl Claims {
         self.groups.iter().filter(move |group| group.contains(claim)).flatten()
     }
 
-    fn find_root(&self, path: &Path) -> Option<&Root> {
-        self.roots
+    fn find_claimed_path(&self, path: &Path) -> Option<&ClaimedPath> {
+        self.claimed_paths
             .iter()
             .filter(|root| path.starts_with(&root.path))
             .max_by_key(|root| root.path.as_os_str().len())
@@ -167,24 +170,27 @@ impl Claims {
             .collect()
     }
 
-    fn join_group(&mut self, mounts: &[Mount]) {
-        // An external claim may be reachable from all machines.
+    /// Records that the PVCs of one service's mounts must be on one machine, and merges all groups that share one of
+    /// them.
+    fn group_on_one_machine(&mut self, mounts: &[Mount]) {
+        // An external claim, which has no `object`, is left out: it may be reachable from all machines.
         let used = mounts
             .iter()
             .flat_map(|mount| self.list_claim_mounts(mount))
             .filter(|mount| mount.claim.object.is_some());
         let mut group: BTreeSet<String> = used.map(|mount| mount.claim.name.clone()).collect();
-        let (joined, others) = std::mem::take(&mut self.groups)
+        let (overlapping, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.groups)
             .into_iter()
             .partition(|other| !group.is_disjoint(other));
         self.groups = others;
-        group.extend(Vec::into_iter(joined).flatten());
+        group.extend(overlapping.into_iter().flatten());
         self.groups.push(group);
     }
 
+    /// Adds the PVC for the top-level volume `key`, which is either external or belongs to the stack.
     fn add_volume(&mut self, context: &Context<'_>, key: &str, volume: &Section<'_>) {
         let docker_name = volume.text("name").unwrap_or_default();
-        let short_name = shorten(context, &docker_name);
+        let short_name = strip_project_prefix(context, &docker_name);
         let mut name = names::unique(short_name);
         if volume.text("driver").is_some_and(|driver| driver != "local") {
             volume.refuse("driver", "Docker's volume plugins are not available; choose a StorageClass with `x-podium: {storage_class: NAME}`");
@@ -202,7 +208,9 @@ impl Claims {
         self.volumes.insert(key.to_owned(), name);
     }
 
-    /// Adds a claim of the stack, as it exists or with the defaults.
+    /// Adds a PVC of the stack, with the spec that it has in the cluster or else the default one. `source` describes
+    /// what it holds, such as `volume NAME`. An existing PVC with another source belongs to something else, which is an
+    /// error.
     fn add(
         &mut self,
         context: &Context<'_>,
@@ -218,6 +226,7 @@ impl Claims {
         };
         let annotations = object.metadata.annotations.get_or_insert_default();
         annotations.insert(names::SOURCE.to_owned(), source.to_owned());
+        // The Secrets that hold the initial content.
         let mut seed = Vec::new();
         if let Some(existing) = existing {
             if existing.metadata.deletion_timestamp.is_some() {
@@ -225,21 +234,7 @@ impl Claims {
             } else if read_annotation(existing, names::SOURCE) != Some(source) {
                 context.report.fail(location.error(ErrorKind::ForeignClaim(name.to_owned())));
             }
-            seed.extend(
-                read_annotation(existing, names::SEED)
-                    .into_iter()
-                    .flat_map(|list| list.split(','))
-                    .map(str::to_owned),
-            );
-            if !seed.iter().all(|secret| {
-                context
-                    .settings
-                    .existing
-                    .as_ref()
-                    .is_some_and(|all| all.secrets.contains_key(secret))
-            }) {
-                seed.clear();
-            }
+            seed = list_seed_secrets(context, existing);
             object.spec.clone_from(&existing.spec);
         }
         let claim = Claim {
@@ -254,15 +249,17 @@ impl Claims {
         self.claims.entry(name.to_owned()).or_insert(claim)
     }
 
-    /// Keeps the claim of each path that overlaps a mount, unless all such mounts are read-only and the project has
-    /// that path.
-    fn keep_existing_roots(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
+    /// Keeps each existing PVC that was created for a local path and overlaps a mount, unless all such mounts are
+    /// read-only and the project has that path. Warns if the local content differs from what the PVC was first filled
+    /// with.
+    fn keep_local_path_claims(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
         for existing in context.settings.existing.iter().flat_map(|existing| &existing.claims) {
             let source = read_annotation(existing, names::SOURCE).unwrap_or_default();
-            let Some((kind @ ("directory" | "file"), portable)) = source.split_once(' ') else {
+            let Some((kind @ ("directory" | "file"), portable_path)) = source.split_once(' ')
+            else {
                 continue;
             };
-            let root = context.project.resolve(portable);
+            let root = context.project.resolve(portable_path);
             let overlapping = mounts.iter().find(|mount| {
                 let Source::Local { path, .. } = &mount.source else { return false };
                 let overlaps = path.starts_with(&root) || root.starts_with(path);
@@ -280,23 +277,31 @@ impl Claims {
                 hidden: &[],
                 keeps_owners: true,
             };
+            // The Secrets of an archive are named by its hash, so equal names mean equal content.
+            let is_initial_content = |packed: Vec<u8>| {
+                archive::list_names(&archive::split(context, name, &packed)) == claim.seed
+            };
             if let Some(info) = find_content(context, &root, &mount.location)
-                && !packer.pack(&root, info).is_ok_and(|packed| {
-                    archive::list_names(&archive::split(context, name, &packed)) == claim.seed
-                })
+                && !packer.pack(&root, info).is_ok_and(is_initial_content)
             {
                 let advice =
                     "if the service only reads it, mount it with `:ro`; otherwise use `kubectl cp`";
                 let message = format!(
-                    "your changes to {portable} are not deployed, because the service's copy in claim {name} is never overwritten; {advice}"
+                    "your changes to {portable_path} are not deployed, because the service's copy in claim {name} is never overwritten; {advice}"
                 );
                 context.report.warn(&mount.location, message);
             }
-            self.roots.push(Root { path: root, is_file: kind == "file", claim: name.clone() });
+            self.claimed_paths.push(ClaimedPath {
+                path: root,
+                is_file: kind == "file",
+                claim: name.clone(),
+            });
         }
     }
 
-    fn add_new_roots(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
+    /// Adds a PVC for each writable local path that none holds yet, with the path's current content as its initial
+    /// content. Text files are excepted: they are mounted read-only from the project.
+    fn add_local_path_claims(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
         let mut writable: Vec<&&Mount> =
             mounts.iter().filter(|mount| !mount.is_read_only).collect();
         // A directory precedes what is in it.
@@ -304,10 +309,11 @@ impl Claims {
             if let Source::Local { path, .. } = &mount.source { Some(path.clone()) } else { None }
         });
         for mount in writable {
+            // `portable` is the path in a form that does not depend on where the project is checked out.
             let Source::Local { path, portable, must_exist } = &mount.source else { continue };
             let content = find_content(context, path, &mount.location);
             let is_file = content.is_some_and(|info| info.kind != FileKind::Directory);
-            if self.find_root(path).is_some() || is_configuration_file(context, path) {
+            if self.find_claimed_path(path).is_some() || is_configuration_file(context, path) {
                 continue;
             }
             if *must_exist && matches!(context.files.info(path), Ok(None)) {
@@ -315,14 +321,9 @@ impl Claims {
                     .report
                     .fail(read_error(&mount.location, path)(std::io::ErrorKind::NotFound.into()));
             }
-            let name = names::hashed(
-                portable
-                    .rsplit('/')
-                    .next()
-                    .filter(|last| !last.ends_with('.'))
-                    .unwrap_or("project"),
-                portable.as_bytes(),
-            );
+            // `.` and `..` give no usable name.
+            let base_name = portable.rsplit('/').next().filter(|last| !last.ends_with('.'));
+            let name = names::hashed(base_name.unwrap_or("project"), portable.as_bytes());
             let source = format!("{} {portable}", if is_file { "file" } else { "directory" });
             let claim = self.add(context, &name, &source, &mount.location);
             let packer = Packer {
@@ -339,19 +340,20 @@ impl Claims {
                     );
                     context.report.warn(&mount.location, message);
                 }
+                // The user may expect a path outside the project to be one on the machines.
                 None if !portable.starts_with('.') => {
                     context.report.warn(&mount.location, format!("{portable} becomes the new, empty claim {name}, not a path on the machines"));
                 }
                 None => {}
             }
-            self.roots.push(Root { path: path.clone(), is_file, claim: name });
+            self.claimed_paths.push(ClaimedPath { path: path.clone(), is_file, claim: name });
         }
     }
 }
 
-impl Root {
+impl ClaimedPath {
     /// Returns the path within the claim's data that stands for a local one.
-    fn inside(&self, path: &Path) -> PathBuf {
+    fn to_path_in_claim(&self, path: &Path) -> PathBuf {
         if self.is_file {
             archive::FILE.into()
         } else {
@@ -379,7 +381,7 @@ impl Claim {
         self.annotate(names::SEED, self.seed.join(","));
     }
 
-    /// Applies a volume's `x-podium`.
+    /// Applies the `size` and `storage_class` of a volume's `x-podium` to its PVC. An existing PVC can only grow.
     fn configure(&mut self, extension: &Section<'_>) {
         let size_bytes = extension.bytes("size");
         let class = extension.text("storage_class");
@@ -404,7 +406,7 @@ impl Claim {
 }
 
 /// Removes the project's name from the name that Docker would give a volume.
-fn shorten<'a>(context: &Context<'_>, docker_name: &'a str) -> &'a str {
+fn strip_project_prefix<'a>(context: &Context<'_>, docker_name: &'a str) -> &'a str {
     docker_name.strip_prefix(&format!("{}_", context.project.name)).unwrap_or(docker_name)
 }
 
@@ -457,4 +459,12 @@ fn is_configuration_file(context: &Context<'_>, path: &Path) -> bool {
         && context.files.read(path).is_ok_and(|content| {
             !content.contains(&0) && !matches!(content.trim_ascii(), b"" | b"{}" | b"[]")
         })
+}
+
+/// Returns the names of the Secrets with an existing claim's initial content, or none if any of them has been deleted.
+fn list_seed_secrets(context: &Context<'_>, claim: &PersistentVolumeClaim) -> Vec<String> {
+    let Some(list) = read_annotation(claim, names::SEED) else { return Vec::new() };
+    let Some(existing) = &context.settings.existing else { return Vec::new() };
+    let is_complete = list.split(',').all(|secret| existing.secrets.contains_key(secret));
+    if is_complete { list.split(',').map(str::to_owned).collect() } else { Vec::new() }
 }

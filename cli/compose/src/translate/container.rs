@@ -48,6 +48,8 @@ fn record_moved_tag(context: &Context<'_>, pod: &mut PodBuilder<'_>) {
     }
 }
 
+/// Sets the container's image, pull policy, pull secret and runtime class. An image that this or another service builds
+/// is never pulled.
 fn set_image(
     context: &Context<'_>,
     service: &Section<'_>,
@@ -93,10 +95,12 @@ fn set_image(
     pod.spec.runtime_class_name = service.text("runtime").filter(|runtime| runtime != "runc");
 }
 
+/// Sets the container's command, arguments, environment, working directory and terminal.
 fn set_command(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     let words = |key| non_empty(service.texts(key).iter().map(|word| escape(word)).collect());
     pod.container.command = words("entrypoint");
     pod.container.args = words("command");
+    // An empty `entrypoint` clears the image's. Kubernetes would keep it, so the arguments become the command.
     if service.take("entrypoint").is_some() && pod.container.command.is_none() {
         pod.container.command = pod.container.args.take();
         if pod.container.command.is_none() {
@@ -124,13 +128,14 @@ fn escape(text: &str) -> String {
     }
 }
 
-/// Labels become annotations, whose values are not restricted.
+/// Turns `labels` and `annotations` into pod annotations, whose values are not restricted.
 fn set_labels(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     for key in ["labels", "annotations"] {
         for (name, value) in service.pairs(key) {
             if name.starts_with("traefik.") {
                 service.warn(key, "Traefik's labels have no effect; create an Ingress");
             } else if qualified_name(name).is_empty() {
+                // The validator has found no errors in the key.
                 pod.annotate(name, value);
             } else {
                 service.warn(
@@ -142,6 +147,8 @@ fn set_labels(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     }
 }
 
+/// Translates `user` (`USER[:GROUP]`) and `group_add`. Kubernetes takes only numeric IDs, so names are passed to the
+/// node in an annotation.
 fn set_user(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     if let Some(text) = service.text("user").filter(|text| text != ":") {
         let (user, group) = text.split_once(':').unwrap_or((&text, ""));
@@ -165,6 +172,7 @@ fn set_user(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     }
 }
 
+/// Translates capabilities, `privileged`, `read_only`, `security_opt` and `sysctls` to the security context.
 fn set_privileges(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     let read_capabilities = |key| {
         let names = service.texts(key).into_iter();
@@ -203,6 +211,7 @@ fn seccomp(kind: &str) -> SeccompProfile {
     SeccompProfile { type_: kind.to_owned(), localhost_profile: None }
 }
 
+/// Translates the keys that select Linux namespaces, and reports the choices that a pod cannot have.
 fn set_namespaces(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     const SHARING: &str =
         "services are separate pods, which can share only the machine's namespace (`host`)";
@@ -220,6 +229,7 @@ fn set_namespaces(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     if service.is_true("init") && pod.spec.host_pid.is_none() {
         pod.spec.share_process_namespace = Some(true);
     }
+    // Only validated: `host` is what a pod has by default.
     service.choice("userns_mode", "`host`", &["host"]);
     if service.text("uts").is_some() && service.text("network_mode").as_deref() != Some("host") {
         service
@@ -250,6 +260,7 @@ fn set_lifecycle(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     }
 }
 
+/// Reads the `post_start` or `pre_stop` hook, whose command is a line or a list of words.
 fn read_hook(service: &Section<'_>, key: &'static str) -> Option<LifecycleHandler> {
     let hooks = service.sections(key, "hook");
     hooks.iter().for_each(|hook| hook.accept(&["command"]));

@@ -29,6 +29,7 @@ pub(super) struct Graph<'a> {
 }
 
 impl<'a> Graph<'a> {
+    /// Reads the `depends_on` of all services, and orders the services by it.
     pub(super) fn read(services: &BTreeMap<&'a str, Section<'a>>) -> Self {
         const CONDITIONS: [&str; 3] =
             ["service_started", "service_healthy", "service_completed_successfully"];
@@ -49,21 +50,7 @@ impl<'a> Graph<'a> {
                 }
             }
         }
-        let mut order = Vec::new();
-        let mut pending: Vec<&str> = services.keys().copied().collect();
-        while !pending.is_empty() {
-            let is_free = |name: &&str| {
-                !edges.iter().any(|edge| edge.from == *name && pending.contains(&edge.to))
-            };
-            let next = pending.iter().position(is_free).unwrap_or_else(|| {
-                let service = &services[pending[0]];
-                service.report.fail(
-                    service.locate("depends_on").error(ErrorKind::Cycle("a dependency".to_owned())),
-                );
-                0
-            });
-            order.push(pending.remove(next));
-        }
+        let order = sort_topologically(services, &edges);
         Self { edges, order }
     }
 
@@ -86,4 +73,28 @@ impl<'a> Graph<'a> {
     pub(super) fn is_awaited(&self, service: &str, condition: Condition) -> bool {
         self.edges.iter().any(|edge| edge.to == service && edge.condition == condition)
     }
+}
+
+/// Orders the services so that each follows its dependencies. A cycle is reported, and broken at the first remaining
+/// service.
+fn sort_topologically<'a>(
+    services: &BTreeMap<&'a str, Section<'a>>,
+    edges: &[Edge<'a>],
+) -> Vec<&'a str> {
+    let mut order = Vec::new();
+    let mut pending: Vec<&str> = services.keys().copied().collect();
+    while !pending.is_empty() {
+        let has_pending_dependency =
+            |name: &str| edges.iter().any(|edge| edge.from == name && pending.contains(&edge.to));
+        let next =
+            pending.iter().position(|name| !has_pending_dependency(name)).unwrap_or_else(|| {
+                let service = &services[pending[0]];
+                service.report.fail(
+                    service.locate("depends_on").error(ErrorKind::Cycle("a dependency".to_owned())),
+                );
+                0
+            });
+        order.push(pending.remove(next));
+    }
+    order
 }

@@ -26,6 +26,7 @@ struct Timing {
     start_interval: Option<i32>,
 }
 
+/// Translates a service's `healthcheck` to probes. Without a `test`, the image's `HEALTHCHECK` applies.
 pub(super) fn configure(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     let Some(check) = service.section("healthcheck") else {
         return use_image_check(&Timing::default(), pod);
@@ -66,6 +67,9 @@ fn compute_retry_time(timing: &Timing) -> Duration {
     Duration::from_secs(u64::from(interval) + u64::from(timeout)).saturating_mul(retries)
 }
 
+/// Makes the node run the image's `HEALTHCHECK`. An annotation carries the timing that the Compose file overrides. The
+/// probes have a placeholder command, and only poll whether the check is due, so they have a short period and no
+/// retries.
 fn use_image_check(timing: &Timing, pod: &mut PodBuilder<'_>) {
     let fields = [
         ("intervalSeconds", timing.interval),
@@ -85,6 +89,7 @@ fn use_image_check(timing: &Timing, pod: &mut PodBuilder<'_>) {
     );
 }
 
+/// Sets a readiness probe that runs `command`, and a startup probe that runs it until its first success.
 fn set_probes(command: Vec<String>, timing: &Timing, pod: &mut PodBuilder<'_>) {
     let interval = timing.interval.unwrap_or(DEFAULT_SECONDS);
     let probe = Probe {

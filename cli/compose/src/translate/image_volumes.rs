@@ -45,8 +45,8 @@ pub(super) fn annotate(context: &Context<'_>, mounts: &[Mount], pod: &mut PodBui
     }
 }
 
-/// Returns what a node has reported, or else what the service or another one with its image has now. The node corrects
-/// a wrong guess.
+/// Returns the `VOLUME` paths of a service's image: those that a node has reported, or else those that the deployed
+/// service has, or else those of deployed services with the same image. The node corrects a wrong guess.
 fn find_declared(
     context: &Context<'_>,
     name: &str,

@@ -88,6 +88,8 @@ pub(super) enum Source {
     },
 }
 
+/// Returns each service's mounts: its `volumes`, those of `volumes_from` at other targets, tmpfs mounts, devices, and
+/// its image's `VOLUME`s.
 pub(super) fn read_all<'a>(
     context: &Context<'_>,
     services: &BTreeMap<&'a str, Section<'_>>,
@@ -163,6 +165,8 @@ fn read_volumes(name: &str, service: &Section<'_>) -> Vec<Mount> {
         .collect()
 }
 
+/// Reads one item of a service's `volumes`. `is_per_pod` means that the service has several pods, which each need their
+/// own anonymous volumes. Returns `None` for a mount that is invalid or skipped.
 fn read_volume(service: &str, is_per_pod: bool, mount: &Section<'_>) -> Option<Mount> {
     // Only Docker Desktop's file sharing distinguishes the consistencies.
     mount.accept(&["consistency", PORTABLE_SOURCE]);
@@ -183,7 +187,7 @@ fn read_volume(service: &str, is_per_pod: bool, mount: &Section<'_>) -> Option<M
             sub_path: mount.section("image").and_then(|image| image.text("subpath")),
         },
         _ => {
-            // The short syntax puts `z` there.
+            // The type is `volume`. The short syntax puts the SELinux option `z` under `bind` even then.
             mount.accept(&["bind"]);
             let options = mount.section("volume");
             let sub_path = options.as_ref().and_then(|options| options.text("subpath"));
@@ -204,8 +208,12 @@ fn read_volume(service: &str, is_per_pod: bool, mount: &Section<'_>) -> Option<M
     })
 }
 
+/// Decides whether a bind mount's source is a path on the machine that runs the pod, or one on the user's computer.
+/// Returns `None`, with an error or a warning, for Docker's own paths and the time zone files.
 fn read_bind(mount: &Section<'_>, source: &str) -> Option<Source> {
     let path = clean(Path::new(source));
+    // The source relative to the project or to `~`. It is absolute only if it was written so and is outside the
+    // project.
     let portable = mount.node.text_at(PORTABLE_SOURCE).unwrap_or_default();
     let mut must_exist = false;
     let mut propagation = None;
@@ -220,21 +228,24 @@ fn read_bind(mount: &Section<'_>, source: &str) -> Option<Source> {
     }
     let is_on_host =
         mount.section("x-podium").is_some_and(|extension| extension.is_true("host_path"));
-    let is_in = |trees: &[&str]| {
+    let is_absolute_and_below = |trees: &[&str]| {
         portable.starts_with('/') && trees.iter().any(|tree| path.starts_with(tree))
     };
-    if is_in(&DOCKER_PATHS) || path.ends_with("docker.sock") {
+    if is_absolute_and_below(&DOCKER_PATHS) || path.ends_with("docker.sock") {
         mount.refuse("source", NO_DOCKER);
         return None;
     }
-    if is_in(&["/etc/localtime", "/etc/timezone"]) {
+    if is_absolute_and_below(&["/etc/localtime", "/etc/timezone"]) {
         mount.warn(
             "source",
             "the machines' time zone is UTC, so this is not mounted; set the variable TZ",
         );
         return None;
     }
-    if is_on_host || is_in(&SYSTEM_TREES) || SYSTEM_PATHS.contains(&portable.as_str()) {
+    if is_on_host
+        || is_absolute_and_below(&SYSTEM_TREES)
+        || SYSTEM_PATHS.contains(&portable.as_str())
+    {
         return Some(Source::Host { path: source.to_owned(), propagation });
     }
     if propagation.is_some() {
@@ -243,6 +254,7 @@ fn read_bind(mount: &Section<'_>, source: &str) -> Option<Source> {
     Some(Source::Local { path, portable, must_exist })
 }
 
+/// Reads `tmpfs` (`TARGET[:OPTIONS]`) and `shm_size` as in-memory mounts.
 fn read_memory_mounts(service: &Section<'_>) -> Vec<Mount> {
     let mount = |target: &str, size_bytes, location: &Location| Mount {
         source: Source::Memory { size_bytes },

@@ -51,13 +51,37 @@ enum Mode {
     Attached(Vec<Network>),
 }
 
+/// The origin of a DNS alias, which determines the conflicts that it can have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AliasScope<'a> {
+    /// The service's name, `hostname` or `container_name`.
+    OwnName,
+    /// An alias on the network with this key, on which several services may share it.
+    Network(&'a str),
+    /// The alias in a `links` entry.
+    Link,
+}
+
 struct Alias<'a> {
     name: String,
     service: &'a str,
-    /// The network on which several services may share it. Empty for `hostname` and `container_name`, and `None` for a
-    /// link.
-    network: Option<&'a str>,
+    scope: AliasScope<'a>,
     location: &'a Location,
+}
+
+impl Alias<'_> {
+    /// Whether this alias has the name of the service that `other` belongs to, or the name of `other` itself without
+    /// being on the same network. A service's own names are never the ones at fault.
+    fn conflicts_with(&self, other: &Self) -> bool {
+        // An alias on a network whose key is empty belongs to no particular network either.
+        let is_own_name = matches!(self.scope, AliasScope::OwnName | AliasScope::Network(""));
+        if self.service == other.service || is_own_name {
+            return false;
+        }
+        let is_service_name = self.name.eq_ignore_ascii_case(&names::service(other.service));
+        let is_on_same_network = self.scope != AliasScope::Link && self.scope == other.scope;
+        is_service_name || (!is_on_same_network && self.name.eq_ignore_ascii_case(&other.name))
+    }
 }
 
 pub(super) struct Networks<'a> {
@@ -67,6 +91,7 @@ pub(super) struct Networks<'a> {
 }
 
 impl<'a> Networks<'a> {
+    /// Reads the project's networks, and each service's network mode and DNS aliases. Reports aliases that conflict.
     pub(super) fn read(context: &Context<'_>, services: &BTreeMap<&'a str, Section<'a>>) -> Self {
         let mut networks =
             Self { modes: BTreeMap::new(), aliases: Vec::new(), external: Vec::new() };
@@ -87,7 +112,7 @@ impl<'a> Networks<'a> {
                     networks.aliases.push(Alias {
                         name: alias,
                         service: name,
-                        network: Some(key),
+                        scope: AliasScope::Network(key),
                         location,
                     });
                 }
@@ -99,6 +124,8 @@ impl<'a> Networks<'a> {
         networks
     }
 
+    /// Records the DNS names of the service `name` itself, and the aliases that its `links` (`SERVICE:ALIAS`) give
+    /// other services.
     fn read_aliases(
         &mut self,
         name: &'a str,
@@ -109,7 +136,12 @@ impl<'a> Networks<'a> {
             .into_iter()
             .filter_map(|key| Some((service.text(key)?, service.locate(key))));
         for (alias, location) in explicit_names.chain([(name.to_owned(), &service.node.location)]) {
-            self.aliases.push(Alias { name: alias, service: name, network: Some(""), location });
+            self.aliases.push(Alias {
+                name: alias,
+                service: name,
+                scope: AliasScope::OwnName,
+                location,
+            });
         }
         for (link, location) in service.located_texts("links") {
             if let Some((target, alias)) = link.split_once(':')
@@ -118,30 +150,21 @@ impl<'a> Networks<'a> {
                 self.aliases.push(Alias {
                     name: alias.to_owned(),
                     service: target,
-                    network: None,
+                    scope: AliasScope::Link,
                     location,
                 });
             }
         }
     }
 
-    /// A name resolves alike in the whole stack, so it must not mean different services on different networks.
+    /// Reports invalid and conflicting aliases. A name resolves alike in the whole stack, so it must not mean different
+    /// services on different networks.
     fn check_aliases(&self, context: &Context<'_>) {
         for alias in &self.aliases {
             if !is_host_name(&alias.name) {
                 context.report.fail(alias.location.invalid(&alias.name, "a host name"));
             }
-            let mut rivals = self.aliases.iter().filter(|other| other.service != alias.service);
-            let is_ambiguous = rivals.any(|other| {
-                let is_shared = alias.network.is_some() && alias.network == other.network;
-                let is_hidden = alias.network != Some("")
-                    && alias.name.eq_ignore_ascii_case(&names::service(other.service));
-                is_hidden
-                    || (alias.network != Some("")
-                        && !is_shared
-                        && alias.name.eq_ignore_ascii_case(&other.name))
-            });
-            if is_ambiguous {
+            if self.aliases.iter().any(|other| alias.conflicts_with(other)) {
                 context.report.fail(
                     alias
                         .location
@@ -154,13 +177,15 @@ impl<'a> Networks<'a> {
     pub(super) fn find_reason_not_to_publish(&self, service: &str) -> Option<&'static str> {
         match &self.modes[service] {
             Mode::Host => Some("the service uses the machine's network"),
-            Mode::Attached(networks) if is_confined(networks) => {
+            Mode::Attached(networks) if has_only_internal_networks(networks) => {
                 Some("the service has no network that leads outside")
             }
             Mode::Attached(_) => None,
         }
     }
 
+    /// Sets a pod's DNS settings and hostname, and adds its headless Service. Unless it uses the host network, it also
+    /// gets a label for each of its networks, and a NetworkPolicy.
     pub(super) fn configure(
         &self,
         context: &Context<'_>,
@@ -181,6 +206,7 @@ impl<'a> Networks<'a> {
                 // Docker lets every user bind low ports.
                 pod.add_sysctl("net.ipv4.ip_unprivileged_port_start", "0");
                 match service.text("hostname") {
+                    // The validator returns a list of errors. A name that Kubernetes rejects goes in an annotation.
                     Some(name) if dns_subdomain(&name).is_empty() => {
                         pod.spec.hostname_override = Some(name);
                     }
@@ -213,6 +239,8 @@ impl<'a> Networks<'a> {
         generated.iter().map(|name| name.to_ascii_lowercase()).collect()
     }
 
+    /// Builds the headless Service that gives a Compose service its DNS name. An annotation lists its aliases: those
+    /// from the file, and then Docker's generated names up to the limit.
     fn build_headless_service(
         &self,
         context: &Context<'_>,
@@ -255,14 +283,15 @@ fn has_one_numbered_container(service: &Section<'_>) -> bool {
     !is_scaled && ["scale", "container_name"].iter().all(|key| service.node.get(key).is_none())
 }
 
-fn label(network: &str) -> String {
+fn build_network_label(network: &str) -> String {
     format!("network.podium.dev/{}", names::unique(network))
 }
 
-fn is_confined(networks: &[Network]) -> bool {
+fn has_only_internal_networks(networks: &[Network]) -> bool {
     networks.iter().all(|network| network.is_internal)
 }
 
+/// Reads a top-level network, and reports the settings that are not supported.
 fn read_network(network: &Section<'_>) -> Network {
     network.accept(&["attachable"]);
     let name = network.text("name").unwrap_or_default();
@@ -282,7 +311,12 @@ fn read_network(network: &Section<'_>) -> Network {
         let message = "pods of any namespace can join this network; every stack on it must declare it as external, and its services have the name SERVICE.STACK";
         network.warn("external", message);
     }
-    Network { label: label(&name), name, is_external, is_internal: network.is_true("internal") }
+    Network {
+        label: build_network_label(&name),
+        name,
+        is_external,
+        is_internal: network.is_true("internal"),
+    }
 }
 
 fn read_mode(service: &Section<'_>, attached: Vec<Network>) -> Mode {
@@ -290,7 +324,7 @@ fn read_mode(service: &Section<'_>, attached: Vec<Network>) -> Mode {
         Some("host") => return Mode::Host,
         Some("bridge" | "default") => {
             let name = "bridge".to_owned();
-            let bridge = Network { label: label(&name), name, is_external: false, is_internal: false };
+            let bridge = Network { label: build_network_label(&name), name, is_external: false, is_internal: false };
             return Mode::Attached(vec![bridge]);
         }
         Some("none") | None => {}
@@ -302,6 +336,7 @@ fn read_mode(service: &Section<'_>, attached: Vec<Network>) -> Mode {
     Mode::Attached(attached)
 }
 
+/// Translates `extra_hosts`, `dns_search`, `dns_opt` and `domainname`.
 fn set_resolver(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     for (entry, location) in service.located_texts("extra_hosts") {
         let (name, address) = entry.split_once('=').unwrap_or_default();
@@ -343,6 +378,8 @@ fn name_policy(workload: &str, networks: &[Network], ports: &[PublishedPort]) ->
     names::hashed(workload, identity.join("\n").as_bytes())
 }
 
+/// Builds a service's NetworkPolicy. It admits the pods on the service's networks, and any client on its published
+/// ports. If all its networks are internal, egress is limited to those pods and the cluster DNS.
 fn build_policy(
     context: &Context<'_>,
     name: &str,
@@ -356,26 +393,25 @@ fn build_policy(
         ip_block: None,
     });
     let peers = non_empty(peers.collect());
-    let open = ports.iter().map(|port| NetworkPolicyPort {
+    let published_ports = ports.iter().map(|port| NetworkPolicyPort {
         port: Some(IntOrString::Int(port.target)),
         protocol: Some(port.protocol.clone()),
         end_port: None,
     });
     let mut ingress = Vec::new();
-    ingress.extend(
-        peers.clone().map(|peers| NetworkPolicyIngressRule { from: Some(peers), ports: None }),
-    );
-    ingress.extend(
-        non_empty(open.collect())
-            .map(|ports| NetworkPolicyIngressRule { from: None, ports: Some(ports) }),
-    );
+    if peers.is_some() {
+        ingress.push(NetworkPolicyIngressRule { from: peers.clone(), ports: None });
+    }
+    if let Some(ports) = non_empty(published_ports.collect()) {
+        ingress.push(NetworkPolicyIngressRule { from: None, ports: Some(ports) });
+    }
     let mut spec = NetworkPolicySpec {
         pod_selector: Some(select(names::POLICY, name)),
         policy_types: Some(vec!["Ingress".to_owned()]),
         ingress: non_empty(ingress),
         egress: None,
     };
-    if is_confined(networks) {
+    if has_only_internal_networks(networks) {
         let dns = NetworkPolicyPeer {
             pod_selector: Some(select("k8s-app", "kube-dns")),
             namespace_selector: Some(select("kubernetes.io/metadata.name", "kube-system")),

@@ -18,6 +18,8 @@ const ARCHITECTURE: &str = "kubernetes.io/arch";
 const OPERATING_SYSTEM: &str = "kubernetes.io/os";
 const VOTER: &str = "node-role.kubernetes.io/control-plane";
 
+/// Sets a pod's resources, and translates `platform` and `deploy.placement` to node affinity, topology spread
+/// constraints and pod anti-affinity.
 pub(super) fn configure(
     context: &Context<'_>,
     service: &Section<'_>,
@@ -31,7 +33,7 @@ pub(super) fn configure(
         "a Linux platform such as `linux/amd64`",
         |platform| {
             let architecture = platform.strip_prefix("linux/")?.split('/').next()?;
-            Some(require(ARCHITECTURE, true, normalize_architecture(architecture)))
+            Some(build_label_requirement(ARCHITECTURE, true, normalize_architecture(architecture)))
         },
     ));
     if let Some(placement) = deploy.section("placement") {
@@ -63,6 +65,7 @@ pub(super) fn configure(
         match placement.count("max_replicas_per_node") {
             None | Some(0) => {}
             Some(1) => allow_one_pod_per_node(context, pod),
+            // A limit that the replicas cannot exceed needs no enforcement.
             Some(limit) if limit >= deploy.count("replicas").unwrap_or(1) => {}
             Some(_) => placement.refuse(
                 "max_replicas_per_node",
@@ -94,7 +97,7 @@ pub(super) fn allow_one_pod_per_node(context: &Context<'_>, pod: &mut PodBuilder
     });
 }
 
-fn require(key: &str, is_equal: bool, value: &str) -> NodeSelectorRequirement {
+fn build_label_requirement(key: &str, is_equal: bool, value: &str) -> NodeSelectorRequirement {
     let operator = if is_equal { "In" } else { "NotIn" };
     NodeSelectorRequirement {
         key: key.to_owned(),
@@ -115,17 +118,19 @@ fn parse_constraint(constraint: &str) -> Option<NodeSelectorRequirement> {
     let is_equal = constraint.contains("==");
     let (key, value) = constraint.split_once(if is_equal { "==" } else { "!=" })?;
     Some(match (key.trim(), value.trim()) {
-        ("node.hostname", name) => require(HOSTNAME, is_equal, name),
-        ("node.role", "manager") => require(VOTER, is_equal, ""),
-        ("node.role", "worker") => require(VOTER, !is_equal, ""),
-        ("node.platform.os", name) => require(OPERATING_SYSTEM, is_equal, name),
+        ("node.hostname", name) => build_label_requirement(HOSTNAME, is_equal, name),
+        ("node.role", "manager") => build_label_requirement(VOTER, is_equal, ""),
+        ("node.role", "worker") => build_label_requirement(VOTER, !is_equal, ""),
+        ("node.platform.os", name) => build_label_requirement(OPERATING_SYSTEM, is_equal, name),
         ("node.platform.arch", name) => {
-            require(ARCHITECTURE, is_equal, normalize_architecture(name))
+            build_label_requirement(ARCHITECTURE, is_equal, normalize_architecture(name))
         }
-        (key, value) => require(key.strip_prefix("node.labels.")?, is_equal, value),
+        (key, value) => build_label_requirement(key.strip_prefix("node.labels.")?, is_equal, value),
     })
 }
 
+/// Sets the container's CPU and memory limits and requests. `deploy.resources` takes precedence over the service's own
+/// keys.
 fn set_resources(service: &Section<'_>, deploy: &Section<'_>, pod: &mut PodBuilder<'_>) {
     let mut limits = read_amounts(service, "cpus", "mem_limit");
     if let Some(quota) = service
@@ -138,6 +143,7 @@ fn set_resources(service: &Section<'_>, deploy: &Section<'_>, pod: &mut PodBuild
             Quantity(format!("{}m", (i64::from(quota) * 1000 / i64::from(period)).max(1))),
         );
     }
+    // Marks the key as read, so that it is not reported as unknown if there is no quota.
     service.count("cpu_period");
     let mut requests: BTreeMap<_, _> =
         read_memory(service, "mem_reservation").into_iter().collect();

@@ -26,7 +26,7 @@ const POPULATE: &str = "podium.dev/populate";
 const DEFAULT_MODE: u32 = 0o444;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Store {
+enum ObjectKind {
     Secret,
     ConfigMap,
 }
@@ -35,10 +35,11 @@ struct VolumeBuilder<'a, 'p> {
     context: &'a Context<'a>,
     claims: &'a Claims,
     pod: &'a mut PodBuilder<'p>,
-    /// The value of [`POPULATE`].
-    populations: BTreeMap<String, String>,
+    /// The value of [`POPULATE`]: for each volume that the node fills first, a path in the image or an archive volume.
+    initial_contents: BTreeMap<String, String>,
 }
 
+/// Adds the volumes and volume mounts for a service's mounts, secrets and configs to its pod.
 pub(super) fn configure(
     context: &Context<'_>,
     service: &Section<'_>,
@@ -46,11 +47,12 @@ pub(super) fn configure(
     claims: &Claims,
     pod: &mut PodBuilder<'_>,
 ) {
-    let mut builder = VolumeBuilder { context, claims, pod, populations: BTreeMap::new() };
+    let mut builder = VolumeBuilder { context, claims, pod, initial_contents: BTreeMap::new() };
     for mount in mounts {
         builder.add_mount(mount);
     }
-    // An explicit mount at the same target takes precedence.
+    // Paths below a mounted local directory may have PVCs of their own. An explicit mount at the same target takes
+    // precedence.
     for mount in mounts {
         for (_, nested) in claims.find_nested(mount) {
             if !mounts.iter().any(|other| other.target == nested.target) {
@@ -59,13 +61,13 @@ pub(super) fn configure(
         }
     }
     for reference in service.sections("secrets", "reference") {
-        builder.add_reference(Store::Secret, &reference);
+        builder.mount_secret_or_config(ObjectKind::Secret, &reference);
     }
     for reference in service.sections("configs", "reference") {
-        builder.add_reference(Store::ConfigMap, &reference);
+        builder.mount_secret_or_config(ObjectKind::ConfigMap, &reference);
     }
-    if !builder.populations.is_empty() {
-        builder.pod.annotate(POPULATE, serde_json::json!(builder.populations).to_string());
+    if !builder.initial_contents.is_empty() {
+        builder.pod.annotate(POPULATE, serde_json::json!(builder.initial_contents).to_string());
     }
 }
 
@@ -95,38 +97,46 @@ impl VolumeBuilder<'_, '_> {
         self.pod.container.volume_mounts.get_or_insert_default().push_mut(mount)
     }
 
+    /// Adds the pod volume and volume mount for one Compose mount. It uses the PVC that holds its source, if there is
+    /// one.
     fn add_mount(&mut self, mount: &Mount) {
         let Mount { source, target, is_read_only, .. } = mount;
         let name = names::unique(target);
-        let copies = matches!(
+        let copies_from_image = matches!(
             source,
             Source::Named { copies: true, .. } | Source::Anonymous { copies: true, .. }
         );
         match (source, self.claims.find(mount)) {
-            (Source::Local { path, .. }, found)
-                if found.is_none() || (*is_read_only && self.claims.is_project_file(path)) =>
+            // A local path is copied from the project if no PVC holds it, or if it is only read and the user has
+            // changed it since its directory's PVC was created.
+            (Source::Local { path, .. }, claim_mount)
+                if claim_mount.is_none()
+                    || (*is_read_only && self.claims.is_project_file(path)) =>
             {
-                if found.is_some() {
+                if claim_mount.is_some() {
                     let message = "you have changed or added this mount's file, so it comes from the project, and does not follow the service that writes its directory; mount the directory for that";
                     self.context.report.warn(&mount.location, message);
                 }
                 self.add_project_files(mount, path);
             }
-            (_, Some(found)) => {
-                if copies && found.claim.data_path == DATA {
-                    self.populations
-                        .entry(names::unique(&found.claim.name))
+            (_, Some(claim_mount)) => {
+                // The node can populate a PVC only if it has the stack's layout, with the data in the directory `DATA`.
+                if copies_from_image && claim_mount.claim.data_path == DATA {
+                    self.initial_contents
+                        .entry(names::unique(&claim_mount.claim.name))
                         .or_insert_with(|| target.clone());
                 }
-                self.mount_claim(found, *is_read_only);
+                self.mount_claim(claim_mount, *is_read_only);
             }
             (Source::Anonymous { .. }, None) => {
-                self.add_volume(&name, build_empty_dir(false, None));
-                self.populations.extend(copies.then(|| (name.clone(), target.clone())));
+                self.add_volume(&name, build_empty_dir(Medium::Disk, None));
+                if copies_from_image {
+                    self.initial_contents.insert(name.clone(), target.clone());
+                }
                 self.mount(&name, target, Some(DATA.to_owned()), *is_read_only);
             }
             (Source::Memory { size_bytes }, None) => {
-                self.add_volume(&name, build_empty_dir(true, *size_bytes));
+                self.add_volume(&name, build_empty_dir(Medium::Memory, *size_bytes));
                 self.mount(&name, target, None, *is_read_only);
             }
             (Source::Host { path, propagation }, None) => {
@@ -151,6 +161,8 @@ impl VolumeBuilder<'_, '_> {
         }
     }
 
+    /// Mounts a PVC, and adds the PVCs that must be on the same machine as unmounted volumes. Its `seed`, if any, names
+    /// the Secrets with its initial content.
     fn mount_claim(
         &mut self,
         ClaimMount { claim, target, sub_path }: ClaimMount<'_>,
@@ -169,13 +181,15 @@ impl VolumeBuilder<'_, '_> {
         }
         let name = names::unique(&claim.name);
         if !claim.seed.is_empty() {
-            self.populate_from(&name, &claim.seed);
+            self.populate_from_archive(&name, &claim.seed);
         }
         self.pod.writes_claim |= !is_read_only;
         self.mount(&name, &target, sub_path, is_read_only);
     }
 
-    fn populate_from(&mut self, volume: &str, secrets: &[String]) {
+    /// Makes the node fill `volume` from a tar archive. The archive's parts are in `secrets`, which are projected as
+    /// numbered files.
+    fn populate_from_archive(&mut self, volume: &str, secrets: &[String]) {
         let sources = secrets.iter().enumerate().map(|(number, secret)| {
             let item = KeyToPath {
                 key: KEY.to_owned(),
@@ -192,9 +206,11 @@ impl VolumeBuilder<'_, '_> {
         });
         let name = format!("{volume}-archive");
         self.add_volume(&name, Volume { projected, ..Volume::default() });
-        self.populations.insert(volume.to_owned(), name);
+        self.initial_contents.insert(volume.to_owned(), name);
     }
 
+    /// Mounts a read-only copy of the local file or directory `path`, without the subdirectories that have PVCs of
+    /// their own. A missing path becomes an empty directory, unless it must exist.
     fn add_project_files(&mut self, mount: &Mount, path: &Path) {
         let Mount { target, location, .. } = mount;
         let report = &self.context.report;
@@ -203,8 +219,13 @@ impl VolumeBuilder<'_, '_> {
         if !mount.is_read_only {
             report.warn(location, "the file is mounted read-only; if the service writes to it, mount its directory instead");
         }
-        match report.check(self.context.files.info(path).map_err(read_error(location, path))) {
-            Some(Some(info)) => {
+        let Some(info) =
+            report.check(self.context.files.info(path).map_err(read_error(location, path)))
+        else {
+            return;
+        };
+        match info {
+            Some(info) => {
                 if !path.starts_with(&self.context.project.directory) {
                     report.warn(
                         location,
@@ -216,10 +237,10 @@ impl VolumeBuilder<'_, '_> {
                 }
                 self.add_local_path(target, path, info, &hidden, location);
             }
-            Some(None) if matches!(mount.source, Source::Local { must_exist: true, .. }) => {
+            None if matches!(mount.source, Source::Local { must_exist: true, .. }) => {
                 report.fail(read_error(location, path)(std::io::ErrorKind::NotFound.into()));
             }
-            Some(None) => {
+            None => {
                 if nested.is_empty() {
                     report.warn(
                         location,
@@ -229,13 +250,14 @@ impl VolumeBuilder<'_, '_> {
                         ),
                     );
                 }
-                self.add_volume(&names::unique(target), build_empty_dir(false, None));
+                self.add_volume(&names::unique(target), build_empty_dir(Medium::Disk, None));
                 self.mount(&names::unique(target), target, None, true);
             }
-            None => {}
         }
     }
 
+    /// Mounts a read-only copy of a local directory or file at `target`. The content of the directories in `hidden` is
+    /// left out.
     fn add_local_path(
         &mut self,
         target: &str,
@@ -250,10 +272,11 @@ impl VolumeBuilder<'_, '_> {
                 self.add_archive(target, &packed, DATA.to_owned());
             }
         } else if let Some(content) = self.context.report.check(packer.read(path, info)) {
+            // The owner of a file that everyone can read is reset, so that it does not matter who deploys.
+            let is_world_readable = info.mode & 0o004 != 0;
+            let info = if is_world_readable { FileInfo { uid: 0, gid: 0, ..info } } else { info };
             // Project files often hold passwords and keys.
-            let info =
-                if info.mode & 0o004 == 0 { info } else { FileInfo { uid: 0, gid: 0, ..info } };
-            self.add_file(Store::Secret, target, &content, info);
+            self.add_file(ObjectKind::Secret, target, &content, info);
         }
     }
 
@@ -261,13 +284,16 @@ impl VolumeBuilder<'_, '_> {
     fn add_archive(&mut self, target: &str, packed: &[u8], sub_path: String) {
         let name = names::unique(target);
         let secrets = archive::split(self.context, base_name(target), packed);
-        self.add_volume(&name, build_empty_dir(sub_path != DATA, None));
-        self.populate_from(&name, &archive::list_names(&secrets));
+        let medium = if sub_path == DATA { Medium::Disk } else { Medium::Memory };
+        self.add_volume(&name, build_empty_dir(medium, None));
+        self.populate_from_archive(&name, &archive::list_names(&secrets));
         self.pod.objects.extend(secrets.into_iter().map(Object::from));
         self.mount(&name, target, Some(sub_path), true);
     }
 
-    fn add_file(&mut self, store: Store, target: &str, content: &[u8], info: FileInfo) {
+    /// Mounts `content` as a file at `target`, from a new immutable Secret or ConfigMap. A file that has an owner other
+    /// than root, or is too large for one object, is unpacked from an archive instead.
+    fn add_file(&mut self, object_kind: ObjectKind, target: &str, content: &[u8], info: FileInfo) {
         // The files of Secret and ConfigMap volumes belong to root.
         if info.uid != 0 || info.gid != 0 || content.len() > archive::PART_BYTES {
             return self.add_archive(
@@ -277,9 +303,9 @@ impl VolumeBuilder<'_, '_> {
             );
         }
         let name = names::hashed(base_name(target), content);
-        self.pod.objects.push(match store {
-            Store::Secret => archive::build_secret(self.context, &name, content).into(),
-            Store::ConfigMap => {
+        self.pod.objects.push(match object_kind {
+            ObjectKind::Secret => archive::build_secret(self.context, &name, content).into(),
+            ObjectKind::ConfigMap => {
                 let mut config_map = ConfigMap {
                     metadata: self.context.metadata(&name),
                     immutable: Some(true),
@@ -295,21 +321,29 @@ impl VolumeBuilder<'_, '_> {
                 config_map.into()
             }
         });
-        self.mount_key(store, &name, KEY, target, info.mode);
+        self.mount_key(object_kind, &name, KEY, target, info.mode);
     }
 
-    fn mount_key(&mut self, store: Store, object: &str, key: &str, target: &str, mode: u32) {
+    /// Mounts one key of the Secret or ConfigMap named `object` as a read-only file at `target`.
+    fn mount_key(
+        &mut self,
+        object_kind: ObjectKind,
+        object: &str,
+        key: &str,
+        target: &str,
+        mode: u32,
+    ) {
         let default_mode = Some((mode & 0o777).cast_signed());
         let mut volume = Volume::default();
-        match store {
-            Store::Secret => {
+        match object_kind {
+            ObjectKind::Secret => {
                 volume.secret = Some(SecretVolumeSource {
                     secret_name: Some(object.to_owned()),
                     default_mode,
                     ..Default::default()
                 });
             }
-            Store::ConfigMap => {
+            ObjectKind::ConfigMap => {
                 volume.config_map = Some(ConfigMapVolumeSource {
                     name: object.to_owned(),
                     default_mode,
@@ -322,10 +356,10 @@ impl VolumeBuilder<'_, '_> {
     }
 
     /// Mounts one item of a service's `secrets` or `configs`.
-    fn add_reference(&mut self, store: Store, reference: &Section<'_>) {
-        let (section, kind, directory) = match store {
-            Store::Secret => ("secrets", "secret", "/run/secrets"),
-            Store::ConfigMap => ("configs", "config", "/"),
+    fn mount_secret_or_config(&mut self, object_kind: ObjectKind, reference: &Section<'_>) {
+        let (section, kind, directory) = match object_kind {
+            ObjectKind::Secret => ("secrets", "secret", "/run/secrets"),
+            ObjectKind::ConfigMap => ("configs", "config", "/"),
         };
         let source = reference.text("source").unwrap_or_default();
         let target = crate::files::path_text(
@@ -355,15 +389,17 @@ impl VolumeBuilder<'_, '_> {
             if info.uid != 0 || info.gid != 0 {
                 reference.refuse("uid", "an external secret or config belongs to root; let the user read it with `mode: 0444`");
             }
-            self.add_external(store, &name, &definition, &target, info.mode);
+            self.add_external(object_kind, &name, &definition, &target, info.mode);
         } else {
-            self.add_definition(store, &definition, &target, info);
+            self.mount_defined_content(object_kind, &definition, &target, info);
         }
     }
 
-    fn add_definition(
+    /// Mounts the content that a top-level secret or config defines with `file`, `environment` or `content`. `info` has
+    /// the mode and owner that the service asks for.
+    fn mount_defined_content(
         &mut self,
-        store: Store,
+        object_kind: ObjectKind,
         definition: &Section<'_>,
         target: &str,
         info: FileInfo,
@@ -393,11 +429,11 @@ impl VolumeBuilder<'_, '_> {
                 info.mode
             };
             if let Some(content) = report.check(packer.read(path, file_info)) {
-                self.add_file(store, target, &content, FileInfo { mode, ..info });
+                self.add_file(object_kind, target, &content, FileInfo { mode, ..info });
             }
         } else if let Some(name) = definition.text("environment") {
             match self.context.project.environment.get(&name) {
-                Some(value) => self.add_file(Store::Secret, target, value.as_bytes(), info),
+                Some(value) => self.add_file(ObjectKind::Secret, target, value.as_bytes(), info),
                 None => definition.fail(ErrorKind::RequiredVariable {
                     name,
                     message: "set it in the environment or in .env".to_owned(),
@@ -406,16 +442,17 @@ impl VolumeBuilder<'_, '_> {
         } else if let Some(content) =
             definition.take("content").and_then(|content| report.check(content.text()))
         {
-            self.add_file(store, target, content.as_bytes(), info);
+            self.add_file(object_kind, target, content.as_bytes(), info);
         } else {
             definition.fail(ErrorKind::Expected("`file`, `environment`, `content` or `external`"));
         }
     }
 
-    /// Mounts the key of an existing object that has Docker's name, or its only key.
+    /// Mounts an external secret or config from the existing Secret or ConfigMap. It uses the object's only key, or
+    /// else the key `docker_name`. Without a cluster to ask, that key is assumed to exist.
     fn add_external(
         &mut self,
-        store: Store,
+        object_kind: ObjectKind,
         docker_name: &str,
         definition: &Section<'_>,
         target: &str,
@@ -423,13 +460,19 @@ impl VolumeBuilder<'_, '_> {
     ) {
         let name = docker_name.to_ascii_lowercase().replace('_', "-");
         let existing = self.context.settings.existing.as_ref();
-        let keys = existing.map(|all| {
-            if store == Store::Secret { all.secrets.get(&name) } else { all.config_maps.get(&name) }
+        // A missing object counts as one without keys.
+        let keys = existing.map(|existing| {
+            let objects = if object_kind == ObjectKind::Secret {
+                &existing.secrets
+            } else {
+                &existing.config_maps
+            };
+            objects.get(&name).map(Vec::as_slice).unwrap_or_default()
         });
-        let key = match keys.map(|keys| keys.map(Vec::as_slice).unwrap_or_default()) {
+        let key = match keys {
             Some([only]) => only,
             Some(keys) if !keys.iter().any(|key| key == docker_name) => {
-                let (kind, command) = if store == Store::Secret {
+                let (kind, command) = if object_kind == ObjectKind::Secret {
                     ("Secret", "secret generic")
                 } else {
                     ("ConfigMap", "configmap")
@@ -442,7 +485,7 @@ impl VolumeBuilder<'_, '_> {
             }
             Some(_) | None => docker_name,
         };
-        self.mount_key(store, &name, key, target, mode);
+        self.mount_key(object_kind, &name, key, target, mode);
     }
 }
 
@@ -450,8 +493,15 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-fn build_empty_dir(is_in_memory: bool, size_bytes: Option<u64>) -> Volume {
-    let medium = is_in_memory.then(|| "Memory".to_owned());
+/// The storage of an `emptyDir` volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Medium {
+    Disk,
+    Memory,
+}
+
+fn build_empty_dir(medium: Medium, size_bytes: Option<u64>) -> Volume {
+    let medium = (medium == Medium::Memory).then(|| "Memory".to_owned());
     let empty_dir = EmptyDirVolumeSource {
         medium,
         size_limit: size_bytes.map(to_quantity),

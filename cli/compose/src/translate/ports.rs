@@ -45,33 +45,25 @@ impl PublishedPort {
     }
 }
 
+/// Publishes a service's `ports` as host ports, or through a LoadBalancer or NodePort Service. Returns the ports that
+/// are published.
 pub(super) fn configure(
     context: &Context<'_>,
     service: &Section<'_>,
     networks: &Networks<'_>,
     pod: &mut PodBuilder<'_>,
 ) -> Vec<PublishedPort> {
-    // Every port is reachable on a shared network.
+    // `expose` is only validated, because every port is reachable on a shared network.
     service.items("expose");
-    let mut ports: Vec<PublishedPort> = Vec::new();
-    for port in
-        service.sections("ports", "port").iter().filter_map(|port| read_port(port, &pod.name()))
-    {
-        // A file may list a port for IPv4 and again for IPv6.
-        if !ports.iter().any(|other| {
-            *other == PublishedPort { location: other.location.clone(), ..port.clone() }
-        }) {
-            ports.push(port);
-        }
-    }
+    let ports = read_distinct_ports(service, &pod.name());
     if !ports.is_empty()
         && let Some(reason) = networks.find_reason_not_to_publish(pod.service)
     {
         service.warn("ports", format!("as in Docker, nothing is published, because {reason}"));
         return Vec::new();
     }
-    let kept = list_kept_ports(context, &pod.name(), &ports);
-    let mut balanced = Vec::new();
+    let deployed_ports = list_deployed_ports(context, &pod.name(), &ports);
+    let mut load_balancer_ports = Vec::new();
     let mut node_ports = Vec::new();
     for port in &ports {
         let protocol = Some(port.protocol.clone());
@@ -94,7 +86,7 @@ pub(super) fn configure(
                 pod,
                 container_port,
                 &name,
-                &kept,
+                &deployed_ports,
             ))),
             name: Some(name),
             port: number,
@@ -102,41 +94,56 @@ pub(super) fn configure(
             ..ServicePort::default()
         };
         if port.needs_load_balancer() {
-            balanced.push(service_port);
+            load_balancer_ports.push(service_port);
         } else {
             node_ports.push(ServicePort { node_port: port.published, ..service_port });
         }
     }
-    if !balanced.is_empty() {
-        let spec = ServiceSpec {
-            allocate_load_balancer_node_ports: Some(false),
-            ..build_spec(context, pod, "LoadBalancer", balanced)
-        };
-        let mut metadata = context.service_metadata(&format!("{}-ports", pod.name()), pod.service);
-        metadata.annotations = context
-            .settings
-            .address_pool
-            .clone()
-            .map(|pool| [(names::ADDRESS_POOL.to_owned(), pool)].into());
-        pod.objects.push(Service { metadata, spec: Some(spec), status: None }.into());
+    if !load_balancer_ports.is_empty() {
+        pod.objects.push(build_load_balancer(context, pod, load_balancer_ports).into());
     }
     if !node_ports.is_empty() {
         let metadata = context.service_metadata(&format!("{}-node-ports", pod.name()), pod.service);
-        pod.objects.push(
-            Service {
-                metadata,
-                spec: Some(build_spec(context, pod, "NodePort", node_ports)),
-                status: None,
-            }
-            .into(),
-        );
+        let spec = build_spec(context, pod, "NodePort", node_ports);
+        pod.objects.push(Service { metadata, spec: Some(spec), status: None }.into());
     }
     ports
 }
 
+/// Reads a service's `ports` without duplicates: a file may list a port for IPv4 and again for IPv6.
+fn read_distinct_ports(service: &Section<'_>, workload: &str) -> Vec<PublishedPort> {
+    let mut ports: Vec<PublishedPort> = Vec::new();
+    for port in
+        service.sections("ports", "port").iter().filter_map(|port| read_port(port, workload))
+    {
+        let is_duplicate = ports.iter().any(|other| {
+            *other == PublishedPort { location: other.location.clone(), ..port.clone() }
+        });
+        if !is_duplicate {
+            ports.push(port);
+        }
+    }
+    ports
+}
+
+fn build_load_balancer(
+    context: &Context<'_>,
+    pod: &PodBuilder<'_>,
+    ports: Vec<ServicePort>,
+) -> Service {
+    let spec = ServiceSpec {
+        allocate_load_balancer_node_ports: Some(false),
+        ..build_spec(context, pod, "LoadBalancer", ports)
+    };
+    let mut metadata = context.service_metadata(&format!("{}-ports", pod.name()), pod.service);
+    let address_pool = context.settings.address_pool.clone();
+    metadata.annotations = address_pool.map(|pool| [(names::ADDRESS_POOL.to_owned(), pool)].into());
+    Service { metadata, spec: Some(spec), status: None }
+}
+
 /// Returns the named ports of the deployed container that are still published. They keep their names, because the
 /// Service must reach the old pods too until those are gone.
-fn list_kept_ports<'a>(
+fn list_deployed_ports<'a>(
     context: &Context<'a>,
     workload: &str,
     ports: &[PublishedPort],
@@ -156,12 +163,13 @@ fn list_kept_ports<'a>(
     containers.flat_map(|container| container.ports.iter().flatten()).filter(is_published).collect()
 }
 
-/// Declares a port of the container, unless it has a name already, and returns its name.
+/// Returns the name of a container port, and declares the port if it has none yet. A port keeps the name that it has in
+/// the running workload (`deployed_ports`). A new one gets `name`, with a numeric suffix if that is taken.
 fn name_container_port(
     pod: &mut PodBuilder<'_>,
     port: ContainerPort,
     name: &str,
-    kept: &[&ContainerPort],
+    deployed_ports: &[&ContainerPort],
 ) -> String {
     let declared = pod.container.ports.get_or_insert_default();
     let read_name_if_same = |other: &ContainerPort| {
@@ -172,11 +180,11 @@ fn name_container_port(
     if let Some(earlier_name) = declared.iter().find_map(read_name_if_same) {
         return earlier_name;
     }
-    let name = kept.iter().copied().find_map(read_name_if_same).unwrap_or_else(|| {
+    let name = deployed_ports.iter().copied().find_map(read_name_if_same).unwrap_or_else(|| {
         // `80` and `80:8080` would have the same name.
         let taken: BTreeSet<&String> = declared
             .iter()
-            .chain(kept.iter().copied())
+            .chain(deployed_ports.iter().copied())
             .filter_map(|other| other.name.as_ref())
             .collect();
         let mut candidate = name.to_owned();
@@ -207,6 +215,8 @@ fn build_spec(
     }
 }
 
+/// Reads one item of `ports`. Returns `None` if its target or protocol is invalid, or if it is on a loopback address,
+/// which is not published.
 fn read_port(port: &Section<'_>, service: &str) -> Option<PublishedPort> {
     port.accept(&["name", "app_protocol"]);
     let target = port

@@ -175,6 +175,7 @@ impl<'a> Section<'a> {
 }
 
 impl Drop for Section<'_> {
+    /// Reports each key that the translation has not read: as unknown, as having no effect, or as unsupported.
     fn drop(&mut self) {
         for (key, node) in self.node.entries() {
             let is_extension = key.starts_with("x-") && key != "x-podium";

@@ -28,6 +28,7 @@ pub(super) fn is_unset(node: &Node) -> bool {
     }
 }
 
+/// Returns the reason why an unsupported key of `section` can be ignored, if it can.
 fn find_harmless(section: &str, key: &str) -> Option<&'static str> {
     Some(match (section, key) {
         ("service", "logging") => "the machines keep and rotate all logs, and can export them",
@@ -64,6 +65,7 @@ fn find_harmless(section: &str, key: &str) -> Option<&'static str> {
     })
 }
 
+/// Returns the advice for a key of `section` that is neither supported nor safe to ignore.
 fn find_refused(section: &str, key: &str) -> Option<&'static str> {
     Some(match (section, key) {
         ("attachment", "ipv4_address" | "ipv6_address" | "link_local_ips") => {

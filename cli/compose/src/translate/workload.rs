@@ -20,6 +20,8 @@ const MONITOR_SECONDS: i32 = 5;
 /// How long an update may make no progress, including the image pull, before it is rolled back. The health check's
 /// `start_period` is added.
 const ROLLBACK_SECONDS: i32 = 120;
+/// Kubernetes' default for `progressDeadlineSeconds`.
+const DEFAULT_DEADLINE_SECONDS: i32 = 600;
 /// Each old revision keeps its Secrets and ConfigMaps from being pruned.
 const OLD_REVISIONS: i32 = 2;
 
@@ -46,17 +48,18 @@ struct Update {
     rolls_back: bool,
 }
 
-/// `inherited` has the revisions of the services whose changes restart this one.
+/// Builds the Deployment, DaemonSet or Job that runs a service. `dependency_revisions` has the revisions of the
+/// services whose changes restart this one.
 pub(super) fn build(
     context: &Context<'_>,
     service: &Section<'_>,
     graph: &Graph<'_>,
-    inherited: &[&String],
+    dependency_revisions: &[&String],
     pod: &mut PodBuilder<'_>,
 ) -> Workload {
     let absent = Node::new(Value::Null, &service.node.location);
     let deploy = Section::new("deploy", service.take("deploy").unwrap_or(&absent), service.report);
-    // A name always resolves to the addresses of the pods.
+    // `endpoint_mode` is only validated, because a name always resolves to the addresses of the pods.
     deploy.choice("endpoint_mode", "vip or dnsrr", &["vip", "dnsrr"]);
     placement::configure(context, service, &deploy, pod);
     let replicas = deploy.count("replicas").or(service.count("scale"));
@@ -73,16 +76,12 @@ pub(super) fn build(
     let must_complete =
         mode == Some("replicated-job") || graph.is_awaited(pod.service, Condition::Completed);
     let restart = read_restart(service, &deploy, must_complete);
-    let is_server =
-        ["ports", "expose", "healthcheck"].iter().any(|key| service.node.get(key).is_some())
-            || deploy.node.get("update_config").is_some()
-            || graph.is_awaited(pod.service, Condition::Healthy);
-    let kind = match (mode, restart) {
-        (Some("global"), _) => Kind::DaemonSet,
-        _ if must_complete => Kind::Job,
-        (_, Restart::Never) => Kind::Job,
-        (_, Restart::OnFailure(_)) if !is_server => Kind::Job,
-        _ => Kind::Deployment,
+    let kind = if mode == Some("global") {
+        Kind::DaemonSet
+    } else if must_complete || is_one_off_task(service, &deploy, graph, pod.service, restart) {
+        Kind::Job
+    } else {
+        Kind::Deployment
     };
     if !matches!(kind, Kind::Job) && matches!(restart, Restart::OnFailure(_)) {
         service
@@ -92,15 +91,20 @@ pub(super) fn build(
         check_global(&deploy, restart == Restart::Never || must_complete, pod);
     }
     // Pods on one machine can share a claim. A replacement must wait for its predecessor, also after an eviction.
-    let is_exclusive = pod.writes_claim && replicas.unwrap_or(1) <= 1 && !update.starts_first;
-    if is_exclusive {
+    let has_single_writer = pod.writes_claim && replicas.unwrap_or(1) <= 1 && !update.starts_first;
+    if has_single_writer {
         placement::allow_one_pod_per_node(context, pod);
     }
     let job_spec = matches!(kind, Kind::Job).then(|| build_job_spec(restart, replicas, pod));
+    // The revision changes whenever the pods must be replaced.
     let revision = names::hash(
-        serde_json::json!([pod.template_without_unmounted_volumes(), job_spec, inherited])
-            .to_string()
-            .as_bytes(),
+        serde_json::json!([
+            pod.template_without_unmounted_volumes(),
+            job_spec,
+            dependency_revisions
+        ])
+        .to_string()
+        .as_bytes(),
     );
     pod.annotate(names::REVISION, revision.clone());
     if update.rolls_back && !matches!(kind, Kind::Deployment) {
@@ -124,7 +128,7 @@ pub(super) fn build(
         Kind::Deployment => {
             let deployment = Deployment {
                 metadata,
-                spec: build_deployment_spec(context, &update, is_exclusive, pod),
+                spec: build_deployment_spec(context, &update, has_single_writer, pod),
                 status: None,
             };
             complete_deployment(deployment, service, replicas, &update)
@@ -141,6 +145,27 @@ pub(super) fn build(
     }
 }
 
+/// Whether the service `name` should stay stopped after a successful exit. With `on-failure`, that holds unless it
+/// looks like a server.
+fn is_one_off_task(
+    service: &Section<'_>,
+    deploy: &Section<'_>,
+    graph: &Graph<'_>,
+    name: &str,
+    restart: Restart,
+) -> bool {
+    let is_server =
+        ["ports", "expose", "healthcheck"].iter().any(|key| service.node.get(key).is_some())
+            || deploy.node.get("update_config").is_some()
+            || graph.is_awaited(name, Condition::Healthy);
+    match restart {
+        Restart::Never => true,
+        Restart::OnFailure(_) => !is_server,
+        Restart::Unspecified | Restart::Always => false,
+    }
+}
+
+/// Reports what a service with `mode: global`, which becomes a DaemonSet, cannot do.
 fn check_global(deploy: &Section<'_>, runs_once: bool, pod: &PodBuilder<'_>) {
     if runs_once {
         deploy.refuse(
@@ -157,6 +182,8 @@ fn check_global(deploy: &Section<'_>, runs_once: bool, pod: &PodBuilder<'_>) {
     }
 }
 
+/// Reads the restart policy. `deploy.restart_policy` takes precedence over `restart`. `must_complete` means that the
+/// service is a task whose end the deployment waits for.
 fn read_restart(service: &Section<'_>, deploy: &Section<'_>, must_complete: bool) -> Restart {
     let service_restart =
         service.parse("restart", "no, always, on-failure or unless-stopped", |text| match text {
@@ -193,6 +220,7 @@ fn read_restart(service: &Section<'_>, deploy: &Section<'_>, must_complete: bool
     }
 }
 
+/// Reads `deploy.update_config`, in which a parallelism of 0 means all pods at once.
 fn read_update(update: &Section<'_>) -> Update {
     let action = update.choice(
         "failure_action",
@@ -261,14 +289,16 @@ fn build_daemon_set_spec(
     }
 }
 
+/// Builds a Deployment's spec. With `has_single_writer`, the old pod stops before the new one starts, because both
+/// would write the same volume.
 fn build_deployment_spec(
     context: &Context<'_>,
     update: &Update,
-    is_exclusive: bool,
+    has_single_writer: bool,
     pod: &PodBuilder<'_>,
 ) -> DeploymentSpec {
     let (max_surge, max_unavailable) = update.limits();
-    let strategy = if is_exclusive {
+    let strategy = if has_single_writer {
         DeploymentStrategy { type_: Some("Recreate".to_owned()), rolling_update: None }
     } else {
         DeploymentStrategy {
@@ -286,7 +316,8 @@ fn build_deployment_spec(
     }
 }
 
-/// Without `replicas`, the field is left to its default.
+/// Sets a Deployment's replicas, progress deadline and rollback annotations. Without `replicas`, the field is left to
+/// its default.
 fn complete_deployment(
     mut deployment: Deployment,
     service: &Section<'_>,
@@ -298,7 +329,7 @@ fn complete_deployment(
         .get("healthcheck")
         .and_then(|check| crate::scalars::parse_duration(&check.text_at("start_period")?));
     let start_seconds = start_period.unwrap_or_default().as_secs().try_into().unwrap_or(i32::MAX);
-    let deadline = if update.rolls_back { ROLLBACK_SECONDS } else { 600 };
+    let deadline = if update.rolls_back { ROLLBACK_SECONDS } else { DEFAULT_DEADLINE_SECONDS };
     let spec = &mut deployment.spec;
     spec.replicas = replicas;
     spec.progress_deadline_seconds = Some(

@@ -21,7 +21,8 @@ impl Claims {
         }
     }
 
-    /// Reports a mount whose data is in a claim, but that would now get the project's files or a temporary volume.
+    /// Reports a mount whose data is in an existing PVC that the project no longer uses, so that it would now get the
+    /// project's files or a temporary volume.
     pub(super) fn check_abandoned(&self, context: &Context<'_>, mounts: &[&Mount]) {
         if context.settings.allows_empty_volumes {
             return;
@@ -32,7 +33,8 @@ impl Claims {
             if self.claims.contains_key(name) || existing.metadata.deletion_timestamp.is_some() {
                 continue;
             }
-            let Some(mount) = mounts.iter().find(|mount| stands_for(context, mount, name, origin))
+            let Some(mount) =
+                mounts.iter().find(|mount| has_source_of_claim(context, mount, name, origin))
             else {
                 continue;
             };
@@ -51,7 +53,7 @@ fn find_node<'a>(context: &Context<'a>, claim: &str) -> Option<&'a str> {
 }
 
 /// Whether a mount names the source for which a claim was created.
-fn stands_for(context: &Context<'_>, mount: &Mount, claim: &str, origin: &str) -> bool {
+fn has_source_of_claim(context: &Context<'_>, mount: &Mount, claim: &str, origin: &str) -> bool {
     match (&mount.source, origin.split_once(' ')) {
         (Source::Anonymous { service, .. }, _) => name_anonymous(service, &mount.target) == claim,
         (Source::Local { path, .. }, Some(("directory" | "file", portable))) => {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use podium_types::k8s::api::core::v1::PersistentVolumeClaim;
 
-use super::{Claim, Claims, DATA, find_existing, read_annotation, shorten};
+use super::{Claim, Claims, DATA, find_existing, read_annotation, strip_project_prefix};
 use crate::error::ErrorKind;
 use crate::translate::section::Section;
 use crate::translate::{Context, archive, names};
@@ -20,11 +20,13 @@ pub(in crate::translate) fn list_external(context: &Context<'_>) -> BTreeSet<Str
 pub(super) fn name_claim(context: &Context<'_>, docker_name: &str) -> String {
     match find_existing(context, docker_name) {
         Some(_) => docker_name.to_owned(),
-        None => names::unique(shorten(context, docker_name)),
+        None => names::unique(strip_project_prefix(context, docker_name)),
     }
 }
 
 impl Claims {
+    /// Adds the PVC of an `external` volume, which must exist. The path of its data is `x-podium.directory`, or else
+    /// follows from the PVC's origin.
     pub(super) fn add_external(&mut self, context: &Context<'_>, name: &str, volume: &Section<'_>) {
         let existing = find_existing(context, name);
         if existing.is_none() && context.settings.existing.is_some() {
@@ -58,7 +60,8 @@ impl Claims {
     }
 }
 
-/// Returns where a claim has its data, or `None` if it is a copy of an unknown one.
+/// Returns the path of the data in a PVC, which is empty for its root. A PVC that a stack created, or a clone of one,
+/// has it in a subdirectory. Returns `None` if the PVC is a copy of an unknown volume.
 fn find_data_path<'a>(
     context: &Context<'a>,
     mut claim: &'a PersistentVolumeClaim,

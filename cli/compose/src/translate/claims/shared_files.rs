@@ -14,20 +14,23 @@ use crate::translate::{Context, names};
 type FileHashes = BTreeMap<String, String>;
 
 impl Claims {
+    /// Finds the text files that are mounted read-only from a directory with a PVC, and that the user has changed or
+    /// added since that PVC was created. Those are taken from the project. For a new PVC, records the files' hashes for
+    /// this comparison.
     pub(super) fn find_project_files(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
         let mut new_hashes: BTreeMap<String, FileHashes> = BTreeMap::new();
         for mount in mounts.iter().filter(|mount| mount.is_read_only) {
             let Source::Local { path, .. } = &mount.source else { continue };
-            let Some(root) = self.find_root(path) else { continue };
+            let Some(root) = self.find_claimed_path(path) else { continue };
             if root.is_file || !is_configuration_file(context, path) {
                 continue;
             }
-            let inside = path_text(&root.inside(path));
+            let path_in_claim = path_text(&root.to_path_in_claim(path));
             // The file has just been read.
             let hash = names::hash(&context.files.read(path).unwrap_or_default());
             if self.claims[&root.claim].is_new {
-                new_hashes.entry(root.claim.clone()).or_default().insert(inside, hash);
-            } else if read_hashes(context, &root.claim).unwrap_or_default().get(&inside)
+                new_hashes.entry(root.claim.clone()).or_default().insert(path_in_claim, hash);
+            } else if read_hashes(context, &root.claim).unwrap_or_default().get(&path_in_claim)
                 != Some(&hash)
             {
                 self.project_files.insert(path.clone());

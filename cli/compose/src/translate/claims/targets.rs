@@ -21,6 +21,8 @@ struct MountedDirectory {
 }
 
 impl Claims {
+    /// Annotates each PVC with the container paths at which its directories are mounted. Reports a directory that is
+    /// mounted for the first time where an earlier deployment had data that no service uses any more.
     pub(super) fn record_targets(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
         let mut targets: BTreeMap<String, Targets> = BTreeMap::new();
         let mut first_uses = Vec::new();
@@ -81,7 +83,8 @@ fn read_targets(claim: &PersistentVolumeClaim) -> Targets {
     serde_json::from_str(text).unwrap_or_default()
 }
 
-/// Lists the earlier mounts of the directories that no service will use. `targets` has the project's mounts by claim.
+/// Lists the mounts that earlier deployments recorded on existing PVCs, for the directories that no service will use
+/// any more. `targets` has the project's mounts by PVC.
 fn list_dropped(
     context: &Context<'_>,
     targets: &BTreeMap<String, Targets>,
@@ -120,6 +123,8 @@ fn is_used_by_inactive_service(context: &Context<'_>, claim: &str) -> bool {
         .any(|source| source.claim_name == claim)
 }
 
+/// Reports an error if the newly mounted directory `mounted` takes the container path of one of `dropped`, the earlier
+/// mounts whose data is no longer used. The error says whether the whole volume was renamed or the directory has moved.
 fn check_first_use(
     context: &Context<'_>,
     mounted: &MountedDirectory,
