@@ -97,15 +97,17 @@ impl Exporter {
     pub async fn ship(self: &Arc<Self>, export: &ExportConfig) {
         let otlp = export.otlp.as_ref();
         let traces = otlp.and_then(|receiver| receiver.traces);
+        // Sets the sampling rate, or turns tracing off.
         self.spans.want(traces.map(|traces| traces.sampling_rate_per_million));
-        let logs = otlp.filter(|receiver| receiver.logs != Some(false));
-        let logs = logs.map(|receiver| Transport::Otlp(Otlp::new(self, receiver), "logs"));
-        let messages =
+        let log_receiver = otlp.filter(|receiver| receiver.logs != Some(false));
+        let otlp_logs =
+            log_receiver.map(|receiver| Transport::Otlp(Otlp::new(self, receiver), "logs"));
+        let syslog_logs =
             export.syslog.as_ref().map(|receiver| Transport::Syslog(Syslog::new(self, receiver)));
         // These run until the process exits.
         let _ = tokio::join!(
-            self.ship_logs(export, logs),
-            self.ship_logs(export, messages),
+            self.ship_logs(export, otlp_logs),
+            self.ship_logs(export, syslog_logs),
             self.ship_spans(otlp.filter(|receiver| receiver.traces.is_some())),
         );
         pending::<()>().await;
@@ -134,6 +136,8 @@ impl Exporter {
         exposition.count(&[], self.spans.dropped());
     }
 
+    /// Reads logs and sends them through `transport` in batches, until the future is dropped. Returns at once without a
+    /// transport.
     async fn ship_logs(
         self: &Arc<Self>,
         export: &ExportConfig,
@@ -162,6 +166,8 @@ impl Exporter {
             if lines > 0 {
                 self.send_with_retry(&mut transport, body, lines).await;
             }
+            // Save the read positions. A full batch means that there is a backlog, during which they are saved only
+            // once per interval.
             if reader.has_moved() && (!is_full || saved_at.elapsed() >= POLL_INTERVAL) {
                 reader = spawn_blocking(move || reader.save()).await?;
                 saved_at = Instant::now();

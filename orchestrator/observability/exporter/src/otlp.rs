@@ -52,6 +52,7 @@ impl<'a> Otlp<'a> {
         if status.is_success() { Ok(()) } else { Err(DeliveryError::Status(status)) }
     }
 
+    /// Returns the HTTP client for the receiver, which is cached while the resolved endpoint is unchanged.
     fn client(&mut self) -> Result<Client, DeliveryError> {
         let endpoint = self.receiver.resolve(self.exporter)?;
         if let Some((_, client)) = self.client.as_ref().filter(|(known, _)| *known == endpoint) {
@@ -61,6 +62,7 @@ impl<'a> Otlp<'a> {
         let client = Client::builder().tls_backend_preconfigured(tls).user_agent("podium");
         // Do not follow redirects, which could leak the configured headers.
         let mut client = client.redirect(Policy::none()).proxy(Proxy::from_env().for_reqwest());
+        // The host is a Service, whose cluster IP is reached directly.
         if let Some(address) = endpoint.address {
             client = client.no_proxy().resolve(&endpoint.host, SocketAddr::new(address, 0));
         }
@@ -141,7 +143,7 @@ fn truncate_name(name: &str) -> Value {
     name[..end].replace(char::is_control, "").into()
 }
 
-/// Returns the pod's owners, starting with the direct owner.
+/// Returns the OpenTelemetry attribute key and the name of each of the pod's owners, starting with the direct owner.
 fn list_owners(pod: &Value) -> Vec<(&'static str, &str)> {
     let Some(owner) = object::controller_of(pod) else { return Vec::new() };
     let key = match owner.kind {
@@ -163,6 +165,7 @@ fn list_owners(pod: &Value) -> Vec<(&'static str, &str)> {
     owners
 }
 
+/// Encodes a line as an OTLP LogRecord. A container's line has its stream as an attribute instead of a severity.
 fn encode_record(line: &Line) -> Value {
     let time = line.time.as_nanosecond().max(0).to_string();
     let mut record = json!({"timeUnixNano": time, "body": {"stringValue": line.text}});

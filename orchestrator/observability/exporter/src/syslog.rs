@@ -119,6 +119,7 @@ fn unframe<'a>(frames: &mut &'a [u8]) -> Option<&'a str> {
 pub(crate) fn messages(exporter: &Exporter, batch: &Batch) -> Vec<u8> {
     let mut frames = Vec::new();
     for (source, lines) in &batch.sources {
+        // The facilities are kernel (0), daemon (3) and user (1), and a program name has at most 48 characters.
         // Kubernetes names contain no characters that need escaping.
         let (facility, program, data) = match source {
             Source::Machine("kernel") => (0, "kernel", "-".to_owned()),

@@ -38,6 +38,7 @@ impl Checkpoint {
         }
         let mut boots = flight_recorder::boots(root);
         boots.retain(|boot| !boot.about.boot.is_empty());
+        // Boots are listed newest first. Keep that of the checkpoint and the later ones, and read the oldest first.
         let position =
             boots.iter().position(|boot| boot.about.boot == self.boot || self.boot.is_empty());
         boots.truncate(position.map_or(usize::MAX, |position| position + 1));
@@ -46,9 +47,11 @@ impl Checkpoint {
         }
     }
 
-    /// Reads one boot's lines and returns whether it reached the end.
+    /// Adds the unread lines of one boot's log, up to half a batch, and advances the checkpoint. Returns whether it
+    /// reached the end.
     fn read_boot(&mut self, boot: &RecordedBoot, batch: &mut Batch) -> bool {
         if boot.about.boot != self.boot {
+            // `origin` is the time of the boot, to which the lines' timestamps are relative.
             // The recorder starts a few seconds after the kernel, but its start time is the best estimate for an
             // unobserved boot.
             let origin = Duration::from_secs(boot.about.began);
@@ -69,6 +72,7 @@ impl Checkpoint {
             end += 1;
         }
         if let Some(last) = recorded[next..end].last() {
+            // Timestamps repeat, so the position is a timestamp and the number of lines read that have it.
             self.at = last.at;
             self.count = recorded[..end].iter().filter(|line| line.at == last.at).count();
         }

@@ -28,7 +28,8 @@ pub(super) struct PodCheckpoints {
 }
 
 impl PodCheckpoints {
-    /// Adds new lines until the batch is full. Returns whether it reached the end of a deleted pod's logs.
+    /// Adds new lines of the pod logs, except those of `excluded` namespaces, until the batch is full. Returns whether
+    /// it reached the end of a deleted pod's logs.
     pub(super) fn read(
         &mut self,
         dirs: &LogDirs,
@@ -36,6 +37,7 @@ impl PodCheckpoints {
         batch: &mut Batch,
     ) -> io::Result<bool> {
         let mut directories = list_pod_directories(dirs)?;
+        // `open` has the checkpoints by pod directory, and `done` the deleted pods whose logs are fully read.
         self.open.retain(|name, _| directories.contains_key(name));
         self.done.retain(|name| directories.contains_key(name));
         let is_excluded = |name: &str| excluded.contains(name.split('_').next().unwrap_or(name));
@@ -43,24 +45,28 @@ impl PodCheckpoints {
         let mut logs = Vec::new();
         // The directories of deleted pods in which no log has had new data.
         let mut finished = BTreeSet::new();
-        for (name, PodDirectory { path, is_closed }) in &directories {
+        for (name, PodDirectory { path, is_closed: is_deleted }) in &directories {
             // The directory may have just been moved.
-            let Ok(pod_logs) = list_logs(name, path, *is_closed) else { continue };
+            let Ok(pod_logs) = list_logs(name, path, *is_deleted) else { continue };
             if let Some(checkpoints) = self.open.get_mut(name) {
                 checkpoints
                     .retain(|key, _| pod_logs.keys().any(|container| key_of(container) == *key));
             }
-            if *is_closed {
+            if *is_deleted {
                 finished.insert(name);
             }
             logs.extend(pod_logs.into_iter().map(|(container, log)| (container, name, log)));
         }
         logs.sort_by(|(left, ..), (right, ..)| left.cmp(right));
+        // Start after the container that was read last, so that a noisy one cannot starve the others.
         let first = logs.partition_point(|(container, ..)| Some(container) <= self.last.as_ref());
         logs.rotate_left(first);
         for (container, name, log) in logs {
-            if batch.is_full() || !matches!(self.read_log(name, container, &log, batch), Ok(false))
-            {
+            let is_at_end = !batch.is_full()
+                && self
+                    .read_log(name, container, &log, batch)
+                    .is_ok_and(|has_new_data| !has_new_data);
+            if !is_at_end {
                 finished.remove(name);
             }
         }
@@ -116,6 +122,8 @@ fn key_of(container: &Container) -> String {
     format!("{}/{}", container.name, container.attempt)
 }
 
+/// Lists the logs in the pod directory `name` (`NAMESPACE_POD_UID`), whose files are
+/// `CONTAINER/ATTEMPT.log[.ROTATION]`. `is_closed` means that the pod was deleted.
 fn list_logs(
     name: &str,
     directory: &Path,
@@ -126,14 +134,15 @@ fn list_logs(
     let [namespace, pod, uid] = name.split('_').collect::<Vec<_>>()[..] else { return Ok(logs) };
     for (container, directory) in entries(directory)? {
         for (file, _) in entries(&directory)? {
-            let Some((attempt, age)) = file.split_once(".log") else { continue };
-            let age = if age.is_empty() { Ok(0) } else { age.trim_start_matches('.').parse() };
-            let (Ok(attempt), Ok(age)) = (attempt.parse(), age) else { continue };
+            let Some((attempt, rotation)) = file.split_once(".log") else { continue };
+            let rotation =
+                if rotation.is_empty() { Ok(0) } else { rotation.trim_start_matches('.').parse() };
+            let (Ok(attempt), Ok(rotation)) = (attempt.parse(), rotation) else { continue };
             let [namespace, pod, uid] = [namespace, pod, uid].map(str::to_owned);
             let key = Container { namespace, pod, uid, name: container.clone(), attempt };
             let path = directory.join(format!("{attempt}.log"));
             let log: &mut Log = logs.entry(key).or_insert(Log { path, oldest: 0, is_closed });
-            log.oldest = log.oldest.max(age);
+            log.oldest = log.oldest.max(rotation);
         }
     }
     Ok(logs)

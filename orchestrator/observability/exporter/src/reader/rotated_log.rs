@@ -58,17 +58,21 @@ impl Log {
             files.truncate(index + 1);
             files[index].1.offset = checkpoint.offset;
         }
+        // Read from the oldest file that has unread data.
         while let Some((file, mut checkpoint)) = files.pop() {
             let stat = file.metadata()?;
-            let left = stat.len().saturating_sub(checkpoint.offset);
-            let mut text = vec![0; left.min(BATCH_BYTES as u64) as usize];
+            let unread_bytes = stat.len().saturating_sub(checkpoint.offset);
+            let mut text = vec![0; unread_bytes.min(BATCH_BYTES as u64) as usize];
             file.read_exact_at(&mut text, checkpoint.offset)?;
-            let is_fresh = stat.modified()?.elapsed().is_ok_and(|age| age < PARTIAL_LINE_TIMEOUT);
-            let is_truncated = (text.len() as u64) < left;
-            let may_continue = is_truncated || (files.is_empty() && is_fresh && !self.is_closed);
+            let is_recently_written =
+                stat.modified()?.elapsed().is_ok_and(|age| age < PARTIAL_LINE_TIMEOUT);
+            let has_more_bytes = (text.len() as u64) < unread_bytes;
+            // The rest of a partial line may follow in this file, or may still be written to the newest one.
+            let may_continue =
+                has_more_bytes || (files.is_empty() && is_recently_written && !self.is_closed);
             let (lines, consumed) = parse_lines(&text, max_lines, may_continue);
             // No valid entry is this long; skip the garbage left by a power failure.
-            let consumed = if consumed == 0 && is_truncated { text.len() } else { consumed };
+            let consumed = if consumed == 0 && has_more_bytes { text.len() } else { consumed };
             if consumed > 0 {
                 checkpoint.offset = checkpoint.offset.saturating_add(consumed as u64);
                 return Ok(Some((checkpoint, lines)));
@@ -123,8 +127,8 @@ impl PartialLine<'_> {
     }
 }
 
-/// Parses up to about `max_lines` lines, and returns them with the number of bytes consumed. If `may_continue` is set,
-/// a trailing partial line is left for later.
+/// Parses container log entries into up to about `max_lines` lines, and returns them with the number of bytes consumed.
+/// Partial entries of one stream are joined. If `may_continue` is set, a trailing partial line is left for later.
 fn parse_lines(text: &[u8], max_lines: usize, may_continue: bool) -> (Vec<Line>, usize) {
     let mut lines = Vec::new();
     let mut partial: Option<PartialLine<'_>> = None;
@@ -132,6 +136,7 @@ fn parse_lines(text: &[u8], max_lines: usize, may_continue: bool) -> (Vec<Line>,
     let (mut consumed, mut scanned) = (0, 0);
     for raw in text.split_inclusive(|byte| *byte == b'\n').filter(|raw| raw.ends_with(b"\n")) {
         if let Some(entry) = LogEntry::parse(raw) {
+            // An entry of the other stream (stdout or stderr) ends a partial line.
             if let Some(interrupted) = partial.take_if(|line| line.first.origin != entry.origin) {
                 lines.push(interrupted.finish());
                 consumed = scanned;
