@@ -73,6 +73,7 @@ const INTERFACE_COLUMNS: [&str; 4] = ["bytes", "packets", "errors", "packets_dro
 
 /// Writes `container_*` for the cgroups that still exist. `root` is the cgroup2 mount point.
 pub fn write(exposition: &mut Exposition, root: &Path, groups: &[Cgroup]) {
+    // Returns a cgroup's `id` label, and its value for each metric of `FAMILIES`.
     let read = |group: &Cgroup| {
         let files = Files::read(&group.path)?;
         let id = Path::new("/").join(group.path.strip_prefix(root).ok()?);
@@ -98,6 +99,8 @@ pub fn write(exposition: &mut Exposition, root: &Path, groups: &[Cgroup]) {
     write_network(exposition, groups);
 }
 
+/// Writes `container_network_*` from the `net/dev` of each pod that has its own network namespace. Its receive
+/// statistics start at column 0, and its transmit statistics at column 8.
 fn write_network(exposition: &mut Exposition, groups: &[Cgroup]) {
     let mut interfaces = Vec::new();
     for group in groups {

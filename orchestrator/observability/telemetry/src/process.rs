@@ -11,7 +11,7 @@ use crate::machine::find_value;
 /// Writes the standard `process_*` metrics of this process.
 pub fn write(exposition: &mut Exposition) {
     let stat = read_to_string("/proc/self/stat").unwrap_or_default();
-    // The command name may contain any character. The third field follows it.
+    // The command name may contain any character. It is followed by field 3, as proc_pid_stat(5) numbers them.
     let Some((_, fields)) = stat.rsplit_once(") ") else { return };
     let field = |number: usize| {
         fields
@@ -20,21 +20,26 @@ pub fn write(exposition: &mut Exposition) {
             .and_then(|text| text.parse::<f64>().ok())
             .unwrap_or_default()
     };
-    let ticks = clock_ticks_per_second() as f64;
+    let cpu_ticks = field(14) + field(15); // utime and stime
+    let threads = field(20);
+    let start_ticks = field(22);
+    let virtual_bytes = field(23);
+    let resident_pages = field(24);
+    let ticks_per_second = clock_ticks_per_second() as f64;
     exposition.counter("process_cpu_seconds_total", "CPU time of the node process in seconds.");
-    exposition.value(&[], (field(14) + field(15)) / ticks);
+    exposition.value(&[], cpu_ticks / ticks_per_second);
     exposition.gauge("process_resident_memory_bytes", "Resident memory size in bytes.");
-    exposition.value(&[], field(24) * page_size() as f64);
+    exposition.value(&[], resident_pages * page_size() as f64);
     exposition
         .gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.")
-        .value(&[], field(23));
-    exposition.gauge("process_threads", "Number of threads.").value(&[], field(20));
+        .value(&[], virtual_bytes);
+    exposition.gauge("process_threads", "Number of threads.").value(&[], threads);
     if let Some(booted) = find_value(&read_to_string("/proc/stat").unwrap_or_default(), "btime") {
         exposition.gauge(
             "process_start_time_seconds",
             "Process start time in seconds since the Unix epoch.",
         );
-        exposition.value(&[], booted + field(22) / ticks);
+        exposition.value(&[], booted + start_ticks / ticks_per_second);
     }
     if let Ok(open) = read_dir("/proc/self/fd") {
         exposition

@@ -106,7 +106,8 @@ struct Traceparent {
     is_sampled: bool,
 }
 
-/// Later header versions may append fields.
+/// Parses a W3C `traceparent` header, `VERSION-TRACE-PARENT-FLAGS` in lowercase hex. Versions after 0 may append
+/// fields.
 fn parse_traceparent(header: &str) -> Option<Traceparent> {
     let mut fields = header.split('-');
     let mut next = |digits: usize| {

@@ -48,7 +48,9 @@ pub(super) fn write_network(exposition: &mut Exposition, text: &str) {
     }
 }
 
+/// Writes `node_disk_*` from the content of `/proc/diskstats`, without partitions, loop devices and RAM disks.
 pub(super) fn write_disks(exposition: &mut Exposition, text: &str) {
+    // After the major and minor numbers, each row has the device name and its statistics.
     let rows: Vec<Vec<&str>> =
         text.lines().map(|line| line.split_whitespace().skip(2).collect()).collect();
     let names: Vec<&str> = rows.iter().filter_map(|row| row.first().copied()).collect();

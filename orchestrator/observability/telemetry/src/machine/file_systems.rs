@@ -23,6 +23,8 @@ const FAMILIES: [MetricFamily; 5] = [
     ("files_free", |stat| stat.f_ffree, "Free inodes."),
 ];
 
+/// Writes `node_filesystem_*` for each block device in `mounts`, the content of `/proc/self/mounts`, at its first mount
+/// point.
 pub(super) fn write(exposition: &mut Exposition, mounts: &str) {
     let mut devices = BTreeSet::new();
     let mut file_systems = Vec::new();
