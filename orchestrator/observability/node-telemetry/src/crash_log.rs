@@ -113,17 +113,19 @@ impl CrashLogReplicator {
     pub fn run(mut self, machine: MachineStatus) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let boot = Arc::new(describe_boot(machine).await);
+            // The peers that have refused to store the log. A session task ends only then, and returns the name of its
+            // peer.
             let mut refused = BTreeSet::new();
             let mut sessions: BTreeMap<String, AbortHandle> = BTreeMap::new();
             let mut tasks = JoinSet::new();
             loop {
                 let wanted = self.choose_peers(&refused);
                 sessions.retain(|name, session| {
-                    let stays = wanted.contains(name);
-                    if !stays {
+                    let is_wanted = wanted.contains(name);
+                    if !is_wanted {
                         session.abort();
                     }
-                    stays
+                    is_wanted
                 });
                 for name in wanted {
                     sessions.entry(name.clone()).or_insert_with(|| {

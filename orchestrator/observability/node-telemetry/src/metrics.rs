@@ -38,6 +38,8 @@ pub struct MetricsEndpoints {
 }
 
 impl MetricsEndpoints {
+    /// Returns the body of a metrics endpoint. The gateway is a separate process, which is asked for its output.
+    /// Scrapes run one at a time.
     pub async fn text(self: Arc<Self>, endpoint: MetricsEndpoint) -> io::Result<String> {
         let scrape_lock = Arc::clone(&self.scrape_lock).lock_owned().await;
         let gateway_output = match endpoint {
@@ -51,6 +53,7 @@ impl MetricsEndpoints {
             let _scrape_lock = scrape_lock;
             gateway_output.unwrap_or_else(|| self.render(endpoint))
         };
+        // `contain` turns a panic into an error.
         spawn_blocking(|| contain("metrics", render)).await?.map_err(io::Error::other)
     }
 
@@ -77,14 +80,16 @@ impl MetricsEndpoints {
         exposition.into_text()
     }
 
+    /// Writes the node's own metrics, under the kubelet's names where it has them.
     fn write_agent_metrics(&self, exposition: &mut Exposition) {
-        let PodInventory { groups, pod_starts, volumes, .. } = (self.inventory)();
-        let pods = groups.iter().filter(|group| group.container.is_empty()).count();
+        let PodInventory { groups: cgroups, pod_starts, volumes, .. } = (self.inventory)();
+        // Each pod and each running container has a cgroup. A pod's has no container name.
+        let pods = cgroups.iter().filter(|cgroup| cgroup.container.is_empty()).count();
         exposition.gauge("kubelet_node_name", "The node's name. The value is always 1.");
         exposition.count(&[("node", &self.exporter.node)], 1);
         exposition.gauge("kubelet_running_pods", "Number of running pods.").count(&[], pods as u64);
         exposition.gauge("kubelet_running_containers", "Number of running containers.");
-        exposition.count(&[("container_state", "running")], (groups.len() - pods) as u64);
+        exposition.count(&[("container_state", "running")], (cgroups.len() - pods) as u64);
         exposition.histogram(
             "kubelet_pod_start_duration_seconds",
             "Seconds from the node first seeing a pod until the pod runs.",
@@ -110,6 +115,7 @@ impl MetricsEndpoints {
     }
 }
 
+/// Writes the metrics of the node's DNS server, under CoreDNS's names where it has them.
 fn dns_metrics(exposition: &mut Exposition, dns: &Report) {
     let answers = &dns.answers;
     let count_from = |wanted: Source| {

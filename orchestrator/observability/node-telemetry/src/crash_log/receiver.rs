@@ -53,6 +53,7 @@ impl PeerLogs {
         };
         let (logs, machine) = (Arc::clone(self), machine.to_owned());
         let mut result = run_blocking(move || logs.open_writer(&machine, boot)).await;
+        // Each message is acknowledged with the timestamp of the last stored line, or refused if storing it failed.
         loop {
             let writer = match result {
                 Ok(writer) => writer,
@@ -70,9 +71,9 @@ impl PeerLogs {
             };
             let bytes = u32::try_from(payload.len()).unwrap_or(u32::MAX);
             let delay = Duration::from_secs(bytes.into()).checked_div(BYTES_PER_SECOND);
-            let due = Instant::now().saturating_add(delay.unwrap_or_default());
+            let rate_limit_end = Instant::now().saturating_add(delay.unwrap_or_default());
             result = run_blocking(move || write(writer, lines)).await;
-            sleep_until(due).await;
+            sleep_until(rate_limit_end).await;
         }
     }
 

@@ -81,6 +81,7 @@ impl VoterMetrics {
 }
 
 impl ExtraMetrics for VoterMetrics {
+    /// Writes the metrics of backups, the store, the scheduler, replicated volumes and the controllers.
     fn write(&self, exposition: &mut Exposition, state: &View) {
         podium_backup_service::write_metrics(exposition, state);
         self.observe_leader();
@@ -106,15 +107,15 @@ impl ExtraMetrics for VoterMetrics {
         results().for_each(|(result, times)| exposition.times(&[("result", result)], times));
         super::volumes::write(exposition, state, self.store.standing().leads);
         // Followers report zero, so that a sum over all voters is correct.
-        let Backlog { keys, pods, behind, .. } =
+        let Backlog { keys: queued_objects, pods: pending_pods, behind: oldest_age, .. } =
             if self.store.standing().leads { backlog } else { Backlog::default() };
         exposition.gauge("podium_controllers_queued_keys", "Objects waiting to be reconciled.");
-        exposition.count(&[], keys as u64);
+        exposition.count(&[], queued_objects as u64);
         exposition.gauge(
             "podium_controllers_behind_seconds",
             "Age of the oldest queued controller work, in seconds.",
         );
-        exposition.count(&[], behind.as_secs());
+        exposition.count(&[], oldest_age.as_secs());
         exposition.counter(
             "podium_controllers_untold_events_total",
             "Events of type Normal that were dropped.",
@@ -122,7 +123,7 @@ impl ExtraMetrics for VoterMetrics {
         exposition.count(&[], backlog.dropped_events);
         exposition
             .gauge("scheduler_pending_pods", "Unscheduled pods, by queue. Reported by the leader.");
-        for (queue, pods) in ["active", "gated", "unschedulable"].into_iter().zip(pods) {
+        for (queue, pods) in ["active", "gated", "unschedulable"].into_iter().zip(pending_pods) {
             exposition.count(&[("queue", queue)], pods as u64);
         }
     }
