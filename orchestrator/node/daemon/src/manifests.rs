@@ -85,9 +85,9 @@ pub(crate) async fn run(installer: ManifestInstaller) {
     let mut attempt = 0_u32;
     let mut backoff = RETRY_MIN;
     loop {
-        let leader_state = installer.pipeline.store().standing();
-        if !leader_state.leads {
-            installer.pipeline.store().standing_other_than(leader_state).await;
+        let leadership = installer.pipeline.store().standing();
+        if !leadership.leads {
+            installer.pipeline.store().standing_other_than(leadership).await;
             continue;
         }
         match installer.create_all_queued(attempt).await {
@@ -136,21 +136,28 @@ impl ManifestInstaller {
         Ok(remaining)
     }
 
-    /// Enqueues the manifests in the store, so that any leader can create them. If the voters' configs differ, the
-    /// first leader's wins. `marker` is the store key that names the queue and selects its content: built-in objects,
-    /// or the manifests themselves.
-    async fn enqueue(&self, marker: &str) -> Result<(), StoreError> {
-        let documents = self.manifests.documents::<Json>().unwrap_or_else(|error| {
+    /// Returns the objects that belong in the queue whose marker key is `marker`.
+    async fn list_objects_for_queue(&self, marker: &str) -> Result<Vec<Value>, StoreError> {
+        let parsed = self.manifests.documents::<Json>().unwrap_or_else(|error| {
             let reason = error.to_string();
             tracing::error!(reason, "cannot parse the manifests in the machine config");
             Vec::new()
         });
-        let documents: Vec<Value> = documents.into_iter().flat_map(flatten_list).collect();
-        let documents = match marker {
-            STANDARD => defaults::documents(&documents, self.default_class(&documents).await?),
-            REPLICATED => defaults::replicated(&documents, self.default_class(&documents).await?),
-            _ => documents,
-        };
+        let configured: Vec<Value> = parsed.into_iter().flat_map(flatten_list).collect();
+        Ok(match marker {
+            // The built-in objects for the `local` StorageClass and NFS, except those that the config overrides.
+            STANDARD => defaults::documents(&configured, self.default_class(&configured).await?),
+            // The same for the `replicated` StorageClass.
+            REPLICATED => defaults::replicated(&configured, self.default_class(&configured).await?),
+            // The machine config's own objects.
+            _ => configured,
+        })
+    }
+
+    /// Writes a queue's objects to the store under `<marker>/`, so that any leader can create them. The key `marker`
+    /// records that the queue was filled, so if the voters' configs differ, the first leader's wins.
+    async fn enqueue(&self, marker: &str) -> Result<(), StoreError> {
+        let documents = self.list_objects_for_queue(marker).await?;
         let count = documents.len();
         let put =
             |key: String, value: Vec<u8>| Operation::Put { key: key.into(), value: value.into() };
@@ -160,7 +167,8 @@ impl ManifestInstaller {
         });
         let operations = std::iter::once(put_marker).chain(put_documents).collect();
         self.transact(vec![Guard::Absent(marker.into())], operations).await?;
-        if count > 0 && marker == MARKER {
+        let is_machine_config_queue = marker == MARKER;
+        if count > 0 && is_machine_config_queue {
             tracing::info!(count, "applying the manifests from the machine config");
         }
         Ok(())
@@ -198,6 +206,7 @@ impl ManifestInstaller {
                 self.transact(Vec::new(), vec![delete]).await?;
                 return Ok(true);
             }
+            // Reported only once, after a missing dependency has had time to appear.
             CreateOutcome::Retry if attempt == QUIET_ATTEMPTS => {
                 self.report_failure(&document, &message).await;
             }
@@ -212,6 +221,7 @@ impl ManifestInstaller {
 
     /// Creates the object through the API pipeline, and deletes its queue entry `key` in the same transaction.
     async fn create_object(&self, key: &Arc<str>, document: &Value) -> Result<(), Status> {
+        // This wrapper adds the deletion to the transaction that the pipeline submits.
         let store = CreateOnceStore::new(Arc::clone(self.pipeline.store()), Arc::clone(key));
         let pipeline = self.pipeline.clone().with_store(Arc::new(store));
         let (group, version) = group_version(document);
