@@ -158,7 +158,7 @@ impl JobSync<'_> {
         let mut plan = Plan::nothing();
         let mut status = self.stored.clone();
         let decided = JobResult::stored(&self.stored);
-        let tracker = PodTracker::of(self, decided.is_some(), &mut plan);
+        let tracker = PodTracker::track_finished_pods(self, decided.is_some(), &mut plan);
         tracker.write(self.spec, &mut status);
         status.active = nonzero(self.active().count());
         status.ready = Some(number(self.active().filter(|job_pod| job_pod.pod.ready()).count()));

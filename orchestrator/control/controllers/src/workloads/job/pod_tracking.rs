@@ -38,63 +38,78 @@ pub(super) struct PodTracker<'a> {
 struct TerminatedPods<'a> {
     counted: usize,
     /// UIDs that are, or are about to be, in `uncountedTerminatedPods`.
-    listed: BTreeSet<&'a str>,
+    uncounted: BTreeSet<&'a str>,
     /// The number of pods that do not fit in `uncountedTerminatedPods` yet.
     waiting: usize,
 }
 
 impl<'a> TerminatedPods<'a> {
+    /// Reads the stored counter and uncounted UIDs. A UID that is not in `tracked` has lost its finalizer, and moves to
+    /// the counter.
     fn of(counted: Option<i32>, uids: Option<&'a Vec<String>>, tracked: &BTreeSet<&str>) -> Self {
         let uids = uids.into_iter().flatten().map(String::as_str);
-        let (listed, released): (BTreeSet<_>, _) = uids.partition(|uid| tracked.contains(uid));
-        Self { counted: size(counted) + released.len(), listed, waiting: 0 }
+        let (uncounted, released): (BTreeSet<_>, _) = uids.partition(|uid| tracked.contains(uid));
+        Self { counted: size(counted) + released.len(), uncounted, waiting: 0 }
     }
 
     /// Lists a pod as uncounted, or counts it as waiting if the list is full.
     fn add(&mut self, uid: &'a str) {
-        if self.listed.len() < BURST {
-            self.listed.insert(uid);
+        if self.uncounted.len() < BURST {
+            self.uncounted.insert(uid);
         } else {
             self.waiting += 1;
         }
     }
 
     fn total(&self) -> usize {
-        self.counted + self.listed.len() + self.waiting
+        self.counted + self.uncounted.len() + self.waiting
     }
 
     fn uids(&self) -> Option<Vec<String>> {
-        let uids = self.listed.iter().map(|uid| (*uid).to_owned());
-        (!self.listed.is_empty()).then(|| uids.collect())
+        let uids = self.uncounted.iter().map(|uid| (*uid).to_owned());
+        (!self.uncounted.is_empty()).then(|| uids.collect())
     }
 }
 
 impl<'a> PodTracker<'a> {
-    /// Records finished pods, and plans finalizer removal for those already persisted. `is_job_decided` means that no
-    /// more pods will be created.
-    pub(super) fn of(job: &'a JobSync<'a>, is_job_decided: bool, plan: &mut Plan) -> Self {
+    /// Advances the accounting of each finished pod that still has the tracking finalizer: records a pod that the
+    /// stored status does not list yet, and otherwise adds the removal of its finalizer to `plan`, unless the pod is
+    /// still needed. `is_job_decided` means that no more pods will be created.
+    pub(super) fn track_finished_pods(
+        job: &'a JobSync<'a>,
+        is_job_decided: bool,
+        plan: &mut Plan,
+    ) -> Self {
         let mut tracker = Self::stored(job);
         let finished_indexes = tracker.completed.union(&tracker.failed_indexes);
-        let ended = job.job_pods.iter().filter(|pod| is_tracked(pod.pod) && pod.outcome.is_some());
-        for job_pod in ended {
+        let finished_pods =
+            job.job_pods.iter().filter(|pod| is_tracked(pod.pod) && pod.outcome.is_some());
+        for job_pod in finished_pods {
             let uid = &*job_pod.pod.metadata.uid;
-            let is_listed =
-                tracker.successes.listed.contains(uid) || tracker.failures.listed.contains(uid);
-            let open_index = job_pod.index.filter(|index| !finished_indexes.contains(*index));
-            let latest = open_index.and_then(|index| tracker.latest.get(&index));
-            // An unfinished index keeps its failure count only on its latest pod, which must therefore stay.
-            let holds_index_failures =
-                !is_job_decided && latest.is_some_and(|pod| pod.pod.key == job_pod.pod.key);
-            let is_unrecorded = !is_listed && job_pod.outcome != Some(Outcome::Ignored);
-            if is_unrecorded && !planted_bugs::active(Bug::ReleaseUncounted) {
+            let is_recorded = tracker.successes.uncounted.contains(uid)
+                || tracker.failures.uncounted.contains(uid);
+            let needs_recording = !is_recorded && job_pod.outcome != Some(Outcome::Ignored);
+            // The injected bug, which tests must detect, removes the finalizer without recording the pod.
+            if needs_recording && !planted_bugs::active(Bug::ReleaseUncounted) {
                 tracker.record_finished_pod(job_pod, job.spec);
-            } else if !holds_index_failures
-                && (is_job_decided || !job.delays_replacement(job_pod, &tracker, plan))
-            {
+                continue;
+            }
+            // A replacement pod depends on this one for the failure count of its index, or for its backoff.
+            let is_still_needed = !is_job_decided
+                && (tracker.holds_index_failure_count(job_pod, &finished_indexes)
+                    || job.delays_replacement(job_pod, &tracker, plan));
+            if !is_still_needed {
                 plan.push(set_tracking_finalizer(job_pod.pod, false));
             }
         }
         tracker
+    }
+
+    /// Whether the pod is the latest one of an unfinished index, and so the only record of that index's failure count.
+    fn holds_index_failure_count(&self, job_pod: &JobPod<'_>, finished_indexes: &Indexes) -> bool {
+        let Some(index) = job_pod.index else { return false };
+        !finished_indexes.contains(index)
+            && self.latest.get(&index).is_some_and(|latest| latest.pod.key == job_pod.pod.key)
     }
 
     /// Reads the accounting from the Job's stored status. The controller wrote the index lists, so they parse.
@@ -106,24 +121,24 @@ impl<'a> PodTracker<'a> {
         };
         let tracked = job.job_pods.iter().filter(|job_pod| is_tracked(job_pod.pod));
         let tracked = tracked.map(|job_pod| &*job_pod.pod.metadata.uid).collect();
-        let lists = status.uncounted_terminated_pods.as_ref();
+        let uncounted = status.uncounted_terminated_pods.as_ref();
         let mut job_pods = Vec::new();
         if job.spec.backoff_limit_per_index.is_some() {
             job_pods.extend(&job.job_pods);
         }
-        // The last pod of each index wins.
+        // `latest` keeps the last pod of each index in this order: most failures, then unfinished, then newest.
         job_pods.sort_by_key(|job_pod| {
             (job_pod.failures(), job_pod.outcome.is_none(), job_pod.pod.metadata.created)
         });
         Self {
             successes: TerminatedPods::of(
                 status.succeeded,
-                lists.and_then(|lists| lists.succeeded.as_ref()),
+                uncounted.and_then(|lists| lists.succeeded.as_ref()),
                 &tracked,
             ),
             failures: TerminatedPods::of(
                 status.failed,
-                lists.and_then(|lists| lists.failed.as_ref()),
+                uncounted.and_then(|lists| lists.failed.as_ref()),
                 &tracked,
             ),
             completed: read_indexes(&status.completed_indexes),
@@ -137,9 +152,9 @@ impl<'a> PodTracker<'a> {
 
     /// Counts a finished pod, and marks its index as completed, or as failed once it may not be retried.
     fn record_finished_pod(&mut self, job_pod: &JobPod<'a>, spec: &JobSpec) {
-        let is_open =
+        let is_unfinished =
             |index: &u32| !self.completed.contains(*index) && !self.failed_indexes.contains(*index);
-        let index = job_pod.index.filter(is_open);
+        let index = job_pod.index.filter(is_unfinished);
         if job_pod.outcome == Some(Outcome::Success) {
             self.successes.add(&job_pod.pod.metadata.uid);
             if let Some(index) = index {
@@ -166,7 +181,7 @@ impl<'a> PodTracker<'a> {
 
     /// Whether every finished pod has been added to the counters.
     pub(super) fn is_settled(&self) -> bool {
-        self.successes.listed.is_empty() && self.failures.listed.is_empty()
+        self.successes.uncounted.is_empty() && self.failures.uncounted.is_empty()
     }
 
     pub(super) fn write(&self, spec: &JobSpec, status: &mut JobStatus) {
