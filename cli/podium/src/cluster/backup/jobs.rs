@@ -31,13 +31,17 @@ pub(crate) struct NowArgs {
 
 /// Requests the BackupPlan's jobs that this cluster supports, and waits for them.
 pub(super) fn run_now(api: &Api, arguments: &NowArgs) -> anyhow::Result<()> {
+    // Changing `spec.requested` runs every job, including the rehearsal (a test download of the backup). Only an
+    // annotation can request the backup without it.
     if arguments.no_rehearsal {
         return request_by_annotation(api, RUN_BACKUP, &[Job::Backup, Job::Prune]);
     }
     let mut jobs = Job::ALL.to_vec();
-    // Before 0.4.0, pruning is a part of the backup.
+    // Before 0.4.0, pruning is a part of the backup, so there is no prune job to wait for. That release also added the
+    // feature `resumable_restore`, which therefore stands for the version.
     let has_prune_job = match BackupSupport::read(api) {
-        // A user who may edit the plan need not be an administrator.
+        // A user who may edit the plan may be denied the list of features. A recorded attempt to prune then shows that
+        // the job exists.
         Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
             read_plan(api)?.status.prune.tried.is_some()
         }
@@ -71,6 +75,7 @@ pub(super) fn cancel(api: &Api) -> anyhow::Result<()> {
             .into_iter()
             .find(|job| job.name() == run.task)
             .and_then(|job| job.find_condition(&status));
+        // A true condition means that the task succeeded before the cancellation took effect.
         if condition.is_none_or(|condition| condition["status"] != "True") {
             return output::print_result(
                 &json!({"cancelled": run.task}),
