@@ -45,7 +45,9 @@ services:
   proxy: {<<: *idle, networks: [front]}
 networks: {front: , back: {internal: true}}",
     )?;
-    for name in ["my_db", "Main_DB", "Db_Host", "db.example.org", "sql"] {
+    for name in
+        ["my_db", "Main_DB", "Db_Host", "db.example.org", "sql", "tasks.my_db", "my_db.names_back"]
+    {
         project.expect(rig, "app", &format!("wget -qO- http://{name}"), "db")?;
     }
     project.expect(rig, "my-db", "hostname", "Db_Host")?;
