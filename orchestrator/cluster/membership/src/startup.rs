@@ -342,7 +342,10 @@ async fn search_for_cluster(others: &PeerClient, pace: PeerTimeouts, has_listed_
 
 fn build_uplink(peers: &Arc<Peers>, is_worker: bool, factor: u32) -> Arc<dyn VoterTransport> {
     match is_worker {
-        true => Arc::new(MuxTransport::new(peers.clone(), Timings::default().scaled(factor).quiet)),
+        true => Arc::new(MuxTransport::new(
+            peers.clone(),
+            Timings::default().scaled(factor).overdue_after,
+        )),
         false => Arc::new(DirectTransport(peers.clone())),
     }
 }

@@ -195,7 +195,7 @@ impl HeartbeatTable {
 
     /// Whether this process has had any contact with a node.
     pub fn has_ever_heard(&self, node: &str) -> bool {
-        node == self.name || self.tracker().has_ever_heard(node)
+        node == self.name || self.tracker().has_had_contact(node)
     }
 
     fn tracker(&self) -> MutexGuard<'_, PeerTracker> {
@@ -212,7 +212,7 @@ impl HeartbeatTable {
 
     fn record_contact(&self, from: &str) {
         let now = self.now();
-        self.tracker().hear(from, now);
+        self.tracker().record_contact(from, now);
     }
 
     fn record_heartbeat(&self, beat: Heartbeat) {
@@ -224,7 +224,7 @@ impl HeartbeatTable {
 
     fn beat(&self, ready: bool) -> Heartbeat {
         let now = self.now();
-        self.tracker().beat(&self.name, ready, now)
+        self.tracker().build_heartbeat(&self.name, ready, now)
     }
 
     fn has_contact_with_any(&self, voters: &BTreeSet<String>) -> bool {
@@ -253,7 +253,7 @@ pub async fn serve<S: Session>(
     is_voter: bool,
     table: &HeartbeatTable,
 ) -> Result<(), FrameError> {
-    let time_limit = table.timings.alone;
+    let time_limit = table.timings.unconfirmed_timeout;
     let frame_bytes_max = if is_voter { VOTER_FRAME_BYTES } else { FRAME_BYTES };
     let (mut incoming, mut outgoing) = split(session);
     // The revision of the Service rules that all nodes have programmed. It is sent while the node drains a pod.
@@ -281,7 +281,11 @@ pub async fn serve<S: Session>(
                         .map(|(name, age)| (name, Duration::from_millis(age)))
                         .collect();
                 }
-                table.record_heartbeat(Heartbeat { from: node.to_owned(), ready, hears: contacts });
+                table.record_heartbeat(Heartbeat {
+                    from: node.to_owned(),
+                    ready,
+                    peer_contact_ages: contacts,
+                });
                 // Backpressure: nothing is read from a node that does not read acknowledgements.
                 frame::send(&mut outgoing, &HeartbeatAck::V1, time_limit).await?;
             }
@@ -322,7 +326,7 @@ impl HeartbeatSender {
         let (heartbeats, _) = watch::channel(None::<Heartbeat>);
         let mut sessions: BTreeMap<String, tokio::task::AbortHandle> = BTreeMap::new();
         let mut tasks = JoinSet::new();
-        let mut ticks = interval(timings.beat);
+        let mut ticks = interval(timings.heartbeat_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let started = self.board.now();
         let mut ticks_since_sent = 0_u32;
@@ -354,7 +358,7 @@ impl HeartbeatSender {
                 heartbeats.send_replace(Some(heartbeat));
                 ticks_since_sent = 0;
             }
-            let is_starting = self.board.now().saturating_sub(started) < timings.silence;
+            let is_starting = self.board.now().saturating_sub(started) < timings.heartbeat_timeout;
             if !is_starting && !voters.contains(self.board.name()) {
                 self.check_partition(&voters);
             }

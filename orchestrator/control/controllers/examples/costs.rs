@@ -315,10 +315,10 @@ fn measure_health_check() {
         names.iter().map(|name| (name.clone(), Duration::ZERO)).collect();
     let now = begin + Duration::from_millis(250);
     for (index, from) in names.iter().cloned().enumerate() {
-        let hears = if index < 5 { all.clone() } else { BTreeMap::new() };
-        health.record_heartbeat(Heartbeat { from, ready: true, hears }, now);
+        let peer_contact_ages = if index < 5 { all.clone() } else { BTreeMap::new() };
+        health.record_heartbeat(Heartbeat { from, ready: true, peer_contact_ages }, now);
     }
     let begun = Instant::now();
-    health.look(now);
+    health.reassess(now);
     println!("health check of 10,000 live nodes: {:.2} ms", begun.elapsed().as_secs_f64() * 1e3);
 }

@@ -2,7 +2,7 @@
 //! precomputed totals (aggregates).
 //!
 //! [`Cache::apply`] builds the cache from the store's watch stream. The only other contents are node health
-//! ([`Cache::judgement`]), autoscaler recommendations, extender state and device selector results. Indexes are updated
+//! ([`Cache::assessment`]), autoscaler recommendations, extender state and device selector results. Indexes are updated
 //! together with the objects, so they are exact after every call. All iterated collections are ordered, so iteration is
 //! the same on every node.
 //!
@@ -150,7 +150,7 @@ pub struct Cache {
     objects: Objects,
     shared: Interner,
     index: Index,
-    judgements: BTreeMap<String, NodeAssessment>,
+    assessments: BTreeMap<String, NodeAssessment>,
     /// Objects of which only the metadata is cached, because decoding or indexing the rest caused a panic.
     pub(crate) opaque: BTreeMap<ObjectKey, Panic>,
     /// Pending pods whose scheduling panicked. [`Cache::waiting`] omits their groups.
@@ -420,15 +420,15 @@ impl Cache {
 
     /// The failure detector's current assessment of a node's health, or `None` if health monitoring is disabled.
     #[must_use]
-    pub fn judgement(&self, node: &str) -> Option<&NodeAssessment> {
-        self.judgements.get(node)
+    pub fn assessment(&self, node: &str) -> Option<&NodeAssessment> {
+        self.assessments.get(node)
     }
 
     /// Stores a node's health assessment.
-    pub fn set_node_health(&mut self, node: &str, judgement: Option<NodeAssessment>) {
-        match judgement {
-            Some(judgement) => self.judgements.insert(node.to_owned(), judgement),
-            None => self.judgements.remove(node),
+    pub fn set_node_health(&mut self, node: &str, assessment: Option<NodeAssessment>) {
+        match assessment {
+            Some(assessment) => self.assessments.insert(node.to_owned(), assessment),
+            None => self.assessments.remove(node),
         };
     }
 

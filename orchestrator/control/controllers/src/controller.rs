@@ -58,7 +58,7 @@ pub trait Controller: Send + Sync {
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey>;
 
     /// The keys to reconcile when the leader's health assessment of a node changes.
-    fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
+    fn keys_for_assessment(&self, node: &str) -> Vec<ObjectKey> {
         let _ = node;
         Vec::new()
     }

@@ -420,7 +420,7 @@ impl Driver {
             return;
         }
         health.set_eviction_delays(eviction_delays(&self.cache));
-        for name in health.look(now) {
+        for name in health.reassess(now) {
             self.health_changed(&name);
         }
     }
@@ -433,10 +433,10 @@ impl Driver {
 
     /// Stores a node's changed health and enqueues the affected keys.
     fn health_changed(&mut self, name: &str) {
-        let judgement = self.health.as_ref().and_then(|health| health.judgement(name));
-        self.cache.set_node_health(name, judgement);
+        let assessment = self.health.as_ref().and_then(|health| health.assessment(name));
+        self.cache.set_node_health(name, assessment);
         enqueue_keys(&self.controllers, &mut self.queue, |controller| {
-            controller.keys_for_judgement(name)
+            controller.keys_for_assessment(name)
         });
     }
 

@@ -73,7 +73,7 @@ pub struct ControllerManager {
     /// The port at which the API is served.
     pub port: u16,
     /// The management of Raft voters (control-plane machines). With `None`, the membership is never changed.
-    pub seats: Option<VoterManager>,
+    pub voter_manager: Option<VoterManager>,
 }
 
 /// The environment of the controller manager, implemented by the node and by the simulator.

@@ -99,7 +99,7 @@ impl<'a> Term<'a> {
             environment,
             pipeline,
             driver,
-            voters: manager.seats.clone().map(|voters| TermVoters::new(voters, now)),
+            voters: manager.voter_manager.clone().map(|voters| TermVoters::new(voters, now)),
             watch,
             inputs: environment.inputs().peekable(),
             in_flight: FuturesUnordered::new(),

@@ -12,7 +12,7 @@ use podium_api::{Pipeline, User, step_executor};
 use podium_controllers::Cache;
 use podium_controllers::machines::node_health::eviction_delay;
 use podium_controllers::machines::voters::{
-    Change, Member, Members, VoterSelector, VoterTimeouts, contenders, corrections,
+    Change, Member, Members, VoterSelector, VoterTimeouts, corrections, list_candidates,
 };
 use podium_store::{MemberChange, MemberId, MembershipAdmin, MembershipSnapshot, StoreError};
 use podium_types::Step;
@@ -26,11 +26,11 @@ const MACHINES_PER_INTERVAL: usize = 2_000;
 #[derive(Clone)]
 pub struct VoterManager {
     /// The interface through which this machine's store changes the Raft membership.
-    pub electorate: Arc<dyn MembershipAdmin>,
+    pub membership: Arc<dyn MembershipAdmin>,
     /// Generates a never-used member ID for the named machine.
     pub ids: Arc<dyn Fn(&str) -> MemberId + Send + Sync>,
     /// The voter replacement timeouts.
-    pub patience: VoterTimeouts,
+    pub timeouts: VoterTimeouts,
     /// Overrides the default maximum number of voters.
     pub max_voters: Option<usize>,
 }
@@ -46,7 +46,7 @@ pub(crate) struct TermVoters {
 
 impl TermVoters {
     pub(crate) fn new(manager: VoterManager, now: Duration) -> Self {
-        let selector = VoterSelector::new(manager.patience, manager.max_voters);
+        let selector = VoterSelector::new(manager.timeouts, manager.max_voters);
         Self { manager, selector, next_reconcile: now, in_progress: Weak::new() }
     }
 
@@ -74,10 +74,10 @@ impl TermVoters {
         if self.in_progress.strong_count() > 0 {
             return None;
         }
-        let snapshot = self.manager.electorate.roll()?;
+        let snapshot = self.manager.membership.roll()?;
         let members = list_members(&snapshot);
         self.selector.set_eviction_delay(eviction_delay(cache));
-        let Some(change) = self.selector.reconcile(&members, &contenders(cache), now) else {
+        let Some(change) = self.selector.reconcile(&members, &list_candidates(cache), now) else {
             return apply_corrections(pipeline, corrections(cache, &members));
         };
         let in_progress = Arc::new(());
@@ -114,7 +114,7 @@ fn list_members(snapshot: &MembershipSnapshot) -> Members {
     Members {
         leader: snapshot.leader.0,
         all: snapshot.membership.members.iter().map(member).collect(),
-        unsettled: snapshot.membership.voters.len() > 1,
+        is_joint: snapshot.membership.voters.len() > 1,
     }
 }
 
@@ -126,7 +126,7 @@ async fn apply_change(
 ) -> Result<(), StoreError> {
     let change = match change {
         Change::TransferLeadership { to } => {
-            return manager.electorate.transfer_leadership(MemberId(to)).await;
+            return manager.membership.transfer_leadership(MemberId(to)).await;
         }
         Change::FinishJoint => MemberChange::LeaveJoint,
         Change::AddLearner { name, key } => {
@@ -139,7 +139,7 @@ async fn apply_change(
         }
         Change::RemoveLearner { member } => MemberChange::RemoveLearner(MemberId(member)),
     };
-    manager.electorate.change(snapshot, change).await
+    manager.membership.change(snapshot, change).await
 }
 
 fn describe(change: &Change) -> String {

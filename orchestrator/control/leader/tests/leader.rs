@@ -77,7 +77,7 @@ fn lead_with<T>(settings: Settings, pipeline: &Pipeline, story: impl Future<Outp
         pipeline: pipeline.clone(),
         settings,
         port: 6443,
-        seats: None,
+        voter_manager: None,
     };
     let led = podium_leader::run(leading, Arc::new(FrozenTimeEnv));
     match block_on(select(pin!(led), pin!(story))) {

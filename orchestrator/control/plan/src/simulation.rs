@@ -79,7 +79,7 @@ impl<'a> Simulation<'a> {
         };
         let now = fork.pipeline.now();
         // The failure detector must not mistake the long clock steps for a paused leader.
-        let timings = Timings { stall: Duration::MAX, ..Timings::default() };
+        let timings = Timings { stall_threshold: Duration::MAX, ..Timings::default() };
         let health = NodeHealth::new(timings, &settings.leader, now.monotonic);
         let driver = Driver::resume(simulated_controllers(&settings), cache.clone())
             .with_health_monitor(health, now);
@@ -166,7 +166,11 @@ impl<'a> Simulation<'a> {
             let ready = cache.node(name).is_some_and(|node| filter::ready(node));
             self.driver.step(
                 now,
-                Input::Heartbeat(Heartbeat { from: name.clone(), ready, hears: BTreeMap::new() }),
+                Input::Heartbeat(Heartbeat {
+                    from: name.clone(),
+                    ready,
+                    peer_contact_ages: BTreeMap::new(),
+                }),
             );
         }
     }

@@ -135,7 +135,7 @@ impl Announcer {
                     () = &mut publishing, if !publishing.is_terminated() => {}
                     () = routers.changed() => {}
                     Ok(()) = self.shutdown.changed() => {}
-                    () = tokio::time::sleep(timings.beat), if !is_idle => {}
+                    () = tokio::time::sleep(timings.heartbeat_interval), if !is_idle => {}
                 }
             }
         })
@@ -158,7 +158,7 @@ impl Announcer {
         let store = Arc::clone(&self.store);
         let client = Arc::clone(&self.client);
         let name = json!(self.heartbeats.name());
-        let pause = self.heartbeats.timings().beat;
+        let pause = self.heartbeats.timings().heartbeat_interval;
         let keys: Vec<ObjectKey> = assigned.keys().copied().map(Announcement::key).collect();
         Box::pin(async move {
             // This read makes a replica catch up. A worker's cache rejects it, but resyncs fully whenever it connects
@@ -200,7 +200,7 @@ impl Announcer {
         let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
         let step = Step::Patch { key: self.node_key(), subresource: None, patch };
         let client = Arc::clone(&self.client);
-        let pause = self.heartbeats.timings().beat;
+        let pause = self.heartbeats.timings().heartbeat_interval;
         let is_known = node.metadata.uid.is_some();
         Box::pin(async move {
             if is_known && let Err(refusal) = client.call(step).await {

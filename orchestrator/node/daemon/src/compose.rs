@@ -434,10 +434,10 @@ impl NodeContext {
                 ..Settings::default()
             },
             port: API_PORT,
-            seats: Some(VoterManager {
-                electorate: voter.store.clone(),
+            voter_manager: Some(VoterManager {
+                membership: voter.store.clone(),
                 ids: Arc::new(|_| MemberId(SystemIds.random() as u64)),
-                patience: VoterTimeouts::default(),
+                timeouts: VoterTimeouts::default(),
                 max_voters: self.config.cluster.voters.map(|count| count as usize),
             }),
         };

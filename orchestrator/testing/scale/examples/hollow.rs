@@ -79,8 +79,8 @@ async fn run(plane: &ControlPlane, port: u16, kubeconfig: &std::path::Path) -> a
 /// Generates heartbeats for all nodes.
 fn beats() -> BoxStream<'static, Heartbeat> {
     let beat = |index| async move {
-        tokio::time::sleep(Timings::default().beat / NODES as u32).await;
-        Heartbeat { from: hollow::name(index), ready: true, hears: Default::default() }
+        tokio::time::sleep(Timings::default().heartbeat_interval / NODES as u32).await;
+        Heartbeat { from: hollow::name(index), ready: true, peer_contact_ages: Default::default() }
     };
     stream::iter((0..NODES).cycle()).then(beat).boxed()
 }

@@ -57,7 +57,7 @@ impl ControlPlane {
             pipeline: self.pipeline.clone(),
             settings: Settings { leader: leader.name().to_owned(), ..Settings::default() },
             port: API_PORT,
-            seats: None,
+            voter_manager: None,
         };
         self.leading.spawn(run_controllers(leading, leader));
     }

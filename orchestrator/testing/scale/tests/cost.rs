@@ -203,7 +203,7 @@ impl Cluster {
             pipeline: pipeline.clone(),
             settings: Settings::default(),
             port: 6443,
-            seats: None,
+            voter_manager: None,
         };
         let pool = LocalPool::new();
         let lead = async move { podium_leader::run(leading, timeless).await };

@@ -118,19 +118,19 @@ impl Heartbeats {
         let mut hearing = PeerTracker::new(timings);
         let me = name_of(node);
         loop {
-            let beat = hearing.beat(&me, true, now_of(node).monotonic);
+            let beat = hearing.build_heartbeat(&me, true, now_of(node).monotonic);
             for to in cluster.numbers().into_iter().filter(|to| *to != node) {
                 send(&cluster, (node, to), beat.clone(), self.tables.programmed());
             }
-            let mut pause = std::pin::pin!(Sleep::after(timings.beat));
+            let mut pause = std::pin::pin!(Sleep::after(timings.heartbeat_interval));
             while let Either::Left((arrival, _)) =
                 select(poll_fn(|context| self.poll_arrival(context)), &mut pause).await
             {
                 let now = now_of(node).monotonic;
                 match arrival {
-                    HeartbeatMessage::Answer(from) => hearing.hear(&name_of(from), now),
+                    HeartbeatMessage::Answer(from) => hearing.record_contact(&name_of(from), now),
                     HeartbeatMessage::Beat(beat, programmed) => {
-                        hearing.hear(&beat.from, now);
+                        hearing.record_contact(&beat.from, now);
                         self.tables.told(&beat.from, programmed);
                         self.pass_on(beat);
                     }

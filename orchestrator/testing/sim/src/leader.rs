@@ -37,7 +37,7 @@ pub(crate) async fn run(cluster: Cluster, node: u16, store: SimStore, pulse: Hea
         pipeline: api_client::pipeline(&cluster, node, store),
         settings: Settings { leader: name_of(node), ..Settings::default() },
         port: API_PORT,
-        seats,
+        voter_manager: seats,
     };
     podium_leader::run(leading, Arc::new(SimLeaderEnv { cluster, node, pulse })).await;
 }

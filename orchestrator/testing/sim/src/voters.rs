@@ -27,10 +27,10 @@ pub(crate) const NODES: u16 = 9;
 const FOUNDERS: u16 = 3;
 
 const PATIENCE: VoterTimeouts = VoterTimeouts {
-    away: Duration::from_secs(60),
-    maintenance: Duration::from_secs(360),
-    steady: Duration::from_secs(60),
-    entering: Duration::from_secs(12),
+    max_downtime: Duration::from_secs(60),
+    max_cordoned_downtime: Duration::from_secs(360),
+    stable_period: Duration::from_secs(60),
+    learner_grace: Duration::from_secs(12),
 };
 
 /// Builds the leader's voter selection environment.
@@ -40,7 +40,7 @@ pub(crate) fn seats(cluster: &Cluster, store: SimStore) -> VoterManager {
         let named = cluster.numbers().into_iter().find(|node| name_of(*node) == name);
         cluster.member(named.unwrap_or_default())
     };
-    VoterManager { electorate: store, ids: Arc::new(id), patience: PATIENCE, max_voters: None }
+    VoterManager { membership: store, ids: Arc::new(id), timeouts: PATIENCE, max_voters: None }
 }
 
 /// The initial Raft members.

@@ -30,7 +30,7 @@ pub(super) async fn send_to_voter(
             Err(error) => error.to_string(),
         };
         tracing::debug!(voter, reason = ended, "the heartbeat session to a voter failed");
-        sleep(table.timings.beat).await;
+        sleep(table.timings.heartbeat_interval).await;
     }
 }
 
@@ -43,7 +43,7 @@ async fn run_session(
     voter: &str,
     heartbeats: &mut watch::Receiver<Option<Heartbeat>>,
 ) -> FrameError {
-    let time_limit = table.timings.silence;
+    let time_limit = table.timings.heartbeat_timeout;
     let (mut incoming, mut outgoing) = split(session);
     // Whether a heartbeat on the connection is unanswered.
     let awaits_ack = watch::Sender::new(false);
@@ -89,8 +89,12 @@ async fn run_session(
     };
     let receive = async {
         loop {
-            match frame::receive::<HeartbeatAck>(&mut incoming, FRAME_BYTES, table.timings.jam)
-                .await
+            match frame::receive::<HeartbeatAck>(
+                &mut incoming,
+                FRAME_BYTES,
+                table.timings.congested_timeout,
+            )
+            .await
             {
                 Ok(HeartbeatAck::V1) => {
                     table.record_contact(voter);
@@ -129,6 +133,6 @@ async fn wait_for_timeout(mut is_waiting: watch::Receiver<bool>, time_limit: Dur
 
 pub(super) fn to_message(beat: Heartbeat) -> HeartbeatMessage {
     let millis = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-    let hears = beat.hears.into_iter().map(|(name, age)| (name, millis(age))).collect();
+    let hears = beat.peer_contact_ages.into_iter().map(|(name, age)| (name, millis(age))).collect();
     HeartbeatMessage::V1 { ready: beat.ready, hears }
 }

@@ -76,7 +76,12 @@ async fn pass(
 /// Short timings for tests.
 fn timings() -> Timings {
     let millis = Duration::from_millis;
-    Timings { beat: millis(20), silence: millis(300), alone: millis(900), ..Timings::default() }
+    Timings {
+        heartbeat_interval: millis(20),
+        heartbeat_timeout: millis(300),
+        unconfirmed_timeout: millis(900),
+        ..Timings::default()
+    }
 }
 
 fn progress(name: &str) -> Arc<DrainProgress> {
@@ -136,10 +141,10 @@ async fn until(
 async fn voters_receive_all_heartbeats_but_accept_peer_reports_only_from_voters() {
     let room = room();
     let mut beats = room.boards["n1"].subscribe();
-    let hears = |beat: &Heartbeat, of: &str| beat.hears.contains_key(of);
+    let hears = |beat: &Heartbeat, of: &str| beat.peer_contact_ages.contains_key(of);
     until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n1") && hears(beat, "n3")).await;
     let beat = until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n3")).await;
-    assert!(beat.ready && beat.hears.values().all(|age| *age < DEADLINE));
+    assert!(beat.ready && beat.peer_contact_ages.values().all(|age| *age < DEADLINE));
     let says = async {
         while !hears(&room.boards["n3"].beat(true), "n2") {
             tokio::task::yield_now().await;
@@ -150,7 +155,11 @@ async fn voters_receive_all_heartbeats_but_accept_peer_reports_only_from_voters(
     // The first heartbeats may have been built earlier.
     for _ in 0..3 {
         let beat = until(&mut beats, |beat| beat.from == "n3").await;
-        assert!(beat.ready && beat.hears.is_empty(), "it does not vote: {:?}", beat.hears);
+        assert!(
+            beat.ready && beat.peer_contact_ages.is_empty(),
+            "it does not vote: {:?}",
+            beat.peer_contact_ages
+        );
     }
     let last = |node: &str| room.boards["n1"].last(node);
     assert!(last("n3").is_some() && last("n3") <= last("n1"), "its own node it always hears");
@@ -168,8 +177,10 @@ async fn partitioned_node_reports_it_and_recovers_after_healing() {
     let line = line.expect("told").clone().expect("a line");
     assert_eq!(line, "cut off: none of the voters answers (n1, n2); the pods go on");
     let old = Duration::from_millis(300);
-    until(&mut beats, |beat| beat.from == "n2" && beat.hears.get("n3").is_some_and(|it| *it > old))
-        .await;
+    until(&mut beats, |beat| {
+        beat.from == "n2" && beat.peer_contact_ages.get("n3").is_some_and(|it| *it > old)
+    })
+    .await;
     room.cuts["n3"].store(false, Ordering::Relaxed);
     until(&mut beats, |beat| beat.from == "n3").await;
     let told = room.cut_off.get_mut("n3").expect("n3");
@@ -187,7 +198,7 @@ async fn busy_leader_gets_latest_heartbeat_of_every_node() {
         board.record_heartbeat(Heartbeat {
             from: format!("w{node}"),
             ready,
-            hears: BTreeMap::new(),
+            peer_contact_ages: BTreeMap::new(),
         });
     }
     let waiting = std::iter::from_fn(|| beats.next().now_or_never()?);
@@ -203,7 +214,7 @@ async fn malformed_heartbeat_is_not_recorded() {
     frame::send(&mut here, &(99_u8, "x"), DEADLINE).await.expect("written");
     let ended = serve(there, "n2", true, &board).await;
     assert!(matches!(ended, Err(FrameError::Malformed(_))));
-    assert!(board.beat(true).hears.is_empty());
+    assert!(board.beat(true).peer_contact_ages.is_empty());
 }
 
 fn record(key: &ObjectKey, revision: u64, value: &Value) -> Record {
@@ -283,8 +294,11 @@ fn heartbeat_encoding_is_stable() {
 fn large_cluster_sends_fewer_heartbeats_within_timeout() {
     assert_eq!([0, 3000, 3001, 10_000, 100_000].map(beats_apart), [1, 1, 2, 3, 3]);
     let timings = Timings::default();
-    let longest = timings.beat * BEATS_APART_MAX;
-    assert!(longest < timings.quiet && longest + Duration::from_secs(2) < timings.silence);
+    let longest = timings.heartbeat_interval * BEATS_APART_MAX;
+    assert!(
+        longest < timings.overdue_after
+            && longest + Duration::from_secs(2) < timings.heartbeat_timeout
+    );
 }
 
 #[test]
@@ -301,7 +315,7 @@ async fn heartbeat_and_acknowledgement_stay_small() -> Result<(), FrameError> {
     let heartbeat = session::to_message(Heartbeat {
         from: "worker".to_owned(),
         ready: true,
-        hears: hears.into(),
+        peer_contact_ages: hears.into(),
     });
     let (mut sent, mut received) = (Vec::new(), Vec::new());
     frame::send(&mut sent, &heartbeat, DEADLINE).await?;

@@ -71,7 +71,7 @@ impl Controller for UpgradeController {
         if affects_plan(cache, change) { vec![key()] } else { Vec::new() }
     }
 
-    fn keys_for_judgement(&self, _: &str) -> Vec<ObjectKey> {
+    fn keys_for_assessment(&self, _: &str) -> Vec<ObjectKey> {
         vec![key()]
     }
 

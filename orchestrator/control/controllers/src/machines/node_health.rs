@@ -1,9 +1,9 @@
 //! Node failure detector: the leader's heartbeat-based health monitor (the monitoring half of Kubernetes' node
 //! lifecycle controller).
 //!
-//! Heartbeats are never persisted. Every [`Timings::beat`], each node sends a heartbeat to every control-plane machine,
-//! listing the peers that it has heard from. The Raft leader keeps them in an in-memory table, and
-//! [`crate::machines::node_lifecycle`] acts on the resulting [`NodeAssessment`]s. Only monotonic time is used, so a
+//! Heartbeats are never persisted. Every [`Timings::heartbeat_interval`], each node sends a heartbeat to every
+//! control-plane machine, listing the peers that it has heard from. The Raft leader keeps them in an in-memory table,
+//! and [`crate::machines::node_lifecycle`] acts on the resulting [`NodeAssessment`]s. Only monotonic time is used, so a
 //! clock change cannot mark a node dead.
 //!
 //! ```text
@@ -11,7 +11,7 @@
 //!   Alive ───────────────────────────► Dead ───────────────────────────► Returning
 //!     ▲ │                                ▲ ▲                                │   │
 //!     │ │ the same, while more than half │ │ silent again                   │   │
-//!     │ └─────────────► Doubted ─────────┘ └────────────────────────────────┘   │
+//!     │ └─────────────► Suspect ─────────┘ └────────────────────────────────┘   │
 //!     │   heard again      │  the storm is over                                 │
 //!     └────────────────────┴────────────────────────────────────────────────────┘ heard all through its probation
 //! ```
@@ -19,16 +19,16 @@
 //! # Rules
 //!
 //! - The table starts with the leader's term and treats every node as just heard from, so a new leader waits a full
-//!   [`Timings::silence`] before declaring a node dead.
-//! - A leader that was itself paused resets its heartbeat times ([`Timings::stall`]).
+//!   [`Timings::heartbeat_timeout`] before declaring a node dead.
+//! - A leader that was itself paused resets its heartbeat times ([`Timings::stall_threshold`]).
 //! - A node is dead only if both the leader and a majority of the peers that report on it have missed its heartbeats. A
 //!   peer that is itself silent does not count, and one that never heard from the node abstains. If peers could report
-//!   but none currently does, the leader waits for them ([`Timings::alone`]).
+//!   but none currently does, the leader waits for them ([`Timings::unconfirmed_timeout`]).
 //! - While more than half of the non-dead nodes are silent (a *storm*), the leader suspects its own connectivity and
-//!   marks nodes [`Liveness::Doubted`] instead of dead. Afterwards it waits a full timeout again.
+//!   marks nodes [`Liveness::Suspect`] instead of dead. Afterwards it waits a full timeout again.
 //! - While many live nodes' heartbeats arrive late, the leader or network is congested, and the timeout becomes
-//!   [`Timings::jam`]: moving pods would only add load. Dead nodes send nothing, so a rack failure does not count as
-//!   congestion.
+//!   [`Timings::congested_timeout`]: moving pods would only add load. Dead nodes send nothing, so a rack failure does
+//!   not count as congestion.
 //! - A dead node loses its traffic at once. It keeps its pods and volumes until the cluster's [`eviction_delays`] have
 //!   passed.
 //! - A node that no voter has heard from since the voters started is *late*: it is probably still booting after a cold
@@ -90,7 +90,7 @@ pub enum Liveness {
     /// Heartbeats arrive, or have not yet timed out.
     Alive,
     /// The node's heartbeats have stopped, but so have those of most other nodes. The node keeps its pods and traffic.
-    Doubted,
+    Suspect,
     /// The node's heartbeats have stopped, as confirmed by its peers.
     Dead,
     /// Sending heartbeats again after being dead, but not yet schedulable.
@@ -101,16 +101,16 @@ pub enum Liveness {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeAssessment {
     /// The node's liveness.
-    pub life: Liveness,
+    pub liveness: Liveness,
     /// The readiness that the node last reported.
     pub ready: bool,
-    /// Whether the node is alive but has reported NotReady for [`Timings::unready`].
+    /// Whether the node is alive but has reported NotReady for [`Timings::not_ready_toleration`].
     pub long_unready: bool,
     /// The highest class of pods that the node loses if it is dead: those whose delay is zero or has passed.
     pub evicts: Option<EvictionClass>,
-    /// Whether the node has been dead for [`Timings::given_up`] beyond the eviction delay, so that its replicated
+    /// Whether the node has been dead for [`Timings::failover_delay`] beyond the eviction delay, so that its replicated
     /// volumes may fail over.
-    pub given_up: bool,
+    pub is_failover_due: bool,
     /// The time, on the leader's monotonic clock, since which the node has had each `NoExecute` taint, by key.
     pub tainted: BTreeMap<String, Duration>,
 }
@@ -118,22 +118,22 @@ pub struct NodeAssessment {
 /// The tracked state of one node.
 #[derive(Debug, Clone)]
 struct NodeEntry {
-    life: Liveness,
+    liveness: Liveness,
     /// The time of the last heartbeat, or of the start of monitoring.
-    heard: Duration,
+    last_contact: Duration,
     /// The time of the last heartbeat since monitoring started.
-    beat: Option<Duration>,
+    last_heartbeat: Option<Duration>,
     /// The time of the last heartbeat that arrived late while the node was not dead.
-    late_beat: Option<Duration>,
+    last_late_heartbeat: Option<Duration>,
     ready: bool,
     /// The start of the current unbroken run of heartbeats; used in [`Liveness::Returning`].
     since: Duration,
-    deaths: u32,
-    last_death: Duration,
+    failure_count: u32,
+    last_failure: Duration,
     unready_since: Option<Duration>,
     long_unready: bool,
     evicts: Option<EvictionClass>,
-    given_up: bool,
+    is_failover_due: bool,
     tainted: BTreeMap<String, Duration>,
 }
 
@@ -142,13 +142,13 @@ struct NodeEntry {
 pub struct NodeHealth {
     timings: Timings,
     /// The leader's own node, which is always considered alive.
-    me: String,
+    leader_name: String,
     nodes: BTreeMap<String, NodeEntry>,
     /// The latest peer observations of each reporting node. Reporters are voters, so they are few at any cluster size.
     reports: BTreeMap<String, BTreeMap<String, Duration>>,
     last_check: Duration,
     /// No node is declared dead before this time.
-    judge_from: Duration,
+    grace_until: Duration,
     delays: EvictionDelays,
     term_start: Duration,
     /// The nodes that have not come back since a cold start.
@@ -161,11 +161,11 @@ impl NodeHealth {
     pub fn new(timings: Timings, me: &str, now: Duration) -> Self {
         Self {
             timings,
-            me: me.to_owned(),
+            leader_name: me.to_owned(),
             nodes: BTreeMap::new(),
             reports: BTreeMap::new(),
             last_check: now,
-            judge_from: now.saturating_add(timings.silence),
+            grace_until: now.saturating_add(timings.heartbeat_timeout),
             delays: EvictionDelays::default(),
             term_start: now,
             late: BTreeSet::new(),
@@ -178,7 +178,7 @@ impl NodeHealth {
         Self { late, ..self }
     }
 
-    /// Sets the cluster's [`eviction_delays`]. They take effect at the next [`NodeHealth::look`].
+    /// Sets the cluster's [`eviction_delays`]. They take effect at the next [`NodeHealth::reassess`].
     pub fn set_eviction_delays(&mut self, delays: EvictionDelays) {
         self.delays = delays;
     }
@@ -215,72 +215,81 @@ impl NodeHealth {
     /// Records a heartbeat and the peer observations in it. One that follows a gap starts a new unbroken run, and
     /// counts as late.
     pub fn record_heartbeat(&mut self, beat: Heartbeat, now: Duration) {
-        let quiet = self.timings.quiet;
+        let quiet = self.timings.overdue_after;
         let Some(entry) = self.nodes.get_mut(&beat.from) else { return };
-        if entry.beat.is_none_or(|last| now.saturating_sub(last) >= quiet) {
+        if entry.last_heartbeat.is_none_or(|last| now.saturating_sub(last) >= quiet) {
             entry.since = now;
-            if entry.beat.is_some() && entry.life != Liveness::Dead {
-                entry.late_beat = Some(now);
+            if entry.last_heartbeat.is_some() && entry.liveness != Liveness::Dead {
+                entry.last_late_heartbeat = Some(now);
             }
         }
-        entry.heard = now;
-        entry.beat = Some(now);
+        entry.last_contact = now;
+        entry.last_heartbeat = Some(now);
         entry.ready = beat.ready;
-        if beat.hears.is_empty() {
+        if beat.peer_contact_ages.is_empty() {
             self.reports.remove(&beat.from);
         } else {
-            self.reports.insert(beat.from, beat.hears);
+            self.reports.insert(beat.from, beat.peer_contact_ages);
         }
     }
 
-    /// The time of the next [`NodeHealth::look`]; `None` in a single-node cluster.
+    /// The time of the next [`NodeHealth::reassess`]; `None` in a single-node cluster.
     #[must_use]
     pub fn next_check(&self) -> Option<Duration> {
-        let others = self.nodes.keys().any(|name| *name != self.me);
-        others.then(|| self.last_check.saturating_add(self.timings.look))
+        let others = self.nodes.keys().any(|name| *name != self.leader_name);
+        others.then(|| self.last_check.saturating_add(self.timings.check_interval))
     }
 
     /// Reassesses each node's liveness, which class of its pods is evicted, and whether its volumes may fail over.
     /// Returns the names of the nodes whose assessment changed. After a pause of the leader itself, the heartbeat times
     /// are reset first.
-    pub fn look(&mut self, now: Duration) -> Vec<String> {
+    pub fn reassess(&mut self, now: Duration) -> Vec<String> {
         if now.saturating_sub(self.last_check)
-            > self.timings.look.saturating_add(self.timings.stall)
+            > self.timings.check_interval.saturating_add(self.timings.stall_threshold)
         {
             self.reset(now);
         }
         self.last_check = now;
         let is_mass_outage = self.detect_mass_outage(now);
         if is_mass_outage {
-            self.judge_from = now.saturating_add(self.timings.silence);
+            self.grace_until = now.saturating_add(self.timings.heartbeat_timeout);
         }
         self.update_late_nodes(now);
         let timings = self.timings;
         let grace_periods = self.list_grace_periods();
-        let others = self.reports.iter().filter(|(name, _)| **name != self.me);
-        let witnesses = others.filter_map(|(name, hears)| {
-            let entry = self.nodes.get(name).filter(|entry| entry.life != Liveness::Dead)?;
-            Some(PeerObserver { name, hears, reports: entry.has_recent_heartbeat(&timings, now) })
+        let others = self.reports.iter().filter(|(name, _)| **name != self.leader_name);
+        let observers = others.filter_map(|(name, peer_contact_ages)| {
+            let entry = self.nodes.get(name).filter(|entry| entry.liveness != Liveness::Dead)?;
+            Some(PeerObserver {
+                name,
+                peer_contact_ages,
+                reports: entry.has_recent_heartbeat(&timings, now),
+            })
         });
-        let witnesses = witnesses.collect();
+        let observers = observers.collect();
         let is_congested = self.is_congested(now);
-        let may_declare_dead = now >= self.judge_from;
+        let may_declare_dead = now >= self.grace_until;
         let pass = AssessmentPass {
             timings,
             now,
             is_mass_outage,
             is_congested,
             may_declare_dead,
-            witnesses,
+            observers,
         };
         let mut changed = Vec::new();
         for (name, entry) in &mut self.nodes {
-            let life = if *name == self.me { Liveness::Alive } else { pass.judge(name, entry) };
-            let long_unready =
-                entry.unready_since.is_some_and(|at| now >= at.saturating_add(timings.unready));
-            let stays_dead = life == Liveness::Dead && entry.life == Liveness::Dead;
+            let liveness = if *name == self.leader_name {
+                Liveness::Alive
+            } else {
+                pass.assess_liveness(name, entry)
+            };
+            let long_unready = entry
+                .unready_since
+                .is_some_and(|at| now >= at.saturating_add(timings.not_ready_toleration));
+            let stays_dead = liveness == Liveness::Dead && entry.liveness == Liveness::Dead;
             let is_dead_for =
-                |span| pass.may_declare_dead && now.saturating_sub(entry.last_death) >= span;
+                |span| pass.may_declare_dead && now.saturating_sub(entry.last_failure) >= span;
             let may_be_booting = self.late.contains(name);
             let is_evicted = |(class, grace): &(EvictionClass, Duration)| {
                 grace.is_zero()
@@ -292,13 +301,16 @@ impl NodeHealth {
                 grace_periods.into_iter().rfind(is_evicted).map(|(class, _)| class)
             };
             let failover_delay =
-                timings.eviction_grace(self.delays.stateful).saturating_add(timings.given_up);
-            let given_up =
-                stays_dead && !may_be_booting && (entry.given_up || is_dead_for(failover_delay));
+                timings.eviction_grace(self.delays.stateful).saturating_add(timings.failover_delay);
+            let given_up = stays_dead
+                && !may_be_booting
+                && (entry.is_failover_due || is_dead_for(failover_delay));
             let flags = (long_unready, evicts, given_up);
-            if life != entry.life || flags != (entry.long_unready, entry.evicts, entry.given_up) {
-                (entry.long_unready, entry.evicts, entry.given_up) = flags;
-                entry.set_liveness(life, &timings, now);
+            if liveness != entry.liveness
+                || flags != (entry.long_unready, entry.evicts, entry.is_failover_due)
+            {
+                (entry.long_unready, entry.evicts, entry.is_failover_due) = flags;
+                entry.set_liveness(liveness, &timings, now);
                 changed.push(name.clone());
             }
         }
@@ -307,22 +319,22 @@ impl NodeHealth {
 
     /// A node's assessment; `None` if there is no such Node.
     #[must_use]
-    pub fn judgement(&self, name: &str) -> Option<NodeAssessment> {
+    pub fn assessment(&self, name: &str) -> Option<NodeAssessment> {
         let entry = self.nodes.get(name)?;
         Some(NodeAssessment {
-            life: entry.life,
+            liveness: entry.liveness,
             ready: entry.ready,
             long_unready: entry.long_unready,
             evicts: entry.evicts,
-            given_up: entry.given_up,
+            is_failover_due: entry.is_failover_due,
             tainted: entry.tainted.clone(),
         })
     }
 
     /// The time of a node's last heartbeat on the leader's monotonic clock, as shown in its Lease.
     #[must_use]
-    pub fn heard(&self, name: &str) -> Option<Duration> {
-        self.nodes.get(name).and_then(|entry| entry.beat)
+    pub fn last_contact(&self, name: &str) -> Option<Duration> {
+        self.nodes.get(name).and_then(|entry| entry.last_heartbeat)
     }
 
     /// The times for which a dead node keeps each class of pods.
@@ -345,25 +357,25 @@ impl NodeHealth {
         self.late.retain(|name| {
             // The taint outlasts the node's return, and would still evict its pods.
             let is_back = self.nodes.get(name).is_none_or(|node| {
-                node.beat.is_some()
-                    && node.life == Liveness::Alive
+                node.last_heartbeat.is_some()
+                    && node.liveness == Liveness::Alive
                     && !node.tainted.contains_key(taint::UNREACHABLE)
             });
             let has_failed = self
                 .reports
                 .values()
                 .filter_map(|peers| peers.get(name))
-                .any(|age| *age >= self.timings.silence);
+                .any(|age| *age >= self.timings.heartbeat_timeout);
             !is_back && !has_failed
         });
     }
 
     /// Resets heartbeat times. Assessments are kept: a dead node stays dead until it is heard from.
     fn reset(&mut self, now: Duration) {
-        self.judge_from = now.saturating_add(self.timings.silence);
+        self.grace_until = now.saturating_add(self.timings.heartbeat_timeout);
         for entry in self.nodes.values_mut() {
-            entry.heard = now;
-            entry.beat = None;
+            entry.last_contact = now;
+            entry.last_heartbeat = None;
             entry.since = now;
         }
         self.reports.clear();
@@ -371,21 +383,23 @@ impl NodeHealth {
 
     /// Whether heartbeats are overdue from more than half of the nodes that are not declared dead.
     fn detect_mass_outage(&self, now: Duration) -> bool {
-        let not_dead = self.nodes.iter().filter(|(_, entry)| entry.life != Liveness::Dead);
+        let not_dead = self.nodes.iter().filter(|(_, entry)| entry.liveness != Liveness::Dead);
         let mut total = 0_usize;
         let mut quiet = 0_usize;
         for (name, entry) in not_dead {
             total += 1;
-            let is_quiet = now.saturating_sub(entry.heard) >= self.timings.quiet;
-            quiet += usize::from(is_quiet && *name != self.me);
+            let is_quiet = now.saturating_sub(entry.last_contact) >= self.timings.overdue_after;
+            quiet += usize::from(is_quiet && *name != self.leader_name);
         }
         quiet * 2 > total
     }
 
-    /// Whether many nodes sent late heartbeats within [`Timings::alone`].
+    /// Whether many nodes sent late heartbeats within [`Timings::unconfirmed_timeout`].
     fn is_congested(&self, now: Duration) -> bool {
-        let late_beats = self.nodes.values().filter_map(|entry| entry.late_beat);
-        let late = late_beats.filter(|at| now.saturating_sub(*at) < self.timings.alone).count();
+        let late_beats = self.nodes.values().filter_map(|entry| entry.last_late_heartbeat);
+        let late = late_beats
+            .filter(|at| now.saturating_sub(*at) < self.timings.unconfirmed_timeout)
+            .count();
         late >= CONGESTION_MIN_NODES.max(self.nodes.len() / CONGESTION_DIVISOR)
     }
 }
@@ -395,42 +409,42 @@ impl NodeEntry {
     fn new(node: &Node, now: Duration) -> Self {
         let unknown = condition::ready(node).is_some_and(|ready| ready.status == "Unknown");
         let unreachable = taint::no_execute(node).any(|taint| taint.key == taint::UNREACHABLE);
-        let life = match (unreachable, unknown) {
+        let liveness = match (unreachable, unknown) {
             (true, _) => Liveness::Dead,
-            (false, true) => Liveness::Doubted,
+            (false, true) => Liveness::Suspect,
             (false, false) => Liveness::Alive,
         };
         Self {
-            life,
-            heard: now,
-            beat: None,
-            late_beat: None,
+            liveness,
+            last_contact: now,
+            last_heartbeat: None,
+            last_late_heartbeat: None,
             ready: true,
             since: now,
-            deaths: u32::from(unreachable),
-            last_death: now,
+            failure_count: u32::from(unreachable),
+            last_failure: now,
             unready_since: None,
             long_unready: false,
             evicts: None,
-            given_up: false,
+            is_failover_due: false,
             tainted: BTreeMap::new(),
         }
     }
 
     /// Whether the node has sent a heartbeat recently.
     fn has_recent_heartbeat(&self, timings: &Timings, now: Duration) -> bool {
-        self.beat.is_some_and(|at| now.saturating_sub(at) < timings.quiet)
+        self.last_heartbeat.is_some_and(|at| now.saturating_sub(at) < timings.overdue_after)
     }
 
-    fn set_liveness(&mut self, life: Liveness, timings: &Timings, now: Duration) {
-        if life == Liveness::Dead && self.life != Liveness::Dead {
-            let recent = now.saturating_sub(self.last_death) < timings.flap_memory;
-            self.deaths = if recent { self.deaths.saturating_add(1) } else { 1 };
-            self.last_death = now;
+    fn set_liveness(&mut self, liveness: Liveness, timings: &Timings, now: Duration) {
+        if liveness == Liveness::Dead && self.liveness != Liveness::Dead {
+            let recent = now.saturating_sub(self.last_failure) < timings.flap_memory;
+            self.failure_count = if recent { self.failure_count.saturating_add(1) } else { 1 };
+            self.last_failure = now;
         }
-        if life == Liveness::Returning && self.life == Liveness::Dead {
+        if liveness == Liveness::Returning && self.liveness == Liveness::Dead {
             self.since = now;
         }
-        self.life = life;
+        self.liveness = liveness;
     }
 }

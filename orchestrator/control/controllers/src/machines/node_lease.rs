@@ -58,7 +58,7 @@ fn key_of(node: &str) -> ObjectKey {
 
 fn create(key: &ObjectKey, node: &Object, now: Now) -> Step {
     // The heartbeat timeout, in whole seconds and at least one.
-    let seconds = Timings::default().silence.as_secs().max(1);
+    let seconds = Timings::default().heartbeat_timeout.as_secs().max(1);
     let timestamp = format!("{:.6}", now.wall);
     Step::Create {
         resource: Lease::RESOURCE,

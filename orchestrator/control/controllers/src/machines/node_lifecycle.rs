@@ -51,12 +51,13 @@ impl Controller for NodeLifecycle {
             return vec![key_of(&change.key.name)];
         }
         let pod = change.after::<Pod>();
-        let pod = pod
-            .filter(|pod| life(cache, &pod.node) == Some(Liveness::Dead) && needs_not_ready(pod));
+        let pod = pod.filter(|pod| {
+            liveness(cache, &pod.node) == Some(Liveness::Dead) && needs_not_ready(pod)
+        });
         pod.map(|pod| key_of(&pod.node)).into_iter().collect()
     }
 
-    fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
+    fn keys_for_assessment(&self, node: &str) -> Vec<ObjectKey> {
         vec![key_of(node)]
     }
 
@@ -64,7 +65,7 @@ impl Controller for NodeLifecycle {
         true
     }
 
-    /// Updates the Node's taints, conditions or role label to match its health assessment (`judgement`), and marks a
+    /// Updates the Node's taints, conditions or role label to match its health assessment (`assessment`), and marks a
     /// dead node's pods not ready.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let (Some(object), Some(node)) = (cache.object(key), cache.get::<Node>(key)) else {
@@ -73,19 +74,19 @@ impl Controller for NodeLifecycle {
         if object.terminating() {
             return Plan::nothing();
         }
-        let judgement = cache.judgement(&key.name);
+        let assessment = cache.assessment(&key.name);
         let mut plan = Plan::nothing();
         // The patches share a resourceVersion precondition, so send one at a time. Taints go first because they trigger
         // eviction.
-        if let Some(step) = taint::reconcile(key, node, judgement, now) {
+        if let Some(step) = taint::reconcile(key, node, assessment, now) {
             plan.push(step);
-        } else if let Some(step) = condition::reconcile(key, node, judgement, now) {
-            plan.push_with_event(step, notice(object, judgement));
+        } else if let Some(step) = condition::reconcile(key, node, assessment, now) {
+            plan.push_with_event(step, notice(object, assessment));
         } else {
             plan.steps.extend(role::reconcile(cache, key, node));
         }
-        plan.steps.extend(condition::machine_unknown(cache, &key.name, judgement, now));
-        if judgement.is_some_and(|judgement| judgement.life == Liveness::Dead) {
+        plan.steps.extend(condition::machine_unknown(cache, &key.name, assessment, now));
+        if assessment.is_some_and(|assessment| assessment.liveness == Liveness::Dead) {
             let ready_pods = cache.pods_on(&key.name).filter(|pod| needs_not_ready(pod));
             plan.steps.extend(ready_pods.filter_map(|pod| mark_not_ready(pod, now)));
         }
@@ -97,8 +98,8 @@ fn key_of(node: &str) -> ObjectKey {
     ObjectKey::new(Node::RESOURCE, "", node)
 }
 
-fn life(cache: &Cache, node: &str) -> Option<Liveness> {
-    cache.judgement(node).map(|judgement| judgement.life)
+fn liveness(cache: &Cache, node: &str) -> Option<Liveness> {
+    cache.assessment(node).map(|assessment| assessment.liveness)
 }
 
 /// Whether a pod on a dead node still has to be marked not ready, temporarily or permanently.
@@ -124,9 +125,10 @@ fn mark_not_ready(pod: &Pod, now: Now) -> Option<Step> {
     Some(pod.set_conditions(&all))
 }
 
-fn notice(node: &Object, judgement: Option<&NodeAssessment>) -> EventRecord {
-    let lost = judgement
-        .is_some_and(|judgement| matches!(judgement.life, Liveness::Dead | Liveness::Doubted));
+fn notice(node: &Object, assessment: Option<&NodeAssessment>) -> EventRecord {
+    let lost = assessment.is_some_and(|assessment| {
+        matches!(assessment.liveness, Liveness::Dead | Liveness::Suspect)
+    });
     let reason = if lost { "NodeNotReady" } else { "NodeReady" };
     let message = format!("Node {} status is now: {reason}", node.key.name);
     node.notice(COMPONENT, Severity::Normal, reason, message)

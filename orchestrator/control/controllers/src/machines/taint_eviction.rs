@@ -51,7 +51,7 @@ impl Controller for TaintEviction {
         key.into_iter().collect()
     }
 
-    fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
+    fn keys_for_assessment(&self, node: &str) -> Vec<ObjectKey> {
         vec![ObjectKey::new(Node::RESOURCE, "", node)]
     }
 
@@ -68,7 +68,7 @@ impl Controller for TaintEviction {
         if taints.is_empty() {
             return plan;
         }
-        let assessment = cache.judgement(&key.name);
+        let assessment = cache.assessment(&key.name);
         let is_rebooting = is_being_upgraded(node);
         let is_evictable =
             |pod: &Pod| pod.active() && !(is_rebooting && pod.metadata.controller().is_none());
@@ -97,9 +97,9 @@ fn classify(pod: &Pod) -> EvictionClass {
 
 /// The time for which a node has had a taint.
 fn measure_taint_age(cache: &Cache, node: &str, taint: &Taint, now: Now) -> Duration {
-    match cache.judgement(node) {
-        Some(judgement) => {
-            let at = judgement.tainted.get(&taint.key).copied();
+    match cache.assessment(node) {
+        Some(assessment) => {
+            let at = assessment.tainted.get(&taint.key).copied();
             at.map_or(Duration::ZERO, |at| now.monotonic.saturating_sub(at))
         }
         // Without health monitoring, use the taint's `timeAdded`.

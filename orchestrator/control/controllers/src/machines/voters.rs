@@ -18,10 +18,10 @@
 //! - Eligibility is the Machine's `spec.voting`, which nodes cannot write. A voter with that field unset stays a voter.
 //! - A change must increase fault tolerance, or leave it at one failure or more. A demoted voter therefore stays until
 //!   it has a replacement; an expelled one does not.
-//! - A voter that is down for [`VoterTimeouts::away`], or [`VoterTimeouts::maintenance`] if cordoned, is replaced if a
-//!   candidate exists. On its return it does not displace a healthy voter.
+//! - A voter that is down for [`VoterTimeouts::max_downtime`], or [`VoterTimeouts::max_cordoned_downtime`] if cordoned,
+//!   is replaced if a candidate exists. On its return it does not displace a healthy voter.
 //! - Voters are spread over zones where possible: at promotion, and after the cluster has been healthy for
-//!   [`VoterTimeouts::steady`].
+//!   [`VoterTimeouts::stable_period`].
 //! - A machine with a failing disk is treated as demoted, and transfers leadership immediately.
 //! - A leader transfers leadership before it is removed.
 //!
@@ -37,7 +37,7 @@ mod selection;
 #[cfg(test)]
 mod tests;
 
-pub use candidate::{VoterCandidate, contenders, corrections};
+pub use candidate::{VoterCandidate, corrections, list_candidates};
 
 use crate::planted_bugs::{self, Bug};
 use selection::{Participant, Selection};
@@ -61,7 +61,7 @@ pub struct Members {
     /// All members, by member ID.
     pub all: BTreeMap<u64, Member>,
     /// Whether a previous leader left the cluster in Raft's joint configuration, halfway through a membership change.
-    pub unsettled: bool,
+    pub is_joint: bool,
 }
 
 /// A membership change.
@@ -102,23 +102,23 @@ pub enum Change {
 pub struct VoterTimeouts {
     /// The downtime after which a voter is replaced. Servers take up to five minutes to boot, longer with much memory;
     /// meanwhile a three-voter cluster tolerates no further failure.
-    pub away: Duration,
+    pub max_downtime: Duration,
     /// The downtime after which a cordoned voter, which is under planned maintenance, is replaced.
-    pub maintenance: Duration,
+    pub max_cordoned_downtime: Duration,
     /// How long the cluster must be stable before a healthy voter is swapped for another machine, which is never
     /// urgent.
-    pub steady: Duration,
+    pub stable_period: Duration,
     /// The grace period for a new learner, which restarts its daemon and is briefly unreachable.
-    pub entering: Duration,
+    pub learner_grace: Duration,
 }
 
 impl Default for VoterTimeouts {
     fn default() -> Self {
         Self {
-            away: Duration::from_secs(600),
-            maintenance: Duration::from_secs(3600),
-            steady: Duration::from_secs(600),
-            entering: Duration::from_secs(120),
+            max_downtime: Duration::from_secs(600),
+            max_cordoned_downtime: Duration::from_secs(3600),
+            stable_period: Duration::from_secs(600),
+            learner_grace: Duration::from_secs(120),
         }
     }
 }
@@ -153,7 +153,7 @@ impl VoterSelector {
     }
 
     /// Sets the cluster's [eviction delay](crate::machines::node_health::eviction_delay), the lower bound of
-    /// [`VoterTimeouts::away`].
+    /// [`VoterTimeouts::max_downtime`].
     pub fn set_eviction_delay(&mut self, delay: Duration) {
         self.eviction_delay = delay;
     }
@@ -166,14 +166,14 @@ impl VoterSelector {
         now: Duration,
     ) -> Option<Change> {
         let participants = self.build_participants(members, machines, now);
-        if members.unsettled {
+        if members.is_joint {
             return Some(Change::FinishJoint);
         }
-        let away = self.timeouts.away.max(self.eviction_delay);
+        let away = self.timeouts.max_downtime.max(self.eviction_delay);
         Selection {
             participants: &participants,
             max_voters: self.max_voters,
-            timeouts: VoterTimeouts { away, ..self.timeouts },
+            timeouts: VoterTimeouts { max_downtime: away, ..self.timeouts },
         }
         .plan_next_change()
     }
@@ -208,7 +208,7 @@ impl VoterSelector {
             let is_available = if participant.member.is_some() {
                 participant.is_caught_up
             } else {
-                participant.fit
+                participant.is_healthy
             };
             let unchanged = before
                 .get(&participant.key)

@@ -1,6 +1,6 @@
 //! Tests for Endpoints, EndpointSlice mirroring, IPAddresses and ServiceCIDRs.
 
-use podium_controllers::machines::voters::contenders;
+use podium_controllers::machines::voters::list_candidates;
 use podium_types::k8s::api::core::v1::{Endpoints, Node};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::kind::resources;
@@ -239,7 +239,7 @@ fn machine_behind_nat_cannot_be_a_voter() {
         "apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": key.name},
         "spec": {"identityKey": "CQ==", "voting": "Preferred"},
     }));
-    let voting = |cluster: &Cluster| contenders(cluster.api.cache())[0].voting;
+    let voting = |cluster: &Cluster| list_candidates(cluster.api.cache())[0].voting;
     assert_eq!(voting(&cluster), Some(VoterEligibility::Preferred));
     cluster.patch(&key, None, json!({"metadata": {"labels": {"podium.dev/behind-nat": "true"}}}));
     assert_eq!(voting(&cluster), Some(VoterEligibility::Denied));

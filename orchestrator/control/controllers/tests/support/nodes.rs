@@ -72,15 +72,15 @@ impl Nodes {
         let Some(beats) = self.beats.as_mut().filter(|beats| beats.next <= now) else {
             return Vec::new();
         };
-        beats.next = now + beats.timings.beat;
+        beats.next = now + beats.timings.heartbeat_interval;
         let names = cache.all::<Node>().map(|(key, _)| &key.name);
         let living: Vec<&String> = names.filter(|name| !self.silent.contains(*name)).collect();
         let mut sent = Vec::new();
         for from in &living {
             for to in living.iter().filter(|to| *to != from) {
-                beats.hearing(to).hear(from, now);
+                beats.hearing(to).record_contact(from, now);
             }
-            sent.push(beats.hearing(from).beat(from, true, now));
+            sent.push(beats.hearing(from).build_heartbeat(from, true, now));
         }
         sent
     }

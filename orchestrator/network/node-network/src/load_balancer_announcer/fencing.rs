@@ -23,8 +23,9 @@ impl QuorumTracker {
     pub(super) fn new(timings: Timings) -> Self {
         // Allow one heartbeat interval each for the last acknowledged heartbeat, the pass that detects the loss, and a
         // safety margin.
-        let pause = timings.silence.saturating_sub(timings.beat.saturating_mul(3));
-        let timeouts = ContactTimeouts { pause, alone: timings.alone };
+        let pause =
+            timings.heartbeat_timeout.saturating_sub(timings.heartbeat_interval.saturating_mul(3));
+        let timeouts = ContactTimeouts { pause, alone: timings.unconfirmed_timeout };
         Self { timeouts, unconfirmed_since: Some(Duration::ZERO), has_quorum_contact: false }
     }
 
@@ -67,7 +68,7 @@ mod tests {
         assert_eq!(tracker.contact(Duration::ZERO, second(2)), None);
         tracker.record_confirmation(true);
         assert_eq!(tracker.contact(second(2), second(100)), Some(QuorumContact::Sure), "a hiccup");
-        let early = timings.silence - 2 * timings.beat;
+        let early = timings.heartbeat_timeout - 2 * timings.heartbeat_interval;
         assert_eq!(tracker.contact(early, second(98) + early), Some(QuorumContact::Paused));
         assert_eq!(tracker.contact(second(20), second(118)), Some(QuorumContact::Alone));
         assert_eq!(tracker.contact(Duration::ZERO, second(119)), Some(QuorumContact::Alone));

@@ -119,7 +119,7 @@ fn role_and_missing_voters(health_check: &HealthCheck) -> Option<(String, Vec<St
     // A worker does not receive other nodes' conditions, but it exchanges heartbeats with every voter.
     let is_available = |name: &str| {
         if is_worker {
-            heartbeats.time_since_contact(name) < heartbeats.timings().silence
+            heartbeats.time_since_contact(name) < heartbeats.timings().heartbeat_timeout
         } else {
             podium_node_common::readiness::is_ready(&view, name)
         }

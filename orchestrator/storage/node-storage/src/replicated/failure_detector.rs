@@ -74,7 +74,7 @@ impl Reachability {
         let silence =
             majority_silence(voters.map(|(name, _)| heartbeats.time_since_contact(name)).collect());
         silence.min(started.elapsed())
-            >= heartbeats.timings().silence.saturating_add(self.eviction_grace())
+            >= heartbeats.timings().heartbeat_timeout.saturating_add(self.eviction_grace())
     }
 
     /// Returns whether the node was NotReady at the last poll. Does not wait for a refresh.

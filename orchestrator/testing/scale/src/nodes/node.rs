@@ -75,7 +75,7 @@ impl Node {
     ) -> anyhow::Result<Arc<Self>> {
         let caller = Dialer::new(key, hollow::address(index).into(), site.pace)?;
         let line = Arc::new(NodeConnector { caller, site: Arc::clone(site) });
-        let trunks = Arc::new(MuxTransport::new(line, site.timings.quiet));
+        let trunks = Arc::new(MuxTransport::new(line, site.timings.overdue_after));
         let voters = Voters::new(site.voters.iter().map(|voter| voter.key.clone()));
         let voter = Arc::new(AnyVoter { way: trunks.clone(), voters, turn: index.into() });
         let (api, site) = (RemoteClient::new(voter.clone()), Arc::clone(site));
@@ -112,7 +112,7 @@ impl Node {
         loop {
             let Err(error) = self.beat_on(voter, &mut was_heard).await;
             tracing::debug!(node = self.index, voter, "a voter does not hear: {error:#}");
-            sleep(self.site.timings.beat).await;
+            sleep(self.site.timings.heartbeat_interval).await;
         }
     }
 
@@ -126,28 +126,30 @@ impl Node {
         let opened = self.trunks.open(&voters[voter].key, SessionKind::Beats).await;
         let session = opened.map_err(anyhow::Error::msg)?;
         let hears = (0..voters.len()).map(|voter| (crate::member::name(voter), 1)).collect();
-        let (beat, pause) =
-            (HeartbeatMessage::V1 { ready: true, hears }, timings.beat * *beats_apart);
+        let (beat, pause) = (
+            HeartbeatMessage::V1 { ready: true, hears },
+            timings.heartbeat_interval * *beats_apart,
+        );
         let phase = pause.mul_f64((self.index as f64 * PHASE).fract());
         let mut ticks = interval_at(Instant::now() + phase, pause);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let (mut incoming, mut outgoing) = split(session);
         let send = async {
             let (mut revision, mut told, mut is_due) = (self.revision.subscribe(), 0, false);
-            frame::send(&mut outgoing, &beat, timings.silence).await?;
+            frame::send(&mut outgoing, &beat, timings.heartbeat_timeout).await?;
             let mut datagrams = self.negotiate(voter).await?;
             loop {
                 let programmed = *revision.borrow_and_update();
                 if std::mem::replace(&mut told, programmed) != programmed {
                     let standing =
                         HeartbeatMessage::Services(DrainStatus { programmed, waiting: 0 });
-                    frame::send(&mut outgoing, &standing, timings.silence).await?;
+                    frame::send(&mut outgoing, &standing, timings.heartbeat_timeout).await?;
                 }
                 if is_due && let Some(sender) = &mut datagrams {
                     is_due = !sender.send(true).await;
                 }
                 if is_due {
-                    frame::send(&mut outgoing, &beat, timings.silence).await?;
+                    frame::send(&mut outgoing, &beat, timings.heartbeat_timeout).await?;
                 }
                 is_due = tokio::select! {
                     _ = ticks.tick() => true,
@@ -157,7 +159,12 @@ impl Node {
         };
         let hear = async {
             loop {
-                frame::receive::<HeartbeatAck>(&mut incoming, FRAME_BYTES, timings.jam).await?;
+                frame::receive::<HeartbeatAck>(
+                    &mut incoming,
+                    FRAME_BYTES,
+                    timings.congested_timeout,
+                )
+                .await?;
                 if !std::mem::replace(was_heard, true) {
                     self.site.seen().tally.greetings += 1;
                 }

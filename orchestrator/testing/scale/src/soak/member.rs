@@ -87,7 +87,7 @@ pub(crate) async fn run(place: MemberConfig) -> anyhow::Result<()> {
         pipeline: pipeline.clone(),
         settings,
         port: API_PORT,
-        seats: None,
+        voter_manager: None,
     };
     tokio::spawn(run_controllers(leading, Arc::new(SoakEnv)));
     let (pki, listener) = (pki::Pki::new(), TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?);

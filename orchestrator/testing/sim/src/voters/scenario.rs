@@ -247,7 +247,7 @@ impl Scenario<'_> {
         let Some(node) = pick(&self.voters()) else { return Ok(()) };
         self.judge.reboots = Some(node);
         self.cluster.crash(node);
-        self.pause(between(2, PATIENCE.away.as_secs() * 3 / 4)).await?;
+        self.pause(between(2, PATIENCE.max_downtime.as_secs() * 3 / 4)).await?;
         self.cluster.boot(node);
         self.settle().await?;
         self.judge.reboots = None;

@@ -57,7 +57,7 @@ pub(in crate::heartbeat) async fn serve_grant(
     let Some(receiver) = table.datagrams.get() else { return Ok(()) };
     let Some(grant) = receiver.issue(node) else { return Ok(()) };
     let _registration = Registration(receiver, grant.id);
-    frame::send(&mut outgoing, &grant, table.timings.alone).await?;
+    frame::send(&mut outgoing, &grant, table.timings.unconfirmed_timeout).await?;
     let _closed = incoming.read_u8().await;
     Ok(())
 }
@@ -141,7 +141,7 @@ impl Receiver {
         let heartbeat = Heartbeat {
             from: sender.node.clone(),
             ready: datagram.kind == Kind::Ready,
-            hears: BTreeMap::new(),
+            peer_contact_ages: BTreeMap::new(),
         };
         Some((heartbeat, Datagram { kind: Kind::Acknowledgement, ..datagram }.sign(&sender.key)))
     }

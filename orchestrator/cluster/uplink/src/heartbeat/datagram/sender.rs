@@ -33,8 +33,10 @@ impl DatagramSender {
         voter: Ipv4Addr,
         timings: Timings,
     ) -> Result<Self, FrameError> {
-        frame::send(&mut session, &HeartbeatMessage::RequestDatagrams, timings.alone).await?;
-        let grant: Grant = frame::receive(&mut session, FRAME_BYTES, timings.alone).await?;
+        frame::send(&mut session, &HeartbeatMessage::RequestDatagrams, timings.unconfirmed_timeout)
+            .await?;
+        let grant: Grant =
+            frame::receive(&mut session, FRAME_BYTES, timings.unconfirmed_timeout).await?;
         Ok(Self {
             _session: session,
             socket: UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?,
@@ -52,10 +54,14 @@ impl DatagramSender {
     /// A node with a broken connection must not appear healthy, so some heartbeats are always left to it.
     pub async fn send(&mut self, is_ready: bool) -> bool {
         let is_connection_due = self.connection_used.elapsed()
-            >= self.timings.alone.saturating_sub(self.timings.silence);
-        let is_backing_off = self.failed.is_some_and(|time| time.elapsed() < self.timings.silence);
+            >= self.timings.unconfirmed_timeout.saturating_sub(self.timings.heartbeat_timeout);
+        let is_backing_off =
+            self.failed.is_some_and(|time| time.elapsed() < self.timings.heartbeat_timeout);
         if !is_connection_due && !is_backing_off {
-            if matches!(timeout(self.timings.beat, self.exchange(is_ready)).await, Ok(Ok(()))) {
+            if matches!(
+                timeout(self.timings.heartbeat_interval, self.exchange(is_ready)).await,
+                Ok(Ok(()))
+            ) {
                 return true;
             }
             self.failed = Some(Instant::now());

@@ -60,7 +60,7 @@ async fn datagrams_carry_most_heartbeats_until_their_session_closes() {
         assert_eq!(received.next().await.unwrap().ready, is_ready);
     }
     tokio::time::pause();
-    tokio::time::advance(timings.alone).await;
+    tokio::time::advance(timings.unconfirmed_timeout).await;
     tokio::time::resume();
     assert_eq!([sender.send(true).await, sender.send(true).await], [false, true]);
 

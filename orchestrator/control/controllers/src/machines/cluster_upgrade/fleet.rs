@@ -76,7 +76,8 @@ fn observe_machine<'a>(
 ) -> Member<'a> {
     let name = key.name.as_str();
     let node = cache.node(&key.name);
-    let is_alive = cache.judgement(name).is_none_or(|judgement| judgement.life == Liveness::Alive);
+    let is_alive =
+        cache.assessment(name).is_none_or(|assessment| assessment.liveness == Liveness::Alive);
     let status = machine.status.as_ref();
     Member {
         name,

@@ -14,7 +14,7 @@ use super::{Liveness, NodeEntry, Timings};
 pub(super) struct PeerObserver<'a> {
     pub(super) name: &'a str,
     /// The time since this node last heard from each peer.
-    pub(super) hears: &'a BTreeMap<String, Duration>,
+    pub(super) peer_contact_ages: &'a BTreeMap<String, Duration>,
     /// Whether this node is currently sending heartbeats. If not, its report may be out of date.
     pub(super) reports: bool,
 }
@@ -31,36 +31,36 @@ pub(super) struct AssessmentPass<'a> {
     /// last overdue.
     pub(super) may_declare_dead: bool,
     /// The nodes that report on their peers, excluding the leader and dead nodes.
-    pub(super) witnesses: Vec<PeerObserver<'a>>,
+    pub(super) observers: Vec<PeerObserver<'a>>,
 }
 
 /// The aggregated peer reports about one node.
 #[derive(Default)]
 struct PeerReports {
     /// The number of peers whose last report lists the node.
-    witnesses: usize,
+    observers: usize,
     /// The number of peers that list the node and are currently sending heartbeats.
     reports: usize,
     /// The number of currently reporting peers that heard from the node recently.
-    heard: usize,
+    recent_contacts: usize,
     /// The number of currently reporting peers for which the node has timed out.
     silent: usize,
 }
 
 impl AssessmentPass<'_> {
     /// Computes a node's new liveness state.
-    pub(super) fn judge(&self, name: &str, entry: &NodeEntry) -> Liveness {
-        match entry.life {
+    pub(super) fn assess_liveness(&self, name: &str, entry: &NodeEntry) -> Liveness {
+        match entry.liveness {
             Liveness::Alive if !self.is_silent(name, entry) => Liveness::Alive,
-            Liveness::Alive if self.is_mass_outage => Liveness::Doubted,
+            Liveness::Alive if self.is_mass_outage => Liveness::Suspect,
             Liveness::Alive if self.may_declare_dead => Liveness::Dead,
             Liveness::Alive => Liveness::Alive,
-            Liveness::Doubted if self.is_heard(name, entry) => Liveness::Alive,
-            Liveness::Doubted if self.may_declare_dead && self.is_silent(name, entry) => {
+            Liveness::Suspect if self.has_recent_contact(name, entry) => Liveness::Alive,
+            Liveness::Suspect if self.may_declare_dead && self.is_silent(name, entry) => {
                 Liveness::Dead
             }
-            Liveness::Doubted => Liveness::Doubted,
-            Liveness::Dead if self.is_heard(name, entry) => Liveness::Returning,
+            Liveness::Suspect => Liveness::Suspect,
+            Liveness::Dead if self.has_recent_contact(name, entry) => Liveness::Returning,
             Liveness::Dead => Liveness::Dead,
             Liveness::Returning if self.is_silent(name, entry) => Liveness::Dead,
             Liveness::Returning if self.has_passed_probation(name, entry) => Liveness::Alive,
@@ -69,43 +69,47 @@ impl AssessmentPass<'_> {
     }
 
     fn has_passed_probation(&self, name: &str, entry: &NodeEntry) -> bool {
-        let doublings = entry.deaths.saturating_sub(1).min(16);
+        let doublings = entry.failure_count.saturating_sub(1).min(16);
         let probation = self.timings.probation.saturating_mul(1 << doublings);
         self.now >= entry.since.saturating_add(probation.min(self.timings.probation_max))
-            && self.is_heard(name, entry)
+            && self.has_recent_contact(name, entry)
     }
 
     /// Whether the leader, or a majority of the reporting peers, heard from the node recently.
-    fn is_heard(&self, name: &str, entry: &NodeEntry) -> bool {
+    fn has_recent_contact(&self, name: &str, entry: &NodeEntry) -> bool {
         entry.has_recent_heartbeat(&self.timings, self.now) || {
             let peer_reports = self.count_peer_reports(name);
-            peer_reports.heard * 2 > peer_reports.reports
+            peer_reports.recent_contacts * 2 > peer_reports.reports
         }
     }
 
     /// Whether the node has timed out for both the leader and a majority of the reporting peers.
     fn is_silent(&self, name: &str, entry: &NodeEntry) -> bool {
-        let age = self.now.saturating_sub(entry.heard);
-        let timeout = if self.is_congested { self.timings.jam } else { self.timings.silence };
+        let age = self.now.saturating_sub(entry.last_contact);
+        let timeout = if self.is_congested {
+            self.timings.congested_timeout
+        } else {
+            self.timings.heartbeat_timeout
+        };
         if age < timeout {
             return false;
         }
         let peer_reports = self.count_peer_reports(name);
         if peer_reports.reports == 0 {
-            return age >= self.timings.alone || peer_reports.witnesses == 0;
+            return age >= self.timings.unconfirmed_timeout || peer_reports.observers == 0;
         }
         peer_reports.silent * 2 > peer_reports.reports
     }
 
     fn count_peer_reports(&self, name: &str) -> PeerReports {
         let mut counts = PeerReports::default();
-        for witness in self.witnesses.iter().filter(|witness| witness.name != name) {
-            let Some(age) = witness.hears.get(name) else { continue };
-            counts.witnesses += 1;
+        for witness in self.observers.iter().filter(|witness| witness.name != name) {
+            let Some(age) = witness.peer_contact_ages.get(name) else { continue };
+            counts.observers += 1;
             if witness.reports {
                 counts.reports += 1;
-                counts.heard += usize::from(*age < self.timings.quiet);
-                counts.silent += usize::from(*age >= self.timings.silence);
+                counts.recent_contacts += usize::from(*age < self.timings.overdue_after);
+                counts.silent += usize::from(*age >= self.timings.heartbeat_timeout);
             }
         }
         counts

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::{Liveness, NodeHealth, PeerTracker, Timings};
 use crate::machines::node_lifecycle::taint::UNREACHABLE;
 
-/// [`Timings::beat`] in milliseconds.
+/// [`Timings::heartbeat_interval`] in milliseconds.
 const BEAT: u64 = 300;
 
 fn ms(millis: u64) -> Duration {
@@ -108,40 +108,40 @@ impl Fixture {
 
     fn beat(&mut self, from: usize) {
         let now = ms(self.now);
-        let beat = self.hearings[from].beat(&name(from), true, now);
+        let beat = self.hearings[from].build_heartbeat(&name(from), true, now);
         for to in (0..self.voters).filter(|to| *to != from) {
             let beats = Message { at: self.now, from, to, is_answer: false };
             if self.runs(to) && (self.arrives)(beats) {
-                self.hearings[to].hear(&name(from), now);
+                self.hearings[to].record_contact(&name(from), now);
                 if to == 0 {
                     self.health.record_heartbeat(beat.clone(), now);
                 }
                 let answers = Message { at: self.now, from: to, to: from, is_answer: true };
                 if (self.arrives)(answers) {
-                    self.hearings[from].hear(&name(to), now);
+                    self.hearings[from].record_contact(&name(to), now);
                 }
             }
         }
     }
 
     fn look(&mut self) {
-        for name in self.health.look(ms(self.now)) {
-            let life = self.life(&name);
-            let before = self.lives.insert(name.clone(), life).unwrap_or(Liveness::Alive);
-            self.falls += usize::from(life == Liveness::Dead && before < Liveness::Dead);
-            if before != life {
-                self.log.push((self.now, name, life));
+        for name in self.health.reassess(ms(self.now)) {
+            let liveness = self.liveness(&name);
+            let before = self.lives.insert(name.clone(), liveness).unwrap_or(Liveness::Alive);
+            self.falls += usize::from(liveness == Liveness::Dead && before < Liveness::Dead);
+            if before != liveness {
+                self.log.push((self.now, name, liveness));
             }
         }
     }
 
-    fn life(&self, name: &str) -> Liveness {
-        self.health.judgement(name).expect("known").life
+    fn liveness(&self, name: &str) -> Liveness {
+        self.health.assessment(name).expect("known").liveness
     }
 
     fn died(&self) -> Vec<&str> {
-        let deaths = self.log.iter().filter(|(_, _, life)| *life == Liveness::Dead);
-        deaths.map(|(_, name, _)| name.as_str()).collect()
+        let failure_count = self.log.iter().filter(|(_, _, liveness)| *liveness == Liveness::Dead);
+        failure_count.map(|(_, name, _)| name.as_str()).collect()
     }
 }
 
@@ -229,7 +229,7 @@ fn few_late_nodes_or_rack_outage_are_not_congestion() {
     assert_eq!(cluster.died().len(), 51);
     cluster.off = [198].into();
     cluster.run(4_250);
-    assert_eq!(cluster.life("n198"), Liveness::Dead);
+    assert_eq!(cluster.liveness("n198"), Liveness::Dead);
 }
 
 #[test]
@@ -266,10 +266,13 @@ fn no_node_is_declared_dead_while_most_nodes_are_silent() {
     }
     cluster.run(60_000);
     assert_eq!(cluster.died(), <[&str; 0]>::default());
-    assert_eq!(cluster.life("n5"), Liveness::Doubted);
+    assert_eq!(cluster.liveness("n5"), Liveness::Suspect);
     cluster.off.retain(|index| *index >= 7);
     cluster.run(3_000);
-    assert_eq!((cluster.life("n5"), cluster.life("n8")), (Liveness::Alive, Liveness::Doubted));
+    assert_eq!(
+        (cluster.liveness("n5"), cluster.liveness("n8")),
+        (Liveness::Alive, Liveness::Suspect)
+    );
     cluster.run(3_000);
     assert_eq!(cluster.died(), ["n7", "n8", "n9"], "a silence after the storm");
 }
@@ -295,7 +298,7 @@ fn returning_node_probation_grows_with_each_failure() {
         cluster.log.clear();
         cluster.run(30_000);
         let at = |wanted| {
-            let entry = cluster.log.iter().find(|(_, _, life)| *life == wanted);
+            let entry = cluster.log.iter().find(|(_, _, liveness)| *liveness == wanted);
             entry.map(|(at, _, _)| *at).expect("it came so far")
         };
         probations.push((at(Liveness::Alive) - at(Liveness::Returning)) / 1000);
@@ -309,10 +312,14 @@ fn sporadic_heartbeats_do_not_end_probation() {
     cluster.run(5_000);
     cluster.arrives = Box::new(|it| it.from != 1 || (it.at + 70).is_multiple_of(2_400));
     cluster.run(120_000);
-    assert_eq!(cluster.life("n1"), Liveness::Alive, "one beat in 2.4 s is enough to live");
+    assert_eq!(cluster.liveness("n1"), Liveness::Alive, "one beat in 2.4 s is enough to live");
     cluster.arrives = Box::new(|it| it.from != 1 || (it.at + 70).is_multiple_of(6_000));
     cluster.run(60_000);
-    assert!(!cluster.log.iter().any(|(_, _, life)| *life == Liveness::Alive), "{:?}", cluster.log);
+    assert!(
+        !cluster.log.iter().any(|(_, _, liveness)| *liveness == Liveness::Alive),
+        "{:?}",
+        cluster.log
+    );
 }
 
 #[test]
@@ -322,16 +329,25 @@ fn new_leader_keeps_recorded_node_health_until_a_heartbeat_arrives() {
     health.observe("n0", Some(&node("n0", "True", false)), now);
     health.observe("n1", Some(&node("n1", "Unknown", true)), now);
     health.observe("n2", Some(&node("n2", "Unknown", false)), now);
-    let life = |health: &NodeHealth, name| health.judgement(name).expect("known").life;
-    assert_eq!((life(&health, "n1"), life(&health, "n2")), (Liveness::Dead, Liveness::Doubted));
-    health.look(now + ms(250));
-    assert_eq!((life(&health, "n1"), life(&health, "n2")), (Liveness::Dead, Liveness::Doubted));
+    let liveness = |health: &NodeHealth, name| health.assessment(name).expect("known").liveness;
+    assert_eq!(
+        (liveness(&health, "n1"), liveness(&health, "n2")),
+        (Liveness::Dead, Liveness::Suspect)
+    );
+    health.reassess(now + ms(250));
+    assert_eq!(
+        (liveness(&health, "n1"), liveness(&health, "n2")),
+        (Liveness::Dead, Liveness::Suspect)
+    );
     for name in ["n1", "n2"] {
-        let beat = PeerTracker::new(Timings::default()).beat(name, true, now);
+        let beat = PeerTracker::new(Timings::default()).build_heartbeat(name, true, now);
         health.record_heartbeat(beat, now + ms(300));
     }
-    health.look(now + ms(500));
-    assert_eq!((life(&health, "n1"), life(&health, "n2")), (Liveness::Returning, Liveness::Alive));
+    health.reassess(now + ms(500));
+    assert_eq!(
+        (liveness(&health, "n1"), liveness(&health, "n2")),
+        (Liveness::Returning, Liveness::Alive)
+    );
 }
 
 #[test]
@@ -339,9 +355,9 @@ fn prolonged_not_ready_is_flagged() {
     let mut cluster = Fixture::new(2, 1);
     cluster.health.observe("n1", Some(&node("n1", "False", false)), ms(cluster.now));
     cluster.run(299_000);
-    assert!(!cluster.health.judgement("n1").expect("known").long_unready);
+    assert!(!cluster.health.assessment("n1").expect("known").long_unready);
     cluster.run(2_000);
-    assert!(cluster.health.judgement("n1").expect("known").long_unready);
+    assert!(cluster.health.assessment("n1").expect("known").long_unready);
 }
 
 #[test]
@@ -354,7 +370,7 @@ fn single_node_cluster_schedules_no_health_check() {
 fn removed_node_is_forgotten() {
     let mut cluster = Fixture::new(2, 1);
     assert!(cluster.health.observe("n1", None, ms(cluster.now)));
-    assert_eq!(cluster.health.judgement("n1"), None);
+    assert_eq!(cluster.health.assessment("n1"), None);
     assert_eq!(cluster.health.next_check(), None);
 }
 
@@ -416,7 +432,7 @@ proptest! {
             }
             let end = room.now + 100 + draw() % 3_000;
             while room.now < end {
-                let living = (0..nodes).filter(|index| room.life(&name(*index)) != Liveness::Dead).count();
+                let living = (0..nodes).filter(|index| room.liveness(&name(*index)) != Liveness::Dead).count();
                 room.falls = 0;
                 room.run(10);
                 prop_assert!(room.falls * 2 <= living, "{:?}", room.log);
@@ -434,11 +450,11 @@ fn volume_failover_follows_the_eviction_delay() {
             health.observe(name, Some(&node(name, "True", false)), ms(0));
         }
         for now in (0..70_000).step_by(250) {
-            health.look(ms(now));
-            let it = health.judgement("n1").expect("a judgement");
-            let is_dead = it.life == Liveness::Dead;
+            health.reassess(ms(now));
+            let it = health.assessment("n1").expect("a judgement");
+            let is_dead = it.liveness == Liveness::Dead;
             assert_eq!(
-                (is_dead, is_dead && it.evicts.is_some(), it.given_up),
+                (is_dead, is_dead && it.evicts.is_some(), it.is_failover_due),
                 (now >= 3_500, now >= evicted, now >= failed_over),
                 "at {now} ms"
             );
@@ -456,7 +472,11 @@ fn late_node_keeps_its_pods_after_a_cold_start() {
         health.observe(name, Some(&node(name, "True", late.contains(&name))), ms(0));
     }
     for now in (0..310_000).step_by(250) {
-        let beat = |from: &str, hears| super::Heartbeat { from: from.into(), ready: true, hears };
+        let beat = |from: &str, peer_contact_ages| super::Heartbeat {
+            from: from.into(),
+            ready: true,
+            peer_contact_ages,
+        };
         health.record_heartbeat(beat("n1", [("failed".into(), ms(now))].into()), ms(now));
         if now >= 40_000 {
             health.record_heartbeat(beat("booting", BTreeMap::new()), ms(now));
@@ -464,9 +484,9 @@ fn late_node_keeps_its_pods_after_a_cold_start() {
         if now == 50_000 {
             health.observe("booting", Some(&node("booting", "True", false)), ms(now));
         }
-        health.look(ms(now));
-        let is_protected = late.map(|name| health.judgement(name).unwrap().evicts.is_none());
+        health.reassess(ms(now));
+        let is_protected = late.map(|name| health.assessment(name).unwrap().evicts.is_none());
         assert_eq!(is_protected, [now < 50_000, now < 300_000, now < 3_500], "at {now} ms");
-        assert_eq!(health.judgement("broken").unwrap().given_up, now >= 300_000);
+        assert_eq!(health.assessment("broken").unwrap().is_failover_due, now >= 300_000);
     }
 }

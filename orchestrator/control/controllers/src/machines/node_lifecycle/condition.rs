@@ -37,15 +37,15 @@ pub fn is(node: &Node, kind: &str, status: &str) -> bool {
 pub(super) fn reconcile(
     key: &ObjectKey,
     node: &Node,
-    judgement: Option<&NodeAssessment>,
+    assessment: Option<&NodeAssessment>,
     now: Now,
 ) -> Option<Step> {
-    let judgement = judgement?;
+    let assessment = assessment?;
     let mut conditions =
         node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-    match judgement.life {
-        Liveness::Dead | Liveness::Doubted if is(node, "Ready", "Unknown") => return None,
-        Liveness::Dead | Liveness::Doubted => {
+    match assessment.liveness {
+        Liveness::Dead | Liveness::Suspect if is(node, "Ready", "Unknown") => return None,
+        Liveness::Dead | Liveness::Suspect => {
             if ready(node).is_none() {
                 conditions
                     .push(NodeCondition { type_: "Ready".to_owned(), ..NodeCondition::default() });
@@ -59,7 +59,7 @@ pub(super) fn reconcile(
         // The node restores its other conditions itself.
         Liveness::Alive | Liveness::Returning => {
             let ready = conditions.iter_mut().find(|condition| condition.type_ == "Ready")?;
-            if judgement.ready {
+            if assessment.ready {
                 set(ready, "True", ("KubeletReady", "the node runs pods"), now);
             } else {
                 set(ready, "False", ("KubeletNotReady", "the node cannot run pods"), now);
@@ -73,10 +73,10 @@ pub(super) fn reconcile(
 pub(super) fn machine_unknown(
     cache: &Cache,
     name: &str,
-    judgement: Option<&NodeAssessment>,
+    assessment: Option<&NodeAssessment>,
     now: Now,
 ) -> Option<Step> {
-    if !matches!(judgement?.life, Liveness::Dead | Liveness::Doubted) {
+    if !matches!(assessment?.liveness, Liveness::Dead | Liveness::Suspect) {
         return None;
     }
     let key = ObjectKey::new(Machine::RESOURCE, "", name);

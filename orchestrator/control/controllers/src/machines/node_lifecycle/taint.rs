@@ -54,10 +54,10 @@ fn is_managed(taint: &Taint) -> bool {
 pub(super) fn reconcile(
     key: &ObjectKey,
     node: &Node,
-    judgement: Option<&NodeAssessment>,
+    assessment: Option<&NodeAssessment>,
     now: Now,
 ) -> Option<Step> {
-    let desired = list_desired(node, judgement);
+    let desired = list_desired(node, assessment);
     let matches =
         |taint: &Taint, (key, effect): &TaintKey| taint.key == *key && taint.effect == *effect;
     let is_surplus =
@@ -79,21 +79,21 @@ pub(super) fn reconcile(
 }
 
 /// Lists the managed taints that a node should have, from its cordon, its health assessment and its conditions.
-fn list_desired(node: &Node, judgement: Option<&NodeAssessment>) -> Vec<TaintKey> {
+fn list_desired(node: &Node, assessment: Option<&NodeAssessment>) -> Vec<TaintKey> {
     let mut desired = Vec::new();
     let cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     if cordoned {
         desired.push((UNSCHEDULABLE, NO_SCHEDULE));
     }
-    match judgement.map(|judgement| judgement.life) {
+    match assessment.map(|assessment| assessment.liveness) {
         Some(Liveness::Dead | Liveness::Returning) => {
             desired.extend([(UNREACHABLE, NO_SCHEDULE), (UNREACHABLE, NO_EXECUTE)]);
         }
-        Some(Liveness::Doubted) => desired.push((UNREACHABLE, NO_SCHEDULE)),
+        Some(Liveness::Suspect) => desired.push((UNREACHABLE, NO_SCHEDULE)),
         Some(Liveness::Alive) | None => {
-            let is_long_unready = judgement.is_some_and(|judgement| judgement.long_unready);
+            let is_long_unready = assessment.is_some_and(|assessment| assessment.long_unready);
             // Without a health assessment, keep the previous leader's.
-            let is_unassessed = judgement.is_none() && condition::is(node, "Ready", "Unknown");
+            let is_unassessed = assessment.is_none() && condition::is(node, "Ready", "Unknown");
             match condition::ready(node).map(|ready| ready.status.as_str()) {
                 Some("True") => {}
                 Some("Unknown") if is_unassessed => {

@@ -30,7 +30,7 @@ pub struct VoterCandidate {
     /// The machine's zone; empty if unset.
     pub zone: String,
     /// Whether the node is alive, Ready, uncordoned, and without memory or disk pressure.
-    pub fit: bool,
+    pub is_healthy: bool,
     /// Whether the node is cordoned for maintenance.
     pub cordoned: bool,
     /// Whether the node reports a failing disk.
@@ -41,15 +41,16 @@ pub struct VoterCandidate {
 
 /// All machines that have an identity key, sorted by name.
 #[must_use]
-pub fn contenders(cache: &Cache) -> Vec<VoterCandidate> {
+pub fn list_candidates(cache: &Cache) -> Vec<VoterCandidate> {
     let machines = cache.all::<Machine>().filter_map(|(key, machine)| {
         let identity = machine.spec.identity_key.clone().filter(|key| !key.is_empty())?;
         let nodes = cache.nodes();
         let id = nodes.id(&key.name);
         let node_info = id.map(|id| nodes.node_info(id));
         let node = node_info.and_then(|node_info| node_info.node.as_deref());
-        let is_alive =
-            cache.judgement(&key.name).is_none_or(|judgement| judgement.life == Liveness::Alive);
+        let is_alive = cache
+            .assessment(&key.name)
+            .is_none_or(|assessment| assessment.liveness == Liveness::Alive);
         Some(VoterCandidate {
             name: key.name.clone(),
             key: identity,
@@ -60,7 +61,7 @@ pub fn contenders(cache: &Cache) -> Vec<VoterCandidate> {
                 voting => voting,
             },
             zone: id.and_then(|id| nodes.zone(id)).unwrap_or_default().to_owned(),
-            fit: is_alive && node.is_some_and(is_fit),
+            is_healthy: is_alive && node.is_some_and(is_fit),
             cordoned: node.is_some_and(is_cordoned),
             failing: node.is_some_and(|node| condition::is(node, "DiskFailing", "True")),
             memory_bytes: node_info.map_or(0, memory_bytes),
@@ -77,7 +78,9 @@ pub fn corrections(cache: &Cache, members: &Members) -> Vec<Step> {
         let reports_voter =
             machine.status.as_ref().is_some_and(|status| status.voter == Some(true));
         let is_dead = || {
-            cache.judgement(&key.name).is_some_and(|assessment| assessment.life == Liveness::Dead)
+            cache
+                .assessment(&key.name)
+                .is_some_and(|assessment| assessment.liveness == Liveness::Dead)
         };
         reports_voter
             && is_dead()

@@ -24,7 +24,7 @@ pub(super) struct Participant {
     pub(super) key: String,
     pub(super) voting: Option<VoterEligibility>,
     zone: String,
-    pub(super) fit: bool,
+    pub(super) is_healthy: bool,
     cordoned: bool,
     failing: bool,
     memory_bytes: i64,
@@ -50,7 +50,7 @@ impl Participant {
                 voting => voting,
             },
             zone: machine.zone.clone(),
-            fit: machine.fit,
+            is_healthy: machine.is_healthy,
             cordoned: machine.cordoned,
             failing: machine.failing,
             memory_bytes: machine.memory_bytes,
@@ -70,7 +70,7 @@ impl Participant {
             key: member.key.clone(),
             voting: None,
             zone: String::new(),
-            fit: false,
+            is_healthy: false,
             cordoned: false,
             failing: false,
             memory_bytes: 0,
@@ -222,9 +222,9 @@ impl<'a> Selection<'a> {
         } else if !voter.has_machine {
             DELETED_TIMEOUT
         } else if voter.cordoned {
-            self.timeouts.maintenance
+            self.timeouts.max_cordoned_downtime
         } else {
-            self.timeouts.away
+            self.timeouts.max_downtime
         };
         !voter.is_caught_up && voter.time_in_state >= timeout
     }
@@ -232,10 +232,10 @@ impl<'a> Selection<'a> {
     /// Whether a non-voter could be promoted. A learner gets time to catch up.
     fn can_promote(&self, machine: &Participant) -> bool {
         match machine.member {
-            None => machine.fit,
+            None => machine.is_healthy,
             Some(_) if machine.is_caught_up => true,
-            Some(_) if machine.fit => machine.time_in_state < self.timeouts.away,
-            Some(_) => machine.time_in_state < self.timeouts.entering,
+            Some(_) if machine.is_healthy => machine.time_in_state < self.timeouts.max_downtime,
+            Some(_) => machine.time_in_state < self.timeouts.learner_grace,
         }
     }
 
@@ -351,7 +351,7 @@ impl<'a> Selection<'a> {
     }
 
     fn is_steady(&self, machine: &Participant) -> bool {
-        machine.time_in_state >= self.timeouts.steady
+        machine.time_in_state >= self.timeouts.stable_period
     }
 
     /// Returns the next change from the current voters to the desired ones: add the missing learners, wait for them to

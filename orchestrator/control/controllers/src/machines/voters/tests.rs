@@ -71,7 +71,7 @@ impl TestCluster {
             key: format!("key of {name}"),
             voting: Some(VoterEligibility::Allowed),
             zone: zone.to_owned(),
-            fit: true,
+            is_healthy: true,
             cordoned: false,
             failing: false,
             memory_bytes: 1 << 30,
@@ -129,12 +129,12 @@ impl TestCluster {
             let (key, follows) = (host.contender.key.clone(), host.follows(now));
             Some((id, Member { key, votes, follows }))
         });
-        let members = Members { leader, all: members.collect(), unsettled: false };
+        let members = Members { leader, all: members.collect(), is_joint: false };
         let contenders: Vec<VoterCandidate> = self
             .hosts
             .values()
             .map(|host| VoterCandidate {
-                fit: host.on && !host.contender.cordoned,
+                is_healthy: host.on && !host.contender.cordoned,
                 ..host.contender.clone()
             })
             .collect();
@@ -477,7 +477,7 @@ fn learner_that_never_catches_up_is_removed() {
 fn joint_configuration_is_completed_first() {
     let mut council = VoterSelector::new(VoterTimeouts::default(), None);
     let member = Member { key: "a".to_owned(), votes: true, follows: true };
-    let members = Members { leader: 1, all: [(1, member)].into(), unsettled: true };
+    let members = Members { leader: 1, all: [(1, member)].into(), is_joint: true };
     assert_eq!(council.reconcile(&members, &[], Duration::ZERO), Some(Change::FinishJoint));
 }
 

@@ -51,7 +51,7 @@ impl Controller for AttachDetachController {
         nodes.into_iter().map(|node| ObjectKey::new(Node::RESOURCE, "", node)).collect()
     }
 
-    fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
+    fn keys_for_assessment(&self, node: &str) -> Vec<ObjectKey> {
         vec![ObjectKey::new(Node::RESOURCE, "", node)]
     }
 
@@ -204,7 +204,7 @@ impl<'a> NodeAttachments<'a> {
         let is_fenced = || {
             let mut volumes = self.cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
             volumes.any(replicated::is_replicated)
-                && (replicated::is_given_up(self.cache, self.name)
+                && (replicated::is_failover_due(self.cache, self.name)
                     || replicated::has_hung_disk(self.cache, self.name))
         };
         is_reported

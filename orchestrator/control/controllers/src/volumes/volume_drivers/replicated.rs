@@ -42,7 +42,7 @@ use crate::volumes::storage::{Claim, Class, IndexKey, Volume, claim_key, claims_
 
 pub(super) use condition::{CLOSED, DEGRADED, closed, degraded, space_shortage};
 pub use failover::FailoverController;
-pub(crate) use failover::{has_hung_disk, is_given_up, list_hung_nodes};
+pub(crate) use failover::{has_hung_disk, is_failover_due, list_hung_nodes};
 pub(super) use placement::{TooFewMachines, place_new_volume};
 pub use rebalancer::ReplicaRebalancer;
 pub use replicas::ReplicaController;

@@ -216,7 +216,7 @@ impl Cluster {
             pipeline: pipeline.clone(),
             settings,
             port: 6443,
-            seats: None,
+            voter_manager: None,
         };
         let leader = podium_leader::run(leading, environment.clone()).map(|_| ()).boxed_local();
         let mut cluster = Self { pipeline, environment, leader, seen: BTreeMap::new() };

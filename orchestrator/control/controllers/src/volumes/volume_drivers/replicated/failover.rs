@@ -4,7 +4,7 @@
 //! Normally a pod with a PVC stays until its node or an administrator confirms its termination, because it may still be
 //! writing. A pod with only replicated volumes cannot corrupt them, because the next node to open a volume first blocks
 //! (fences) writes from the old node. If the old node is only cut off from the network, it kills these pods itself
-//! before the leader [declares it lost](crate::machines::node_health::Timings::given_up), so the pods' names can be
+//! before the leader [declares it lost](crate::machines::node_health::Timings::failover_delay), so the pods' names can be
 //! reused.
 //!
 //! The same applies to the pods of a volume whose primary reports a hung disk. They are killed, but cannot exit.
@@ -50,10 +50,10 @@ impl Controller for FailoverController {
             .after::<ReplicatedVolume>()
             .into_iter()
             .flat_map(|volume| list_hung_nodes(volume));
-        nodes.filter(|node| is_given_up(cache, node)).chain(hung).map(key_of).collect()
+        nodes.filter(|node| is_failover_due(cache, node)).chain(hung).map(key_of).collect()
     }
 
-    fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
+    fn keys_for_assessment(&self, node: &str) -> Vec<ObjectKey> {
         vec![key_of(node)]
     }
 
@@ -65,7 +65,7 @@ impl Controller for FailoverController {
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let mut plan = Plan::nothing();
         let node = key.name.as_str();
-        let is_lost = is_given_up(cache, node);
+        let is_lost = is_failover_due(cache, node);
         if !is_lost && !has_hung_disk(cache, node) {
             return plan;
         }
@@ -95,8 +95,8 @@ impl Controller for FailoverController {
 }
 
 /// Whether a node has been dead long enough for its replicated volumes to fail over.
-pub(crate) fn is_given_up(cache: &Cache, node: &str) -> bool {
-    cache.judgement(node).is_some_and(|judgement| judgement.given_up)
+pub(crate) fn is_failover_due(cache: &Cache, node: &str) -> bool {
+    cache.assessment(node).is_some_and(|assessment| assessment.is_failover_due)
 }
 
 /// Whether a node cannot close a replicated volume, nor therefore the other volumes of its pods.
