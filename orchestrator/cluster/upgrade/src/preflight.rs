@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use podium_controllers::machines::cluster_upgrade::can_spare;
+use podium_controllers::machines::cluster_upgrade::check_quorum_without;
 use podium_images::{Digest, Platform};
 use podium_init::os_image::{Manifest, OsImageId, OsVersion, signed_line};
 use podium_init::protocol::SlotsStatus;
@@ -62,7 +62,7 @@ pub(crate) fn check_request(
         let advice = "wait until the running version is blessed; if it is damaged, install another version in the other slot";
         refusal("fallback", finding, advice)
     });
-    let quorum = can_spare(&machine.name, &machine.voters).map_err(|finding| {
+    let quorum = check_quorum_without(&machine.name, &machine.voters).map_err(|finding| {
         refusal("quorum", finding, "wait for the unavailable voter, or bring it back")
     });
     // The boot loader falls back to that image anyway, and the cluster knows no signature of the one that was first

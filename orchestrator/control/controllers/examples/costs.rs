@@ -126,7 +126,9 @@ impl Harness {
             match action {
                 Action::Run { run, calls, .. } => self.runs.push_back((run, calls)),
                 Action::Report(steps) => steps.iter().for_each(|step| drop(self.call(step))),
-                Action::Measure(_) | Action::Inquire(_) => unreachable!("there are no autoscalers"),
+                Action::Measure(_) | Action::FetchMetrics(_) => {
+                    unreachable!("there are no autoscalers")
+                }
                 Action::SelectDevices(_) => unreachable!("there are no devices"),
                 Action::Consult(_) => unreachable!("there are no extenders"),
                 Action::Fence { run } => self.step(Input::Fenced { run, revision: self.revision }),

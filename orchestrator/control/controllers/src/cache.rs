@@ -9,14 +9,14 @@
 //! # Aggregates
 //!
 //! Controllers read counts instead of scanning a node's or workload's pods. [`Cache::nodes`] has each node's capacity
-//! and usage, [`Cache::tallies`] the readiness and locations of each pod group, and [`Cache::waiting`] the pending
-//! pods. Each event updates them incrementally.
+//! and usage, [`Cache::pod_counts`] the readiness and locations of each pod group, and [`Cache::pending_queues`] the
+//! pending pods. Each event updates them incrementally.
 //!
 //! # Revision
 //!
 //! A transaction may write several objects at one revision. [`Cache::revision`] is the last revision whose events have
-//! *all* been applied, as signalled by [`Cache::complete`]. Controllers reconcile only at such revisions, so they never
-//! see part of a transaction.
+//! *all* been applied, as signalled by [`Cache::mark_applied`]. Controllers reconcile only at such revisions, so they
+//! never see part of a transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -114,23 +114,23 @@ impl Change {
     /// The object before the change, if it was of this kind.
     #[must_use]
     pub fn before<T: Typed>(&self) -> Option<&Arc<T>> {
-        self.before.as_ref().and_then(|object| T::of(&object.view))
+        self.before.as_ref().and_then(|object| T::from_view(&object.view))
     }
 
     /// The object after the change, if it is of this kind.
     #[must_use]
     pub fn after<T: Typed>(&self) -> Option<&Arc<T>> {
-        self.after.as_ref().and_then(|object| T::of(&object.view))
+        self.after.as_ref().and_then(|object| T::from_view(&object.view))
     }
 
     /// The old and the new version of the object, whichever exist.
-    pub fn sides(&self) -> impl Iterator<Item = &Object> {
+    pub fn versions(&self) -> impl Iterator<Item = &Object> {
         self.before.iter().chain(&self.after)
     }
 
     /// Whether the change may affect a workload's replica counts.
     #[must_use]
-    pub fn counts(&self) -> bool {
+    pub fn affects_replica_counts(&self) -> bool {
         match (self.before::<Pod>(), self.after::<Pod>()) {
             (Some(before), Some(after)) => !after.counts_as(before),
             (before, after) => before.is_some() || after.is_some(),
@@ -138,8 +138,8 @@ impl Change {
     }
 
     /// The old and the new version of the object, whichever exist and are of this kind.
-    pub fn sides_of<T: Typed + 'static>(&self) -> impl Iterator<Item = &Arc<T>> {
-        self.sides().filter_map(|object| T::of(&object.view))
+    pub fn versions_of<T: Typed + 'static>(&self) -> impl Iterator<Item = &Arc<T>> {
+        self.versions().filter_map(|object| T::from_view(&object.view))
     }
 }
 
@@ -152,14 +152,14 @@ pub struct Cache {
     index: Index,
     assessments: BTreeMap<String, NodeAssessment>,
     /// Objects of which only the metadata is cached, because decoding or indexing the rest caused a panic.
-    pub(crate) opaque: BTreeMap<ObjectKey, Panic>,
-    /// Pending pods whose scheduling panicked. [`Cache::waiting`] omits their groups.
+    pub(crate) undecodable: BTreeMap<ObjectKey, Panic>,
+    /// Pending pods whose scheduling panicked. [`Cache::pending_queues`] omits their groups.
     pub(crate) quarantined_pods: Vec<Arc<Pod>>,
     /// The scheduler extender state of pending pods.
-    pub(crate) cases: ExtenderPods,
+    pub(crate) extender_pods: ExtenderPods,
     pub(crate) selectors: SelectorCache,
     /// The latest recommendation for each HPA, by UID.
-    pub(crate) advice: BTreeMap<Arc<str>, Recommendation>,
+    pub(crate) recommendations: BTreeMap<Arc<str>, Recommendation>,
 }
 
 impl Cache {
@@ -176,7 +176,7 @@ impl Cache {
     }
 
     /// Marks all events up to and including this revision as applied. The revision never decreases.
-    pub fn complete(&mut self, revision: u64) {
+    pub fn mark_applied(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
     }
 
@@ -196,7 +196,7 @@ impl Cache {
         };
         let revision = event.revision;
         let after = self.replace(&key, before.as_ref(), event);
-        self.complete(revision.saturating_sub(1));
+        self.mark_applied(revision.saturating_sub(1));
         Some(Change { key, revision, before, after })
     }
 
@@ -232,16 +232,16 @@ impl Cache {
 
     /// All objects of a kind, by namespace and name.
     pub fn all<T: Typed + 'static>(&self) -> impl Iterator<Item = (&Arc<ObjectKey>, &Arc<T>)> {
-        let objects = self.objects.of(&T::RESOURCE);
-        objects.filter_map(|object| Some((&object.key, T::of(&object.view)?)))
+        let objects = self.objects.list(&T::RESOURCE);
+        objects.filter_map(|object| Some((&object.key, T::from_view(&object.view)?)))
     }
 
     /// All objects of the given resource, sorted by namespace and name.
-    pub fn of<'a>(
+    pub fn list<'a>(
         &'a self,
         resource: &GroupResource,
     ) -> impl Iterator<Item = &'a Object> + use<'a> {
-        self.objects.of(resource)
+        self.objects.list(resource)
     }
 
     /// Objects of one kind in a namespace, by name.
@@ -285,14 +285,17 @@ impl Cache {
         self.dependents(uid).filter_map(|object| Some((&object.key, self.typed(object)?)))
     }
 
-    /// A namespace's orphaned ReplicaSets or ControllerRevisions. For orphaned pods, call [`Cache::tallies_of`] with an
-    /// empty controller.
+    /// A namespace's orphaned ReplicaSets or ControllerRevisions. For orphaned pods, call [`Cache::pod_counts_of`] with
+    /// an empty controller.
     pub fn unowned<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.unowned.get(&(T::RESOURCE, namespace.to_owned())))
     }
 
     /// A namespace's workloads that opted in to restarts on ConfigMap or Secret changes.
-    pub(crate) fn rolling<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
+    pub(crate) fn restarted_on_config_change<T: Typed>(
+        &self,
+        namespace: &str,
+    ) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.rolling.get(&(T::RESOURCE, namespace.to_owned())))
     }
 
@@ -309,11 +312,11 @@ impl Cache {
         let keys =
             index_keys.into_iter().filter_map(|index_key| self.index.selecting.get(&index_key));
         let objects = keys.flatten().filter_map(|key| self.objects.get(key));
-        objects.filter_map(|object| Some((&object.key, T::of(&object.view)?)))
+        objects.filter_map(|object| Some((&object.key, T::from_view(&object.view)?)))
     }
 
     /// Everything in a namespace, of any resource.
-    pub fn content<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a Object> {
+    pub fn namespace_objects<'a>(&'a self, namespace: &'a str) -> impl Iterator<Item = &'a Object> {
         self.objects.within(namespace)
     }
 
@@ -336,40 +339,40 @@ impl Cache {
     }
 
     /// The pod counts of a namespace, for each group of pods with the same controller and labels.
-    pub fn tallies<'a>(
+    pub fn pod_counts<'a>(
         &'a self,
         namespace: &str,
     ) -> impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a> {
-        self.index.tallies.from(&PodClass::first(namespace, ""))
+        self.index.pod_counts.from(&PodClass::first(namespace, ""))
     }
 
     /// Returns the pod groups (pods with the same controller and labels) that may have all these labels, at a cost
     /// proportional to the result. The result can include groups that do not have them.
-    pub fn tallies_with<'a>(
+    pub fn pod_counts_matching<'a>(
         &'a self,
         namespace: &str,
         labels: Option<&Labels>,
     ) -> impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a> {
-        let by_label = labels.and_then(|labels| self.index.tallies.by_label(namespace, labels));
-        let all = by_label.is_none().then(|| self.tallies(namespace));
+        let by_label = labels.and_then(|labels| self.index.pod_counts.by_label(namespace, labels));
+        let all = by_label.is_none().then(|| self.pod_counts(namespace));
         by_label.into_iter().flatten().chain(all.into_iter().flatten())
     }
 
     /// The pod counts, grouped by labels, of the controller with this UID. An empty UID selects the pods without a
     /// controller.
-    pub fn tallies_of<'a>(
+    pub fn pod_counts_of<'a>(
         &'a self,
         namespace: &str,
         controller: &str,
     ) -> impl Iterator<Item = (&'a Arc<PodClass>, &'a PodCounts)> + use<'a> {
         let first = PodClass::first(namespace, controller);
         let controller = Arc::clone(&first.controller);
-        let from = self.index.tallies.from(&first);
+        let from = self.index.pod_counts.from(&first);
         from.take_while(move |(pod_class, _)| pod_class.controller == controller)
     }
 
     /// The pending pods, in queues of equivalent pods.
-    pub fn waiting(&self) -> impl Iterator<Item = (&Arc<PodClass>, &Arc<Spec>, &PodQueue)> {
+    pub fn pending_queues(&self) -> impl Iterator<Item = (&Arc<PodClass>, &Arc<Spec>, &PodQueue)> {
         self.index.waiting.queues().filter(|(pod_class, spec, _)| {
             !self
                 .quarantined_pods
@@ -408,14 +411,14 @@ impl Cache {
     }
 
     /// The objects of one kind under a storage index key.
-    pub(crate) fn linked<'a, T: Typed + 'static>(
+    pub(crate) fn by_storage_key<'a, T: Typed + 'static>(
         &'a self,
         link: &IndexKey,
     ) -> impl Iterator<Item = &'a T> + use<'a, T> {
         // An opaque object is not indexed, so it could be missing from the result.
         self.require_cached(|key| key.resource == T::RESOURCE && key.resource != Pod::RESOURCE);
         let objects = self.keyed(self.index.linked.get(link));
-        objects.filter_map(|object| T::of(&object.view)).map(|view| &**view)
+        objects.filter_map(|object| T::from_view(&object.view)).map(|view| &**view)
     }
 
     /// The failure detector's current assessment of a node's health, or `None` if health monitoring is disabled.

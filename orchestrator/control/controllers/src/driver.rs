@@ -27,8 +27,8 @@
 //! - [`Driver::next_wake`] is queried after every step, and [`Input::Woken`] is delivered at that time or later.
 //! - Received heartbeats are delivered before any other input. Otherwise the health check would declare live nodes
 //!   dead.
-//! - Each [`Action::Measure`] gets one [`Input::Measured`], and each [`Action::Inquire`] one [`Input::Found`], within
-//!   seconds.
+//! - Each [`Action::Measure`] gets one [`Input::Measured`], and each [`Action::FetchMetrics`] one [`Input::Found`],
+//!   within seconds.
 //! - [`Input::Waiting`] reports when a run starts and stops waiting for an external server.
 //! - Each [`Action::Consult`] gets one [`Input::Consulted`], within the extenders' timeouts.
 //! - Each [`Action::SelectDevices`] gets one [`Input::DevicesSelected`].
@@ -149,7 +149,7 @@ pub enum Input {
     Heartbeat(Heartbeat),
     /// The nodes' usage statistics in response to [`Action::Measure`], omitting nodes that did not respond.
     Measured(Summaries),
-    /// An HPA's metrics and target scale, in response to [`Action::Inquire`].
+    /// An HPA's metrics and target scale, in response to [`Action::FetchMetrics`].
     Found(Box<MetricsResponse>),
     /// The timer from [`Driver::next_wake`] has fired.
     Woken,
@@ -219,7 +219,7 @@ pub enum Action {
     /// Fetch pod resource usage from these nodes.
     Measure(BTreeSet<Arc<str>>),
     /// Fetch an HPA's custom metrics and target scale.
-    Inquire(Box<MetricsRequest>),
+    FetchMetrics(Box<MetricsRequest>),
     /// Log that an object failed to decode as its kind and is invisible to typed controllers.
     Unreadable {
         key: ObjectKey,
@@ -297,7 +297,7 @@ impl Driver {
             refusals: Refusals::default(),
             dropped_events: 0,
         };
-        driver.queue.reached(driver.cache.revision());
+        driver.queue.record_cache_revision(driver.cache.revision());
         driver
     }
 
@@ -335,7 +335,7 @@ impl Driver {
     /// The size and age of the pending work.
     #[must_use]
     pub fn backlog(&self, now: Now) -> Backlog {
-        Backlog::of(&self.cache, &self.queue, self.dropped_events, now)
+        Backlog::measure(&self.cache, &self.queue, self.dropped_events, now)
     }
 
     /// The monotonic time at which to deliver [`Input::Woken`].
@@ -376,7 +376,7 @@ impl Driver {
             }
             Input::Fenced { run, revision } => self.fenced(now, run, revision),
             Input::Consulted(response) => {
-                self.cache.cases.record_response(response, now.monotonic);
+                self.cache.extender_pods.record_response(response, now.monotonic);
                 enqueue_keys(&self.controllers, &mut self.queue, |controller| {
                     controller.keys_for_answer()
                 });
@@ -399,7 +399,7 @@ impl Driver {
         }
         if let Some((nodes, inquiries)) = self.metrics_poller.begin(&self.cache, now) {
             actions.push(Action::Measure(nodes));
-            actions.extend(inquiries.into_iter().map(Box::new).map(Action::Inquire));
+            actions.extend(inquiries.into_iter().map(Box::new).map(Action::FetchMetrics));
         }
         self.check_health(now.monotonic);
         self.queue.wake(now.monotonic);
@@ -441,7 +441,8 @@ impl Driver {
     }
 
     fn record_usage(&mut self, summaries: Summaries, now: Now) {
-        self.cache.advice = self.metrics_poller.measured(&self.cache, summaries, now);
+        self.cache.recommendations =
+            self.metrics_poller.record_summaries(&self.cache, summaries, now);
         for (key, _) in self.cache.all::<HorizontalPodAutoscaler>() {
             enqueue_keys(&self.controllers, &mut self.queue, |controller| {
                 controller.keys_for_advice(key)
@@ -450,9 +451,11 @@ impl Driver {
     }
 
     fn record_metrics(&mut self, response: MetricsResponse, now: Now) {
-        let key = response.inquiry.autoscaler.clone();
-        if let Some((uid, advice)) = self.metrics_poller.found(&self.cache, response, now) {
-            self.cache.advice.insert(uid, advice);
+        let key = response.request.autoscaler.clone();
+        if let Some((uid, advice)) =
+            self.metrics_poller.record_query_result(&self.cache, response, now)
+        {
+            self.cache.recommendations.insert(uid, advice);
             enqueue_keys(&self.controllers, &mut self.queue, |controller| {
                 controller.keys_for_advice(&key)
             });
@@ -483,8 +486,8 @@ impl Driver {
             self.quarantine.changed(&change.key);
             self.enqueue(&change);
         }
-        self.cache.complete(through);
-        self.queue.reached(self.cache.revision());
+        self.cache.mark_applied(through);
+        self.queue.record_cache_revision(self.cache.revision());
     }
 
     /// Reconciles queued keys until the queue is empty, or the limit of concurrent runs or of plans per step is
@@ -508,7 +511,9 @@ impl Driver {
             let (mut plan, scan_size) = self.plan(&task, now).unwrap_or_default();
             // `cases` holds the state of the scheduler extender queries.
             if let Some(requests) = plan.extender_requests.take() {
-                actions.extend(self.cache.cases.apply(*requests).into_iter().map(Action::Consult));
+                actions.extend(
+                    self.cache.extender_pods.apply(*requests).into_iter().map(Action::Consult),
+                );
             }
             let requests =
                 device_selectors::requests(&mut self.cache, &plan.device_selectors, now.monotonic);
@@ -522,7 +527,7 @@ impl Driver {
                 work_done = MAX_PLANS;
             }
             if plan.steps.is_empty() {
-                actions.extend(self.refusals.end(&self.cache, &task, now));
+                actions.extend(self.refusals.clear(&self.cache, &task, now));
             }
             if plan.is_empty() {
                 self.queue.done(now.monotonic, &task, 0, plan.wake_after);
@@ -541,8 +546,8 @@ impl Driver {
     fn start_run(&mut self, task: TaskKey, plan: Plan, now: Now, actions: &mut Vec<Action>) {
         let controller = self.controllers[task.controller].name();
         let (unconditional, reports): (Vec<_>, Vec<_>) =
-            plan.reports.into_iter().partition(|report| report.of.is_none());
-        self.emit_events(unconditional.iter().map(|report| &report.notice), now, actions);
+            plan.reports.into_iter().partition(|report| report.after_step.is_none());
+        self.emit_events(unconditional.iter().map(|report| &report.event), now, actions);
         let writes = plan.steps.iter().map(Write::from).collect();
         let calls = link_prerequisites(plan.steps);
         let wake_after = plan.wake_after;
@@ -610,9 +615,10 @@ impl Driver {
         });
         actions.extend(rejection_step.map(|step| Action::Report(vec![step])));
         let reports = std::mem::take(&mut run.reports).into_iter();
-        let reports =
-            reports.filter(|report| report.of.is_some_and(|reference| is_done(reference, results)));
-        events.extend(reports.map(|report| report.notice));
+        let reports = reports.filter(|report| {
+            report.after_step.is_some_and(|reference| is_done(reference, results))
+        });
+        events.extend(reports.map(|report| report.event));
         if !panics.is_empty() {
             needs_fence = true;
             run.outcome = Outcome::Panicked;
@@ -634,18 +640,18 @@ impl Driver {
     /// Records Events, subject to the per-object and overload limits.
     fn emit_events<'a>(
         &mut self,
-        notices: impl Iterator<Item = &'a EventRecord>,
+        events: impl Iterator<Item = &'a EventRecord>,
         now: Now,
         actions: &mut Vec<Action>,
     ) {
         let limit = if self.backlog(now).is_overloaded() { 0 } else { MAX_EVENTS_PER_OBJECT };
         let mut calls = Vec::new();
         let mut counts_by_object = BTreeMap::<&str, usize>::new();
-        for notice in notices {
-            let count = counts_by_object.entry(&notice.regarding.uid).or_default();
+        for event in events {
+            let count = counts_by_object.entry(&event.regarding.uid).or_default();
             *count += 1;
-            if *count <= limit || notice.severity == Severity::Warning {
-                calls.push(record(&self.cache, notice, now));
+            if *count <= limit || event.severity == Severity::Warning {
+                calls.push(record(&self.cache, event, now));
             } else {
                 self.dropped_events = self.dropped_events.saturating_add(1);
             }
@@ -682,7 +688,7 @@ fn enqueue_keys(
 ) {
     for (index, controller) in controllers.iter().enumerate() {
         for key in keys(&**controller) {
-            queue.ask(TaskKey { controller: index, key });
+            queue.push(TaskKey { controller: index, key });
         }
     }
 }

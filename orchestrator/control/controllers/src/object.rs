@@ -181,7 +181,7 @@ pub trait Typed: Sized {
     /// The kind's name in object references.
     const KIND: &'static str;
     /// Returns the typed object if `view` holds this kind.
-    fn of(view: &TypedView) -> Option<&Arc<Self>>;
+    fn from_view(view: &TypedView) -> Option<&Arc<Self>>;
 }
 
 macro_rules! typed {
@@ -189,7 +189,7 @@ macro_rules! typed {
         $(impl Typed for $kind {
             const RESOURCE: GroupResource = $resource;
             const KIND: &'static str = stringify!($kind);
-            fn of(view: &TypedView) -> Option<&Arc<Self>> {
+            fn from_view(view: &TypedView) -> Option<&Arc<Self>> {
                 if let TypedView::$kind(object) = view { Some(object) } else { None }
             }
         })*
@@ -199,7 +199,7 @@ macro_rules! typed {
 impl Typed for CrdSummary {
     const RESOURCE: GroupResource = resources::CUSTOM_RESOURCE_DEFINITIONS;
     const KIND: &'static str = "CustomResourceDefinition";
-    fn of(view: &TypedView) -> Option<&Arc<Self>> {
+    fn from_view(view: &TypedView) -> Option<&Arc<Self>> {
         if let TypedView::Outline(outline) = view { Some(outline) } else { None }
     }
 }
@@ -423,7 +423,7 @@ impl Object {
 
     /// Builds an Event about this object.
     #[must_use]
-    pub fn notice(
+    pub fn build_event(
         &self,
         component: &'static str,
         severity: Severity,

@@ -35,9 +35,9 @@ pub struct Plan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     /// The Kubernetes Event to record.
-    pub notice: EventRecord,
+    pub event: EventRecord,
     /// The step that must succeed first. With `None`, the Event is recorded immediately.
-    pub of: Option<StepRef>,
+    pub after_step: Option<StepRef>,
 }
 
 /// A reference to one step of a plan, or to one pod of a step that binds several pods.
@@ -46,7 +46,7 @@ pub struct StepRef {
     /// The step's index in the plan.
     pub step: usize,
     /// The pod's index within a step that binds several pods; otherwise 0.
-    pub place: usize,
+    pub pod_index: usize,
 }
 
 /// The kind of a step, without its arguments.
@@ -83,7 +83,7 @@ impl Plan {
 
     /// A plan with these steps and no Events.
     #[must_use]
-    pub fn of(steps: Vec<Step>) -> Self {
+    pub fn from_steps(steps: Vec<Step>) -> Self {
         Self { steps, ..Self::default() }
     }
 
@@ -107,9 +107,9 @@ impl Plan {
     }
 
     /// Adds a step, and an Event to record once it succeeds.
-    pub fn push_with_event(&mut self, step: Step, notice: EventRecord) {
+    pub fn push_with_event(&mut self, step: Step, event: EventRecord) {
         let step = self.push(step);
-        self.reports.push(Report { notice, of: Some(StepRef { step, place: 0 }) });
+        self.reports.push(Report { event, after_step: Some(StepRef { step, pod_index: 0 }) });
     }
 
     /// Requeues no later than `after`.

@@ -23,7 +23,7 @@ mod deletion_rank;
 mod spec;
 
 pub use deletion_rank::DeletionRank;
-pub(crate) use deletion_rank::first_to_go;
+pub(crate) use deletion_rank::select_for_deletion;
 pub use podium_pod_lifecycle::{NODE_LOST, NODE_NOT_READY};
 pub use spec::{
     ClaimUse, EphemeralClaim, LongRunningContainer, Port, RawJson, ResourceClaimUse, Spec,
@@ -46,11 +46,11 @@ pub struct Pod {
     /// The time at which the pod became ready; `None` if it is not ready.
     pub ready_since: Option<Timestamp>,
     /// The scheduling failure that the scheduler reported, if any.
-    pub refusal: Option<Arc<Unschedulable>>,
+    pub scheduling_failure: Option<Arc<Unschedulable>>,
     /// The pod's IPs and DNS name.
     pub network: Network,
     /// Deletion cost, restarts and exit statuses.
-    pub record: PodHistory,
+    pub history: PodHistory,
     /// `status.conditions` as raw stored bytes, because they are rarely read.
     conditions: Bytes,
 }

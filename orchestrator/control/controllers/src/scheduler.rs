@@ -88,11 +88,11 @@ impl Controller for Scheduler {
             .contains(&change.key.resource)
                 || crate::workloads::resource_claim::is_kind(&change.key.resource)
         };
-        let may_place_pods = (is_relevant && cache.waiting().next().is_some())
+        let may_place_pods = (is_relevant && cache.pending_queues().next().is_some())
             || volume_binding::may_unblock_pods(cache, change);
         // A pod with extender state may have been deleted.
-        let has_extender_state = !cache.cases.0.is_empty()
-            && change.sides().any(|object| cache.cases.0.contains_key(object.uid()));
+        let has_extender_state = !cache.extender_pods.0.is_empty()
+            && change.versions().any(|object| cache.extender_pods.0.contains_key(object.uid()));
         if may_place_pods || has_extender_state { vec![Self::key()] } else { Vec::new() }
     }
 
@@ -108,8 +108,8 @@ impl Controller for Scheduler {
 /// The node that the scheduler would choose for another copy of this pod. `None` for bin-packing profiles and pods that
 /// need extenders.
 pub(crate) fn next_node<'a>(cache: &'a Cache, pod: &'a Pod) -> Option<&'a NodeInfo> {
-    let profile = profile::Profile::of(cache, &pod.spec)?;
-    if profile.packs || profile.extender_chain(&pod.spec).is_some() {
+    let profile = profile::Profile::for_pod(cache, &pod.spec)?;
+    if profile.is_bin_packing || profile.extender_chain(&pod.spec).is_some() {
         return None;
     }
     let candidates = candidates::Candidates::new(cache);

@@ -52,7 +52,7 @@ use podium_types::kinds::metrics::summary::Summary;
 use podium_types::{Now, ObjectKey};
 
 pub use scheduler_metrics::SchedulingAttempts;
-pub use term::{cache_of, event_of, execute_calls};
+pub use term::{build_cache, execute_calls, to_object_event};
 pub use voters::VoterManager;
 
 use term::Term;

@@ -91,7 +91,7 @@ impl<'a> Term<'a> {
         let deposed = store.standing_other_than(leader_state).map(drop).boxed();
         let servers_changed = environment.servers_other_than(servers);
         let ended = async move { drop(futures::future::select(deposed, servers_changed).await) };
-        let driver = Driver::new(controllers(&manager.settings), cache_of(&view));
+        let driver = Driver::new(controllers(&manager.settings), build_cache(&view));
         let driver = environment.prepare(driver, pipeline.now());
         let now = pipeline.now().monotonic;
         let (wait_sender, wait_receiver) = mpsc::unbounded();
@@ -193,10 +193,10 @@ impl<'a> Term<'a> {
 
     /// Batches a watch event with those already queued behind it.
     fn batch_events(&mut self, first: Arc<WatchEvent>) -> Input {
-        let mut events: Vec<ObjectEvent> = event_of(&first).into_iter().collect();
+        let mut events: Vec<ObjectEvent> = to_object_event(&first).into_iter().collect();
         while events.len() < MAX_EVENTS_PER_STEP {
             match self.watch.next().now_or_never() {
-                Some(Ok(event)) => events.extend(event_of(&event)),
+                Some(Ok(event)) => events.extend(to_object_event(&event)),
                 // An error is returned again by the next call.
                 Some(Err(_)) | None => break,
             }
@@ -279,7 +279,7 @@ impl<'a> Term<'a> {
             Action::Measure(nodes) => {
                 measure(Arc::clone(self.environment), nodes).map(Some).boxed()
             }
-            Action::Inquire(request) => {
+            Action::FetchMetrics(request) => {
                 query_metrics(pipeline, Arc::clone(self.environment), *request).map(Some).boxed()
             }
             Action::Unreadable { key, reason } => {
@@ -438,15 +438,15 @@ async fn measure(environment: Arc<dyn LeaderEnv>, nodes: BTreeSet<Arc<str>>) -> 
 async fn query_metrics(
     pipeline: Pipeline,
     environment: Arc<dyn LeaderEnv>,
-    inquiry: MetricsRequest,
+    metrics_request: MetricsRequest,
 ) -> Input {
-    let namespace = &inquiry.autoscaler.namespace;
-    let mut pending_results = Vec::with_capacity(inquiry.queries.len());
-    for query in &inquiry.queries {
+    let namespace = &metrics_request.autoscaler.namespace;
+    let mut pending_results = Vec::with_capacity(metrics_request.queries.len());
+    for query in &metrics_request.queries {
         pending_results.push(environment.read_metric(namespace, query));
     }
     let results = join_all(pending_results).await;
-    let scale = match &inquiry.target {
+    let scale = match &metrics_request.target {
         Some(target) => {
             let read = scaling::scale_of(&pipeline, namespace, target).boxed();
             let result = contain_future(COMPONENT, read).await;
@@ -454,25 +454,25 @@ async fn query_metrics(
         }
         None => None,
     };
-    Input::Found(Box::new(MetricsResponse { inquiry, scale, results }))
+    Input::Found(Box::new(MetricsResponse { request: metrics_request, scale, results }))
 }
 
 /// Builds a controller cache from a view of the store.
 #[must_use]
-pub fn cache_of(view: &View) -> Cache {
+pub fn build_cache(view: &View) -> Cache {
     let mut cache = Cache::new();
     for record in view.range(ROOT) {
         if let Some(key) = ObjectKey::parse(&record.key) {
             cache.apply(&ObjectEvent::shared(key, record.mod_revision.0, record.value.clone()));
         }
     }
-    cache.complete(view.revision().0);
+    cache.mark_applied(view.revision().0);
     cache
 }
 
 /// Converts a watch event of the store. Returns `None` if its key is not that of an API object.
 #[must_use]
-pub fn event_of(event: &WatchEvent) -> Option<ObjectEvent> {
+pub fn to_object_event(event: &WatchEvent) -> Option<ObjectEvent> {
     let key = ObjectKey::parse(&event.key)?;
     Some(match &event.record {
         Some(record) => ObjectEvent::shared(key, event.revision.0, record.value.clone()),

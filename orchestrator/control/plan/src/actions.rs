@@ -29,7 +29,7 @@ pub(crate) fn select(
     let mut selected = BTreeSet::new();
     if let Some(zone) = zone {
         let nodes = cache
-            .of(&NODES)
+            .list(&NODES)
             .filter(|node| node.metadata.labels.get(ZONE).is_some_and(|label| label == zone));
         selected.extend(nodes.map(|node| node.key.name.clone()));
         if selected.is_empty() {

@@ -90,7 +90,7 @@ fn report_deleted_data(simulation: &mut Simulation<'_>, erasable: &[ObjectKey]) 
 
 /// Lists the PVCs in the plan's scope whose deletion would also delete their data.
 fn list_erasable_claims(simulation: &Simulation<'_>) -> Vec<ObjectKey> {
-    let claims = simulation.snapshot.cache.of(&PERSISTENT_VOLUME_CLAIMS);
+    let claims = simulation.snapshot.cache.list(&PERSISTENT_VOLUME_CLAIMS);
     claims
         .filter(|claim| !claim.terminating() && simulation.scope.includes(&claim.key.namespace))
         .filter(|claim| has_reclaim_policy_delete(&simulation.fork, &claim.key))

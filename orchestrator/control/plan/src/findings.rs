@@ -107,7 +107,7 @@ pub(crate) fn read_endpoints(cache: &Cache, key: &ObjectKey, is_up: IsUp<'_>) ->
     let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
         return Endpoints::Unmanaged;
     };
-    let groups = cache.tallies_with(&key.namespace, Some(selector));
+    let groups = cache.pod_counts_matching(&key.namespace, Some(selector));
     let groups = groups.filter(|(group, _)| {
         selector.iter().all(|(name, value)| group.labels.get(name) == Some(value))
     });

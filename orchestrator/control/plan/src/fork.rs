@@ -92,7 +92,7 @@ impl Fork {
         while let Some(event) = self.watch.next().now_or_never() {
             // The watch fails only if the writes have outgrown the store's history.
             let event = event.map_err(|_| too_large())?;
-            events.extend(podium_leader::event_of(&event));
+            events.extend(podium_leader::to_object_event(&event));
         }
         Ok(events)
     }

@@ -54,7 +54,7 @@ impl<'a> Snapshot<'a> {
     /// Indexes `view`. `pipeline` supplies the API server's configuration. Plans fail once `is_overdue` returns true.
     #[must_use]
     pub fn new(pipeline: &'a Pipeline, view: View, is_overdue: &'a dyn Fn() -> bool) -> Self {
-        let cache = podium_leader::cache_of(&view);
+        let cache = podium_leader::build_cache(&view);
         let nodes =
             cache.all::<Node>().filter(|(_, node)| !condition::is(node, "Ready", "Unknown"));
         let reachable = nodes.map(|(key, _)| key.name.clone()).collect();

@@ -177,7 +177,7 @@ fn has_only_unready_siblings(real: &Cache, pod: &Pod) -> bool {
         return false;
     }
     let siblings =
-        real.tallies_of(&pod.key.namespace, &owner.uid).flat_map(|(_, tally)| tally.pods());
+        real.pod_counts_of(&pod.key.namespace, &owner.uid).flat_map(|(_, tally)| tally.pods());
     let mut siblings = siblings.filter(|sibling| sibling.active() && sibling.bound()).peekable();
     siblings.peek().is_some() && siblings.all(|sibling| !sibling.ready())
 }
@@ -261,7 +261,7 @@ fn count_ready_pods(
 ) -> BTreeMap<String, usize> {
     let mut nodes = BTreeMap::<_, usize>::new();
     // The cache keeps the pods of a namespace in groups.
-    for (group, members) in cache.tallies(namespace) {
+    for (group, members) in cache.pod_counts(namespace) {
         let belongs = |pod: &Pod| workload_of(cache, &pod.key) == workload;
         // The pods of a group with a controller all have the same workload, so the first one decides.
         let is_managed = group.controller().is_some();
@@ -300,7 +300,7 @@ fn explain_pending(findings: &mut Findings, cache: &Cache, workload: &str, pod: 
         format!("the external provisioner {provisioner}")
     } else if pod.spec.gated {
         "the removal of its scheduling gates".to_owned()
-    } else if let Some(refusal) = &pod.refusal {
+    } else if let Some(refusal) = &pod.scheduling_failure {
         return findings.block(
             "Unschedulable",
             workload.to_owned(),
@@ -357,7 +357,7 @@ fn list_general_unknowns(cache: &Cache, scope: &PlanScope) -> Vec<String> {
         (CUSTOM_RESOURCE_DEFINITIONS, "The operators of these custom resources are not run"),
     ] {
         let mut names: Vec<&str> =
-            cache.of(&resource).map(|object| object.key.name.as_str()).collect();
+            cache.list(&resource).map(|object| object.key.name.as_str()).collect();
         if resource == CUSTOM_RESOURCE_DEFINITIONS {
             names.retain(|name| !name.ends_with(".k8s.io") && has_instances(cache, name));
         }
@@ -375,5 +375,5 @@ fn list_general_unknowns(cache: &Cache, scope: &PlanScope) -> Vec<String> {
 /// Whether the CRD with this name, `plural.group`, has any custom resource.
 fn has_instances(cache: &Cache, crd_name: &str) -> bool {
     let Some((plural, group)) = crd_name.split_once('.') else { return false };
-    cache.of(&GroupResource::named(group, plural)).next().is_some()
+    cache.list(&GroupResource::named(group, plural)).next().is_some()
 }

@@ -84,7 +84,7 @@ pub(crate) fn check_running_pods(simulation: &mut Simulation<'_>) {
     let cache = simulation.driver.cache();
     let after = simulation.fork.view();
     for namespace in &simulation.changed_namespaces {
-        let pods = cache.content(namespace).filter(|object| object.key.resource == PODS);
+        let pods = cache.namespace_objects(namespace).filter(|object| object.key.resource == PODS);
         for pod in pods.filter(|pod| cache.get::<Pod>(&pod.key).is_some_and(|pod| pod.active())) {
             let Some(spec) = read_spec(&simulation.snapshot.view, &pod.key) else { continue };
             let Some(missing) = find_missing_config(&after, namespace, &spec) else { continue };

@@ -79,7 +79,7 @@ impl LeaderEnv for Leader {
     }
 
     fn backlog(&self, backlog: Backlog) {
-        self.state().behind = backlog.behind;
+        self.state().behind = backlog.oldest_wait;
     }
 
     fn unreadable(&self, key: &ObjectKey, reason: &str) {

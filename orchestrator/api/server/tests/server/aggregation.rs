@@ -413,9 +413,12 @@ async fn autoscaler_queries_metrics_adapters() {
     let names = ["v1beta1.custom.metrics.k8s.io", "v1beta1.external.metrics.k8s.io"];
     let both = Fixture::serving(&names).await;
     let read = async |metric: &str, about| {
-        let question = MetricQuery { metric: metric.to_owned(), series: "a=b".to_owned(), about };
+        let question =
+            MetricQuery { metric: metric.to_owned(), series: "a=b".to_owned(), subject: about };
         let readings = both.aggregator.read_metric("default", &question).await?;
-        Ok::<Vec<_>, String>(readings.into_iter().map(|it| (it.of, it.value_milli)).collect())
+        Ok::<Vec<_>, String>(
+            readings.into_iter().map(|it| (it.object_name, it.value_milli)).collect(),
+        )
     };
     let of = |group: &str, kind: &str, name: &str| {
         MetricSubject::Object(ObjectRef {

@@ -98,7 +98,8 @@ impl Cluster {
             Pipeline::new(Arc::new(EphemeralStore::default()), host.clone(), host.clone(), config);
         let view = pipeline.store().local();
         let watch = pipeline.store().watch("/registry/", view.revision()).unwrap();
-        let driver = Driver::new(controllers(&Settings::default()), podium_leader::cache_of(&view));
+        let driver =
+            Driver::new(controllers(&Settings::default()), podium_leader::build_cache(&view));
         let cluster = Self {
             pipeline,
             host,
@@ -237,7 +238,7 @@ impl Cluster {
         let mut actions = VecDeque::new();
         loop {
             let events = std::iter::from_fn(|| watch.next().now_or_never())
-                .filter_map(|event| podium_leader::event_of(&event.unwrap()))
+                .filter_map(|event| podium_leader::to_object_event(&event.unwrap()))
                 .collect();
             let revision = self.pipeline.store().local().revision().0;
             actions.extend(driver.step(now, Input::Observed { events, through: revision }));

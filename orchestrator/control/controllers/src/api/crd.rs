@@ -31,7 +31,7 @@ impl Controller for CrdController {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        if let Some(changed) = change.sides_of::<CrdSummary>().next() {
+        if let Some(changed) = change.versions_of::<CrdSummary>().next() {
             let competing =
                 cache.all::<CrdSummary>().filter(|(_, other)| changed.competes_with(other));
             let keys = competing.map(|(key, _)| key).chain([&change.key]);
@@ -60,12 +60,14 @@ impl Controller for CrdController {
             let resource = summary.resource();
             // A CRD whose resource became built-in in a later Podium version owns no objects.
             let is_custom = podium_types::kinds::stored(&resource).is_none();
-            let first_object = if is_custom { cache.of(&resource).next() } else { None };
+            let first_object = if is_custom { cache.list(&resource).next() } else { None };
             let Some(first_object) = first_object else {
-                return Plan::of(vec![remove_finalizer(definition, FINALIZER)]);
+                return Plan::from_steps(vec![remove_finalizer(definition, FINALIZER)]);
             };
-            let undeleted =
-                cache.of(&resource).filter(|object| !object.terminating()).take(DELETE_BATCH_SIZE);
+            let undeleted = cache
+                .list(&resource)
+                .filter(|object| !object.terminating())
+                .take(DELETE_BATCH_SIZE);
             plan.steps.extend(undeleted.map(|object| object.delete(Propagation::Background)));
             let message = match plan.steps.is_empty() {
                 true => format!(

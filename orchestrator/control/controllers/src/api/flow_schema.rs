@@ -45,7 +45,7 @@ impl Controller for FlowController {
                 builtin::objects().into_iter().find(|(builtin_key, _)| builtin_key == key);
             builtin.map(|(key, object)| Step::Create { resource: key.resource, object })
         };
-        Plan::of(step.into_iter().collect())
+        Plan::from_steps(step.into_iter().collect())
     }
 }
 

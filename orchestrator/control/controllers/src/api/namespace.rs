@@ -74,7 +74,7 @@ impl Controller for NamespaceController {
     ) -> Option<EventRecord> {
         let namespace = cache.object(key)?;
         (verb == Verb::Delete).then(|| {
-            namespace.notice(
+            namespace.build_event(
                 self.name(),
                 Severity::Warning,
                 "ContentDeletionFailed",
@@ -169,7 +169,7 @@ fn remaining_delay(namespace: &Namespace, now: Now) -> Option<Duration> {
 /// namespace is empty, and reports the remaining content until then.
 fn terminate(cache: &Cache, object: &Object, namespace: &Namespace, now: Now) -> Plan {
     let mut plan = Plan::nothing();
-    let content: Vec<&Object> = cache.content(&object.key.name).collect();
+    let content: Vec<&Object> = cache.namespace_objects(&object.key.name).collect();
     let is_pod = |object: &&Object| object.key.resource == resources::PODS;
     let has_pods = content.iter().any(is_pod);
     for object in content.iter().filter(|object| is_pod(object) || !has_pods) {

@@ -40,7 +40,7 @@ impl Controller for RoleAggregation {
         let present = role.rules.as_deref().unwrap_or_default();
         match gather(role, roles.into_iter()) {
             Some(rules) if rules != present && !object.terminating() => {
-                Plan::of(vec![object.patch(None, json!({"rules": rules}))])
+                Plan::from_steps(vec![object.patch(None, json!({"rules": rules}))])
             }
             _ => Plan::nothing(),
         }

@@ -49,7 +49,7 @@ pub(super) struct Index {
     /// Succeeded and Failed pods, ordered by creation time.
     pub(super) finished_pods: BTreeSet<(Timestamp, Arc<ObjectKey>)>,
     pub(super) nodes: Nodes,
-    pub(super) tallies: PodCountIndex,
+    pub(super) pod_counts: PodCountIndex,
     pub(super) waiting: PendingPods,
 }
 
@@ -88,7 +88,7 @@ impl Index {
             self.insert(object);
         }
         if let Some(TypedView::Pod(pod)) = before.map(|object| &object.view) {
-            self.tallies.remove_if_empty(&pod.pod_class);
+            self.pod_counts.remove_if_empty(&pod.pod_class);
         }
         self.update_links(before, after);
     }
@@ -180,7 +180,7 @@ impl Index {
 
     fn insert_pod(&mut self, pod: &Arc<Pod>) {
         let node = self.nodes.add_pod(pod);
-        self.tallies.insert(pod, node);
+        self.pod_counts.insert(pod, node);
         self.waiting.insert(pod);
         if pod.finished() {
             self.finished_pods.insert((pod.metadata.created, Arc::clone(&pod.key)));
@@ -188,7 +188,7 @@ impl Index {
     }
 
     fn remove_pod(&mut self, pod: &Pod) {
-        self.tallies.remove(pod, self.nodes.id(&pod.node));
+        self.pod_counts.remove(pod, self.nodes.id(&pod.node));
         self.nodes.remove_pod(pod);
         self.waiting.remove(pod);
         if pod.finished() {

@@ -41,12 +41,12 @@ pub struct NodeInfo {
     /// The Node object; `None` if pods are bound to this name but no Node exists.
     pub node: Option<Arc<Node>>,
     /// Whether the node accepts any pod: Ready, not cordoned and untainted.
-    pub open: bool,
+    pub is_schedulable: bool,
     pub allocatable: Resources,
     /// The requests of the node's unfinished pods.
     pub usage: Usage,
     /// The node's topology domains: its hostname and, if it is labelled, its zone.
-    pub places: [Option<Domain>; 2],
+    pub domains: [Option<Domain>; 2],
     pods: Pods,
     /// The sizes of the node's images, by normalized name.
     images: BTreeMap<Box<str>, i64>,
@@ -83,7 +83,7 @@ pub struct Nodes {
     /// The nodes that accept any pod, ordered by unfinished pod count.
     by_pod_count: BTreeSet<(usize, NodeId)>,
     /// The topology domains (distinct values) of the labels [`HOSTNAME`] and [`ZONE`].
-    places: [Domains; 2],
+    domains: [Domains; 2],
     /// The number of bound, unfinished pods at each priority.
     pods_by_priority: BTreeMap<i32, usize>,
     /// The requests of each namespace's active bound pods.
@@ -134,21 +134,21 @@ impl Nodes {
     }
 
     /// The nodes that accept any pod, fewest pods first.
-    pub(crate) fn emptiest(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn least_loaded(&self) -> impl Iterator<Item = NodeId> {
         self.by_pod_count.iter().map(|(_, id)| *id)
     }
 
     /// A node's zone, if it is labelled.
     #[must_use]
     pub fn zone(&self, id: NodeId) -> Option<&str> {
-        let [_, zones] = &self.places;
-        self.node_info(id).places[1].map(|zone| zones.name(zone))
+        let [_, zones] = &self.domains;
+        self.node_info(id).domains[1].map(|zone| zones.name(zone))
     }
 
-    /// The hostname and zone domains that [`NodeInfo::places`] refers to.
+    /// The hostname and zone domains that [`NodeInfo::domains`] refers to.
     #[must_use]
-    pub fn places(&self) -> &[Domains; 2] {
-        &self.places
+    pub fn domains(&self) -> &[Domains; 2] {
+        &self.domains
     }
 
     /// The lowest priority of any pod on a node.
@@ -182,7 +182,7 @@ impl Nodes {
         self.by_pod_count.remove(&(node_info.usage.pods, id));
         // Move the node to its current hostname and zone domains.
         for (key, (domains, node_domain)) in
-            [HOSTNAME, ZONE].into_iter().zip(self.places.iter_mut().zip(&mut node_info.places))
+            [HOSTNAME, ZONE].into_iter().zip(self.domains.iter_mut().zip(&mut node_info.domains))
         {
             // Release the old value last, so that an unchanged value keeps its number.
             let new_domain =
@@ -193,11 +193,11 @@ impl Nodes {
             }
             *node_domain = new_domain;
         }
-        node_info.open = node.is_some_and(|node| is_open(node));
+        node_info.is_schedulable = node.is_some_and(|node| is_open(node));
         node_info.allocatable = node.map(|node| allocatable(node)).unwrap_or_default();
         node_info.images = node.map(|node| images(node)).unwrap_or_default();
         node_info.node = node.cloned();
-        if node_info.open {
+        if node_info.is_schedulable {
             self.by_pod_count.insert((node_info.usage.pods, id));
         }
         self.free_if_unused(id);
@@ -215,12 +215,12 @@ impl Nodes {
             self.usage_by_namespace
                 .entry(Arc::clone(&pod.pod_class.namespace))
                 .or_default()
-                .take(&pod.spec.needs);
+                .take(&pod.spec.resources);
         }
         if !pod.finished() {
             self.by_pod_count.remove(&(node_info.usage.pods, id));
-            node_info.usage.take(&pod.spec.needs);
-            if node_info.open {
+            node_info.usage.take(&pod.spec.resources);
+            if node_info.is_schedulable {
                 self.by_pod_count.insert((node_info.usage.pods, id));
             }
             *self.pods_by_priority.entry(pod.spec.priority).or_default() += 1;
@@ -241,15 +241,15 @@ impl Nodes {
             && let Some(usage_by_namespace) =
                 self.usage_by_namespace.get_mut(&pod.pod_class.namespace)
         {
-            usage_by_namespace.release(&pod.spec.needs);
+            usage_by_namespace.release(&pod.spec.resources);
             if usage_by_namespace.pods == 0 {
                 self.usage_by_namespace.remove(&pod.pod_class.namespace);
             }
         }
         if !pod.finished() {
             self.by_pod_count.remove(&(node_info.usage.pods, id));
-            node_info.usage.release(&pod.spec.needs);
-            if node_info.open {
+            node_info.usage.release(&pod.spec.resources);
+            if node_info.is_schedulable {
                 self.by_pod_count.insert((node_info.usage.pods, id));
             }
             decrement(&mut self.pods_by_priority, &pod.spec.priority);

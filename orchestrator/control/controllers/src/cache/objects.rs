@@ -84,7 +84,7 @@ impl Objects {
     }
 
     /// All objects of a resource, by namespace and name.
-    pub(super) fn of<'a>(
+    pub(super) fn list<'a>(
         &'a self,
         resource: &GroupResource,
     ) -> impl Iterator<Item = &'a Object> + use<'a> {

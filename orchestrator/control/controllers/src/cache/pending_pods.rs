@@ -68,7 +68,7 @@ impl PendingPods {
         }
         let queue = self.queues.entry(queue_key(pod)).or_default();
         queue.pods.insert(position_in_queue(pod), Arc::clone(pod));
-        *queue.pods_by_failure.entry(pod.refusal.clone()).or_default() += 1;
+        *queue.pods_by_failure.entry(pod.scheduling_failure.clone()).or_default() += 1;
         *self.pods_by_metric_labels.entry(metric_labels(pod)).or_default() += 1;
         if is_untried(pod) {
             *self.untried_by_creation_time.entry(pod.metadata.created).or_default() += 1;
@@ -83,7 +83,7 @@ impl PendingPods {
         let key = queue_key(pod);
         let Some(queue) = self.queues.get_mut(&key) else { return };
         queue.pods.remove(&position_in_queue(pod));
-        decrement(&mut queue.pods_by_failure, &pod.refusal);
+        decrement(&mut queue.pods_by_failure, &pod.scheduling_failure);
         decrement(&mut self.pods_by_metric_labels, &metric_labels(pod));
         if is_untried(pod) {
             decrement(&mut self.untried_by_creation_time, &pod.metadata.created);
@@ -115,12 +115,12 @@ fn is_pending(pod: &Pod) -> bool {
 /// A pod's scheduler name and queue: active (0), gated (1) or unschedulable (2).
 fn metric_labels(pod: &Pod) -> (String, usize) {
     let fits_nowhere =
-        pod.refusal.as_ref().is_some_and(|refusal| refusal.reason == "Unschedulable");
+        pod.scheduling_failure.as_ref().is_some_and(|refusal| refusal.reason == "Unschedulable");
     (pod.spec.scheduler.clone(), if pod.spec.gated { 1 } else { 2 * usize::from(fits_nowhere) })
 }
 
 fn is_untried(pod: &Pod) -> bool {
-    pod.refusal.is_none()
+    pod.scheduling_failure.is_none()
         && pod.spec.scheduler.is_empty()
         && pod.spec.claims.is_empty()
         && pod.spec.resource_claims.is_empty()

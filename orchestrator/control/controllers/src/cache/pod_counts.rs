@@ -71,7 +71,7 @@ impl PodCounts {
     /// Adds a pod to the counts. `node` is its node, if it is bound.
     pub(crate) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
         self.fingerprint = self.fingerprint.wrapping_add(hash(&pod.metadata.uid));
-        self.pods.insert(DeletionRank::of(pod, node), Arc::clone(pod));
+        self.pods.insert(DeletionRank::new(pod, node), Arc::clone(pod));
         if pod.active() {
             self.active += 1;
             if let Some(since) = pod.ready_since {
@@ -89,7 +89,7 @@ impl PodCounts {
     /// Undoes [`Self::insert`].
     fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
         self.fingerprint = self.fingerprint.wrapping_sub(hash(&pod.metadata.uid));
-        self.pods.remove(&DeletionRank::of(pod, node));
+        self.pods.remove(&DeletionRank::new(pod, node));
         if pod.active() {
             self.active -= 1;
             if let Some(since) = pod.ready_since {
@@ -134,26 +134,26 @@ pub(super) struct PodCountIndex {
 impl PodCountIndex {
     pub(super) fn insert(&mut self, pod: &Arc<Pod>, node: Option<NodeId>) {
         let pod_class = &pod.pod_class;
-        let tally = self.all.entry(Arc::clone(pod_class)).or_insert_with(|| {
+        let group_counts = self.all.entry(Arc::clone(pod_class)).or_insert_with(|| {
             for label_key in label_keys(&pod_class.namespace, &pod_class.labels) {
                 self.by_label.entry(label_key).or_default().insert(Arc::clone(pod_class));
             }
             PodCounts::default()
         });
-        tally.insert(pod, node);
+        group_counts.insert(pod, node);
     }
 
     /// Removes a pod. An empty group is kept until [`PodCountIndex::remove_if_empty`], because most removals are
     /// updates that reinsert the pod.
     pub(super) fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
-        if let Some(tally) = self.all.get_mut(&pod.pod_class) {
-            tally.remove(pod, node);
+        if let Some(group_counts) = self.all.get_mut(&pod.pod_class) {
+            group_counts.remove(pod, node);
         }
     }
 
     /// Drops a group if it is empty.
     pub(super) fn remove_if_empty(&mut self, pod_class: &PodClass) {
-        if self.all.get(pod_class).is_none_or(|tally| !tally.pods.is_empty()) {
+        if self.all.get(pod_class).is_none_or(|group_counts| !group_counts.pods.is_empty()) {
             return;
         }
         self.all.remove(pod_class);

@@ -115,24 +115,31 @@ fn aggregates(cache: &Cache) -> Vec<String> {
         let pods: Vec<_> = node_info.pods().map(|pod| &pod.key).collect();
         let beside = |place: usize| {
             let same =
-                nodes.all().filter(|(_, other)| other.places[place] == node_info.places[place]);
+                nodes.all().filter(|(_, other)| other.domains[place] == node_info.domains[place]);
             same.map(|(_, other)| other.name.to_string()).collect::<Vec<_>>()
         };
         let is_there = node_info.node.is_some();
         let beside = is_there.then(|| [beside(0), beside(1)]);
         aggregates.push(format!(
             "{name}: {is_there} {} {:?} {:?} {beside:?} {pods:?}",
-            node_info.open, node_info.allocatable, node_info.usage
+            node_info.is_schedulable, node_info.allocatable, node_info.usage
         ));
     }
     let wall: Timestamp = time(25).parse().expect("a time");
     let now = Now { monotonic: Duration::ZERO, wall };
-    for (pod_class, tally) in NAMESPACES.iter().flat_map(|namespace| cache.tallies(namespace)) {
-        let pods: Vec<_> = tally.pods().map(|pod| (&pod.key, pod.revision)).collect();
-        let on = tally.nodes().map(|(id, pods)| (&nodes.node_info(id).name, pods));
+    for (pod_class, group_counts) in
+        NAMESPACES.iter().flat_map(|namespace| cache.pod_counts(namespace))
+    {
+        let pods: Vec<_> = group_counts.pods().map(|pod| (&pod.key, pod.revision)).collect();
+        let on = group_counts.nodes().map(|(id, pods)| (&nodes.node_info(id).name, pods));
         let on: BTreeMap<_, _> = on.collect();
-        let available = tally.available(Duration::from_secs(15), now);
-        let counts = (tally.active, tally.ready, tally.terminating, tally.fingerprint);
+        let available = group_counts.available(Duration::from_secs(15), now);
+        let counts = (
+            group_counts.active,
+            group_counts.ready,
+            group_counts.terminating,
+            group_counts.fingerprint,
+        );
         aggregates.push(format!("{pod_class:?}: {counts:?} {available:?} {on:?} {pods:?}"));
     }
     aggregates
@@ -142,15 +149,15 @@ fn aggregates(cache: &Cache) -> Vec<String> {
 fn recount(cache: &Cache) {
     let nodes = cache.nodes();
     let names: Vec<&str> = nodes.all().map(|(_, node_info)| &*node_info.name).collect();
-    assert_eq!(names, Vec::from_iter(cache.of(&resources::NODES).map(|it| &*it.key.name)));
-    let mut open: Vec<_> = nodes.all().filter(|(_, node_info)| node_info.open).collect();
+    assert_eq!(names, Vec::from_iter(cache.list(&resources::NODES).map(|it| &*it.key.name)));
+    let mut open: Vec<_> = nodes.all().filter(|(_, node_info)| node_info.is_schedulable).collect();
     open.sort_by_key(|(id, node_info)| {
         (node_info.pods().filter(|pod| !pod.finished()).count(), *id)
     });
-    assert!(nodes.emptiest().eq(open.iter().map(|(id, _)| *id)));
-    for (place, domains) in nodes.places().iter().enumerate() {
+    assert!(nodes.least_loaded().eq(open.iter().map(|(id, _)| *id)));
+    for (place, domains) in nodes.domains().iter().enumerate() {
         let mut counts = BTreeMap::new();
-        for domain in nodes.all().filter_map(|(_, node_info)| node_info.places[place]) {
+        for domain in nodes.all().filter_map(|(_, node_info)| node_info.domains[place]) {
             *counts.entry(domain).or_insert(0) += 1;
         }
         assert_eq!(domains.count(), counts.len());
@@ -164,12 +171,12 @@ fn recount(cache: &Cache) {
     assert_eq!(kept, shunning.map(|pod| &pod.key).collect());
     let waiting = || pods().filter(|pod| pod.active() && !pod.bound());
     assert_eq!(cache.waiting_counts().map(|(.., pods)| pods).sum::<usize>(), waiting().count());
-    let untried = waiting().filter(|pod| pod.refusal.is_none());
+    let untried = waiting().filter(|pod| pod.scheduling_failure.is_none());
     assert_eq!(cache.oldest_untried(), untried.map(|pod| pod.metadata.created).min());
     for (namespace, app) in NAMESPACES.into_iter().flat_map(|it| [(it, "x"), (it, "y")]) {
         let labels = [("app".to_owned(), app.to_owned())].into();
-        let marked = cache.tallies(namespace).filter(|(it, _)| it.labels["app"] == app);
-        assert!(cache.tallies_with(namespace, Some(&labels)).eq(marked));
+        let marked = cache.pod_counts(namespace).filter(|(it, _)| it.labels["app"] == app);
+        assert!(cache.pod_counts_matching(namespace, Some(&labels)).eq(marked));
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 pub struct Domain(u32);
 
 impl Domain {
-    /// The domain's index in an array of [`Domains::end`] entries.
+    /// The domain's index in an array of [`Domains::index_limit`] entries.
     #[must_use]
     pub fn index(self) -> usize {
         self.0 as usize
@@ -29,7 +29,7 @@ pub struct Domains {
 impl Domains {
     /// One more than the largest number in use.
     #[must_use]
-    pub fn end(&self) -> usize {
+    pub fn index_limit(&self) -> usize {
         self.names.len()
     }
 

@@ -32,13 +32,13 @@ impl Cache {
         before: Option<&Object>,
         event: &ObjectEvent,
     ) -> Option<Object> {
-        self.opaque.remove(&event.key);
+        self.undecodable.remove(&event.key);
         let after = event.stored.as_ref().map(|json| {
             let decode = || {
                 keep_last_view(Object::decode(key, event.revision, json, &mut self.shared), before)
             };
             contain(COMPONENT, decode).unwrap_or_else(|panic| {
-                self.opaque.insert(event.key.clone(), panic);
+                self.undecodable.insert(event.key.clone(), panic);
                 Object::opaque(key, event.revision, json, &mut self.shared)
             })
         });
@@ -63,7 +63,7 @@ impl Cache {
                 Some((object.clone(), panic))
             });
             let Some((object, panic)) = failed else { return };
-            if let Some(panic) = self.opaque.insert((*object.key).clone(), panic) {
+            if let Some(panic) = self.undecodable.insert((*object.key).clone(), panic) {
                 // Not even its metadata can be indexed.
                 panic.resume();
             }
@@ -73,7 +73,7 @@ impl Cache {
 
     /// The typed view of an object. Fails the current reconcile if only the object's metadata is cached, after a panic.
     pub(super) fn typed<'a, T: Typed>(&self, object: &'a Object) -> Option<&'a Arc<T>> {
-        let view = T::of(&object.view);
+        let view = T::from_view(&object.view);
         if view.is_none() && object.key.resource == T::RESOURCE {
             self.require_cached(|key| *key == *object.key);
         }
@@ -92,7 +92,7 @@ impl Cache {
 
     /// Fails the current reconcile if an object that `is_needed` selects could not be cached because of a panic.
     pub(super) fn require_cached(&self, is_needed: impl Fn(&ObjectKey) -> bool) {
-        if let Some((_, panic)) = self.opaque.iter().find(|(key, _)| is_needed(key))
+        if let Some((_, panic)) = self.undecodable.iter().find(|(key, _)| is_needed(key))
             && panic_containment::is_inside()
         {
             Panic::clone(panic).resume();
@@ -122,13 +122,13 @@ mod tests {
         cache.apply(&put("bad", "owner", 2));
         cache.reindex(|index, object| {
             index.replace(None, Some(object));
-            assert!(object.key.name != "bad" || Pod::of(&object.view).is_none(), "injected");
+            assert!(object.key.name != "bad" || Pod::from_view(&object.view).is_none(), "injected");
         });
         assert_eq!(cache.pods_on("n").count(), 1);
         assert_eq!(cache.dependents("owner").count(), 1, "the garbage collector sees it");
         assert!(contain("test", || cache.get::<Pod>(&key("bad"))).is_err());
         assert!(contain("test", || cache.require_dependents(&key("owner"))).is_err());
         cache.apply(&put("bad", "owner", 3));
-        assert!(cache.opaque.is_empty() && cache.pods_on("n").count() == 2);
+        assert!(cache.undecodable.is_empty() && cache.pods_on("n").count() == 2);
     }
 }

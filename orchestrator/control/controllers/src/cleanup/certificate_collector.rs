@@ -43,7 +43,7 @@ impl Controller for CertificateCollector {
             return plan;
         };
         let created = object.metadata.created;
-        let (since, ttl) = match CertificateSigningRequest::of(&object.view) {
+        let (since, ttl) = match CertificateSigningRequest::from_view(&object.view) {
             Some(request) => last_condition_update(request)
                 .map_or((created, PENDING_TTL), |updated| (updated, DECIDED_TTL)),
             None if key.resource == resources::POD_CERTIFICATE_REQUESTS => {

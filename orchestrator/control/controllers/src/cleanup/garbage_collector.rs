@@ -56,13 +56,13 @@ impl Controller for GarbageCollector {
             keys.push((*change.key).clone());
         }
         if owner_state(change.before.as_ref()) != owner_state(change.after.as_ref()) {
-            for side in change.sides().filter(|side| !side.uid().is_empty()) {
+            for side in change.versions().filter(|side| !side.uid().is_empty()) {
                 if cache.by_uid(side.uid()).is_none_or(Object::terminating) {
                     keys.extend(cache.dependents(side.uid()).map(|object| (*object.key).clone()));
                 }
             }
         }
-        for side in change.sides() {
+        for side in change.versions() {
             let owners = side.metadata.owners.iter().filter_map(|owner| cache.by_uid(&owner.uid));
             keys.extend(
                 owners.filter(|owner| owner.terminating()).map(|owner| (*owner.key).clone()),
@@ -84,7 +84,7 @@ impl Controller for GarbageCollector {
         } else {
             collect(cache, object)
         };
-        Plan::of(steps)
+        Plan::from_steps(steps)
     }
 }
 

@@ -83,7 +83,7 @@ fn remove_lost(pod: &Pod, now: Now) -> Plan {
         Some(left) => Plan::wait(left),
         None => {
             let excuse = pod.mark_disrupted("DeletionByPodGC", "PodGC: node no longer exists", now);
-            Plan::of(excuse.into_iter().chain([pod.remove()]).collect())
+            Plan::from_steps(excuse.into_iter().chain([pod.remove()]).collect())
         }
     }
 }
@@ -94,6 +94,6 @@ impl PodCollector {
         let oldest = cache.finished_pods().take(surplus);
         let pods = oldest.filter_map(|key| cache.get::<Pod>(key));
         let staying = pods.filter(|pod| pod.metadata.grace_seconds != Some(0));
-        Plan::of(staying.map(|pod| pod.remove()).collect())
+        Plan::from_steps(staying.map(|pod| pod.remove()).collect())
     }
 }

@@ -34,21 +34,26 @@ pub struct Backlog {
     /// The numbers of unscheduled pods of the built-in schedulers: active, gated and unschedulable.
     pub pods: [usize; 3],
     /// How long the oldest queued key, or pod that the scheduler has not tried yet, has been waiting.
-    pub behind: Duration,
+    pub oldest_wait: Duration,
     /// The number of Events dropped in this term to shed load.
     pub dropped_events: u64,
 }
 
 impl Backlog {
     /// Measures the backlog at a cost independent of its size.
-    pub(super) fn of(cache: &Cache, queue: &WorkQueue, dropped_events: u64, now: Now) -> Self {
+    pub(super) fn measure(cache: &Cache, queue: &WorkQueue, dropped_events: u64, now: Now) -> Self {
         let untried = cache.oldest_untried().map(|created| elapsed(created, now));
         let behind = untried.unwrap_or_default().max(queue.longest_wait());
-        Self { keys: queue.queued(), pods: scheduler::pending(cache), behind, dropped_events }
+        Self {
+            keys: queue.queued(),
+            pods: scheduler::pending(cache),
+            oldest_wait: behind,
+            dropped_events,
+        }
     }
 
     fn is_behind_by(&self, span: Duration) -> bool {
-        self.behind >= span && self.keys + self.pods[0] >= MIN_OVERLOAD_BACKLOG
+        self.oldest_wait >= span && self.keys + self.pods[0] >= MIN_OVERLOAD_BACKLOG
     }
 
     /// Whether only Warning Events should be recorded.
@@ -86,7 +91,7 @@ impl BacklogPublisher {
         }
         self.next_write_at = now.monotonic.saturating_add(REPORT_LAG);
         let description = is_behind.then(|| {
-            let seconds = backlog.behind.as_secs(); let keys = backlog.keys; let [pods, ..] = backlog.pods;
+            let seconds = backlog.oldest_wait.as_secs(); let keys = backlog.keys; let [pods, ..] = backlog.pods;
             format!(
                 "by {seconds} s; {keys} objects are waiting to be reconciled, and {pods} pods to be scheduled"
             )
@@ -96,9 +101,9 @@ impl BacklogPublisher {
         if is_behind && !self.is_annotated {
             let message =
                 "The controllers are overloaded; run `podium why controllers` to see the backlog";
-            let notice =
-                object.notice("leader", Severity::Warning, "Overloaded", message.to_owned());
-            steps.push(record(cache, &notice, now));
+            let event =
+                object.build_event("leader", Severity::Warning, "Overloaded", message.to_owned());
+            steps.push(record(cache, &event, now));
         }
         steps
     }

@@ -14,7 +14,7 @@ use crate::plan::StepRef;
 pub(super) fn is_done(reference: StepRef, results: &[CallResult]) -> bool {
     match results.get(reference.step) {
         Some(CallResult::Done { .. }) => true,
-        Some(CallResult::Partly { refused, .. }) => !refused.contains(&reference.place),
+        Some(CallResult::Partly { refused, .. }) => !refused.contains(&reference.pod_index),
         Some(
             CallResult::Refused { .. }
             | CallResult::Unknown
@@ -26,12 +26,12 @@ pub(super) fn is_done(reference: StepRef, results: &[CallResult]) -> bool {
 }
 
 /// The call that creates or updates an Event.
-pub(super) fn record(cache: &Cache, notice: &EventRecord, now: Now) -> Step {
-    let existing = cache.object(&notice.key()).and_then(|object| {
-        let count = Event::of(&object.view)?.count;
+pub(super) fn record(cache: &Cache, event: &EventRecord, now: Now) -> Step {
+    let existing = cache.object(&event.key()).and_then(|object| {
+        let count = Event::from_view(&object.view)?.count;
         Some(ExistingEvent { uid: object.uid().to_owned(), count })
     });
-    notice.record(existing.as_ref(), now)
+    event.record(existing.as_ref(), now)
 }
 
 /// Orders each call after the previous call on the same object.

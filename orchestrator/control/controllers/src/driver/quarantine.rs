@@ -67,7 +67,7 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct Quarantine {
     entries: BTreeMap<(ObjectKey, Stage), Entry>,
-    notices: Vec<EventRecord>,
+    events: Vec<EventRecord>,
     /// The monotonic time of the current step.
     pub(super) now: Duration,
 }
@@ -135,7 +135,7 @@ impl Driver {
     fn enqueue_for(&mut self, index: usize, change: &Change) -> Result<(), Panic> {
         let controller = &self.controllers[index];
         for key in contain(controller.name(), || controller.keys_for(&self.cache, change))? {
-            self.queue.ask(TaskKey { controller: index, key });
+            self.queue.push(TaskKey { controller: index, key });
         }
         Ok(())
     }
@@ -171,7 +171,7 @@ impl Driver {
         if can_skip {
             self.suspend(object, Stage::Batch(task.clone()), panic);
             self.skip_pods();
-            self.queue.ask(task.clone());
+            self.queue.push(task.clone());
         } else {
             self.suspend(object, Stage::Plan(task.clone()), panic);
         }
@@ -193,7 +193,7 @@ impl Driver {
         let now = self.quarantine.now;
         let mut due =
             self.quarantine.select(|_, entry| entry.retry_at().is_some_and(|at| at <= now));
-        let cache_panics = self.cache.opaque.keys().map(|key| (key.clone(), Stage::Cache));
+        let cache_panics = self.cache.undecodable.keys().map(|key| (key.clone(), Stage::Cache));
         let metrics_panics =
             self.metrics_poller.panics.keys().map(|key| (key.clone(), Stage::Metrics));
         due.extend(
@@ -204,7 +204,7 @@ impl Driver {
         for (object, stage) in due {
             let current = self.cache.object(&object).cloned();
             let panic = match &stage {
-                Stage::Cache => self.cache.opaque.get(&object).cloned(),
+                Stage::Cache => self.cache.undecodable.get(&object).cloned(),
                 Stage::Metrics if current.is_none() => {
                     self.metrics_poller.panics.remove(&object);
                     None
@@ -214,7 +214,7 @@ impl Driver {
                     self.enqueue_for(*controller, &Change::added(current)).err()
                 }),
                 Stage::Plan(task) | Stage::Batch(task) => {
-                    self.queue.ask(task.clone());
+                    self.queue.push(task.clone());
                     self.quarantine.entries.entry((object, stage)).or_default().state = State::Due;
                     continue;
                 }
@@ -229,9 +229,9 @@ impl Driver {
 
     /// Records the Events of this step, even while the leader is overloaded.
     pub(super) fn report_quarantined(&mut self, now: Now) -> Option<Action> {
-        let notices = std::mem::take(&mut self.quarantine.notices);
-        let steps = notices.iter().map(|notice| record(&self.cache, notice, now));
-        (!notices.is_empty()).then(|| Action::Report(steps.collect()))
+        let events = std::mem::take(&mut self.quarantine.events);
+        let steps = events.iter().map(|event| record(&self.cache, event, now));
+        (!events.is_empty()).then(|| Action::Report(steps.collect()))
     }
 
     fn skip_pods(&mut self) {
@@ -274,7 +274,7 @@ impl Driver {
         if key.resource != resources::EVENTS
             && let Some(object) = self.cache.object(key)
         {
-            self.quarantine.notices.push(object.notice(component, severity, reason, message));
+            self.quarantine.events.push(object.build_event(component, severity, reason, message));
         }
     }
 }

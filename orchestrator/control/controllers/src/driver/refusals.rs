@@ -79,7 +79,7 @@ impl Refusals {
             CallResult::Refused { message, .. } => Some((write.describe()?, message)),
             _ => None,
         });
-        let Some((write, cause)) = refused else { return self.end(cache, &run.task, now) };
+        let Some((write, cause)) = refused else { return self.clear(cache, &run.task, now) };
         let new_refusal = Refusal { since: now.monotonic, reported: None };
         let refusal = self.0.entry(run.task.clone()).or_insert(new_refusal);
         if now.monotonic.saturating_sub(refusal.since) < REPORT_AFTER {
@@ -92,7 +92,7 @@ impl Refusals {
             if key.resource == resources::EVENTS { None } else { cache.object(key) };
         let object = reconciled_object.or_else(|| cache.object(&leader_lease::key()))?;
         let message = format!("Cannot {write}: {cause}");
-        let mut event = object.notice(controller, Severity::Warning, WRITE_REFUSED, message);
+        let mut event = object.build_event(controller, Severity::Warning, WRITE_REFUSED, message);
         if reconciled_object.is_none() {
             key.to_string().trim_end().clone_into(&mut event.regarding.field_path);
         }
@@ -102,7 +102,7 @@ impl Refusals {
     }
 
     /// Notes that a key has no refused write, and returns the action that withdraws its report, if there was one.
-    pub(super) fn end(&mut self, cache: &Cache, task: &TaskKey, now: Now) -> Option<Action> {
+    pub(super) fn clear(&mut self, cache: &Cache, task: &TaskKey, now: Now) -> Option<Action> {
         let event = EventRecord {
             severity: Severity::Normal,
             reason: WRITE_UNBLOCKED.to_owned(),

@@ -32,7 +32,7 @@ impl Controller for Counter {
         if object.revision >= 100 {
             return Plan::wait(Duration::from_secs(60));
         }
-        Plan::of(vec![Step::Patch { key: key.clone(), subresource: None, patch }])
+        Plan::from_steps(vec![Step::Patch { key: key.clone(), subresource: None, patch }])
     }
 
     fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
@@ -64,7 +64,7 @@ fn runs(actions: &[Action]) -> Vec<RunId> {
         | Action::Consult(_)
         | Action::SelectDevices(_)
         | Action::Measure(_)
-        | Action::Inquire(_)
+        | Action::FetchMetrics(_)
         | Action::Fence { .. }
         | Action::Unreadable { .. } => None,
     };
@@ -112,7 +112,7 @@ fn related_keys_are_reconciled_one_at_a_time_in_fifo_order() {
         | Action::Consult(_)
         | Action::SelectDevices(_)
         | Action::Measure(_)
-        | Action::Inquire(_)
+        | Action::FetchMetrics(_)
         | Action::Fence { .. }
         | Action::Unreadable { .. } => None,
     });
@@ -191,7 +191,7 @@ fn key_is_planned_again_at_its_wake_time_without_any_event() {
 fn snapshot_objects_are_enqueued_as_new() {
     let mut cache = Cache::new();
     cache.apply(&node("a", 4));
-    cache.complete(4);
+    cache.mark_applied(4);
     let mut driver = Driver::new(vec![Box::new(Counter)], cache);
     assert_eq!(runs(&driver.step(now(0), Input::Woken)).len(), 1);
 }
@@ -212,8 +212,8 @@ impl Controller for EventEmitter {
         let Some(object) = cache.object(key) else { return Plan::nothing() };
         let mut plan = Plan::nothing();
         let patch = json!({});
-        let notice = object.notice("teller", Severity::Normal, "Told", String::new());
-        plan.push_with_event(Step::Patch { key: key.clone(), subresource: None, patch }, notice);
+        let event = object.build_event("teller", Severity::Normal, "Told", String::new());
+        plan.push_with_event(Step::Patch { key: key.clone(), subresource: None, patch }, event);
         plan
     }
 }
@@ -250,7 +250,7 @@ impl Controller for RequeueController {
             return Plan::nothing();
         }
         let step = Step::Patch { key: key.clone(), subresource: None, patch: json!({}) };
-        Plan { may_wait: Some(Duration::from_millis(500)), ..Plan::of(vec![step]) }
+        Plan { may_wait: Some(Duration::from_millis(500)), ..Plan::from_steps(vec![step]) }
     }
 }
 
@@ -329,7 +329,7 @@ impl Controller for Deleter {
 
     fn plan(&self, _: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let propagation = podium_types::Propagation::Background;
-        Plan::of(vec![Step::Delete {
+        Plan::from_steps(vec![Step::Delete {
             key: key.clone(),
             uid: String::new(),
             grace_seconds: None,
@@ -344,7 +344,7 @@ impl Controller for Deleter {
         _: Verb,
         message: &str,
     ) -> Option<EventRecord> {
-        Some(cache.object(key)?.notice(
+        Some(cache.object(key)?.build_event(
             self.name(),
             Severity::Warning,
             "Refused",

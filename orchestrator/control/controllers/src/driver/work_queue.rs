@@ -140,7 +140,7 @@ impl WorkQueue {
     }
 
     /// Enqueues a key.
-    pub fn ask(&mut self, task: TaskKey) {
+    pub fn push(&mut self, task: TaskKey) {
         let entry = self.tasks.entry(task.clone()).or_default();
         match &mut entry.state {
             State::Idle | State::Deferred => self.enqueue(task),
@@ -177,7 +177,7 @@ impl WorkQueue {
 
     /// Records the revision that the cache has reached, and releases the keys that were waiting for the cache to show
     /// an earlier write.
-    pub fn reached(&mut self, revision: u64) {
+    pub fn record_cache_revision(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
         while self.barriers.first().is_some_and(|(barrier, _)| *barrier <= self.revision) {
             if let Some((_, name)) = self.barriers.pop_first() {

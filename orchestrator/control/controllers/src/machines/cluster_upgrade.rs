@@ -42,7 +42,7 @@ mod targets;
 #[cfg(test)]
 mod tests;
 
-pub use quorum::can_spare;
+pub use quorum::check_quorum_without;
 
 use fleet::{CORDONED_BY, Cordon, cordon, is_healthy, observe};
 use planner::Decision;
@@ -50,7 +50,7 @@ use planner::Decision;
 /// Whether a node is cordoned for an upgrade: it is about to reboot or to return.
 #[must_use]
 pub(crate) fn is_being_upgraded(node: &Node) -> bool {
-    cordon(node) == Cordon::Ours
+    cordon(node) == Cordon::ByUpgrade
 }
 
 const COMPONENT: &str = "upgrade-controller";
@@ -86,7 +86,7 @@ impl Controller for UpgradeController {
         let (mut plan, disrupted) = plan_upgrade(cache, key, &members, operations.holder(), now);
         let is_upgrading = |member: &&fleet::Member<'_>| {
             member.is_booting()
-                || (member.cordon == Cordon::Ours && member.is_healthy)
+                || (member.cordon == Cordon::ByUpgrade && member.is_healthy)
                 || disrupted.iter().any(|name| name == member.name)
         };
         if operations.has_work() {
@@ -122,7 +122,7 @@ fn affects_plan(cache: &Cache, change: &Change) -> bool {
             is_relevant(change, is_same_node)
         };
     }
-    let mut pod_nodes = change.sides_of::<Pod>().filter_map(|pod| cache.node(&pod.node));
+    let mut pod_nodes = change.versions_of::<Pod>().filter_map(|pod| cache.node(&pod.node));
     let may_affect_drain = *resource == PodDisruptionBudget::RESOURCE
         || pod_nodes.any(|node| cordon(node) != Cordon::No);
     may_affect_drain && is_in_progress(cache)
@@ -141,7 +141,9 @@ fn plan_upgrade(
         // Deleting the ClusterUpgrade cancels the upgrade, and must leave no machine cordoned.
         let uncordon = planner::list_left_cordoned(members);
         return (
-            Plan::of(uncordon.iter().filter_map(|name| set_cordon(cache, name, false)).collect()),
+            Plan::from_steps(
+                uncordon.iter().filter_map(|name| set_cordon(cache, name, false)).collect(),
+            ),
             Vec::new(),
         );
     };
@@ -154,7 +156,7 @@ fn plan_upgrade(
     // The pods of a volume need one of its machines to stay schedulable.
     let cordoned: Vec<String> = members
         .iter()
-        .filter(|member| member.cordon == Cordon::Ours)
+        .filter(|member| member.cordon == Cordon::ByUpgrade)
         .map(|member| member.name.to_owned())
         .collect();
     let read_drain_state = |node: &str| {
@@ -237,12 +239,12 @@ fn apply(cache: &Cache, object: &Object, upgrade: &ClusterUpgrade, decision: Dec
     let cordon = cordon.iter().filter_map(|node| set_cordon(cache, node, true));
     let uncordon = uncordon.iter().filter_map(|node| set_cordon(cache, node, false));
     let evict = evict.into_iter().map(|(pod, uid)| Step::Evict { pod, uid });
-    let mut plan = Plan::of(orders.chain(cordon).chain(uncordon).chain(evict).collect());
+    let mut plan = Plan::from_steps(orders.chain(cordon).chain(uncordon).chain(evict).collect());
     plan.wake_after = wake;
     let before = upgrade.status.clone().unwrap_or_default();
     if let Some(step) = status::write(object, &before, &after) {
         match transition_event(object, &before, &after) {
-            Some(notice) => plan.push_with_event(step, notice),
+            Some(event) => plan.push_with_event(step, event),
             None => {
                 plan.push(step);
             }
@@ -261,12 +263,12 @@ fn transition_event(
         && let Some(failed) = &after.failed
     {
         let message = format!("upgrade failed on machine {}: {}", failed.machine, failed.reason);
-        return Some(object.notice(COMPONENT, Severity::Warning, "FellBack", message));
+        return Some(object.build_event(COMPONENT, Severity::Warning, "FellBack", message));
     }
     let is_new = |kind| progress::is_true(after, kind) && !progress::is_true(before, kind);
     is_new(progress::DONE).then(|| {
         let message = "all Ready machines have the target version".to_owned();
-        object.notice(COMPONENT, Severity::Normal, "Upgraded", message)
+        object.build_event(COMPONENT, Severity::Normal, "Upgraded", message)
     })
 }
 

@@ -48,7 +48,7 @@ impl Controller for LeaderLease {
             }
             (Some(_), _) => Vec::new(),
         };
-        Plan::of(steps)
+        Plan::from_steps(steps)
     }
 }
 

@@ -48,7 +48,7 @@ impl Controller for NodeLease {
         if cache.object(key).is_some() {
             return Plan::nothing();
         }
-        Plan::of(vec![create(key, node, now)])
+        Plan::from_steps(vec![create(key, node, now)])
     }
 }
 

@@ -81,7 +81,7 @@ impl Controller for NodeLifecycle {
         if let Some(step) = taint::reconcile(key, node, assessment, now) {
             plan.push(step);
         } else if let Some(step) = condition::reconcile(key, node, assessment, now) {
-            plan.push_with_event(step, notice(object, assessment));
+            plan.push_with_event(step, build_event(object, assessment));
         } else {
             plan.steps.extend(role::reconcile(cache, key, node));
         }
@@ -125,13 +125,13 @@ fn mark_not_ready(pod: &Pod, now: Now) -> Option<Step> {
     Some(pod.set_conditions(&all))
 }
 
-fn notice(node: &Object, assessment: Option<&NodeAssessment>) -> EventRecord {
+fn build_event(node: &Object, assessment: Option<&NodeAssessment>) -> EventRecord {
     let lost = assessment.is_some_and(|assessment| {
         matches!(assessment.liveness, Liveness::Dead | Liveness::Suspect)
     });
     let reason = if lost { "NodeNotReady" } else { "NodeReady" };
     let message = format!("Node {} status is now: {reason}", node.key.name);
-    node.notice(COMPONENT, Severity::Normal, reason, message)
+    node.build_event(COMPONENT, Severity::Normal, reason, message)
 }
 
 /// Patches the Node, conditional on its resourceVersion.

@@ -29,7 +29,7 @@ impl Controller for RebootCordon {
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let node = cache.get_with_object::<Node>(key).filter(|(_, node)| has_ended(node));
         let patch = json!({"metadata": {"annotations": {CORDONED_IN_BOOT: null}}, "spec": {"unschedulable": null}});
-        Plan::of(node.map(|(object, _)| object.patch(None, patch)).into_iter().collect())
+        Plan::from_steps(node.map(|(object, _)| object.patch(None, patch)).into_iter().collect())
     }
 }
 

@@ -154,6 +154,6 @@ fn evict(cache: &Cache, pod: &Pod, cause: &Taint, now: Now, plan: &mut Plan) {
         "Marking for deletion Pod {}/{}: node {} {state}has the taint {}:NoExecute",
         pod.key.namespace, pod.key.name, pod.node, cause.key
     );
-    let notice = object.notice(COMPONENT, Severity::Normal, "TaintManagerEviction", message);
-    plan.push_with_event(pod.delete(), notice);
+    let event = object.build_event(COMPONENT, Severity::Normal, "TaintManagerEviction", message);
+    plan.push_with_event(pod.delete(), event);
 }

@@ -64,7 +64,7 @@ impl PodEndpoints {
     /// Records a slice's value, or its deletion (`None`), at a revision.
     pub fn observe(&mut self, key: &str, revision: u64, value: Option<&[u8]>) {
         self.latest = self.latest.max(revision);
-        let offers = value.and_then(|value| self.offers(value));
+        let offers = value.and_then(|value| self.routes_to_pod(value));
         if offers.is_some() || self.slices.contains_key(key) {
             self.slices.insert(key.to_owned(), offers == Some(true));
         }
@@ -96,7 +96,7 @@ impl PodEndpoints {
     }
 
     /// Whether a slice routes to the pod; `None` if it does not list the pod.
-    fn offers(&self, value: &[u8]) -> Option<bool> {
+    fn routes_to_pod(&self, value: &[u8]) -> Option<bool> {
         // Skip decoding most slices: there may be thousands of endpoints and hundreds of terminating pods.
         if !std::str::from_utf8(value).ok()?.contains(&self.pod_uid) {
             return None;
@@ -108,12 +108,12 @@ impl PodEndpoints {
         };
         let mut endpoints = slice.endpoints.iter().flatten().filter(is_meant).peekable();
         endpoints.peek()?;
-        Some(endpoints.any(|endpoint| self.is_offered(endpoint)))
+        Some(endpoints.any(|endpoint| self.accepts_connections(endpoint)))
     }
 
     /// Whether an endpoint may receive new connections. Until a deleted pod is marked terminating, it may still become
     /// ready. After that it is withdrawn, even with `publishNotReadyAddresses`.
-    fn is_offered(&self, endpoint: &Endpoint) -> bool {
+    fn accepts_connections(&self, endpoint: &Endpoint) -> bool {
         let Some(conditions) = &endpoint.conditions else { return true };
         let serves = conditions.ready != Some(false) && conditions.serving != Some(false);
         conditions.terminating != Some(true) && (self.is_deleted || serves)

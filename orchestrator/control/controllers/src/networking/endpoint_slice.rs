@@ -47,11 +47,11 @@ impl Controller for EndpointSliceController {
             return vec![(*change.key).clone()];
         }
         if change.key.resource == EndpointSlice::RESOURCE {
-            let names = change.sides().filter_map(service_of);
+            let names = change.versions().filter_map(service_of);
             return names.map(|name| service_key(namespace, name)).collect();
         }
         if change.key.resource == Pod::RESOURCE && pod_changed(change) {
-            return services_of(cache, change.sides_of::<Pod>().map(|pod| &**pod));
+            return services_of(cache, change.versions_of::<Pod>().map(|pod| &**pod));
         }
         if change.key.resource == Node::RESOURCE && zone_changed(change) {
             return services_of(cache, cache.pods_on(&change.key.name).map(|pod| &**pod));
@@ -82,7 +82,7 @@ pub(crate) fn service_key(namespace: &str, name: &str) -> ObjectKey {
 /// The total number of endpoints in a Service's slices.
 pub(crate) fn listed(cache: &Cache, service: &ObjectKey) -> usize {
     let slices = cache.slices_of(&service.namespace, &service.name);
-    let slices = slices.filter_map(|slice| EndpointSlice::of(&slice.view));
+    let slices = slices.filter_map(|slice| EndpointSlice::from_view(&slice.view));
     slices.map(|slice| slice.endpoints.as_ref().map_or(0, Vec::len)).sum()
 }
 
@@ -140,7 +140,7 @@ fn plan(cache: &Cache, object: &Object, service: &Service) -> Plan {
     if selector.is_none() || external || object.terminating() {
         return Plan::nothing();
     }
-    let selected = cache.tallies_with(&object.key.namespace, selector);
+    let selected = cache.pod_counts_matching(&object.key.namespace, selector);
     let selected = selected.filter(|(pod_class, _)| selects(service, &pod_class.labels));
     let pods: Vec<_> = selected.flat_map(|(_, class_pods)| class_pods.ranked()).collect();
     let mut desired: BTreeMap<ShapeKey, (SliceShape, Vec<Backend<'_>>)> = BTreeMap::new();
@@ -169,7 +169,7 @@ fn plan(cache: &Cache, object: &Object, service: &Service) -> Plan {
             shape_backends.extend(same_spec);
         }
     }
-    Plan::of(packing::pack(cache, object, service, desired.into_values()))
+    Plan::from_steps(packing::pack(cache, object, service, desired.into_values()))
 }
 
 /// A sortable form of a slice's family and ports; the port type has no ordering.

@@ -55,7 +55,7 @@ impl Controller for EndpointsController {
             return vec![service_key(namespace, name)];
         }
         if *resource == EndpointSlice::RESOURCE {
-            let names = change.sides().filter_map(service_of);
+            let names = change.versions().filter_map(service_of);
             return names.map(|name| service_key(namespace, name)).collect();
         }
         Vec::new()
@@ -75,7 +75,7 @@ impl Controller for EndpointsController {
                 endpoints.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == CONTROLLER_NAME)
             };
             let orphan = existing.filter(is_managed).filter(|endpoints| !endpoints.terminating());
-            return Plan::of(orphan.map(packing::delete).into_iter().collect());
+            return Plan::from_steps(orphan.map(packing::delete).into_iter().collect());
         };
         match cache.get::<Service>(key) {
             Some(service) if selects_pods(service) && !object.terminating() => {
@@ -133,10 +133,13 @@ fn sync_endpoints(
     }
     let Ok(value) = podium_types::to_value(&desired) else { return Plan::nothing() };
     if existing.is_none() {
-        return Plan::of(vec![Step::Create { resource: Endpoints::RESOURCE, object: value }]);
+        return Plan::from_steps(vec![Step::Create {
+            resource: Endpoints::RESOURCE,
+            object: value,
+        }]);
     }
     let key = ObjectKey { resource: Endpoints::RESOURCE, ..(*object.key).clone() };
-    let mut plan = Plan::of(vec![Step::Update { key, subresource: None, object: value }]);
+    let mut plan = Plan::from_steps(vec![Step::Update { key, subresource: None, object: value }]);
     plan.may_wait = (addresses > MOST).then_some(BATCH_DELAY);
     plan
 }
@@ -195,7 +198,7 @@ fn subsets(cache: &Cache, object: &Object, service: &Service) -> Vec<EndpointSub
     let family = families(service).into_iter().next().unwrap_or_default();
     let mut groups: BTreeMap<Ports, Group<'_>> = BTreeMap::new();
     for slice in cache.slices_of(&object.key.namespace, &object.key.name) {
-        let Some(view) = EndpointSlice::of(&slice.view) else { continue };
+        let Some(view) = EndpointSlice::from_view(&slice.view) else { continue };
         if !packing::is_managed_for(slice, object, packing::CONTROLLER_NAME)
             || view.address_type != family
         {

@@ -40,7 +40,7 @@ impl Controller for AddressController {
             return gone.chain([(*change.key).clone()]).collect();
         }
         if change.key.resource == IPAddress::RESOURCE {
-            let services = change.sides_of().filter_map(|address| service_of(address));
+            let services = change.versions_of().filter_map(|address| service_of(address));
             return services.chain([(*change.key).clone()]).collect();
         }
         Vec::new()
@@ -57,7 +57,7 @@ impl Controller for AddressController {
                 resource: IPAddress::RESOURCE,
                 object: of_service(&address.to_string(), &key.namespace, &key.name),
             };
-            return Plan::of(missing.map(create).collect());
+            return Plan::from_steps(missing.map(create).collect());
         }
         let (Some(object), Some(view)) = (cache.object(key), cache.get::<IPAddress>(key)) else {
             return Plan::nothing();
@@ -70,7 +70,7 @@ impl Controller for AddressController {
         if !is_managed || is_used || object.terminating() {
             return Plan::nothing();
         }
-        Plan::of(vec![packing::delete(object)])
+        Plan::from_steps(vec![packing::delete(object)])
     }
 }
 

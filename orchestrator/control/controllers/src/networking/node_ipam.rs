@@ -43,7 +43,7 @@ impl Controller for NodeIpam {
                 "spec": {"podCIDRs": parts.map(|part| part.to_string())},
             }),
         };
-        Plan::of(dual_stack_cidrs(cache, node).map(step).into_iter().collect())
+        Plan::from_steps(dual_stack_cidrs(cache, node).map(step).into_iter().collect())
     }
 }
 

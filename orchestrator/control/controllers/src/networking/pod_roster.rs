@@ -38,11 +38,11 @@ impl Controller for RosterController {
         if *resource == NetworkPolicy::RESOURCE {
             let [fields_before, fields_after] = [change.before::<NetworkPolicy>(), change.after()]
                 .map(|side| ReferencedFields::by(side.map(|policy| &**policy)));
-            let is_first_or_last = cache.of(resource).nth(1).is_none();
+            let is_first_or_last = cache.list(resource).nth(1).is_none();
             if !is_first_or_last && fields_before == fields_after {
                 return Vec::new();
             }
-            return cache.of(&Node::RESOURCE).map(|node| key_of(&node.key.name)).collect();
+            return cache.list(&Node::RESOURCE).map(|node| key_of(&node.key.name)).collect();
         }
         let nodes: Vec<&str> = if *resource == Pod::RESOURCE {
             let [before, after] = [change.before::<Pod>(), change.after()]
@@ -91,7 +91,7 @@ impl Controller for RosterController {
                 (!is_up_to_date).then(|| object.patch(None, json!({"identities": identities})))
             }
         };
-        Plan::of(step.into_iter().collect())
+        Plan::from_steps(step.into_iter().collect())
     }
 }
 
@@ -100,7 +100,7 @@ fn key_of(node: &str) -> ObjectKey {
 }
 
 fn has_policies(cache: &Cache) -> bool {
-    cache.of(&NetworkPolicy::RESOURCE).next().is_some()
+    cache.list(&NetworkPolicy::RESOURCE).next().is_some()
 }
 
 /// Whether a pod belongs in its node's PodRoster. A finished pod does not: its status lists IPs that it no longer

@@ -57,20 +57,24 @@ impl Controller for ServiceCidrController {
         };
         if !object.terminating() {
             let desired = ("True", "Ready", "Service cluster IPs can be allocated from this range");
-            return Plan::of(update_condition(object, range, desired, now).into_iter().collect());
+            return Plan::from_steps(
+                update_condition(object, range, desired, now).into_iter().collect(),
+            );
         }
         if !object.metadata.has_finalizer(FINALIZER) {
             return Plan::nothing();
         }
         match find_dependent_service(cache, object, range) {
-            None => Plan::of(vec![remove_finalizer(object, FINALIZER)]),
+            None => Plan::from_steps(vec![remove_finalizer(object, FINALIZER)]),
             Some(service) => {
                 let message = format!(
                     "Service {}/{} still has a cluster IP in this range",
                     service.namespace, service.name
                 );
                 let desired = ("False", "Terminating", message.as_str());
-                Plan::of(update_condition(object, range, desired, now).into_iter().collect())
+                Plan::from_steps(
+                    update_condition(object, range, desired, now).into_iter().collect(),
+                )
             }
         }
     }
@@ -78,7 +82,7 @@ impl Controller for ServiceCidrController {
 
 fn list_ranges(cache: &Cache) -> impl Iterator<Item = (&Object, &ServiceCIDR)> {
     let ranges = cache.in_namespace::<ServiceCIDR>("");
-    ranges.filter_map(|object| Some((object, &**ServiceCIDR::of(&object.view)?)))
+    ranges.filter_map(|object| Some((object, &**ServiceCIDR::from_view(&object.view)?)))
 }
 
 fn cidrs(range: &ServiceCIDR) -> impl Iterator<Item = AllocatableCidr> {

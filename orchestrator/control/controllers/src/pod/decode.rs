@@ -68,10 +68,10 @@ impl Pod {
             node: shared.names.intern(spec.node_name.unwrap_or_default().into()),
             phase: phase(status.phase.as_deref().unwrap_or_default()),
             ready_since,
-            refusal: refusal.map(|refusal| {
+            scheduling_failure: refusal.map(|refusal| {
                 Arc::new(Unschedulable { nominated: status.nominated_node_name, ..refusal })
             }),
-            record,
+            history: record,
             network: Network {
                 addresses: addresses(status.pod_ip, status.pod_ips),
                 hostname: spec.hostname,
@@ -138,7 +138,7 @@ fn claims(volumes: &str, (pod, uid): PodId<'_>) -> Result<Vec<ClaimUse>, serde_j
             pod_uid: Arc::clone(uid),
             template: template.to_string(),
         });
-        Some(ClaimUse { name: storage::claim_name(pod, volume)?, made })
+        Some(ClaimUse { name: storage::claim_name(pod, volume)?, ephemeral: made })
     };
     let mut claims: Vec<ClaimUse> = volumes.iter().filter_map(claim).collect();
     // Of two entries with the same name, keep the ephemeral one.
@@ -305,7 +305,7 @@ impl StoredSpec {
             preempts: self.preemption_policy.as_deref() != Some("Never"),
             scheduler: scheduler.unwrap_or_default().to_owned(),
             gated: self.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
-            needs,
+            resources: needs,
             node_selector: self.node_selector.clone().unwrap_or_default(),
             affinity: RawJson::read(affinity)?,
             tolerations: RawJson::read(tolerations)?,

@@ -5,7 +5,7 @@
 //! breaks ties, so the order is total.
 //!
 //! A [`DeletionRank`] covers everything except the per-node pod count, which depends on other pods. The cache keeps
-//! each pod group in this order to avoid full scans; [`first_to_go`] adds the per-node counts.
+//! each pod group in this order to avoid full scans; [`select_for_deletion`] adds the per-node counts.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -40,18 +40,18 @@ struct StateRank {
 impl DeletionRank {
     /// The rank of a pod on this node.
     #[must_use]
-    pub fn of(pod: &Pod, node: Option<NodeId>) -> Self {
+    pub fn new(pod: &Pod, node: Option<NodeId>) -> Self {
         let state = StateRank {
             is_inactive: !pod.active(),
             is_bound: pod.bound(),
             phase: pod.phase,
             ready: pod.ready(),
-            cost: pod.record.cost,
+            cost: pod.history.cost,
         };
         Self {
             state,
             ready_since: Reverse(pod.ready_since),
-            restarts: Reverse(pod.record.restarts),
+            restarts: Reverse(pod.history.restarts),
             created: Reverse(pod.metadata.created),
             key: Arc::clone(&pod.key),
             node,
@@ -76,15 +76,15 @@ struct DeletionCandidate<'a> {
 ///
 /// In each group, examines the first `count` pods and all that tie with the last of them. If all pods are healthy, that
 /// is the whole group.
-pub(crate) fn first_to_go<'a>(
-    tallies: impl Iterator<Item = &'a PodCounts>,
+pub(crate) fn select_for_deletion<'a>(
+    pod_groups: impl Iterator<Item = &'a PodCounts>,
     count: usize,
     count_on: impl Fn(NodeId) -> usize,
 ) -> Vec<&'a Arc<Pod>> {
     let mut candidates: Vec<DeletionCandidate<'a>> = Vec::new();
-    for tally in tallies {
+    for group_counts in pod_groups {
         let mut last_state = None;
-        for (index, (rank, pod)) in tally.ranked().enumerate() {
+        for (index, (rank, pod)) in group_counts.ranked().enumerate() {
             if rank.state.is_inactive || (index >= count && last_state != Some(rank.state)) {
                 break;
             }

@@ -25,7 +25,7 @@ pub struct Spec {
     /// Whether the pod has scheduling gates.
     pub gated: bool,
     /// The pod's resource requests and host ports.
-    pub needs: PodRequests,
+    pub resources: PodRequests,
     pub node_selector: Labels,
     /// Node affinity and inter-pod affinity.
     pub affinity: RawJson<Affinity>,
@@ -59,7 +59,7 @@ pub struct ClaimUse {
     /// The PVC's name, in the pod's namespace.
     pub name: String,
     /// The template and owner of the PVC, if it belongs to a generic ephemeral volume.
-    pub made: Option<EphemeralClaim>,
+    pub ephemeral: Option<EphemeralClaim>,
 }
 
 /// A generic ephemeral volume: a PVC that lives as long as its pod.

@@ -80,7 +80,7 @@ impl<'a> Candidates<'a> {
             if ignores_terminating {
                 let terminating =
                     node_info.pods().filter(|pod| pod.terminating() && !pod.finished());
-                terminating.for_each(|pod| candidate.usage_mut().release(&pod.spec.needs));
+                terminating.for_each(|pod| candidate.usage_mut().release(&pod.spec.resources));
             }
             nodes.push(candidate);
         }
@@ -98,8 +98,8 @@ impl<'a> Candidates<'a> {
     }
 
     /// Records a placement.
-    pub(super) fn place(&mut self, pod: &'a Pod, node: usize) {
-        self.nodes[node].usage_mut().take(&pod.spec.needs);
+    pub(super) fn record_placement(&mut self, pod: &'a Pod, node: usize) {
+        self.nodes[node].usage_mut().take(&pod.spec.resources);
         self.shares.add_pod(pod);
         self.bindings.record_placement(self.cache, pod, node);
         self.placements.push((pod, node));
@@ -130,14 +130,14 @@ impl<'a> Candidates<'a> {
     /// Yields `(node index, pod count)` for these pod groups.
     pub(super) fn pod_locations<'t>(
         &self,
-        tallies: impl Iterator<Item = &'t PodCounts>,
+        pod_groups: impl Iterator<Item = &'t PodCounts>,
     ) -> impl Iterator<Item = (usize, usize)> {
-        let nodes = tallies.flat_map(PodCounts::nodes);
+        let nodes = pod_groups.flat_map(PodCounts::nodes);
         nodes.filter_map(|(id, pods)| Some((self.index_of(id)?, pods)))
     }
 
     /// Yields `(node index, pod count)` for matching pods placed in this cycle.
-    pub(super) fn placed(
+    pub(super) fn placed_pods(
         &self,
         is_selected: impl Fn(&PodClass) -> bool,
     ) -> impl Iterator<Item = (usize, usize)> {

@@ -59,7 +59,7 @@ pub(super) fn plan(cache: &Cache, now: Now) -> Plan {
     };
     cycle.advance_extender_pods();
     let mut queues: Vec<Queue<'_>> =
-        cache.waiting().filter_map(|group| Queue::new(cache, group)).collect();
+        cache.pending_queues().filter_map(|group| Queue::new(cache, group)).collect();
     let mut next_queues: BinaryHeap<Reverse<(QueueOrder<'_>, usize)>> = queues
         .iter_mut()
         .enumerate()
@@ -117,7 +117,7 @@ impl<'a> Queue<'a> {
         (pod_class, spec, pending): (&'a Arc<PodClass>, &'a Arc<Spec>, &'a PodQueue),
     ) -> Option<Self> {
         let _blame = pending.pods().next().map(|(_, pod)| blame(&pod.key));
-        let extender_chain = Profile::of(cache, spec)?.extender_chain(spec);
+        let extender_chain = Profile::for_pod(cache, spec)?.extender_chain(spec);
         Some(Self {
             pod_class,
             spec,
@@ -130,7 +130,7 @@ impl<'a> Queue<'a> {
 
     fn order(&mut self, shares: &FairShares<'_>) -> Option<QueueOrder<'a>> {
         let (age, _) = *self.pods.peek()?;
-        Some((Reverse(self.spec.priority), shares.of(&self.pod_class.namespace), age))
+        Some((Reverse(self.spec.priority), shares.dominant_share(&self.pod_class.namespace), age))
     }
 }
 
@@ -174,7 +174,7 @@ impl<'a> SchedulingCycle<'a> {
                 Submission::NoFeasibleNode => {}
             }
         }
-        let is_tenant = self.candidates.shares.of(&queue.pod_class.namespace).is_some();
+        let is_tenant = self.candidates.shares.dominant_share(&queue.pod_class.namespace).is_some();
         if !is_tenant && let Some(refusal) = self.unschedulable_specs.get(queue.spec).cloned() {
             self.mark_unschedulable(queue, &refusal);
             return false;
@@ -259,8 +259,10 @@ impl<'a> SchedulingCycle<'a> {
     }
 
     fn reserve(&mut self, pod: &'a Pod, node: usize) {
-        self.candidates.place(pod, node);
-        self.groups.values_mut().for_each(|group| group.placed(&self.candidates, pod, node));
+        self.candidates.record_placement(pod, node);
+        self.groups
+            .values_mut()
+            .for_each(|group| group.record_placement(&self.candidates, pod, node));
     }
 
     /// Preempts the victims, and reserves their capacity for this pod.
@@ -285,7 +287,7 @@ impl<'a> SchedulingCycle<'a> {
             let evict =
                 Step::Evict { pod: (*victim.key).clone(), uid: victim.metadata.uid.to_string() };
             // Both Events are recorded only if the eviction succeeds.
-            let eviction = Some(StepRef { step: self.plan.push(evict), place: 0 });
+            let eviction = Some(StepRef { step: self.plan.push(evict), pod_index: 0 });
             let victim_name = if victim.key.namespace == pod.key.namespace {
                 &*victim.key.name
             } else {
@@ -299,8 +301,8 @@ impl<'a> SchedulingCycle<'a> {
                 [(*victim, "Preempted", victim_message), (pod, "Preempting", preemptor_message)]
             {
                 let Some(object) = cache.object(&subject.key) else { continue };
-                let notice = object.notice(NAME, Severity::Normal, reason, message);
-                self.plan.reports.push(Report { notice, of: eviction });
+                let event = object.build_event(NAME, Severity::Normal, reason, message);
+                self.plan.reports.push(Report { event, after_step: eviction });
             }
         }
         let refusal = Unschedulable {
@@ -324,8 +326,8 @@ impl<'a> SchedulingCycle<'a> {
             match self.candidates.cache.object(&pod.key) {
                 Some(object) if refusal.reason == "Unschedulable" => {
                     let message = refusal.message.clone();
-                    let notice = notice(object, Severity::Warning, "FailedScheduling", message);
-                    self.plan.push_with_event(step, notice);
+                    let event = build_event(object, Severity::Warning, "FailedScheduling", message);
+                    self.plan.push_with_event(step, event);
                 }
                 Some(_) | None => drop(self.plan.push(step)),
             }
@@ -357,10 +359,11 @@ impl<'a> SchedulingCycle<'a> {
         for (position, (pod, node)) in self.placed.into_iter().enumerate() {
             let node = (*self.candidates.nodes[node].node_info.name).to_owned();
             if let Some(object) = self.candidates.cache.object(&pod.key) {
-                let notice = scheduled(object, &node);
-                self.plan
-                    .reports
-                    .push(Report { notice, of: Some(StepRef { step, place: position }) });
+                let event = scheduled(object, &node);
+                self.plan.reports.push(Report {
+                    event,
+                    after_step: Some(StepRef { step, pod_index: position }),
+                });
             }
             let uid = (*pod.metadata.uid).to_owned();
             pods.push(Binding { pod: (*pod.key).clone(), uid, node });
@@ -373,10 +376,10 @@ impl<'a> SchedulingCycle<'a> {
 fn scheduled(pod: &Object, node: &str) -> EventRecord {
     let ObjectKey { namespace, name, .. } = &*pod.key;
     let message = format!("Successfully assigned {namespace}/{name} to {node}");
-    notice(pod, Severity::Normal, "Scheduled", message)
+    build_event(pod, Severity::Normal, "Scheduled", message)
 }
 
-fn notice(pod: &Object, severity: Severity, reason: &str, message: String) -> EventRecord {
+fn build_event(pod: &Object, severity: Severity, reason: &str, message: String) -> EventRecord {
     let action = if severity == Severity::Normal { "Binding" } else { "Scheduling" };
-    EventRecord { action, ..pod.notice(NAME, severity, reason, message) }
+    EventRecord { action, ..pod.build_event(NAME, severity, reason, message) }
 }

@@ -97,7 +97,7 @@ pub(crate) fn requests(
         return Vec::new();
     }
     let slices: BTreeMap<_, _> = cache
-        .of(&RESOURCE_SLICES)
+        .list(&RESOURCE_SLICES)
         .filter_map(|slice| Some((version(slice), Arc::clone(as_slice_json(slice)?))))
         .collect();
     let cached = &mut cache.selectors.0;

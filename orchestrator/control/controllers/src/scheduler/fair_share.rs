@@ -36,7 +36,7 @@ impl<'a> FairShares<'a> {
     /// Reads the tenants' weights and usage. The result has no tenants unless one of them has pending pods.
     pub(super) fn new(cache: &'a Cache) -> Self {
         let mut waiting: Vec<&str> =
-            cache.waiting().map(|(pod_class, ..)| &*pod_class.namespace).collect();
+            cache.pending_queues().map(|(pod_class, ..)| &*pod_class.namespace).collect();
         waiting.dedup();
         let mut waiting = waiting.into_iter().filter_map(|name| cache.named::<Namespace>("", name));
         let mut shares = Self::default();
@@ -57,21 +57,21 @@ impl<'a> FairShares<'a> {
     }
 
     /// A namespace's weighted dominant resource share, or `None` if it has no fair-share weight.
-    pub(super) fn of(&self, namespace: &str) -> Option<i128> {
+    pub(super) fn dominant_share(&self, namespace: &str) -> Option<i128> {
         self.share_after(namespace, |_| {})
     }
 
     /// Adds a placed pod to its tenant's usage.
     pub(super) fn add_pod(&mut self, pod: &Pod) {
         if let Some(tenant) = self.tenants.get_mut(&*pod.key.namespace) {
-            tenant.usage.take(&pod.spec.needs);
+            tenant.usage.take(&pod.spec.resources);
         }
     }
 
     /// Subtracts a preempted pod from its tenant's usage.
     pub(super) fn remove_pod(&mut self, pod: &Pod) {
         if let Some(tenant) = self.tenants.get_mut(&*pod.key.namespace) {
-            tenant.usage.release(&pod.spec.needs);
+            tenant.usage.release(&pod.spec.resources);
         }
     }
 
@@ -84,13 +84,13 @@ impl<'a> FairShares<'a> {
             .chain([&holder])
             .filter(|victim| victim.key.namespace == *holder_namespace);
         let holder_share_after = self.share_after(holder_namespace, |usage| {
-            victims.for_each(|victim| usage.release(&victim.spec.needs));
+            victims.for_each(|victim| usage.release(&victim.spec.resources));
         });
         let pod_share_after =
-            self.share_after(&pod.key.namespace, |usage| usage.take(&pod.spec.needs));
+            self.share_after(&pod.key.namespace, |usage| usage.take(&pod.spec.resources));
         pod_share_after.is_some()
             && pod_share_after <= holder_share_after
-            && pod_share_after < self.of(holder_namespace)
+            && pod_share_after < self.dominant_share(holder_namespace)
     }
 
     /// A tenant's share after a `change` to its usage.

@@ -28,9 +28,9 @@ pub(super) fn by_node(spec: &Spec, node_info: &NodeInfo) -> Option<Reason> {
         return Some(NodeRejection::NotReady.template().into());
     };
     // Fast path: thousands of nodes are checked, and most accept every pod.
-    let by_state = if node_info.open { None } else { by_state(&spec.tolerations, node) };
+    let by_state = if node_info.is_schedulable { None } else { by_state(&spec.tolerations, node) };
     by_state.or_else(|| {
-        let is_selected = node_affinity::wants(spec, node);
+        let is_selected = node_affinity::allows_node(spec, node);
         (!is_selected).then(|| UNWANTED.into())
     })
 }
@@ -63,7 +63,7 @@ pub(super) struct PodRequirements<'a> {
 }
 
 impl<'a> PodRequirements<'a> {
-    pub(super) fn of(needs: &'a PodRequests) -> Self {
+    pub(super) fn new(needs: &'a PodRequests) -> Self {
         let worded = |(resource, amount)| {
             (resource, amount, NodeRejection::Insufficient { resource }.to_string())
         };

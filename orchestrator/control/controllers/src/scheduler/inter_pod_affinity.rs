@@ -173,10 +173,12 @@ impl<'a> AffinityTerm<'a> {
         let namespaces = namespaces.filter(|name| covers_namespace(cache, owner, term, name));
         let labels =
             term.label_selector.as_ref().and_then(|selector| selector.match_labels.as_ref());
-        let tallies = namespaces.flat_map(|name| cache.tallies_with(name, labels));
-        for (_, tally) in tallies.filter(|(other, _)| term_matches(cache, owner, term, other)) {
-            candidates.add_examined(tally.active);
-            tally
+        let pod_groups = namespaces.flat_map(|name| cache.pod_counts_matching(name, labels));
+        for (_, group_counts) in
+            pod_groups.filter(|(other, _)| term_matches(cache, owner, term, other))
+        {
+            candidates.add_examined(group_counts.active);
+            group_counts
                 .pods()
                 .filter_map(|pod| node_of(cache, pod))
                 .for_each(|node_info| affinity.add_pod_on(node_info));

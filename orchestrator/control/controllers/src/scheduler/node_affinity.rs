@@ -7,7 +7,7 @@ use crate::selector::{Labels, includes, requirement};
 
 /// Whether a node satisfies a pod's `nodeSelector` and required node affinity.
 #[must_use]
-pub fn wants(spec: &Spec, node: &Node) -> bool {
+pub fn allows_node(spec: &Spec, node: &Node) -> bool {
     let affinity = spec.affinity.node_affinity.as_ref();
     if spec.node_selector.is_empty() && affinity.is_none() {
         // Fast path for most pods: avoids reading the labels of thousands of nodes.

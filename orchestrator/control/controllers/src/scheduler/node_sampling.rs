@@ -30,7 +30,8 @@ pub(super) fn size(candidates: &Candidates<'_>, pods: usize) -> Option<usize> {
 pub(super) fn order<'c>(candidates: &'c Candidates<'_>) -> impl Iterator<Item = usize> + 'c {
     let cache = candidates.cache;
     let nodes = candidates.nodes.len();
-    let emptiest = cache.nodes().emptiest().take(EMPTIEST).filter_map(|id| candidates.index_of(id));
+    let emptiest =
+        cache.nodes().least_loaded().take(EMPTIEST).filter_map(|id| candidates.index_of(id));
     let from = (cache.revision() as usize).wrapping_mul(STRIDE) % nodes + candidates.examined();
     emptiest.chain((from..from + nodes).map(move |step| (step % nodes) * (STRIDE % nodes) % nodes))
 }

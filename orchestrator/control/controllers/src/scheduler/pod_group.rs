@@ -31,7 +31,7 @@ pub(super) struct PodGroup<'a> {
     spec: &'a Arc<Spec>,
     pub(super) profile: Profile<'a>,
     /// The resources and ports that a node must have free.
-    pub(super) needs: Cow<'a, PodRequests>,
+    pub(super) resources: Cow<'a, PodRequests>,
     spreads: Vec<TopologySpread>,
     pod_affinity: InterPodAffinity<'a>,
     pub(super) volumes: Volumes<'a>,
@@ -50,16 +50,16 @@ impl<'a> PodGroup<'a> {
         pod_class: &'a Arc<PodClass>,
         spec: &'a Arc<Spec>,
     ) -> Self {
-        let profile = Profile::of(candidates.cache, spec).unwrap_or_default();
+        let profile = Profile::for_pod(candidates.cache, spec).unwrap_or_default();
         let pinned_node = node_sampling::pinned_node(candidates, spec);
-        let use_default_spread = !profile.packs && pinned_node.is_none();
+        let use_default_spread = !profile.is_bin_packing && pinned_node.is_none();
         let spreads = topology_spread::build(candidates, pod_class, spec, use_default_spread);
         let pod_affinity = InterPodAffinity::new(candidates, pod_class, spec);
         let volumes = Volumes::new(candidates.cache, &pod_class.namespace, spec);
         Self {
             spec,
             profile,
-            needs: profile.needs(spec),
+            resources: profile.required_resources(spec),
             spreads,
             pod_affinity,
             volumes,
@@ -99,7 +99,7 @@ impl<'a> PodGroup<'a> {
         }
         // A ranking requires that no node's score can increase.
         if self.pod_affinity.placement_can_raise_score()
-            || self.profile.packs
+            || self.profile.is_bin_packing
             || self.node_range.len() == 1
         {
             return self.scan(candidates);
@@ -183,7 +183,7 @@ impl<'a> PodGroup<'a> {
     pub(super) fn base_score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
         candidates.add_examined(1);
         let candidate = &candidates.nodes[node];
-        let fits = candidate.fits(&self.needs)
+        let fits = candidate.fits(&self.resources)
             && filter::by_node(self.spec, candidate.node_info).is_none()
             && self.pod_affinity.rejection_reason(candidate.node_info).is_none()
             && self.volumes.rejection_reason(candidates, node).is_none()
@@ -258,9 +258,16 @@ impl<'a> PodGroup<'a> {
     }
 
     /// Records the placement of a pod of any group.
-    pub(super) fn placed(&mut self, candidates: &Candidates<'a>, pod: &'a Pod, node: usize) {
+    pub(super) fn record_placement(
+        &mut self,
+        candidates: &Candidates<'a>,
+        pod: &'a Pod,
+        node: usize,
+    ) {
         self.pod_affinity.record_placement(pod, candidates.nodes[node].node_info);
-        self.spreads.iter_mut().for_each(|spread| spread.placed(candidates, &pod.pod_class, node));
+        self.spreads
+            .iter_mut()
+            .for_each(|spread| spread.record_placement(candidates, &pod.pod_class, node));
     }
 
     /// The FailedScheduling message, with node counts per reason.
@@ -291,7 +298,7 @@ impl<'a> PodGroup<'a> {
             Some(nodes) => *nodes += 1,
             None => drop(reasons.insert(reason.to_owned().into(), 1)),
         };
-        let requirements = filter::PodRequirements::of(&self.needs);
+        let requirements = filter::PodRequirements::new(&self.resources);
         for node in self.node_range.clone() {
             let candidate = &candidates.nodes[node];
             let by_node = filter::by_node(self.spec, candidate.node_info);

@@ -54,7 +54,7 @@ impl<'a> Preemption<'a> {
         pod: &Pod,
     ) -> Option<PreemptionCandidate<'a>> {
         let outranks_some_pod = outranks(pod, candidates.cache.nodes().lowest_priority()?);
-        let is_tenant = candidates.shares.of(&pod.key.namespace).is_some();
+        let is_tenant = candidates.shares.dominant_share(&pod.key.namespace).is_some();
         if !pod.spec.preempts || !(outranks_some_pod || is_tenant) {
             return None;
         }
@@ -66,8 +66,10 @@ impl<'a> Preemption<'a> {
             }
         };
         // An earlier cycle may have evicted enough pods already.
-        let nominated =
-            pod.refusal.as_ref().and_then(|refusal| candidates.find(refusal.nominated.as_ref()?));
+        let nominated = pod
+            .scheduling_failure
+            .as_ref()
+            .and_then(|refusal| candidates.find(refusal.nominated.as_ref()?));
         if let Some(choice) =
             nominated.and_then(try_node).filter(|choice| choice.victims.is_empty())
         {
@@ -125,21 +127,22 @@ impl<'a> Preemption<'a> {
         }
         let mut removed: Vec<&Pod> = leaving.iter().chain(&victims).copied().collect();
         for other in &removed {
-            candidate.usage_mut().release(&other.spec.needs);
+            candidate.usage_mut().release(&other.spec.resources);
         }
-        if !candidate.fits(&group.needs) || !group.is_spread_without(candidates, node, &removed) {
+        if !candidate.fits(&group.resources) || !group.is_spread_without(candidates, node, &removed)
+        {
             return None;
         }
         // Reprieve as many victims as possible, highest priority first.
         victims.reverse();
         victims.retain(|victim| {
-            candidate.usage_mut().take(&victim.spec.needs);
+            candidate.usage_mut().take(&victim.spec.resources);
             removed.retain(|other| other.key != victim.key);
-            let must_evict = !candidate.fits(&group.needs)
+            let must_evict = !candidate.fits(&group.resources)
                 || !group.is_spread_without(candidates, node, &removed);
             if must_evict {
                 removed.push(victim);
-                candidate.usage_mut().release(&victim.spec.needs);
+                candidate.usage_mut().release(&victim.spec.resources);
             }
             must_evict
         });
@@ -149,7 +152,7 @@ impl<'a> Preemption<'a> {
 
 /// Whether fair sharing may let `pod` preempt `other`: both belong to tenants and have the same priority.
 fn is_fair_share_rival(candidates: &Candidates<'_>, pod: &Pod, other: &Pod) -> bool {
-    let is_tenant = |pod: &Pod| candidates.shares.of(&pod.key.namespace).is_some();
+    let is_tenant = |pod: &Pod| candidates.shares.dominant_share(&pod.key.namespace).is_some();
     other.spec.priority == pod.spec.priority
         && is_tenant(other)
         && is_tenant(pod)
@@ -159,7 +162,7 @@ fn is_fair_share_rival(candidates: &Candidates<'_>, pod: &Pod, other: &Pod) -> b
 
 /// The victim order: lowest priority first, then the largest tenant share.
 fn victim_order(candidates: &Candidates<'_>, pod: &Pod) -> (i32, Reverse<Option<i128>>) {
-    (pod.spec.priority, Reverse(candidates.shares.of(&pod.key.namespace)))
+    (pod.spec.priority, Reverse(candidates.shares.dominant_share(&pod.key.namespace)))
 }
 
 fn outranks(pod: &Pod, priority: i32) -> bool {

@@ -18,7 +18,7 @@ use crate::pod::Spec;
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Profile<'a> {
     /// Whether to bin-pack (`MostAllocated`), applying only explicit spread constraints.
-    pub(super) packs: bool,
+    pub(super) is_bin_packing: bool,
     pub(super) weights: Weights,
     extenders: &'a [Extender],
     object: Option<&'a Object>,
@@ -26,7 +26,7 @@ pub(super) struct Profile<'a> {
 
 impl<'a> Profile<'a> {
     /// The profile for a pod spec; `None` if another scheduler is responsible.
-    pub(super) fn of(cache: &'a Cache, spec: &Spec) -> Option<Self> {
+    pub(super) fn for_pod(cache: &'a Cache, spec: &Spec) -> Option<Self> {
         Self::named(cache, &spec.scheduler)
     }
 
@@ -36,12 +36,13 @@ impl<'a> Profile<'a> {
         let key = ObjectKey::new(SchedulerProfile::RESOURCE, "", name);
         let Some((object, profile)) = cache.get_with_object::<SchedulerProfile>(&key) else {
             let packs = name == PACKING;
-            return (packs || name == NAME).then(|| Self { packs, ..Self::default() });
+            return (packs || name == NAME)
+                .then(|| Self { is_bin_packing: packs, ..Self::default() });
         };
         let config = &profile.spec;
         let packs = config.strategy == MOST_ALLOCATED;
         Some(Self {
-            packs,
+            is_bin_packing: packs,
             weights: config.weights,
             extenders: &config.extenders,
             object: Some(object),
@@ -53,7 +54,7 @@ impl<'a> Profile<'a> {
         self.extenders.iter().enumerate().filter(|(_, extender)| {
             let managed = &extender.managed_resources;
             managed.is_empty()
-                || managed.iter().any(|resource| spec.needs.requests.get(&resource.name) > 0)
+                || managed.iter().any(|resource| spec.resources.requests.get(&resource.name) > 0)
         })
     }
 
@@ -66,8 +67,8 @@ impl<'a> Profile<'a> {
     }
 
     /// A pod's requirements without the resources marked `ignoredByScheduler`.
-    pub(super) fn needs<'s>(&self, spec: &'s Spec) -> Cow<'s, PodRequests> {
-        let mut needs = Cow::Borrowed(&spec.needs);
+    pub(super) fn required_resources<'s>(&self, spec: &'s Spec) -> Cow<'s, PodRequests> {
+        let mut needs = Cow::Borrowed(&spec.resources);
         let managed = self.extenders.iter().flat_map(|extender| &extender.managed_resources);
         for resource in managed.filter(|resource| resource.ignored_by_scheduler) {
             needs.to_mut().requests.set(&resource.name, 0);

@@ -30,17 +30,17 @@ pub(super) fn max_spread_score(profile: &Profile<'_>) -> i64 {
 )]
 pub(super) fn of_node(profile: &Profile<'_>, spec: &Spec, candidate: &Candidate<'_>) -> i64 {
     let Some(node) = &candidate.node_info.node else { return 0 };
-    let taints = if candidate.node_info.open {
+    let taints = if candidate.node_info.is_schedulable {
         0
     } else {
         i64::try_from(filter::discouraging_taints(&spec.tolerations, node)).unwrap_or(FULL)
     };
     let preferred = node_affinity::preference(spec, node).clamp(-STRONGEST, STRONGEST);
-    let free = free_fraction(candidate, &spec.needs.requests);
+    let free = free_fraction(candidate, &spec.resources.requests);
     let weights = &profile.weights;
     weights.taints * (FULL / (1 + taints))
         + weights.node_affinity * preferred * (FULL / STRONGEST)
-        + weights.resources * if profile.packs { FULL - free } else { free }
+        + weights.resources * if profile.is_bin_packing { FULL - free } else { free }
         + weights.images * images(spec, candidate)
 }
 

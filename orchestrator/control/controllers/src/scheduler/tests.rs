@@ -111,8 +111,8 @@ fn placed(cache: &mut Fixture, pod: &Value, count: usize) -> (Vec<usize>, usize)
     let mut nodes = Vec::new();
     for left in (1..=count).rev() {
         let Some(node) = group.choose(&candidates, left) else { break };
-        candidates.place(pod, node);
-        group.placed(&candidates, pod, node);
+        candidates.record_placement(pod, node);
+        group.record_placement(&candidates, pod, node);
         nodes.push(node);
     }
     (nodes, candidates.examined())
@@ -208,9 +208,9 @@ proptest! {
             let best = groups[turn].choose(&candidates, usize::MAX);
             prop_assert_eq!(best, groups[turn].scan(&candidates));
             let Some(node) = best else { continue };
-            candidates.place(pods[turn], node);
+            candidates.record_placement(pods[turn], node);
             for group in &mut groups {
-                group.placed(&candidates, pods[turn], node);
+                group.record_placement(&candidates, pods[turn], node);
             }
             // A group created later in the cycle gets the same result.
             let late = PodGroup::new(&candidates, &pods[turn].pod_class, &pods[turn].spec);

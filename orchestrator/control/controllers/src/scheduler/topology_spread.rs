@@ -24,7 +24,7 @@ use crate::selector::{is_empty, selects};
 /// The node count above which a topology domain is tracked by identity instead of by pod count. Otherwise each
 /// placement would reclassify all of its nodes.
 const LARGE_DOMAIN: usize = 16;
-/// The positions of the two labels in [`crate::cache::NodeInfo::places`].
+/// The positions of the two labels in [`crate::cache::NodeInfo::domains`].
 const HOSTNAME_INDEX: usize = 0;
 const ZONE_INDEX: usize = 1;
 
@@ -184,7 +184,7 @@ fn mark_excluded_nodes(
     let nodes = candidates.nodes.iter().map(|candidate| candidate.node_info);
     let is_excluded = nodes.map(|node_info| {
         let is_selected =
-            node_info.node.as_ref().is_some_and(|node| node_affinity::wants(spec, node));
+            node_info.node.as_ref().is_some_and(|node| node_affinity::allows_node(spec, node));
         (by_affinity && !is_selected) || (by_taints && filter::by_node(spec, node_info).is_some())
     });
     is_excluded.collect()
@@ -208,23 +208,30 @@ impl TopologySpread {
     /// Counts the domains and their matching pods, including this cycle's placements.
     fn with_counts(mut self, candidates: &Candidates<'_>) -> Self {
         let domain_slots = match &self.topology {
-            Topology::Known(label_index) => candidates.cache.nodes().places()[*label_index].end(),
+            Topology::Known(label_index) => {
+                candidates.cache.nodes().domains()[*label_index].index_limit()
+            }
             Topology::Label(domains) => domains.len(),
         };
         self.pods = vec![0; domain_slots];
         let domain_count = self.count_nodes(candidates);
         let is_counted = |pod_class: &PodClass| self.selector.includes(pod_class);
         let cache = candidates.cache;
-        let mut pods_by_node: Vec<(usize, usize)> = candidates.placed(is_counted).collect();
+        let mut pods_by_node: Vec<(usize, usize)> = candidates.placed_pods(is_counted).collect();
         match &self.selector {
             SpreadSelector::Owned(pod_class) => {
-                let tallies = cache.tallies_of(&pod_class.namespace, &pod_class.controller);
-                pods_by_node.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
+                let pod_groups = cache.pod_counts_of(&pod_class.namespace, &pod_class.controller);
+                pods_by_node.extend(
+                    candidates.pod_locations(pod_groups.map(|(_, group_counts)| group_counts)),
+                );
             }
             SpreadSelector::Selected { namespace, selector } => {
-                let tallies = cache.tallies_with(namespace, selector.match_labels.as_ref());
-                let tallies = tallies.filter(|(pod_class, _)| is_counted(pod_class));
-                pods_by_node.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
+                let pod_groups =
+                    cache.pod_counts_matching(namespace, selector.match_labels.as_ref());
+                let pod_groups = pod_groups.filter(|(pod_class, _)| is_counted(pod_class));
+                pods_by_node.extend(
+                    candidates.pod_locations(pod_groups.map(|(_, group_counts)| group_counts)),
+                );
             }
         }
         candidates.add_examined(pods_by_node.len());
@@ -253,7 +260,7 @@ impl TopologySpread {
         if let Topology::Known(label_index) = self.topology
             && self.excluded_nodes.is_empty()
         {
-            return candidates.cache.nodes().places()[label_index].count();
+            return candidates.cache.nodes().domains()[label_index].count();
         }
         candidates.add_examined(candidates.nodes.len());
         let mut nodes = vec![0_u32; self.pods.len()];
@@ -267,7 +274,7 @@ impl TopologySpread {
     fn nodes_in(&self, candidates: &Candidates<'_>, domain: Domain) -> usize {
         match self.topology {
             Topology::Known(label_index) if self.nodes.is_empty() => {
-                candidates.cache.nodes().places()[label_index].nodes(domain)
+                candidates.cache.nodes().domains()[label_index].nodes(domain)
             }
             Topology::Known(_) | Topology::Label(_) => self.nodes[domain.index()] as usize,
         }
@@ -275,7 +282,7 @@ impl TopologySpread {
 
     fn label(&self, candidates: &Candidates<'_>, node: usize) -> Option<Domain> {
         match &self.topology {
-            Topology::Known(label_index) => candidates.nodes[node].node_info.places[*label_index],
+            Topology::Known(label_index) => candidates.nodes[node].node_info.domains[*label_index],
             Topology::Label(domains) => domains[node],
         }
     }
@@ -298,7 +305,7 @@ impl TopologySpread {
     }
 
     /// Records a placement. Its domain moves up by one in the histogram.
-    pub(super) fn placed(
+    pub(super) fn record_placement(
         &mut self,
         candidates: &Candidates<'_>,
         pod_class: &PodClass,

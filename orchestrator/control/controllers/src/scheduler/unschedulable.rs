@@ -29,7 +29,7 @@ pub(super) fn message(nodes: usize, reasons: &BTreeMap<Reason, usize>) -> String
 
 /// The step that sets `PodScheduled=False` with this reason and message, unless it is already set.
 pub(super) fn set_unschedulable(pod: &Pod, refusal: &Unschedulable, now: Now) -> Option<Step> {
-    if pod.refusal.as_deref() == Some(refusal) {
+    if pod.scheduling_failure.as_deref() == Some(refusal) {
         return None;
     }
     let mut all = pod.conditions();

@@ -46,7 +46,7 @@ impl<'a> AssumedBindings<'a> {
     /// Records a pod's placement or reservation.
     pub(super) fn record_placement(&mut self, cache: &'a Cache, pod: &'a Pod, node: usize) {
         for claim in storage::claims_of(cache, pod) {
-            self.used.entry(&claim.head.key).or_default().insert(node);
+            self.used.entry(&claim.identity.key).or_default().insert(node);
         }
     }
 }
@@ -218,15 +218,15 @@ impl<'a> Volumes<'a> {
             if lacks_replica && !is_used_here {
                 return Err(VolumeConflict::NoReplicaInSync);
             }
-            let assumed_nodes = assumed.used.get(&*claim.head.key);
+            let assumed_nodes = assumed.used.get(&*claim.identity.key);
             if claim.is_for_one_pod() && (assumed_nodes.is_some() || !user_nodes.is_empty()) {
                 return Err(NodeRejection::ReadWriteOncePod.into());
             }
             let is_used_elsewhere = assumed_nodes.is_some_and(|nodes| !nodes.contains(&node_index))
                 || (!user_nodes.is_empty() && !is_used_here);
-            let is_decided_in_cycle = || assumed.decided_claims.contains(&*claim.head.key);
+            let is_decided_in_cycle = || assumed.decided_claims.contains(&*claim.identity.key);
             match state {
-                State::Bound(volume) if !volume.reaches(node) => {
+                State::Bound(volume) if !volume.is_accessible_from(node) => {
                     return Err(NodeRejection::VolumeAffinity.into());
                 }
                 State::Bound(volume)
@@ -319,15 +319,16 @@ impl<'a> Volumes<'a> {
         let node_info = candidates.nodes[node_index].node_info;
         let Ok(chosen) = self.choose_bindings(candidates, node_index) else { return preparation };
         let Some(node) = &node_info.node else { return preparation };
-        preparation.backoff = chosen.iter().filter_map(|choice| choice.claim.pause(now)).max();
+        preparation.backoff =
+            chosen.iter().filter_map(|choice| choice.claim.selection_backoff(now)).max();
         if preparation.backoff.is_some() {
             return preparation;
         }
         let assumed = &mut candidates.bindings;
         for BindingChoice { claim, volume } in chosen {
-            assumed.decided_claims.insert(&claim.head.key);
+            assumed.decided_claims.insert(&claim.identity.key);
             if let Some(volume) = volume {
-                assumed.assigned_volumes.insert(&volume.head.key);
+                assumed.assigned_volumes.insert(&volume.identity.key);
                 preparation.steps.push(volume.bind_to(claim));
             } else {
                 assumed.provisioning.push((claim, node));
@@ -347,17 +348,18 @@ fn resolve_claim<'a, 'u>(
 ) -> Result<ClaimRequirement<'a>, ClaimError<'u>> {
     let name = claim_use.name.as_str();
     let claim: &Claim = cache.named::<Claim>(namespace, name).ok_or(ClaimError::NotFound(name))?;
-    if !claim.serves(claim_use) {
+    if !claim.satisfies(claim_use) {
         return Err(ClaimError::NotOwned(name));
     }
-    if claim.head.terminating {
+    if claim.identity.terminating {
         return Err(ClaimError::Terminating(name));
     }
     let volume = if claim.volume.is_some() { claim.bound(cache) } else { claim.reserved(cache) };
     if volume.is_some_and(|volume| volume.is_on_hold) {
         return Err(ClaimError::OnHold(name));
     }
-    let delayed_class = claim.class(cache).filter(|class| class.waits && claim.volume.is_none());
+    let delayed_class =
+        claim.class(cache).filter(|class| class.waits_for_consumer && claim.volume.is_none());
     let state = match (volume, delayed_class, &claim.provisioning.node) {
         (Some(volume), ..) => State::Bound(volume),
         (None, Some(_), Some(node)) => State::Provisioning(node),
@@ -391,13 +393,13 @@ fn find_user_nodes<'a>(cache: &'a Cache, claim: &'a Claim) -> BTreeSet<&'a str> 
 fn driver_and_id<'a>(cache: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a str)> {
     match claim.bound(cache) {
         Some(volume) => Some((&volume.csi.as_ref()?.0, volume.unique_name.as_ref()?)),
-        None => Some((claim.class(cache)?.provisioner.as_ref()?, &claim.head.uid)),
+        None => Some((claim.class(cache)?.provisioner.as_ref()?, &claim.identity.uid)),
     }
 }
 
 /// Whether a change may make a pending pod with PVCs schedulable.
 pub(super) fn may_unblock_pods(cache: &Cache, change: &Change) -> bool {
-    let affects_storage = change.sides().next().is_some_and(|object| match &object.view {
+    let affects_storage = change.versions().next().is_some_and(|object| match &object.view {
         TypedView::Claim(_) | TypedView::Volume(_) | TypedView::Class(_) => true,
         TypedView::Driver(_) | TypedView::NodeDrivers(_) | TypedView::Capacity(_) => true,
         TypedView::ReplicatedVolume(_) => replicated::sync_changed(change),
@@ -405,5 +407,5 @@ pub(super) fn may_unblock_pods(cache: &Cache, change: &Change) -> bool {
         TypedView::Pod(pod) => !pod.spec.claims.is_empty() && pod.terminating(),
         _ => false,
     });
-    affects_storage && cache.waiting().any(|(_, spec, _)| !spec.claims.is_empty())
+    affects_storage && cache.pending_queues().any(|(_, spec, _)| !spec.claims.is_empty())
 }

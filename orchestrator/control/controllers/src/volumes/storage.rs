@@ -57,19 +57,18 @@ pub(crate) fn claim_key(namespace: &str, name: &str) -> ObjectKey {
 pub(crate) fn claims_of<'a>(cache: &'a Cache, pod: &'a Pod) -> impl Iterator<Item = &'a Claim> {
     pod.spec.claims.iter().filter_map(move |claim_use| {
         let claim: &Claim = cache.named::<Claim>(&pod.key.namespace, &claim_use.name)?;
-        claim.serves(claim_use).then_some(claim)
+        claim.satisfies(claim_use).then_some(claim)
     })
 }
 
 /// The bound pods that use a PVC, until their nodes confirm termination.
 pub(crate) fn users<'a>(cache: &'a Cache, claim: &'a Claim) -> impl Iterator<Item = &'a Pod> {
     let may_use_claim = move |pod: &&Pod| {
-        pod.spec
-            .claims
-            .iter()
-            .any(|claim_use| claim_use.name == claim.head.key.name && claim.serves(claim_use))
+        pod.spec.claims.iter().any(|claim_use| {
+            claim_use.name == claim.identity.key.name && claim.satisfies(claim_use)
+        })
     };
-    let referring = cache.linked::<Pod>(&IndexKey::Uses((*claim.head.key).clone()));
+    let referring = cache.by_storage_key::<Pod>(&IndexKey::Uses((*claim.identity.key).clone()));
     referring.filter(|pod| pod.bound() && !pod.is_shut_down()).filter(may_use_claim)
 }
 
@@ -94,12 +93,11 @@ pub(crate) fn emit_once(
     cache: &Cache,
     about: &ObjectKey,
     component: &'static str,
-    event: EventMessage,
+    (severity, reason, message): EventMessage,
 ) -> Plan {
-    let (severity, reason, message) = event;
-    let notice =
-        cache.object(about).map(|object| object.notice(component, severity, reason, message));
-    let fresh = notice.filter(|notice| cache.object(&notice.key()).is_none());
-    let reports = fresh.map(|notice| Report { notice, of: None }).into_iter().collect();
+    let event =
+        cache.object(about).map(|object| object.build_event(component, severity, reason, message));
+    let fresh = event.filter(|event| cache.object(&event.key()).is_none());
+    let reports = fresh.map(|event| Report { event, after_step: None }).into_iter().collect();
     Plan { reports, ..Plan::nothing() }
 }

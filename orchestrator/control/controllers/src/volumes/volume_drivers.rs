@@ -78,7 +78,7 @@ fn is_on_disks(driver: &str) -> bool {
 
 /// The name and volume handle of the PV provisioned for a PVC.
 fn handle_for(claim: &Claim) -> String {
-    format!("pvc-{}", claim.head.uid)
+    format!("pvc-{}", claim.identity.uid)
 }
 
 /// Whether a machine has left the cluster. It can rejoin only after a reset.
@@ -103,7 +103,8 @@ fn handle_of(volume: &Volume) -> Option<&str> {
 
 /// The PVs with this handle: one, unless an administrator created more.
 fn volumes_of<'a>(cache: &'a Cache, handle: &'a str) -> impl Iterator<Item = &'a Volume> {
-    unique_names(handle).flat_map(move |name| cache.linked::<Volume>(&IndexKey::UniqueName(name)))
+    unique_names(handle)
+        .flat_map(move |name| cache.by_storage_key::<Volume>(&IndexKey::UniqueName(name)))
 }
 
 /// The names under which a Node's status may list the volume with this handle.
@@ -115,8 +116,11 @@ fn unique_names(handle: &str) -> impl Iterator<Item = String> {
 /// those of a node that was added, removed or changed readiness.
 fn affected<'a>(cache: &'a Cache, change: &'a Change) -> Vec<(&'a str, BackingVolume<'a>)> {
     let name = change.key.name.as_str();
-    let mut volumes: Vec<_> =
-        change.sides().filter_map(BackingVolume::of).map(|volume| (name, volume)).collect();
+    let mut volumes: Vec<_> = change
+        .versions()
+        .filter_map(BackingVolume::from_object)
+        .map(|volume| (name, volume))
+        .collect();
     let is_machine_deleted = change.key.resource == Machine::RESOURCE && change.after.is_none();
     if is_machine_deleted || readiness_changed(change) {
         for (key, allotment) in cache.all::<Allotment>() {

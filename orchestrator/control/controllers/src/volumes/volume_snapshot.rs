@@ -85,7 +85,7 @@ pub(crate) struct Snapshot<'a> {
 }
 
 impl<'a> Snapshot<'a> {
-    fn of(object: &'a Object) -> Option<Self> {
+    fn from_object(object: &'a Object) -> Option<Self> {
         let Fields::Snapshot(SpecAndStatus { spec, status }) = &as_snapshot_object(object)?.fields
         else {
             return None;
@@ -94,11 +94,11 @@ impl<'a> Snapshot<'a> {
     }
 
     pub(crate) fn named(cache: &'a Cache, namespace: &str, name: &str) -> Option<Self> {
-        Self::of(cache.object(&ObjectKey::new(SNAPSHOTS, namespace, name))?)
+        Self::from_object(cache.object(&ObjectKey::new(SNAPSHOTS, namespace, name))?)
     }
 
     fn within(cache: &'a Cache, namespace: &str) -> impl Iterator<Item = Self> + use<'a> {
-        cache.of_in(&SNAPSHOTS, namespace).filter_map(Self::of)
+        cache.of_in(&SNAPSHOTS, namespace).filter_map(Self::from_object)
     }
 
     /// The name of the source PVC.
@@ -120,7 +120,7 @@ impl<'a> Snapshot<'a> {
 
     /// The snapshot's VolumeSnapshotContent, if the two reference each other.
     pub(crate) fn bound(&self, cache: &'a Cache) -> Option<Content<'a>> {
-        let content = Content::of(cache.object(&self.content_key())?)?;
+        let content = Content::from_object(cache.object(&self.content_key())?)?;
         (content.snapshot_uid() == Some(self.object.uid())).then_some(content)
     }
 
@@ -138,7 +138,7 @@ pub(crate) struct Content<'a> {
 }
 
 impl<'a> Content<'a> {
-    pub(crate) fn of(object: &'a Object) -> Option<Self> {
+    pub(crate) fn from_object(object: &'a Object) -> Option<Self> {
         let Fields::Content(SpecAndStatus { spec, status }) = &as_snapshot_object(object)?.fields
         else {
             return None;
@@ -147,7 +147,7 @@ impl<'a> Content<'a> {
     }
 
     pub(crate) fn all(cache: &'a Cache) -> impl Iterator<Item = Self> {
-        cache.of(&CONTENTS).filter_map(Self::of)
+        cache.list(&CONTENTS).filter_map(Self::from_object)
     }
 
     pub(crate) fn driver(&self) -> &'a str {

@@ -27,19 +27,20 @@ pub(crate) struct Counts {
 
 impl Counts {
     /// Sums these pod groups. Ready pods are available after `min_ready_seconds`.
-    pub(crate) fn of<'a>(
-        tallies: impl Iterator<Item = &'a PodCounts>,
+    pub(crate) fn sum<'a>(
+        pod_groups: impl Iterator<Item = &'a PodCounts>,
         min_ready_seconds: Option<i32>,
         now: Now,
     ) -> Self {
         let min_ready = u64::try_from(min_ready_seconds.unwrap_or_default()).unwrap_or_default();
         let mut counts = Self::default();
-        for tally in tallies {
-            let (available, next) = tally.available(Duration::from_secs(min_ready), now);
-            counts.active = counts.active.saturating_add(number(tally.active));
-            counts.ready = counts.ready.saturating_add(number(tally.ready));
+        for group_counts in pod_groups {
+            let (available, next) = group_counts.available(Duration::from_secs(min_ready), now);
+            counts.active = counts.active.saturating_add(number(group_counts.active));
+            counts.ready = counts.ready.saturating_add(number(group_counts.ready));
             counts.available = counts.available.saturating_add(number(available));
-            counts.terminating = counts.terminating.saturating_add(number(tally.terminating));
+            counts.terminating =
+                counts.terminating.saturating_add(number(group_counts.terminating));
             counts.next = [counts.next, next].into_iter().flatten().min();
         }
         counts
@@ -52,8 +53,8 @@ impl Counts {
         min_ready_seconds: Option<i32>,
         now: Now,
     ) -> Self {
-        let tallies = cache.tallies_of(namespace, uid).map(|(_, tally)| tally);
-        Self::of(tallies, min_ready_seconds, now)
+        let pod_groups = cache.pod_counts_of(namespace, uid).map(|(_, group_counts)| group_counts);
+        Self::sum(pod_groups, min_ready_seconds, now)
     }
 }
 
@@ -73,7 +74,7 @@ pub(crate) fn size(count: Option<i32>) -> usize {
 }
 
 /// Resolves a count or percentage of `total`, rounding up.
-pub(crate) fn share(amount: Option<&IntOrString>, total: usize) -> Option<usize> {
+pub(crate) fn resolve_count(amount: Option<&IntOrString>, total: usize) -> Option<usize> {
     let amount = podium_types::to_value(amount?).ok()?;
     usize::try_from(resolve(&amount, number(total).into(), Rounding::Up)?).ok()
 }

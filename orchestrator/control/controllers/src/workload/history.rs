@@ -61,7 +61,7 @@ impl<'a> Revision<'a> {
 
 impl<'a> History<'a> {
     /// The history of a workload with this metadata and template, or the plan that brings it up to date first.
-    pub(crate) fn of(
+    pub(crate) fn load(
         cache: &'a Cache,
         owner: &Owner<'_>,
         metadata: &ObjectMeta,
@@ -69,7 +69,7 @@ impl<'a> History<'a> {
     ) -> Result<Self, Plan> {
         let owned = owner.objects::<ControllerRevision>(cache);
         if !owned.steps.is_empty() {
-            return Err(Plan::of(owned.steps));
+            return Err(Plan::from_steps(owned.steps));
         }
         let revisions = owned.objects.into_iter();
         let mut revisions: Vec<Revision<'a>> = revisions
@@ -87,7 +87,7 @@ impl<'a> History<'a> {
             Some(index) => renumber(revisions[index].object, next),
             None => create(cache, owner.object, metadata, &data, next),
         };
-        Err(Plan::of(vec![step]))
+        Err(Plan::from_steps(vec![step]))
     }
 
     pub(crate) fn named(&self, name: &str) -> Option<Revision<'a>> {

@@ -39,7 +39,7 @@ enum Relation {
 /// A workload's pods, in groups.
 pub(crate) struct OwnedPods<'a> {
     /// The pod groups that the workload owns now, or will own once `steps` are applied.
-    pub(crate) tallies: Vec<(&'a Arc<PodClass>, Cow<'a, PodCounts>)>,
+    pub(crate) pod_groups: Vec<(&'a Arc<PodClass>, Cow<'a, PodCounts>)>,
     /// The API calls that adopt and release pods.
     pub(crate) steps: Vec<Step>,
 }
@@ -67,16 +67,17 @@ pub(crate) fn reference_to(owner: &Object) -> OwnerReference {
 
 /// The workloads of kind `T` that a change affects: the changed one, or those that own or may adopt the changed pod or
 /// revision.
-pub(crate) fn concerned<T: Typed + 'static>(cache: &Cache, change: &Change) -> Vec<ObjectKey> {
+pub(crate) fn list_affected<T: Typed + 'static>(cache: &Cache, change: &Change) -> Vec<ObjectKey> {
     if change.key.resource == T::RESOURCE {
         return vec![(*change.key).clone()];
     }
-    let is_relevant = change.counts() || change.key.resource == resources::CONTROLLER_REVISIONS;
+    let is_relevant =
+        change.affects_replica_counts() || change.key.resource == resources::CONTROLLER_REVISIONS;
     if !is_relevant {
         return Vec::new();
     }
     let mut keys: Vec<_> =
-        change.sides().flat_map(|object| claimants::<T>(cache, object)).collect();
+        change.versions().flat_map(|object| claimants::<T>(cache, object)).collect();
     keys.dedup();
     keys
 }
@@ -106,10 +107,10 @@ impl<'a> Owner<'a> {
     ) -> Result<Vec<&'w Pod>, Plan> {
         let OwnedPods { steps, .. } = self.pods(cache, may_adopt);
         if !steps.is_empty() {
-            return Err(Plan::of(steps));
+            return Err(Plan::from_steps(steps));
         }
-        let tallies = cache.tallies_of(&self.object.key.namespace, self.object.uid());
-        Ok(tallies.flat_map(|(_, tally)| tally.pods()).map(|pod| &**pod).collect())
+        let pod_groups = cache.pod_counts_of(&self.object.key.namespace, self.object.uid());
+        Ok(pod_groups.flat_map(|(_, group_counts)| group_counts.pods()).map(|pod| &**pod).collect())
     }
 
     /// Classifies the namespace's pods, at a cost proportional to the number of groups. A matching orphan is adopted if
@@ -122,24 +123,26 @@ impl<'a> Owner<'a> {
         let namespace = &self.object.key.namespace;
         let uid = self.object.uid();
         let candidates: Vec<_> = if planted_bugs::active(Bug::AdoptForeignPod) {
-            cache.tallies(namespace).collect()
+            cache.pod_counts(namespace).collect()
         } else {
-            cache.tallies_of(namespace, uid).chain(cache.tallies_of(namespace, "")).collect()
+            cache.pod_counts_of(namespace, uid).chain(cache.pod_counts_of(namespace, "")).collect()
         };
-        let mut owned = OwnedPods { tallies: Vec::new(), steps: Vec::new() };
-        for (pod_class, tally) in candidates {
+        let mut owned = OwnedPods { pod_groups: Vec::new(), steps: Vec::new() };
+        for (pod_class, group_counts) in candidates {
             match self.relation(pod_class.controller(), &pod_class.labels) {
-                Relation::Owned => owned.tallies.push((pod_class, Cow::Borrowed(tally))),
+                Relation::Owned => owned.pod_groups.push((pod_class, Cow::Borrowed(group_counts))),
                 Relation::Adoptable => {
                     let mut adopted = PodCounts::default();
-                    for pod in tally.pods().filter(|pod| !pod.terminating() && may_adopt(pod)) {
+                    for pod in
+                        group_counts.pods().filter(|pod| !pod.terminating() && may_adopt(pod))
+                    {
                         owned.steps.push(self.adopt(&pod.key, pod.revision, &pod.metadata));
                         adopted.insert(pod, cache.nodes().id(&pod.node));
                     }
-                    owned.tallies.push((pod_class, Cow::Owned(adopted)));
+                    owned.pod_groups.push((pod_class, Cow::Owned(adopted)));
                 }
                 Relation::Releasable => {
-                    let live_pods = tally.pods().filter(|pod| !pod.terminating());
+                    let live_pods = group_counts.pods().filter(|pod| !pod.terminating());
                     let release =
                         |pod: &Arc<Pod>| self.release(&pod.key, pod.revision, &pod.metadata);
                     owned.steps.extend(live_pods.map(release));
@@ -162,7 +165,7 @@ impl<'a> Owner<'a> {
         };
         let mut owned = OwnedObjects { objects: Vec::new(), steps: Vec::new() };
         for object in candidates {
-            let Some(typed) = T::of(&object.view) else { continue };
+            let Some(typed) = T::from_view(&object.view) else { continue };
             let metadata = &object.metadata;
             let controller = metadata.controller().map(|owner| &*owner.uid);
             match self.relation(controller, &metadata.labels) {

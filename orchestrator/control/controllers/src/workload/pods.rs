@@ -22,7 +22,7 @@ const RETRY: Duration = Duration::from_secs(10);
 
 /// The maximum number of pods per plan for a template. Each pod is a copy of the template in the leader's memory, made
 /// before any quota check.
-pub(crate) fn burst_of(template: &Value) -> usize {
+pub(crate) fn max_pods_per_plan(template: &Value) -> usize {
     const PLAN_BYTES: usize = 1 << 20;
     (PLAN_BYTES / template.to_string().len()).clamp(1, BURST)
 }
@@ -57,8 +57,8 @@ impl Workload<'_> {
 
     /// A hash that changes whenever the workload's set of pods does.
     pub(crate) fn fingerprint(self, cache: &Cache) -> u64 {
-        let tallies = cache.tallies_of(&self.object.key.namespace, self.object.uid());
-        tallies.fold(0, |sum, (_, tally)| sum.wrapping_add(tally.fingerprint))
+        let pod_groups = cache.pod_counts_of(&self.object.key.namespace, self.object.uid());
+        pod_groups.fold(0, |sum, (_, group_counts)| sum.wrapping_add(group_counts.fingerprint))
     }
 
     /// Creates a pod from a JSON pod template.
@@ -75,14 +75,14 @@ impl Workload<'_> {
         }
         let spec = template.get("spec");
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
-        let notice = self.notice("SuccessfulCreate", format!("Created pod: {name}"));
-        plan.push_with_event(Step::Create { resource: resources::PODS, object: pod }, notice);
+        let event = self.build_event("SuccessfulCreate", format!("Created pod: {name}"));
+        plan.push_with_event(Step::Create { resource: resources::PODS, object: pod }, event);
     }
 
     /// Deletes one of the workload's pods.
     pub(crate) fn delete(self, pod: &Pod, plan: &mut Plan) {
-        let notice = self.notice("SuccessfulDelete", format!("Deleted pod: {}", pod.key.name));
-        plan.push_with_event(pod.delete(), notice);
+        let event = self.build_event("SuccessfulDelete", format!("Deleted pod: {}", pod.key.name));
+        plan.push_with_event(pod.delete(), event);
     }
 
     /// Deletes a pod that finished unexpectedly, so that it can be replaced.
@@ -102,11 +102,11 @@ impl Workload<'_> {
             Verb::Update | Verb::Patch | Verb::Evict | Verb::Bind => return None,
         };
         let message = format!("Error {doing}: {message}");
-        Some(self.object.notice(self.component, Severity::Warning, reason, message))
+        Some(self.object.build_event(self.component, Severity::Warning, reason, message))
     }
 
     /// Builds a Normal Event about the workload.
-    pub(crate) fn notice(self, reason: &str, message: String) -> EventRecord {
-        self.object.notice(self.component, Severity::Normal, reason, message)
+    pub(crate) fn build_event(self, reason: &str, message: String) -> EventRecord {
+        self.object.build_event(self.component, Severity::Normal, reason, message)
     }
 }

@@ -79,13 +79,13 @@ impl Controller for Autoscaler {
 /// Applies the HPA's latest recommendation to its target and its status. `None` if it has no current recommendation.
 fn plan(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
     let (object, autoscaler) = cache.get_with_object::<HorizontalPodAutoscaler>(key)?;
-    let recommendation = cache.advice.get(object.uid())?;
+    let recommendation = cache.recommendations.get(object.uid())?;
     if recommendation.generation != object.metadata.generation || object.terminating() {
         return None;
     }
     let mut plan = Plan::nothing();
     let stored_status = json!(autoscaler.status);
-    let target = Workload::of(cache, autoscaler, recommendation.scale.as_ref());
+    let target = Workload::resolve(cache, autoscaler, recommendation.scale.as_ref());
     let mut new_status = recommendation.status(&stored_status, target.is_some(), now);
     if let Some(target) = target.filter(|workload| {
         recommendation.from != recommendation.to && workload.still_has_replicas(recommendation.from)
@@ -94,7 +94,7 @@ fn plan(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
             format!("New size: {}; previous size: {}", recommendation.to, recommendation.from);
         plan.push_with_event(
             target.scale_to(recommendation.to),
-            object.notice(COMPONENT, Severity::Normal, "SuccessfulRescale", message),
+            object.build_event(COMPONENT, Severity::Normal, "SuccessfulRescale", message),
         );
         new_status["lastScaleTime"] = now.time().into();
     }

@@ -55,7 +55,7 @@ impl Controller for CronJobController {
         if change.key.resource != Job::RESOURCE {
             return Vec::new();
         }
-        change.sides().flat_map(|job| claimants::<CronJob>(cache, job)).collect()
+        change.versions().flat_map(|job| claimants::<CronJob>(cache, job)).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
@@ -78,8 +78,9 @@ impl Controller for CronJobController {
 /// Whether a Job may create pods: its CronJob, if any, must have recorded the scheduled time.
 pub(crate) fn may_begin(cache: &Cache, object: &Object, job: &Job) -> bool {
     let owner = object.metadata.controller().and_then(|owner| cache.by_uid(&owner.uid));
-    let cron = owner.and_then(|owner| CronJob::of(&owner.view));
-    cron.zip(scheduled_time(job)).is_none_or(|(cron, time)| ScheduleHistory::of(cron).has_run(time))
+    let cron = owner.and_then(|owner| CronJob::from_view(&owner.view));
+    cron.zip(scheduled_time(job))
+        .is_none_or(|(cron, time)| ScheduleHistory::from_cron_job(cron).has_run(time))
 }
 
 fn scheduled_time(job: &Job) -> Option<Timestamp> {
@@ -99,7 +100,7 @@ fn list_jobs<'a>(cache: &'a Cache, cron_job: &Object) -> Vec<(&'a Object, &'a Jo
     let mut jobs: Vec<(&Object, &Job)> = Vec::new();
     for dependent in cache.dependents(cron_job.uid()) {
         if dependent.key.namespace == cron_job.key.namespace
-            && let Some(job) = Job::of(&dependent.view)
+            && let Some(job) = Job::from_view(&dependent.view)
         {
             jobs.push((dependent, job));
         }
@@ -115,9 +116,9 @@ fn plan(cache: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan
     let jobs = list_jobs(cache, object);
     let runs = CronJobRuns { workload: Workload { object, component: COMPONENT }, spec, jobs };
     let mut plan = Plan::nothing();
-    let mut history = ScheduleHistory::of(cron);
+    let mut history = ScheduleHistory::from_cron_job(cron);
     if planted_bugs::active(Bug::ForgetLastRun) {
-        history = ScheduleHistory::of(&CronJob { status: None, ..cron.clone() });
+        history = ScheduleHistory::from_cron_job(&CronJob { status: None, ..cron.clone() });
     }
     for time in runs.jobs.iter().filter_map(|(_, job)| scheduled_time(job)) {
         history.record_run(time, &schedule);
@@ -143,9 +144,9 @@ fn plan(cache: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan
     let status_step = history.write(object, cron, runs.status(cron));
     if status_step.is_some() {
         // These Events are recorded only if the status update, which is the next step, succeeds.
-        let status_update = StepRef { step: plan.steps.len(), place: 0 };
-        for notice in runs.describe_ended_jobs(cron) {
-            plan.reports.push(Report { notice, of: Some(status_update) });
+        let status_update = StepRef { step: plan.steps.len(), pod_index: 0 };
+        for event in runs.describe_ended_jobs(cron) {
+            plan.reports.push(Report { event, after_step: Some(status_update) });
         }
     }
     match (status_step, missed) {
@@ -153,7 +154,7 @@ fn plan(cache: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan
             let message = format!("Missed scheduled time to start a job: {}", print_time(time));
             plan.push_with_event(
                 step,
-                object.notice(COMPONENT, Severity::Warning, "MissSchedule", message),
+                object.build_event(COMPONENT, Severity::Warning, "MissSchedule", message),
             );
         }
         (Some(step), None) => plan.steps.push(step),
@@ -198,8 +199,8 @@ impl CronJobRuns<'_> {
                 "labels": metadata.labels.unwrap_or_default(), "annotations": annotations,
             },
         });
-        let notice = self.workload.notice("SuccessfulCreate", format!("Created job {name}"));
-        plan.push_with_event(Step::Create { resource: Job::RESOURCE, object }, notice);
+        let event = self.workload.build_event("SuccessfulCreate", format!("Created job {name}"));
+        plan.push_with_event(Step::Create { resource: Job::RESOURCE, object }, event);
     }
 
     /// Deletes finished Jobs beyond the history limits.
@@ -221,9 +222,9 @@ impl CronJobRuns<'_> {
     }
 
     fn delete(&self, job: &Object, plan: &mut Plan) {
-        let notice =
-            self.workload.notice("SuccessfulDelete", format!("Deleted job {}", job.key.name));
-        plan.push_with_event(job.delete(Propagation::Background), notice);
+        let event =
+            self.workload.build_event("SuccessfulDelete", format!("Deleted job {}", job.key.name));
+        plan.push_with_event(job.delete(Propagation::Background), event);
     }
 
     /// Returns an Event for each Job that the status lists as active, but that has finished or is gone.
@@ -236,9 +237,9 @@ impl CronJobRuns<'_> {
             let exists =
                 self.jobs.iter().any(|(job, _)| job.key.name == name && !job.terminating());
             events.push(if exists {
-                self.workload.notice("SawCompletedJob", format!("Saw completed job: {name}"))
+                self.workload.build_event("SawCompletedJob", format!("Saw completed job: {name}"))
             } else {
-                self.workload.notice("MissingJob", format!("Active job went missing: {name}"))
+                self.workload.build_event("MissingJob", format!("Active job went missing: {name}"))
             });
         }
         events

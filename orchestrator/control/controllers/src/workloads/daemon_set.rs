@@ -27,10 +27,10 @@ use crate::controller::Controller;
 use crate::object::Object;
 use crate::plan::{Plan, Verb};
 use crate::pod::Pod;
-use crate::workload::counts::{available, nonzero, number, share};
+use crate::workload::counts::{available, nonzero, number, resolve_count};
 use crate::workload::history::{History, REVISION, Revision};
-use crate::workload::ownership::{Owner, concerned};
-use crate::workload::pods::{BURST, Workload, burst_of};
+use crate::workload::ownership::{Owner, list_affected};
+use crate::workload::pods::{BURST, Workload, max_pods_per_plan};
 use crate::workload::status;
 use placement::{NodeEligibility, Placement};
 
@@ -50,7 +50,7 @@ impl Controller for DaemonSetController {
         let [before, after] = [change.before::<Node>(), change.after::<Node>()]
             .map(|node| node.map(|node| (&node.metadata.labels, &node.spec)));
         if before == after {
-            return concerned::<DaemonSet>(cache, change);
+            return list_affected::<DaemonSet>(cache, change);
         }
         cache.all::<DaemonSet>().map(|(key, _)| (**key).clone()).collect()
     }
@@ -116,16 +116,18 @@ impl NodeDaemons<'_> {
 fn plan(cache: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Plan, Plan> {
     let owner = Owner { object, selector: &set.spec.selector };
     let workload = Workload { object, component: COMPONENT };
-    let history = History::of(cache, &owner, &set.metadata, &set.spec.template)?;
-    let placement = Placement::of(set).ok_or_else(Plan::nothing)?;
+    let history = History::load(cache, &owner, &set.metadata, &set.spec.template)?;
+    let placement = Placement::from_daemon_set(set).ok_or_else(Plan::nothing)?;
     let mut pods =
         owner.each_pod(cache, |pod| pod.active() && placement::node_of(pod).is_some())?;
     // Of two pods with the same revision on a node, the first is kept.
     pods.sort_by_key(|pod| (!pod.ready(), !pod.bound(), pod.metadata.created));
     let mut plan = Plan::nothing();
     let mut changes = PodChanges::default();
-    let without_pods =
-        |node: &Node| NodeDaemons { eligibility: placement.on(node), ..NodeDaemons::default() };
+    let without_pods = |node: &Node| NodeDaemons {
+        eligibility: placement.eligibility(node),
+        ..NodeDaemons::default()
+    };
     let mut nodes: DaemonsByNode<'_> =
         cache.all::<Node>().map(|(key, node)| (&*key.name, without_pods(node))).collect();
     for pod in &pods {
@@ -145,7 +147,9 @@ fn plan(cache: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
     }
     plan_rollout(set, &nodes, &mut changes);
     let names = workload.fresh_names(cache, &object.key.name, workload.fingerprint(cache));
-    for (node, name) in changes.create.into_iter().zip(names).take(burst_of(&placement.template)) {
+    for (node, name) in
+        changes.create.into_iter().zip(names).take(max_pods_per_plan(&placement.template))
+    {
         let mut template = placement.template_for(node);
         template["metadata"]["labels"][REVISION] = json!(history.latest.hash());
         workload.create(&template, &name, &mut plan);
@@ -169,7 +173,7 @@ fn plan_rollout<'a>(set: &DaemonSet, nodes: &DaemonsByNode<'a>, changes: &mut Po
     let strategy = set.spec.update_strategy.as_ref();
     let strategy = strategy.filter(|strategy| strategy.type_.as_deref() != Some("OnDelete"));
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
-    let resolve = |amount| share(amount, eligible().count()).unwrap_or_default();
+    let resolve = |amount| resolve_count(amount, eligible().count()).unwrap_or_default();
     let surge = resolve(rolling.and_then(|rolling| rolling.max_surge.as_ref()));
     let mut budget = if surge > 0 {
         let is_surging = |daemons: &NodeDaemons<'_>| daemons.new.is_some() && daemons.old.is_some();

@@ -57,12 +57,12 @@ impl Controller for DeploymentController {
         if Deployment::RESOURCE == change.key.resource {
             return vec![(*change.key).clone()];
         }
-        if Pod::RESOURCE == change.key.resource && !change.counts() {
+        if Pod::RESOURCE == change.key.resource && !change.affects_replica_counts() {
             return Vec::new();
         }
         // The Deployments that own or may adopt a ReplicaSet, or a pod's ReplicaSet.
         let find_deployments = |object: &Object| {
-            if ReplicaSet::of(&object.view).is_some() {
+            if ReplicaSet::from_view(&object.view).is_some() {
                 return claimants::<Deployment>(cache, object);
             }
             let owner = object.metadata.controller().filter(|owner| owner.kind == "ReplicaSet");
@@ -72,7 +72,7 @@ impl Controller for DeploymentController {
             });
             set.map(|set| claimants::<Deployment>(cache, set)).unwrap_or_default()
         };
-        let mut keys: Vec<ObjectKey> = change.sides().flat_map(find_deployments).collect();
+        let mut keys: Vec<ObjectKey> = change.versions().flat_map(find_deployments).collect();
         keys.dedup();
         keys
     }
@@ -91,7 +91,7 @@ fn plan(cache: &Cache, object: &Object, deployment: &Deployment, now: Now) -> Pl
         return Plan::nothing();
     }
     let owned = Owner { object, selector: &deployment.spec.selector }.objects::<ReplicaSet>(cache);
-    let mut plan = Plan::of(owned.steps);
+    let mut plan = Plan::from_steps(owned.steps);
     let mut sets = ReplicaSets::new(cache, deployment, &owned.objects, now);
     let mut new_collision_count = None;
     let mut expired_sets = Vec::new();
@@ -121,7 +121,7 @@ fn plan(cache: &Cache, object: &Object, deployment: &Deployment, now: Now) -> Pl
 /// Computes each ReplicaSet's desired replicas. Returns the new collision count if it changed.
 fn advance_rollout(cache: &Cache, deployment: &Deployment, sets: &mut ReplicaSets) -> Option<i32> {
     revision::sync(deployment, sets);
-    let limits = rollout::Limits::of(deployment);
+    let limits = rollout::Limits::from_deployment(deployment);
     if deployment.spec.paused == Some(true) || rollout::was_resized(sets, &limits) {
         rollout::scale_in_proportion(sets, &limits);
         return None;
@@ -134,7 +134,7 @@ fn advance_rollout(cache: &Cache, deployment: &Deployment, sets: &mut ReplicaSet
     if limits.recreate {
         rollout::recreate(sets, &limits);
     } else {
-        rollout::roll(sets, &limits);
+        rollout::step_rolling_update(sets, &limits);
     }
     new_collision_count
 }
@@ -146,7 +146,7 @@ fn push_replica_set_steps(
     sets: &ReplicaSets,
     plan: &mut Plan,
 ) {
-    let limits = rollout::Limits::of(deployment);
+    let limits = rollout::Limits::from_deployment(deployment);
     for set in sets.all() {
         let from = set.before.as_ref().map_or(0, |before| before.spec.replicas.unwrap_or(1));
         let Some(step) = set.step(object, deployment, &limits) else { continue };
@@ -158,8 +158,9 @@ fn push_replica_set_steps(
                 "Scaled {direction} replica set {} from {from} to {}",
                 set.key.name, set.replicas
             );
-            let notice = object.notice(COMPONENT, Severity::Normal, "ScalingReplicaSet", message);
-            plan.push_with_event(step, notice);
+            let event =
+                object.build_event(COMPONENT, Severity::Normal, "ScalingReplicaSet", message);
+            plan.push_with_event(step, event);
         }
     }
 }

@@ -57,8 +57,8 @@ impl Controller for DisruptionController {
         let mut keys: Vec<ObjectKey> = if is_scale_changed {
             let budgets = cache.in_namespace::<PodDisruptionBudget>(namespace);
             budgets.map(|object| (*object.key).clone()).collect()
-        } else if change.counts() {
-            let budgets = change.sides_of::<Pod>().flat_map(|pod| {
+        } else if change.affects_replica_counts() {
+            let budgets = change.versions_of::<Pod>().flat_map(|pod| {
                 cache.selecting::<PodDisruptionBudget>(namespace, &pod.pod_class.labels)
             });
             budgets.map(|(key, _)| (**key).clone()).collect()
@@ -104,8 +104,8 @@ fn plan(cache: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) 
         selector.is_some_and(|selector| selector::selects(selector, Some(&pod_class.labels)))
     };
     let labels = spec.selector.as_ref().and_then(|selector| selector.match_labels.as_ref());
-    let tallies = cache.tallies_with(&object.key.namespace, labels);
-    let tallies: Vec<_> = tallies.filter(|(pod_class, _)| is_selected(pod_class)).collect();
+    let pod_groups = cache.pod_counts_matching(&object.key.namespace, labels);
+    let pod_groups: Vec<_> = pod_groups.filter(|(pod_class, _)| is_selected(pod_class)).collect();
 
     let before = budget.status.clone().unwrap_or_default();
     let disrupted = prune_disrupted_pods(cache, object, &before, now, &mut plan);
@@ -114,9 +114,9 @@ fn plan(cache: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) 
         conditions: before.conditions.clone(),
         ..PodDisruptionBudgetStatus::default()
     };
-    match compute_requirement(cache, spec, &tallies) {
+    match compute_requirement(cache, spec, &pod_groups) {
         Ok(requirement) => {
-            let ready: usize = tallies.iter().map(|(_, tally)| tally.ready).sum();
+            let ready: usize = pod_groups.iter().map(|(_, group_counts)| group_counts.ready).sum();
             let evicted = disrupted.keys().filter(|name| {
                 let pod = cache.named::<Pod>(&object.key.namespace, name);
                 pod.is_some_and(|pod| pod.active() && pod.ready() && is_selected(&pod.pod_class))
@@ -175,23 +175,26 @@ fn prune_disrupted_pods(
 fn compute_requirement<'a>(
     cache: &Cache,
     spec: &PodDisruptionBudgetSpec,
-    tallies: &PodGroups<'a>,
+    pod_groups: &PodGroups<'a>,
 ) -> Result<BudgetRequirement, NoScalableController<'a>> {
     Ok(match (&spec.max_unavailable, &spec.min_available) {
         (Some(max_unavailable), _) => {
-            let expected = sum_desired_replicas(cache, tallies)?;
+            let expected = sum_desired_replicas(cache, pod_groups)?;
             let unavailable = resolve_pod_count(max_unavailable, expected);
             BudgetRequirement { expected, healthy: expected.saturating_sub(unavailable).max(0) }
         }
         (None, Some(min_available @ IntOrString::Int(_))) => {
-            let existing = tallies.iter().map(|(_, tally)| tally.active + tally.terminating).sum();
+            let existing = pod_groups
+                .iter()
+                .map(|(_, group_counts)| group_counts.active + group_counts.terminating)
+                .sum();
             BudgetRequirement {
                 expected: i64::from(number(existing)),
                 healthy: resolve_pod_count(min_available, 0),
             }
         }
         (None, Some(min_available)) => {
-            let expected = sum_desired_replicas(cache, tallies)?;
+            let expected = sum_desired_replicas(cache, pod_groups)?;
             BudgetRequirement { expected, healthy: resolve_pod_count(min_available, expected) }
         }
         (None, None) => BudgetRequirement { expected: 0, healthy: 0 },
@@ -208,15 +211,15 @@ fn resolve_pod_count(amount: &IntOrString, total: i64) -> i64 {
 /// The total desired replicas of the pods' controllers. Unmanaged pods are not recreated and do not count.
 fn sum_desired_replicas<'a>(
     cache: &Cache,
-    tallies: &PodGroups<'a>,
+    pod_groups: &PodGroups<'a>,
 ) -> Result<i64, NoScalableController<'a>> {
     let mut replicas_by_workload = BTreeMap::new();
-    for &(pod_class, tally) in tallies {
+    for &(pod_class, group_counts) in pod_groups {
         let Some(uid) = pod_class.controller() else { continue };
         let Some((owner, replicas)) =
             cache.by_uid(uid).and_then(|controller| find_workload_scale(cache, controller))
         else {
-            let pod = tally.pods().next().map_or("", |pod| &pod.key.name);
+            let pod = group_counts.pods().next().map_or("", |pod| &pod.key.name);
             return Err(NoScalableController { pod });
         };
         replicas_by_workload.insert(owner, i64::from(replicas));
@@ -227,7 +230,8 @@ fn sum_desired_replicas<'a>(
 /// The UID and desired replicas of the workload that an object belongs to.
 fn find_workload_scale<'a>(cache: &'a Cache, object: &'a Object) -> Option<(&'a str, i32)> {
     let owner = object.metadata.controller().and_then(|owner| cache.by_uid(&owner.uid));
-    let workload = owner.filter(|owner| Deployment::of(&owner.view).is_some()).unwrap_or(object);
+    let workload =
+        owner.filter(|owner| Deployment::from_view(&owner.view).is_some()).unwrap_or(object);
     Some((workload.uid(), workload.view.replicas()?))
 }
 

@@ -65,7 +65,7 @@ impl Controller for JobController {
         if change.key.resource == Job::RESOURCE {
             vec![(*change.key).clone()]
         } else if change.key.resource == Pod::RESOURCE {
-            change.sides().flat_map(jobs_of).collect()
+            change.versions().flat_map(jobs_of).collect()
         } else if change.key.resource == CronJob::RESOURCE {
             let jobs =
                 change.after.iter().flat_map(|cron_job| cache.dependents_of::<Job>(cron_job.uid()));
@@ -98,7 +98,7 @@ impl Controller for JobController {
             Ok(pods) => pods,
             Err(prerequisite) => return prerequisite,
         };
-        let job_pods = pods.into_iter().map(|pod| JobPod::of(pod, spec)).collect();
+        let job_pods = pods.into_iter().map(|pod| JobPod::new(pod, spec)).collect();
         let workload = Workload { object, component: COMPONENT };
         let stored = job.status.clone().unwrap_or_default();
         JobSync { cache, workload, spec, stored, job_pods, now }.plan()
@@ -135,7 +135,7 @@ fn expire(object: &Object, spec: &JobSpec, condition: &JobCondition, now: Now) -
         condition.last_transition_time.as_ref().map_or(object.metadata.created, |time| time.0);
     let remaining = seconds(ttl).saturating_sub(elapsed(ended, now));
     if remaining.is_zero() {
-        Plan::of(vec![object.delete(Propagation::Background)])
+        Plan::from_steps(vec![object.delete(Propagation::Background)])
     } else {
         Plan::wait(remaining)
     }
@@ -164,7 +164,7 @@ impl JobSync<'_> {
         status.ready = Some(number(self.active().filter(|job_pod| job_pod.pod.ready()).count()));
         status.terminating =
             Some(number(self.job_pods.iter().filter(|job_pod| job_pod.is_terminating()).count()));
-        let notice = if let Some(result) = decided {
+        let event = if let Some(result) = decided {
             self.terminate_remaining(result.success, &mut plan);
             if tracker.is_settled() && self.has_no_running_pods() {
                 Some(self.mark_finished(&result, &mut status))
@@ -172,8 +172,8 @@ impl JobSync<'_> {
                 None
             }
         } else {
-            let notice = self.update_start_time(&mut status);
-            match JobResult::of(self, &tracker, &mut plan) {
+            let event = self.update_start_time(&mut status);
+            match JobResult::decide(self, &tracker, &mut plan) {
                 Some(result) => self.set_condition(
                     &mut status,
                     result.target(),
@@ -183,10 +183,10 @@ impl JobSync<'_> {
                 ),
                 None => self.manage_pods(&tracker, &mut plan),
             }
-            notice
+            event
         };
-        match (status::write(self.workload.object, &self.stored, &status), notice) {
-            (Some(step), Some(notice)) => plan.push_with_event(step, notice),
+        match (status::write(self.workload.object, &self.stored, &status), event) {
+            (Some(step), Some(event)) => plan.push_with_event(step, event),
             (Some(step), None) => {
                 let is_urgent = status.active.is_none();
                 status::add(&mut plan, step, is_urgent);
@@ -224,7 +224,7 @@ impl JobSync<'_> {
         let reason = if suspended { SUSPENDED } else { "Resumed" };
         let message = format!("Job {}", reason.to_lowercase());
         self.set_condition(status, SUSPENDED, suspended, &format!("Job{reason}"), &message);
-        Some(self.workload.notice(reason, message))
+        Some(self.workload.build_event(reason, message))
     }
 
     /// Sets the Job's terminal condition, and returns the Event that announces it.
@@ -234,9 +234,9 @@ impl JobSync<'_> {
         status.terminating = Some(0);
         if *success {
             status.completion_time = Some(Time(self.now.wall));
-            return self.workload.notice("Completed", "Job completed".to_owned());
+            return self.workload.build_event("Completed", "Job completed".to_owned());
         }
-        self.workload.object.notice(COMPONENT, Severity::Warning, reason, message.clone())
+        self.workload.object.build_event(COMPONENT, Severity::Warning, reason, message.clone())
     }
 
     /// Replaces the condition of this type.

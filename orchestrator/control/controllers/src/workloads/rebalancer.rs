@@ -73,11 +73,11 @@ fn rebalance(cache: &Cache, now: Now) -> Plan {
         .all::<Deployment>()
         .filter_map(|(_, deployment)| find_movable_pods(cache, deployment, now));
     let with_colocated_pods: Vec<&PodCounts> =
-        movable.filter(|tally| tally.nodes().any(|(_, pods)| pods > 1)).collect();
+        movable.filter(|group_counts| group_counts.nodes().any(|(_, pods)| pods > 1)).collect();
     let batches = with_colocated_pods.len().div_ceil(BATCH_SIZE).max(1);
     let batch = now.monotonic.div_duration_f64(INTERVAL) as usize % batches;
-    for tally in with_colocated_pods.into_iter().skip(batch * BATCH_SIZE).take(BATCH_SIZE) {
-        let Some((pod, target)) = find_move(cache, tally, now) else { continue };
+    for group_counts in with_colocated_pods.into_iter().skip(batch * BATCH_SIZE).take(BATCH_SIZE) {
+        let Some((pod, target)) = find_move(cache, group_counts, now) else { continue };
         let (Some(object), Ok(())) = (cache.object(&pod.key), budget.take(cache, pod)) else {
             continue;
         };
@@ -85,7 +85,7 @@ fn rebalance(cache: &Cache, now: Now) -> Plan {
             format!("Evicted from node {} to spread its workload to {}", pod.node, target.name);
         plan.push_with_event(
             Step::Evict { pod: (*pod.key).clone(), uid: object.uid().to_owned() },
-            object.notice(COMPONENT, Severity::Normal, "Rebalanced", message),
+            object.build_event(COMPONENT, Severity::Normal, "Rebalanced", message),
         );
     }
     plan
@@ -113,32 +113,35 @@ fn find_movable_pods<'a>(
     let sets = cache
         .dependents(metadata.uid.as_ref()?)
         .filter(|object| object.key.resource == ReplicaSet::RESOURCE);
-    let tallies = sets.flat_map(|set| cache.tallies_of(&set.key.namespace, set.uid()));
-    let mut tallies =
-        tallies.map(|(_, tally)| tally).filter(|tally| tally.active + tally.terminating > 0);
-    let tally = tallies.next()?;
+    let pod_groups = sets.flat_map(|set| cache.pod_counts_of(&set.key.namespace, set.uid()));
+    let mut pod_groups = pod_groups
+        .map(|(_, group_counts)| group_counts)
+        .filter(|group_counts| group_counts.active + group_counts.terminating > 0);
+    let group_counts = pod_groups.next()?;
     // A second group of pods means that a rollout is in progress.
-    if tallies.next().is_some() {
+    if pod_groups.next().is_some() {
         return None;
     }
     let min_ready =
         Duration::from_secs(spec.min_ready_seconds.unwrap_or_default().try_into().ok()?);
-    let (available, _) = tally.available(min_ready, now);
+    let (available, _) = group_counts.available(min_ready, now);
     let desired = usize::try_from(spec.replicas?).ok()?;
-    (tally.active + tally.terminating == desired && available == desired).then_some(tally)
+    (group_counts.active + group_counts.terminating == desired && available == desired)
+        .then_some(group_counts)
 }
 
 /// Returns the oldest pod on the most loaded node, and the node to move it to, if a move is worthwhile.
 fn find_move<'a>(
     cache: &'a Cache,
-    tally: &'a PodCounts,
+    group_counts: &'a PodCounts,
     now: Now,
 ) -> Option<(&'a Pod, &'a NodeInfo)> {
     // Each node as `(pod count, name)`. Of equally loaded nodes, the first by name is the maximum.
-    let counts =
-        || tally.nodes().map(|(id, pods)| (pods, Reverse(&cache.nodes().node_info(id).name)));
+    let counts = || {
+        group_counts.nodes().map(|(id, pods)| (pods, Reverse(&cache.nodes().node_info(id).name)))
+    };
     let (source_pods, Reverse(source)) = counts().max()?;
-    let on_source = tally.pods().filter(|pod| pod.active() && pod.node == *source);
+    let on_source = group_counts.pods().filter(|pod| pod.active() && pod.node == *source);
     let pod = on_source
         .min_by_key(|pod| pod.metadata.created)
         .filter(|pod| pod.spec.scheduler.is_empty())?;

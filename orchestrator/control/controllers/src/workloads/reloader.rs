@@ -42,9 +42,12 @@ impl Controller for Reloader {
             return change.after.iter().filter_map(key).collect();
         }
         let namespace = &change.key.namespace;
-        let all =
-            cache.rolling::<Deployment>(namespace).chain(cache.rolling::<StatefulSet>(namespace));
-        all.chain(cache.rolling::<DaemonSet>(namespace)).filter_map(key).collect()
+        let all = cache
+            .restarted_on_config_change::<Deployment>(namespace)
+            .chain(cache.restarted_on_config_change::<StatefulSet>(namespace));
+        all.chain(cache.restarted_on_config_change::<DaemonSet>(namespace))
+            .filter_map(key)
+            .collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
@@ -100,14 +103,14 @@ fn plan(cache: &Cache, workload: &Object) -> Option<Plan> {
     }});
     let step = |patch| Step::Patch { key: (*workload.key).clone(), subresource: None, patch };
     let Some((revision, qualified_name)) = latest_change else {
-        return Some(Plan::of(vec![step(patch)]));
+        return Some(Plan::from_steps(vec![step(patch)]));
     };
     patch["spec"]["template"]["metadata"]["annotations"][ROLLED] = revision.to_string().into();
     let message = format!("Replacing the pods: {qualified_name} has changed");
     let mut plan = Plan::nothing();
     plan.push_with_event(
         step(patch),
-        workload.notice(COMPONENT, Severity::Normal, "ConfigurationChanged", message),
+        workload.build_event(COMPONENT, Severity::Normal, "ConfigurationChanged", message),
     );
     Some(plan)
 }

@@ -21,11 +21,11 @@ use crate::cache::{Cache, Change, PodCounts};
 use crate::controller::Controller;
 use crate::object::{Object, ReplicationController, Typed};
 use crate::plan::{Plan, Verb};
-use crate::pod::{Pod, PodClass, first_to_go};
+use crate::pod::{Pod, PodClass, select_for_deletion};
 use crate::selector;
 use crate::workload::counts::{Counts, number};
-use crate::workload::ownership::{OwnedPods, Owner, concerned};
-use crate::workload::pods::{BURST, Workload, burst_of};
+use crate::workload::ownership::{OwnedPods, Owner, list_affected};
+use crate::workload::pods::{BURST, Workload, max_pods_per_plan};
 use crate::workload::status;
 
 /// The condition set when the API server rejects pod creation.
@@ -41,8 +41,8 @@ impl Controller for ReplicaSetController {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let mut keys = concerned::<ReplicaSet>(cache, change);
-        keys.extend(concerned::<ReplicationController>(cache, change));
+        let mut keys = list_affected::<ReplicaSet>(cache, change);
+        keys.extend(list_affected::<ReplicationController>(cache, change));
         keys
     }
 
@@ -105,12 +105,12 @@ fn plan(cache: &Cache, object: &Object, set: &ReplicaSet, now: Now) -> Plan {
         return Plan::nothing();
     }
     let owner = Owner { object, selector: &set.spec.selector };
-    let OwnedPods { tallies, steps } = owner.pods(cache, Pod::active);
-    let mut plan = Plan::of(steps);
+    let OwnedPods { pod_groups, steps } = owner.pods(cache, Pod::active);
+    let mut plan = Plan::from_steps(steps);
     if !object.terminating() {
-        scale(cache, object, set, &tallies, &mut plan);
+        scale(cache, object, set, &pod_groups, &mut plan);
     }
-    update_status(object, set, &tallies, now, &mut plan);
+    update_status(object, set, &pod_groups, now, &mut plan);
     plan
 }
 
@@ -119,11 +119,11 @@ fn scale(
     cache: &Cache,
     object: &Object,
     set: &ReplicaSet,
-    tallies: &PodGroups<'_>,
+    pod_groups: &PodGroups<'_>,
     plan: &mut Plan,
 ) {
     let desired = usize::try_from(set.spec.replicas.unwrap_or(1)).unwrap_or_default();
-    let active: usize = tallies.iter().map(|(_, tally)| tally.active).sum();
+    let active: usize = pod_groups.iter().map(|(_, group_counts)| group_counts.active).sum();
     let workload = workload(object);
     if active < desired {
         let template = set.spec.template.as_ref();
@@ -132,14 +132,14 @@ fn scale(
             return;
         };
         let names = workload.fresh_names(cache, &object.key.name, workload.fingerprint(cache));
-        for name in names.take((desired - active).min(burst_of(&template))) {
+        for name in names.take((desired - active).min(max_pods_per_plan(&template))) {
             workload.create(&template, &name, plan);
         }
     } else if active > desired {
         let pod_counts = pods_per_node(cache, object);
-        let tallies = tallies.iter().map(|(_, tally)| &**tally);
+        let pod_groups = pod_groups.iter().map(|(_, group_counts)| &**group_counts);
         let surplus = (active - desired).min(BURST);
-        for pod in first_to_go(tallies, surplus, |node| pod_counts[node.index()]) {
+        for pod in select_for_deletion(pod_groups, surplus, |node| pod_counts[node.index()]) {
             workload.delete(pod, plan);
         }
     }
@@ -150,13 +150,15 @@ fn scale(
 fn pods_per_node(cache: &Cache, set: &Object) -> Vec<usize> {
     let owner = set.metadata.controller().map(|owner| &owner.uid);
     let siblings = owner.into_iter().flat_map(|uid| cache.dependents(uid));
-    let siblings = siblings.filter(|object| ReplicaSet::of(&object.view).is_some());
+    let siblings = siblings.filter(|object| ReplicaSet::from_view(&object.view).is_some());
     let mut uids: Vec<&str> = siblings.map(Object::uid).chain([set.uid()]).collect();
     uids.sort_unstable();
     uids.dedup();
     let mut pods_per_node = vec![0; cache.nodes().len()];
-    for (_, tally) in uids.into_iter().flat_map(|uid| cache.tallies_of(&set.key.namespace, uid)) {
-        tally.nodes().for_each(|(node, pods)| pods_per_node[node.index()] += pods);
+    for (_, group_counts) in
+        uids.into_iter().flat_map(|uid| cache.pod_counts_of(&set.key.namespace, uid))
+    {
+        group_counts.nodes().for_each(|(node, pods)| pods_per_node[node.index()] += pods);
     }
     pods_per_node
 }
@@ -165,18 +167,18 @@ fn pods_per_node(cache: &Cache, set: &Object) -> Vec<usize> {
 fn update_status(
     object: &Object,
     set: &ReplicaSet,
-    tallies: &PodGroups<'_>,
+    pod_groups: &PodGroups<'_>,
     now: Now,
     plan: &mut Plan,
 ) {
-    let all_tallies = tallies.iter().map(|(_, tally)| &**tally);
-    let counts = Counts::of(all_tallies, set.spec.min_ready_seconds, now);
+    let all_tallies = pod_groups.iter().map(|(_, group_counts)| &**group_counts);
+    let counts = Counts::sum(all_tallies, set.spec.min_ready_seconds, now);
     if let Some(next) = counts.next {
         plan.wake(next);
     }
     let metadata = set.spec.template.as_ref().and_then(|template| template.metadata.as_ref());
     let labels = metadata.and_then(|metadata| metadata.labels.as_ref());
-    let labelled = tallies.iter().filter(|(pod_class, _)| {
+    let labelled = pod_groups.iter().filter(|(pod_class, _)| {
         labels.is_none_or(|desired| selector::includes(Some(&pod_class.labels), desired))
     });
     let nonzero = |count: i32| Some(count).filter(|count| *count != 0);
@@ -187,10 +189,12 @@ fn update_status(
         .retain(|condition| counts.active < desired || condition.type_.as_deref() != Some(FAILURE));
     let after = ReplicaSetStatus {
         replicas: counts.active,
-        fully_labeled_replicas: nonzero(number(labelled.map(|(_, tally)| tally.active).sum())),
+        fully_labeled_replicas: nonzero(number(
+            labelled.map(|(_, group_counts)| group_counts.active).sum(),
+        )),
         ready_replicas: nonzero(counts.ready),
         available_replicas: nonzero(counts.available),
-        terminating_replicas: ReplicaSet::of(&object.view).map(|_| counts.terminating),
+        terminating_replicas: ReplicaSet::from_view(&object.view).map(|_| counts.terminating),
         observed_generation: set.metadata.generation,
         conditions: Some(conditions).filter(|conditions| !conditions.is_empty()),
     };

@@ -53,11 +53,11 @@ impl Controller for ResourceClaimController {
             return list_users(cache, key).map(|pod| (*pod.key).clone()).collect();
         }
         if key.resource == RESOURCE_CLAIMS {
-            let owners = change.sides().filter_map(|claim| find_owner(cache, claim));
+            let owners = change.versions().filter_map(|claim| find_owner(cache, claim));
             return owners.map(|pod| (*pod.key).clone()).chain([key.clone()]).collect();
         }
         // A pod that still refers to a template needs its claim to be created.
-        let references = change.sides_of::<Pod>().flat_map(|pod| references(pod));
+        let references = change.versions_of::<Pod>().flat_map(|pod| references(pod));
         references
             .map(|used| if used.resource == RESOURCE_CLAIMS { used } else { key.clone() })
             .collect()
@@ -66,10 +66,12 @@ impl Controller for ResourceClaimController {
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let Some(object) = cache.object(key) else { return Plan::nothing() };
         match &object.view {
-            TypedView::Pod(pod) if pod.active() => Plan::of(create_claims(cache, object, pod)),
+            TypedView::Pod(pod) if pod.active() => {
+                Plan::from_steps(create_claims(cache, object, pod))
+            }
             TypedView::Devices(_) => {
                 let step = as_claim(object).and_then(|claim| update_claim(cache, object, claim));
-                Plan::of(step.into_iter().collect())
+                Plan::from_steps(step.into_iter().collect())
             }
             _ => Plan::nothing(),
         }
@@ -86,7 +88,7 @@ impl Controller for ResourceClaimController {
             return None;
         }
         let pod = cache.object(key)?;
-        Some(pod.notice(
+        Some(pod.build_event(
             COMPONENT,
             Severity::Warning,
             "FailedResourceClaimCreation",
@@ -126,7 +128,7 @@ pub(crate) fn includes(reservations: &[ResourceClaimConsumerReference], pod: &Po
 
 /// Lists the active pods that refer to a claim or a template.
 fn list_users<'a>(cache: &'a Cache, key: &ObjectKey) -> impl Iterator<Item = &'a Pod> + use<'a> {
-    cache.linked::<Pod>(&IndexKey::Uses(key.clone())).filter(|pod| pod.active())
+    cache.by_storage_key::<Pod>(&IndexKey::Uses(key.clone())).filter(|pod| pod.active())
 }
 
 /// Returns the pod for which a claim was generated.

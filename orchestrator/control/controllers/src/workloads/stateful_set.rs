@@ -27,10 +27,10 @@ use crate::object::Object;
 use crate::plan::{Plan, Verb};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::{Phase, Pod};
-use crate::workload::counts::{available, nonzero, number, share, size};
+use crate::workload::counts::{available, nonzero, number, resolve_count, size};
 use crate::workload::history::{History, REVISION, Revision};
-use crate::workload::ownership::{Owner, concerned};
-use crate::workload::pods::{BURST, Workload, burst_of};
+use crate::workload::ownership::{Owner, list_affected};
+use crate::workload::pods::{BURST, Workload, max_pods_per_plan};
 use crate::workload::status;
 
 mod pvcs;
@@ -48,8 +48,8 @@ impl Controller for StatefulSetController {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let mut keys = concerned::<StatefulSet>(cache, change);
-        keys.extend(pvcs::concerned(cache, change));
+        let mut keys = list_affected::<StatefulSet>(cache, change);
+        keys.extend(pvcs::list_affected(cache, change));
         keys
     }
 
@@ -106,7 +106,7 @@ fn plan(cache: &Cache, object: &Object, set: &StatefulSet, now: Now) -> Result<P
     let spec = &set.spec;
     let before = set.status.clone().unwrap_or_default();
     let owner = Owner { object, selector: &spec.selector };
-    let history = History::of(cache, &owner, &set.metadata, &spec.template)?;
+    let history = History::load(cache, &owner, &set.metadata, &spec.template)?;
     let pods = owner.each_pod(cache, |pod| ordinal(object, pod).is_some())?;
     let mut plan = Plan::nothing();
     let members = pods.into_iter().filter_map(|pod| {
@@ -131,7 +131,7 @@ fn plan(cache: &Cache, object: &Object, set: &StatefulSet, now: Now) -> Result<P
         sync.members.iter().map(|(ordinal, member)| (*ordinal, member.pod)),
     );
     if !owner_updates.is_empty() {
-        return Err(Plan::of(owner_updates));
+        return Err(Plan::from_steps(owner_updates));
     }
     if sync.scale_up(now, &mut plan) && sync.scale_down(&mut plan) {
         sync.rolling_update(&mut plan);
@@ -153,7 +153,8 @@ fn ordinal(set: &Object, pod: &Pod) -> Option<usize> {
 impl StatefulSetSync<'_> {
     /// Ensures that every ordinal has a viable pod. Returns whether the next phase may run.
     fn scale_up(&self, now: Now, plan: &mut Plan) -> bool {
-        let burst = burst_of(self.current.data()).min(burst_of(self.latest.data()));
+        let burst =
+            max_pods_per_plan(self.current.data()).min(max_pods_per_plan(self.latest.data()));
         for ordinal in self.desired.clone() {
             match self.members.get(&ordinal) {
                 None => self.create(ordinal, plan),
@@ -216,8 +217,10 @@ impl StatefulSetSync<'_> {
             .update_strategy
             .as_ref()
             .and_then(|strategy| strategy.rolling_update.as_ref());
-        let max_unavailable =
-            share(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), self.desired.len());
+        let max_unavailable = resolve_count(
+            rolling.and_then(|rolling| rolling.max_unavailable.as_ref()),
+            self.desired.len(),
+        );
         let available_in = |range| {
             self.members.range(range).map(|(_, member)| member).filter(|member| member.available)
         };

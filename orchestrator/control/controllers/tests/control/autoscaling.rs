@@ -137,8 +137,10 @@ fn each_ten() -> Value {
 
 /// The replica count after a round with these per-object metric values.
 fn replicas_for(cluster: &mut Cluster, values: &[(&str, i64)]) -> usize {
-    let reading =
-        |(of, value): &(&str, i64)| MetricSample { of: (*of).into(), value_milli: value * 1000 };
+    let reading = |(of, value): &(&str, i64)| MetricSample {
+        object_name: (*of).into(),
+        value_milli: value * 1000,
+    };
     let readings: Vec<MetricSample> = values.iter().map(reading).collect();
     cluster.set_metrics(move |_, _| Ok(readings.clone()));
     under(cluster, 100, 10)
@@ -164,7 +166,7 @@ fn external_metric_is_averaged_over_replicas() {
 fn object_metric_scales_replicas_proportionally() {
     let (mut cluster, key) = balanced(by("Object", &json!({"type": "Value", "value": "10"})));
     let service = ObjectRef { group: String::new(), kind: "Service".into(), name: "s".into() };
-    assert_eq!(cluster.inquiries[0].queries[0].about, MetricSubject::Object(service));
+    assert_eq!(cluster.inquiries[0].queries[0].subject, MetricSubject::Object(service));
     assert_eq!(
         [10, 20, 10, 5].map(|value| replicas_for(&mut cluster, &[("s", value)])),
         [2, 4, 4, 2]
@@ -182,7 +184,7 @@ fn object_metric_scales_replicas_proportionally() {
 #[test]
 fn pod_without_metric_dampens_scaling() {
     let (mut cluster, key) = balanced(by("Pods", &each_ten()));
-    assert_eq!(cluster.inquiries[0].queries[0].about, MetricSubject::Pods("app=web".to_owned()));
+    assert_eq!(cluster.inquiries[0].queries[0].subject, MetricSubject::Pods("app=web".to_owned()));
     let pods = cluster.api.typed::<Pod>();
     let [one, two] = [0, 1].map(|place| pods[place].0.name.as_str());
     assert_eq!(

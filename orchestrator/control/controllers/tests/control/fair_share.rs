@@ -23,7 +23,7 @@ fn ask(cluster: &mut Cluster, name: &str, weight: Option<&str>) {
 }
 
 fn running(cluster: &Cluster) -> [usize; 3] {
-    ["a", "b", "c"].map(|name| cluster.api.cache().tallies(name).map(|(_, it)| it.ready).sum())
+    ["a", "b", "c"].map(|name| cluster.api.cache().pod_counts(name).map(|(_, it)| it.ready).sum())
 }
 
 #[test]

@@ -139,7 +139,7 @@ impl Api {
             self.cache.apply(&event);
             self.events.push(event);
         }
-        self.cache.complete(self.watch.progress().0);
+        self.cache.mark_applied(self.watch.progress().0);
     }
 }
 

@@ -114,17 +114,24 @@ impl Cluster {
         metrics: impl Fn(&Cache, &metric_query::MetricQuery) -> metric_query::MetricResult + 'static,
     ) {
         self.metrics = Some(Box::new(metrics));
-        std::mem::take(&mut self.inquiries).into_iter().for_each(|inquiry| self.inquire(inquiry));
+        std::mem::take(&mut self.inquiries)
+            .into_iter()
+            .for_each(|metrics_request| self.inquire(metrics_request));
     }
 
-    fn inquire(&mut self, inquiry: MetricsRequest) {
+    fn inquire(&mut self, metrics_request: MetricsRequest) {
         let answer = |question| Some(self.metrics.as_ref()?(self.api.cache(), question));
-        let Some(answers) = inquiry.queries.iter().map(answer).collect() else {
-            return self.inquiries.push(inquiry);
+        let Some(answers) = metrics_request.queries.iter().map(answer).collect() else {
+            return self.inquiries.push(metrics_request);
         };
-        let namespace = &inquiry.autoscaler.namespace;
-        let scale = inquiry.target.as_ref().map(|named| self.api.scale_of(namespace, named));
-        self.step(Input::Found(Box::new(MetricsResponse { inquiry, scale, results: answers })));
+        let namespace = &metrics_request.autoscaler.namespace;
+        let scale =
+            metrics_request.target.as_ref().map(|named| self.api.scale_of(namespace, named));
+        self.step(Input::Found(Box::new(MetricsResponse {
+            request: metrics_request,
+            scale,
+            results: answers,
+        })));
     }
 
     /// The current test time.
@@ -292,7 +299,7 @@ impl Cluster {
                     self.step(Input::DevicesSelected(select_by_prefix(request)));
                 }
                 Action::Consult(question) => self.questions.push(question),
-                Action::Inquire(inquiry) => self.inquire(*inquiry),
+                Action::FetchMetrics(metrics_request) => self.inquire(*metrics_request),
                 Action::Fence { .. } => panic!("the outcome of every call is known"),
                 Action::Unreadable { key, reason } => panic!("{key} is unreadable: {reason}"),
             }

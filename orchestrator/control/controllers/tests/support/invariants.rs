@@ -125,7 +125,7 @@ impl InvariantChecker {
         let Some(node) = cache.node(name) else { return };
         let mut usage = Usage::default();
         let pods = cache.pods_on(name).filter(|pod| !pod.finished());
-        pods.for_each(|pod| usage.take(&pod.spec.needs));
+        pods.for_each(|pod| usage.take(&pod.spec.resources));
         let offered = allocatable(node);
         let over = usage.requests.iter().any(|(what, amount)| amount > offered.get(what));
         let pods = i64::try_from(usage.pods).unwrap_or(i64::MAX);

@@ -69,11 +69,11 @@ impl Cluster {
         let view = self.0.store().local();
         let mut watch = self.0.store().watch("/registry/", view.revision()).unwrap();
         let mut driver =
-            Driver::new(controllers(&Settings::default()), podium_leader::cache_of(&view));
+            Driver::new(controllers(&Settings::default()), podium_leader::build_cache(&view));
         let (mut now, mut actions) = (self.0.now(), VecDeque::new());
         loop {
             let events = std::iter::from_fn(|| {
-                podium_leader::event_of(&watch.next().now_or_never()?.unwrap())
+                podium_leader::to_object_event(&watch.next().now_or_never()?.unwrap())
             });
             let events: Vec<_> = events.collect();
             now.wall = self.0.now().wall;

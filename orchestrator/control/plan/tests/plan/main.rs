@@ -76,7 +76,7 @@ fn database(mut volume: Value) -> [Value; 3] {
 /// Returns the node of the only pod in the cluster.
 fn node_of_pod(cluster: &Cluster) -> String {
     let view = cluster.0.store().local();
-    let cache = podium_leader::cache_of(&view);
+    let cache = podium_leader::build_cache(&view);
     cache.all::<podium_controllers::pod::Pod>().next().unwrap().1.node.to_string()
 }
 

@@ -68,8 +68,8 @@ fn quota_counts_a_new_pod_in_place_of_an_old_one() {
 #[test]
 fn webhook_that_may_have_completed_the_pods_prevents_a_false_alarm() {
     let cluster = cluster_with([deployment("web", 1, "1")]);
-    let cache = podium_leader::cache_of(&cluster.0.store().local());
-    crate::edit(&cluster, &cache.of(&PODS).next().unwrap().key, &|pod| {
+    let cache = podium_leader::build_cache(&cluster.0.store().local());
+    crate::edit(&cluster, &cache.list(&PODS).next().unwrap().key, &|pod| {
         pod["spec"]["containers"][0]["resources"]["limits"] = json!({"memory": "1Mi"});
     });
     cluster.create(quota(&json!({"limits.memory": "1Gi"})));
@@ -132,10 +132,10 @@ fn target_port_is_judged_by_the_sockets_of_running_pods() {
         cluster.plan(&apply(&[service]))
     };
     assert_findings(&plan(8080), &[], &["WrongTargetPort"]);
-    let cache = podium_leader::cache_of(&cluster.0.store().local());
+    let cache = podium_leader::build_cache(&cluster.0.store().local());
     let conditions = json!([{"type": "Ready", "status": "True"}, {"type": LISTENING, "status": "True", "message": "8080/TCP"}]);
     cluster.set_status(
-        (*cache.of(&PODS).next().unwrap().key).clone(),
+        (*cache.list(&PODS).next().unwrap().key).clone(),
         &json!({"conditions": conditions}),
     );
     assert_findings(&plan(8080), &[], &[]);
@@ -153,8 +153,8 @@ fn drain_warns_of_data_in_empty_dirs() {
 fn change_in_progress_elsewhere_is_not_a_blocker() {
     let cluster = cluster_with([deployment("web", 1, "1"), service("web")]);
     cluster.create(quota(&json!({"pods": "0"})));
-    let cache = podium_leader::cache_of(&cluster.0.store().local());
-    crate::edit(&cluster, &cache.of(&PODS).next().unwrap().key, &|pod| {
+    let cache = podium_leader::build_cache(&cluster.0.store().local());
+    crate::edit(&cluster, &cache.list(&PODS).next().unwrap().key, &|pod| {
         pod["metadata"]["deletionTimestamp"] = pod["metadata"]["creationTimestamp"].clone();
         pod["metadata"]["deletionGracePeriodSeconds"] = json!(30);
     });
@@ -169,8 +169,8 @@ fn change_in_progress_elsewhere_is_not_a_blocker() {
 #[test]
 fn new_pods_are_judged_by_the_user_and_ports_of_the_old_ones() {
     let cluster = cluster_with([deployment("web", 1, "1"), service("web")]);
-    let cache = podium_leader::cache_of(&cluster.0.store().local());
-    crate::edit(&cluster, &cache.of(&PODS).next().unwrap().key, &|pod| {
+    let cache = podium_leader::build_cache(&cluster.0.store().local());
+    crate::edit(&cluster, &cache.list(&PODS).next().unwrap().key, &|pod| {
         pod["status"]["containerStatuses"] =
             json!([{"name": "main", "user": {"linux": {"uid": 0, "gid": 0}}}]);
         pod["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}, {"type": LISTENING, "status": "True", "message": "80/TCP"}]);

@@ -110,7 +110,7 @@ async fn leader_reports_pending_pods_and_scheduling_attempts() {
     let all = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
     store.transact(all).await.expect("committed");
     let (metrics, time) = (VoterMetrics::start(store.clone()), Duration::from_secs(1));
-    metrics.backlog(Backlog { keys: 7, pods: [1, 0, 2], behind: time * 9, dropped_events: 0 });
+    metrics.backlog(Backlog { keys: 7, pods: [1, 0, 2], oldest_wait: time * 9, dropped_events: 0 });
     metrics.scheduled(SchedulingAttempts { scheduled: 3, unschedulable: 2, failed: 0, time });
     let text = of_voter(&store, metrics).await;
     for line in [

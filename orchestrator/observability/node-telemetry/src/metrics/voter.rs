@@ -107,7 +107,7 @@ impl ExtraMetrics for VoterMetrics {
         results().for_each(|(result, times)| exposition.times(&[("result", result)], times));
         super::volumes::write(exposition, state, self.store.standing().leads);
         // Followers report zero, so that a sum over all voters is correct.
-        let Backlog { keys: queued_objects, pods: pending_pods, behind: oldest_age, .. } =
+        let Backlog { keys: queued_objects, pods: pending_pods, oldest_wait: oldest_age, .. } =
             if self.store.standing().leads { backlog } else { Backlog::default() };
         exposition.gauge("podium_controllers_queued_keys", "Objects waiting to be reconciled.");
         exposition.count(&[], queued_objects as u64);

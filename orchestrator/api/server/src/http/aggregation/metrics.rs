@@ -75,7 +75,7 @@ impl Aggregator {
         namespace: &str,
         query: &MetricQuery,
     ) -> Result<Vec<MetricSample>, MetricError> {
-        let (group, versions) = match query.about {
+        let (group, versions) = match query.subject {
             MetricSubject::External => EXTERNAL,
             MetricSubject::Pods(_) | MetricSubject::Object(_) => CUSTOM,
         };
@@ -99,7 +99,7 @@ impl Aggregator {
     /// Builds the part of the URL after the namespace.
     fn format_path(
         &self,
-        MetricQuery { metric, series, about }: &MetricQuery,
+        MetricQuery { metric, series, subject: about }: &MetricQuery,
     ) -> Result<String, MetricError> {
         let metric = escape_segment(metric)?;
         let series = escape(series);
@@ -140,5 +140,5 @@ fn parse_sample(item: Item) -> Result<MetricSample, MetricError> {
         other => Quantity::parse(&other.to_string()),
     };
     let value = value.map_err(|_| MetricError::InvalidValue)?;
-    Ok(MetricSample { of: item.described_object.name, value_milli: value.milli_value() })
+    Ok(MetricSample { object_name: item.described_object.name, value_milli: value.milli_value() })
 }

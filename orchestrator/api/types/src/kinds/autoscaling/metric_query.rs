@@ -31,7 +31,7 @@ pub struct MetricQuery {
     pub metric: String,
     /// A serialized label selector for the metric's series.
     pub series: String,
-    pub about: MetricSubject,
+    pub subject: MetricSubject,
 }
 
 /// The subject of a metric.
@@ -49,7 +49,7 @@ pub enum MetricSubject {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricsResponse {
     /// The original request.
-    pub inquiry: MetricsRequest,
+    pub request: MetricsRequest,
     /// The target's scale or an error message, if a target was requested.
     pub scale: Option<Result<Scale, String>>,
     /// One result per metric query.
@@ -63,7 +63,7 @@ pub type MetricResult = Result<Vec<MetricSample>, String>;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MetricSample {
     /// The name of the described object; empty for external metrics.
-    pub of: String,
+    pub object_name: String,
     /// The value, in thousandths.
     pub value_milli: i64,
 }

@@ -35,8 +35,8 @@ impl Controller for BusyController {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let (object, mut plan) = (cache.object(key).expect("there"), Plan::nothing());
-        let notice = object.notice("busy", Severity::Normal, "Done", String::new());
-        plan.push_with_event(object.patch(None, json!({})), notice);
+        let event = object.build_event("busy", Severity::Normal, "Done", String::new());
+        plan.push_with_event(object.patch(None, json!({})), event);
         plan
     }
 }

@@ -38,7 +38,7 @@ impl Controller for Faulty {
             check(cache, key);
             return Counter.plan(cache, key, now);
         }
-        for (_, pod) in cache.waiting().flat_map(|(_, _, line)| line.pods()) {
+        for (_, pod) in cache.pending_queues().flat_map(|(_, _, line)| line.pods()) {
             let _blame = blame(&pod.key);
             check(cache, &pod.key);
         }

@@ -35,9 +35,9 @@ pub(super) struct Member<'a> {
 pub(super) enum Cordon {
     No,
     /// Cordoned by the upgrade controller.
-    Ours,
+    ByUpgrade,
     /// Cordoned by a user or another controller.
-    Theirs,
+    External,
 }
 
 /// A machine's progress towards a release.
@@ -111,21 +111,23 @@ pub(super) fn cordon(node: &Node) -> Cordon {
     match node.spec.as_ref().and_then(|spec| spec.unschedulable) {
         // A manual uncordon leaves a stale annotation behind.
         None | Some(false) => Cordon::No,
-        Some(true) if cordoned_by.is_some_and(|cordoned_by| cordoned_by == upgrade) => Cordon::Ours,
-        Some(true) => Cordon::Theirs,
+        Some(true) if cordoned_by.is_some_and(|cordoned_by| cordoned_by == upgrade) => {
+            Cordon::ByUpgrade
+        }
+        Some(true) => Cordon::External,
     }
 }
 
 impl Member<'_> {
     /// Whether the machine runs the release, marked good or not.
-    pub(super) fn runs(&self, release: &OsRelease) -> bool {
+    pub(super) fn runs_release(&self, release: &OsRelease) -> bool {
         self.status.is_some_and(|status| status.running.holds(release))
     }
 
     /// Whether the machine has the release in either slot and can serve it to peers.
-    pub(super) fn has(&self, release: &OsRelease) -> bool {
+    pub(super) fn has_release(&self, release: &OsRelease) -> bool {
         let other = self.status.and_then(|status| status.other.as_ref());
-        self.runs(release) || other.is_some_and(|slot| slot.holds(release))
+        self.runs_release(release) || other.is_some_and(|slot| slot.holds(release))
     }
 
     /// Whether the machine was instructed to boot a release and has not reported the result.
@@ -154,9 +156,9 @@ impl Member<'_> {
         if order.is_some() && self.is_booting() {
             return MachinePhase::Booting;
         }
-        let Some(release) = targets.of(self) else { return MachinePhase::Idle };
+        let Some(release) = targets.release_for(self) else { return MachinePhase::Idle };
         let is_blessed = self.status.is_some_and(|status| status.running.blessed);
-        if is_blessed && self.runs(release) {
+        if is_blessed && self.runs_release(release) {
             return MachinePhase::UpToDate;
         }
         if !order.is_some_and(|order| order.is_for(release)) {
@@ -167,7 +169,7 @@ impl Member<'_> {
             Some(OsPhase::FellBack) => MachinePhase::FellBack,
             Some(OsPhase::Refused) => MachinePhase::Refused,
             // The reported phase may refer to an earlier request.
-            Some(OsPhase::Staged) if self.has(release) => MachinePhase::Staged,
+            Some(OsPhase::Staged) if self.has_release(release) => MachinePhase::Staged,
             _ => MachinePhase::Fetching,
         }
     }

@@ -30,7 +30,7 @@ use podium_types::{ClusterUpgrade, Now, ObjectKey, OsOrder, OsRelease};
 
 use super::drain::DrainState;
 use super::fleet::{Cordon, MachinePhase, Member};
-use super::quorum::can_spare;
+use super::quorum::check_quorum_without;
 use super::targets::{Targets, add_rollback_targets, most_common_release};
 use super::{maintenance_window, progress};
 use crate::planted_bugs::{self, Bug};
@@ -66,7 +66,7 @@ pub(super) fn next(
 ) -> Decision {
     let generation = upgrade.metadata.generation.unwrap_or_default();
     let observed = upgrade.status.clone().unwrap_or_default();
-    let Some(requested) = Targets::wanted(&upgrade.spec, members) else {
+    let Some(requested) = Targets::from_spec(&upgrade.spec, members) else {
         let status = reset_status(observed, generation);
         return Decision { uncordon: list_left_cordoned(members), status, ..Decision::default() };
     };
@@ -139,7 +139,7 @@ fn reset_status(previous: ClusterUpgradeStatus, generation: i64) -> ClusterUpgra
 /// Machines still cordoned for an upgrade that has stopped.
 pub(super) fn list_left_cordoned(members: &[Member<'_>]) -> Vec<String> {
     let is_left_cordoned =
-        |member: &&Member<'_>| member.cordon == Cordon::Ours && member.is_steady();
+        |member: &&Member<'_>| member.cordon == Cordon::ByUpgrade && member.is_steady();
     members.iter().filter(is_left_cordoned).map(|member| member.name.to_owned()).collect()
 }
 
@@ -160,12 +160,12 @@ impl UpgradingMachine<'_> {
 
     /// Whether the machine has the target release in either slot.
     fn has_image(&self) -> bool {
-        self.target.is_some_and(|target| self.member.has(target))
+        self.target.is_some_and(|target| self.member.has_release(target))
     }
 
     /// Whether the machine is healthy and cordoned for the upgrade.
     fn is_serving_cordoned(&self) -> bool {
-        self.member.cordon == Cordon::Ours && self.member.is_healthy
+        self.member.cordon == Cordon::ByUpgrade && self.member.is_healthy
     }
 
     /// Whether the machine has staged the target release and still has to boot it.
@@ -197,7 +197,7 @@ fn sort_for_upgrade<'a>(
     is_rollback: bool,
 ) -> Vec<UpgradingMachine<'a>> {
     let machines = members.iter().map(|member| {
-        let target = targets.of(member);
+        let target = targets.release_for(member);
         let phase = member.compute_phase(targets, generation);
         // Only machines that have upgraded roll back.
         let needs_change =
@@ -363,7 +363,7 @@ impl Rollout<'_> {
         // the turn.
         let started = unproven().filter(|machine| machine.has_started());
         let furthest = started.min_by_key(|machine| {
-            (machine.phase != MachinePhase::Booting, machine.member.cordon != Cordon::Ours)
+            (machine.phase != MachinePhase::Booting, machine.member.cordon != Cordon::ByUpgrade)
         });
         let canary = furthest.or_else(|| unproven().find(|machine| machine.may_start()))?;
         Some(canary.member.name)
@@ -457,7 +457,7 @@ impl Rollout<'_> {
             .iter()
             .filter(|machine| machine.awaits_reboot() && machine.member.is_healthy)
             .filter(|machine| {
-                machine.member.cordon != Cordon::Ours && next.includes(machine.member)
+                machine.member.cordon != Cordon::ByUpgrade && next.includes(machine.member)
             })
             .peekable();
         if budget == 0 || candidates.peek().is_none() {
@@ -484,7 +484,7 @@ impl Rollout<'_> {
                 waits.add(format!("{name}: {reason}"), None);
                 continue;
             }
-            if machine.member.cordon == Cordon::Theirs {
+            if machine.member.cordon == Cordon::External {
                 self.drain(machine, decision, waits);
             } else {
                 let DrainState { blockers, .. } = (self.read_drain_state)(name);
@@ -538,12 +538,14 @@ impl Rollout<'_> {
             return Ok(());
         }
         let is_available = |voter: &Member<'_>| {
-            voter.is_steady() && voter.cordon != Cordon::Ours && !going_down.contains(&voter.name)
+            voter.is_steady()
+                && voter.cordon != Cordon::ByUpgrade
+                && !going_down.contains(&voter.name)
         };
         let voters =
             self.machines.iter().map(|machine| machine.member).filter(|member| member.is_voter);
         let voters: Vec<_> =
             voters.map(|voter| (voter.name.to_owned(), is_available(voter))).collect();
-        can_spare(member.name, &voters)
+        check_quorum_without(member.name, &voters)
     }
 }

@@ -112,7 +112,7 @@ fn is_unfinished(rollout: &Rollout<'_>, machine: &UpgradingMachine<'_>) -> bool 
     let only_stages = !rollout.is_rollback && !rollout.upgrade.spec.applies();
     let stays_staged = only_stages && machine.phase == MachinePhase::Staged;
     let is_disrupted =
-        machine.phase == MachinePhase::Booting || machine.member.cordon == Cordon::Ours;
+        machine.phase == MachinePhase::Booting || machine.member.cordon == Cordon::ByUpgrade;
     is_disrupted || (machine.is_pending && machine.member.is_healthy && !stays_staged)
 }
 
@@ -123,7 +123,7 @@ fn describe_step(machine: &UpgradingMachine<'_>) -> Option<String> {
     Some(match machine.phase {
         MachinePhase::Fetching => format!("{name} gets {version}"),
         MachinePhase::Booting => format!("{name} boots {version}"),
-        MachinePhase::Staged if machine.member.cordon == Cordon::Ours => {
+        MachinePhase::Staged if machine.member.cordon == Cordon::ByUpgrade => {
             format!("pods leave {name}")
         }
         MachinePhase::FellBack => {

@@ -7,7 +7,7 @@ use podium_types::problem::UpgradeWait;
 ///
 /// # Errors
 /// Names the unavailable voters, in text that follows "quorum: ".
-pub fn can_spare(name: &str, voters: &[(String, bool)]) -> Result<(), String> {
+pub fn check_quorum_without(name: &str, voters: &[(String, bool)]) -> Result<(), String> {
     if voters.iter().all(|(voter, _)| voter != name) {
         return Ok(());
     }
@@ -23,20 +23,28 @@ pub fn can_spare(name: &str, voters: &[(String, bool)]) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::can_spare;
+    use super::check_quorum_without;
 
     #[test]
     fn voter_may_reboot_only_if_all_other_voters_are_healthy() {
         let voters = |serving: [bool; 3]| -> Vec<(String, bool)> {
             ["n1", "n2", "n3"].map(str::to_owned).into_iter().zip(serving).collect()
         };
-        assert_eq!(can_spare("n1", &voters([true; 3])), Ok(()));
-        assert_eq!(can_spare("n1", &voters([false, true, true])), Ok(()), "it is away already");
+        assert_eq!(check_quorum_without("n1", &voters([true; 3])), Ok(()));
+        assert_eq!(
+            check_quorum_without("n1", &voters([false, true, true])),
+            Ok(()),
+            "it is away already"
+        );
         let one = "quorum is at risk, because the voter n2 is unavailable".to_owned();
-        assert_eq!(can_spare("n1", &voters([true, false, true])), Err(one));
+        assert_eq!(check_quorum_without("n1", &voters([true, false, true])), Err(one));
         let two = "quorum is at risk, because the voters n2, n3 are unavailable".to_owned();
-        assert_eq!(can_spare("n1", &voters([true, false, false])), Err(two));
-        assert_eq!(can_spare("n4", &voters([false; 3])), Ok(()), "a worker");
-        assert_eq!(can_spare("n1", &[("n1".to_owned(), true)]), Ok(()), "there is no other way");
+        assert_eq!(check_quorum_without("n1", &voters([true, false, false])), Err(two));
+        assert_eq!(check_quorum_without("n4", &voters([false; 3])), Ok(()), "a worker");
+        assert_eq!(
+            check_quorum_without("n1", &[("n1".to_owned(), true)]),
+            Ok(()),
+            "there is no other way"
+        );
     }
 }

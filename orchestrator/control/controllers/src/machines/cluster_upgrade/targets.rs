@@ -19,7 +19,7 @@ pub(super) enum Targets {
 
 impl Targets {
     /// The releases that the spec requests, if any.
-    pub(super) fn wanted(spec: &ClusterUpgradeSpec, members: &[Member<'_>]) -> Option<Self> {
+    pub(super) fn from_spec(spec: &ClusterUpgradeSpec, members: &[Member<'_>]) -> Option<Self> {
         match spec.architectures.is_empty() {
             true => spec.release().map(|release| Self::single(release, members)),
             false => Some(Self::ByArchitecture(spec.releases_by_architecture())),
@@ -44,14 +44,14 @@ impl Targets {
         }
         let holder = members
             .iter()
-            .filter(|member| member.has(&release))
+            .filter(|member| member.has_release(&release))
             .find_map(|member| member.architecture);
         Self::ByArchitecture(
             holder.map(|architecture| (architecture.to_owned(), release)).into_iter().collect(),
         )
     }
 
-    pub(super) fn of(&self, member: &Member<'_>) -> Option<&OsRelease> {
+    pub(super) fn release_for(&self, member: &Member<'_>) -> Option<&OsRelease> {
         match self {
             Self::All(release) => Some(release),
             Self::ByArchitecture(releases) => releases.get(member.architecture?),
@@ -60,13 +60,13 @@ impl Targets {
 
     /// Whether the machine runs its target release.
     pub(super) fn is_run_by(&self, member: &Member<'_>) -> bool {
-        self.of(member).is_some_and(|release| member.runs(release))
+        self.release_for(member).is_some_and(|release| member.runs_release(release))
     }
 
     /// One message for each architecture that has machines but no image.
     pub(super) fn missing(&self, members: &[Member<'_>]) -> Vec<String> {
         let mut lacking = BTreeMap::<&str, Vec<&str>>::new();
-        for member in members.iter().filter(|member| self.of(member).is_none()) {
+        for member in members.iter().filter(|member| self.release_for(member).is_none()) {
             if let Some(architecture) = member.architecture {
                 lacking.entry(architecture).or_default().push(member.name);
             }

@@ -168,7 +168,7 @@ impl Cluster {
         for (name, order) in orders {
             self.machine(&name).order = Some(order);
         }
-        for (names, to) in [(cordon, Cordon::Ours), (uncordon, Cordon::No)] {
+        for (names, to) in [(cordon, Cordon::ByUpgrade), (uncordon, Cordon::No)] {
             names.iter().for_each(|name| self.machine(name).cordon = to);
         }
         // These tests store a pod's machine name in its namespace.
@@ -294,7 +294,7 @@ fn bad_version_reaches_one_machine() {
 
 #[test]
 fn returning_canary_waits_while_its_replacement_boots() {
-    for cordon in [Cordon::No, Cordon::Ours] {
+    for cordon in [Cordon::No, Cordon::ByUpgrade] {
         let mut cluster = Cluster::new();
         cluster.machines.insert("n5", Machine::new(false));
         cluster.ask(|spec| spec.max_unavailable = Some(2));
@@ -375,10 +375,10 @@ fn voter_does_not_reboot_while_another_is_down() {
 #[test]
 fn manual_cordon_is_preserved() {
     let mut cluster = Cluster::new();
-    cluster.machine("n2").cordon = Cordon::Theirs;
+    cluster.machine("n2").cordon = Cordon::External;
     cluster.run();
     assert!(cluster.is_done());
-    assert_eq!(cluster.machine("n2").cordon, Cordon::Theirs);
+    assert_eq!(cluster.machine("n2").cordon, Cordon::External);
 }
 
 #[test]

@@ -17,20 +17,20 @@ const MESSAGE: &str = "Kubelet stopped posting node status.";
 
 /// Returns the node's condition of type `kind`.
 #[must_use]
-pub fn of<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
+pub fn find<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     node.status.as_ref()?.conditions.iter().flatten().find(|condition| condition.type_ == kind)
 }
 
 /// A node's `Ready` condition.
 #[must_use]
 pub fn ready(node: &Node) -> Option<&NodeCondition> {
-    of(node, "Ready")
+    find(node, "Ready")
 }
 
 /// Whether a condition has this status.
 #[must_use]
 pub fn is(node: &Node, kind: &str, status: &str) -> bool {
-    of(node, kind).is_some_and(|condition| condition.status == status)
+    find(node, kind).is_some_and(|condition| condition.status == status)
 }
 
 /// The step that aligns the conditions with the health assessment, if they differ.

@@ -40,7 +40,7 @@ impl<'a> Backend<'a> {
             ready: publish == Some(true) || (pod.ready() && !pod.terminating()),
             hostname: if is_in_subdomain { network.hostname.as_deref() } else { None },
             zone,
-            traffic_distribution: TrafficDistribution::of(service),
+            traffic_distribution: TrafficDistribution::from_service(service),
         }
     }
 

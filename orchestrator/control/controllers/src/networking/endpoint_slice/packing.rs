@@ -79,7 +79,7 @@ fn list_managed<'a>(
 ) -> BTreeMap<ShapeKey, Vec<Slice<'a>>> {
     let mut managed: BTreeMap<_, Vec<Slice<'_>>> = BTreeMap::new();
     for object in cache.slices_of(&service.key.namespace, &service.key.name) {
-        let Some(stored) = EndpointSlice::of(&object.view) else { continue };
+        let Some(stored) = EndpointSlice::from_view(&object.view) else { continue };
         let present = &*object.metadata.labels;
         if !is_managed_for(object, service, CONTROLLER_NAME) {
             continue;

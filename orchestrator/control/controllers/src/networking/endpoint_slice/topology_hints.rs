@@ -20,7 +20,7 @@ pub(super) enum TrafficDistribution {
 
 impl TrafficDistribution {
     /// Reads the preference. The annotation takes precedence over the field.
-    pub(super) fn of(service: &Service) -> Option<Self> {
+    pub(super) fn from_service(service: &Service) -> Option<Self> {
         let annotations = service.metadata.annotations.as_ref();
         let mode = ANNOTATIONS.iter().find_map(|name| annotations?.get(*name));
         if mode.is_some_and(|mode| mode.eq_ignore_ascii_case("auto")) {
@@ -52,7 +52,7 @@ mod tests {
     fn hints(distribution: Option<&str>, mode: &str, zone: Option<&str>) -> Value {
         let service = json!({"metadata": {"annotations": {ANNOTATIONS[1]: mode}}, "spec": {"trafficDistribution": distribution}});
         let nearness =
-            TrafficDistribution::of(&serde_json::from_value(service).expect("a Service"));
+            TrafficDistribution::from_service(&serde_json::from_value(service).expect("a Service"));
         json!(nearness.and_then(|nearness| nearness.hints(Some("n1"), zone)))
     }
 

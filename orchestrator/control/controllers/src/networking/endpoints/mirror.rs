@@ -49,13 +49,13 @@ impl Controller for MirrorController {
 
         if *resource == Endpoints::RESOURCE
             || (*resource == Service::RESOURCE
-                && change.sides_of::<Service>().any(|service| !selects_pods(service)))
+                && change.versions_of::<Service>().any(|service| !selects_pods(service)))
         {
             return vec![key(name)];
         }
         if *resource == EndpointSlice::RESOURCE {
             return change
-                .sides()
+                .versions()
                 .filter(|slice| is_mirror(slice))
                 .filter_map(service_of)
                 .map(key)
@@ -90,7 +90,7 @@ impl Controller for MirrorController {
                 steps.extend(reconcile(cache, (object, endpoints), mirrored.into_iter(), desired));
             }
         }
-        Plan::of(steps)
+        Plan::from_steps(steps)
     }
 }
 
@@ -168,7 +168,7 @@ fn reconcile<'a>(
 ) -> Vec<Step> {
     let mut unused: BTreeMap<ShapeKey, Vec<(&Object, &EndpointSlice)>> = BTreeMap::new();
     for slice in existing {
-        let Some(view) = EndpointSlice::of(&slice.view) else { continue };
+        let Some(view) = EndpointSlice::from_view(&slice.view) else { continue };
         let shape = (view.address_type.clone(), view.ports.clone().unwrap_or_default());
         unused.entry(shape_key(&shape)).or_default().push((slice, view));
     }

@@ -39,14 +39,14 @@ impl Controller for AddressAllocator {
     /// freed or shared address those that lack or share one, and a relabelled namespace its own.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut keys = Vec::new();
-        if change.sides_of::<Service>().any(|service| may_hold_address(service)) {
+        if change.versions_of::<Service>().any(|service| may_hold_address(service)) {
             keys.push((*change.key).clone());
         }
         let holders =
-            change.sides_of::<Announcement>().map(|announcement| &announcement.spec.service);
+            change.versions_of::<Announcement>().map(|announcement| &announcement.spec.service);
         keys.extend(holders.map(|holder| holder.as_ref().map_or_else(api_key, key_of)));
         let slice_owners = change
-            .sides()
+            .versions()
             .filter_map(|side| side.metadata.labels.get(SERVICE_NAME))
             .map(|name| ObjectKey::new(Service::RESOURCE, &change.key.namespace, name));
         keys.extend(slice_owners.filter(|key| {
@@ -75,7 +75,7 @@ impl Controller for AddressAllocator {
     /// status, then release those that it no longer needs.
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         if *key == api_key() {
-            return Plan::of(plan_api_addresses(cache));
+            return Plan::from_steps(plan_api_addresses(cache));
         }
         let service = cache.get_with_object::<Service>(key);
         let uid = service.map(|(object, _)| object.uid());
@@ -87,7 +87,7 @@ impl Controller for AddressAllocator {
             .filter_map(|(_, announcement)| announcement.address())
             .collect();
         let Some((object, service)) = service else {
-            return Plan::of(release(cache, Some(key), &[]));
+            return Plan::from_steps(release(cache, Some(key), &[]));
         };
         let desired = choose_addresses(cache, object, service, &held);
         if !desired.new.is_empty() {
@@ -100,12 +100,12 @@ impl Controller for AddressAllocator {
                 .new
                 .iter()
                 .filter_map(|address| allocate(cache, *address, Some(holder.clone())));
-            return Plan::of(steps.collect());
+            return Plan::from_steps(steps.collect());
         }
         if let Some(plan) = publish_status(object, service, &held, &desired, now) {
             return plan;
         }
-        Plan::of(release(cache, Some(key), &desired.kept))
+        Plan::from_steps(release(cache, Some(key), &desired.kept))
     }
 }
 
@@ -146,7 +146,7 @@ fn choose_addresses(
     service: &Service,
     held: &[IpAddr],
 ) -> DesiredAddresses {
-    let Some(request) = AddressRequest::of(cache, object, service) else {
+    let Some(request) = AddressRequest::from_service(cache, object, service) else {
         return DesiredAddresses::default();
     };
     let is_pooled = |address: IpAddr| held.contains(&address) || pool_of(cache, address).is_some();
@@ -333,7 +333,7 @@ fn describe_allocation(
         ),
         None => (Severity::Normal, "AddressGiven", format!("Allocated {addresses}")),
     };
-    object.notice(COMPONENT, severity, reason, message)
+    object.build_event(COMPONENT, severity, reason, message)
 }
 
 /// Allocates the pools' `apiAddress` entries that are free, and releases the API server's other addresses.
@@ -399,7 +399,7 @@ fn affects_sharing(change: &Change) -> bool {
         || change.before::<Node>().map(|node| &node.metadata.labels)
             != change.after::<Node>().map(|node| &node.metadata.labels)
         || change
-            .sides_of::<Service>()
+            .versions_of::<Service>()
             .any(|service| is_sharing(service) || sharing::find_sharing_key(service).is_some())
 }
 

@@ -95,11 +95,11 @@ impl Controller for Announcers {
         let peer_address = |peer: Option<&Arc<BgpPeer>>| peer.and_then(|peer| peer.spec.address);
         if change.key.resource == Announcement::RESOURCE {
             vec![(*change.key).clone()]
-        } else if change.sides_of::<Service>().any(|service| is_load_balancer(service)) {
+        } else if change.versions_of::<Service>().any(|service| is_load_balancer(service)) {
             announcement_keys(Some(&change.key))
         } else if change.key.resource == EndpointSlice::RESOURCE {
             change
-                .sides()
+                .versions()
                 .filter_map(|slice| slice.metadata.labels.get(SERVICE_NAME))
                 .map(|name| ObjectKey::new(Service::RESOURCE, &change.key.namespace, name))
                 .filter(|key| cache.get::<Service>(key).is_some_and(|service| is_local(service)))
@@ -307,7 +307,7 @@ fn describe_announcers(
         [] => (Severity::Warning, "NotAnnounced", "no node".to_owned()),
         nodes => (Severity::Normal, "Announced", nodes.join(", ")),
     };
-    Some(service.notice(
+    Some(service.build_event(
         COMPONENT,
         severity,
         reason,

@@ -55,7 +55,11 @@ pub(super) struct AddressRequest<'a> {
 impl<'a> AddressRequest<'a> {
     /// Reads a Service's address request from its spec and from Podium's, MetalLB's or Cilium's annotations. Returns
     /// `None` unless the Service is a LoadBalancer with no class or Podium's class.
-    pub(super) fn of(cache: &'a Cache, object: &'a Object, service: &'a Service) -> Option<Self> {
+    pub(super) fn from_service(
+        cache: &'a Cache,
+        object: &'a Object,
+        service: &'a Service,
+    ) -> Option<Self> {
         if !is_load_balancer(service) {
             return None;
         }

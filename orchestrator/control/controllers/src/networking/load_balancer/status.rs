@@ -49,7 +49,7 @@ impl Controller for PoolStatusController {
         } else {
             None
         };
-        Plan::of(step.into_iter().collect())
+        Plan::from_steps(step.into_iter().collect())
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use podium_types::Severity;
 
-use super::{Queue, SchedulingCycle, notice, scheduled};
+use super::{Queue, SchedulingCycle, build_event, scheduled};
 use crate::cache::Cache;
 use crate::plan::Report;
 use crate::pod::{Pod, Unschedulable};
@@ -58,7 +58,7 @@ impl<'a> SchedulingCycle<'a> {
     /// Advances each pod that waits for scheduler extenders as far as their responses allow.
     pub(super) fn advance_extender_pods(&mut self) {
         let cache = self.candidates.cache;
-        for (uid, progress) in &cache.cases.0 {
+        for (uid, progress) in &cache.extender_pods.0 {
             let pod = cache.get::<Pod>(&progress.pod).filter(|pod| pod.metadata.uid == *uid);
             match pod.filter(|pod| is_waiting_for(cache, pod, &progress.extender_chain)) {
                 Some(pod) => {
@@ -77,7 +77,7 @@ impl<'a> SchedulingCycle<'a> {
                     {
                         self.plan
                             .reports
-                            .push(Report { notice: scheduled(object, &pod.node), of: None });
+                            .push(Report { event: scheduled(object, &pod.node), after_step: None });
                     }
                     self.extender_work().updates.push((Arc::clone(uid), None));
                 }
@@ -148,7 +148,8 @@ impl<'a> SchedulingCycle<'a> {
         let Some(&(_, pod)) = queue.pods.peek() else { return Submission::QueueWaits };
         if self.extender_state.busy.contains(extender_chain) {
             // Keep capacity freed by preemption from going back to the preempted workloads.
-            let nominated = pod.refusal.as_ref().and_then(|refusal| refusal.nominated.as_deref());
+            let nominated =
+                pod.scheduling_failure.as_ref().and_then(|refusal| refusal.nominated.as_deref());
             let Some(node) = nominated.and_then(|name| self.candidates.find(name)) else {
                 return Submission::QueueWaits;
             };
@@ -272,8 +273,8 @@ impl<'a> SchedulingCycle<'a> {
         let refusal = Unschedulable { reason: reason.to_owned(), message, nominated: None };
         let step = unschedulable::set_unschedulable(pod, &refusal, self.now);
         if let Some((step, object)) = step.zip(self.candidates.cache.object(&pod.key)) {
-            let notice = notice(object, Severity::Warning, "FailedScheduling", refusal.message);
-            self.plan.push_with_event(step, notice);
+            let event = build_event(object, Severity::Warning, "FailedScheduling", refusal.message);
+            self.plan.push_with_event(step, event);
         }
         self.back_off(pod, progress);
     }
@@ -314,7 +315,7 @@ impl<'a> SchedulingCycle<'a> {
 fn is_waiting_for(cache: &Cache, pod: &Pod, chain: &ExtenderChain) -> bool {
     pod.active()
         && !pod.bound()
-        && Profile::of(cache, &pod.spec)
+        && Profile::for_pod(cache, &pod.spec)
             .and_then(|profile| profile.extender_chain(&pod.spec))
             .as_ref()
             == Some(chain)

@@ -59,7 +59,7 @@ impl<'a> Inventory<'a> {
     /// Indexes the newest generation of each pool's ResourceSlices, and records the devices that claims have allocated.
     pub(super) fn new(cache: &'a Cache) -> Self {
         let mut inventory = Self::default();
-        for object in cache.of(&RESOURCE_SLICES) {
+        for object in cache.list(&RESOURCE_SLICES) {
             let Some(spec) = as_slice(object) else { continue };
             let pool = (spec.driver.as_str(), spec.pool.name.as_str());
             inventory.pools.entry(pool).or_default().push(Slice { object, spec });
@@ -74,7 +74,7 @@ impl<'a> Inventory<'a> {
             slices.retain(|slice| Some(slice.spec.pool.generation) == newest);
         }
         for allocation in
-            cache.of(&RESOURCE_CLAIMS).filter_map(|claim| as_claim(claim)?.allocation.as_ref())
+            cache.list(&RESOURCE_CLAIMS).filter_map(|claim| as_claim(claim)?.allocation.as_ref())
         {
             inventory.add_allocation(allocation);
         }

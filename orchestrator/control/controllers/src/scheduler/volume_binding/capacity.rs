@@ -28,16 +28,18 @@ impl<'a> AvailableStorage<'a> {
     pub(super) fn new(cache: &'a Cache, claim: &Claim, class: &'a Class) -> Self {
         let driver = class.provisioner.as_ref().and_then(|name| cache.named::<Driver>("", name));
         let capacities = driver.is_some_and(|driver| driver.publishes_capacity).then(|| {
-            let capacities = cache.linked::<Capacity>(&IndexKey::CapacityFor(class.name.clone()));
+            let capacities =
+                cache.by_storage_key::<Capacity>(&IndexKey::CapacityFor(class.name.clone()));
             ByLabel::new(capacities, find_capacity_label)
         });
-        let unbound = cache.linked::<Claim>(&IndexKey::Unbound(class.name.clone()));
+        let unbound = cache.by_storage_key::<Claim>(&IndexKey::Unbound(class.name.clone()));
         let in_flight = unbound.filter_map(|claim| {
             let selected_node = cache.node(claim.provisioning.node.as_ref()?)?;
             Some((claim, &**selected_node))
         });
         let in_flight = if capacities.is_some() { in_flight.collect() } else { Vec::new() };
-        let volumes = ByLabel::new(claim.offers(cache).into_iter(), find_volume_label);
+        let volumes =
+            ByLabel::new(claim.list_available_volumes(cache).into_iter(), find_volume_label);
         Self { class, volumes, capacities, in_flight }
     }
 
@@ -52,17 +54,17 @@ impl<'a> AvailableStorage<'a> {
         withheld: Quantity,
     ) -> Result<Option<&'a Volume>, VolumeConflict> {
         let is_taken = |volume: &Volume| {
-            assumed.assigned_volumes.contains(&*volume.head.key)
+            assumed.assigned_volumes.contains(&*volume.identity.key)
                 || chosen
                     .iter()
                     .filter_map(|choice| choice.volume)
-                    .any(|other| other.head.key == volume.head.key)
+                    .any(|other| other.identity.key == volume.identity.key)
         };
         let free = self
             .volumes
             .list_candidates(node)
-            .filter(|volume| volume.reaches(node) && !is_taken(volume));
-        if let Some(volume) = free.min_by_key(|volume| volume.shape.size) {
+            .filter(|volume| volume.is_accessible_from(node) && !is_taken(volume));
+        if let Some(volume) = free.min_by_key(|volume| volume.properties.size) {
             return Ok(Some(volume));
         }
         if self.class.provisioner.is_none() {
@@ -75,7 +77,7 @@ impl<'a> AvailableStorage<'a> {
             return Err(NodeRejection::AllowedTopologies.into());
         }
         let Some(capacities) = &self.capacities else { return Ok(None) };
-        let size = claim.shape.size + withheld;
+        let size = claim.properties.size + withheld;
         let mut node_capacities =
             capacities.list_candidates(node).filter(|capacity| capacity.is_for(node));
         let has_capacity = node_capacities.any(|capacity| {
@@ -101,8 +103,8 @@ impl<'a> AvailableStorage<'a> {
             chosen.iter().filter(|choice| choice.volume.is_none()).map(|choice| choice.claim);
         other_claims
             .chain(pod_claims)
-            .filter(|claim| claim.shape.class == self.class.name)
-            .map(|claim| claim.shape.size)
+            .filter(|claim| claim.properties.class == self.class.name)
+            .map(|claim| claim.properties.size)
             .sum()
     }
 }
@@ -112,7 +114,7 @@ type Label<'a> = (&'a String, &'a String);
 
 /// A label shared by all nodes that can access a PV.
 fn find_volume_label(volume: &Volume) -> Option<Label<'_>> {
-    let [term] = volume.places.as_slice() else { return None };
+    let [term] = volume.node_affinity.as_slice() else { return None };
     term.match_expressions.iter().flatten().find_map(|expression| {
         match expression.values.as_deref() {
             Some([value]) if expression.operator == "In" => Some((&expression.key, value)),

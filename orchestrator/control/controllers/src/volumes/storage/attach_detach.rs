@@ -46,7 +46,7 @@ impl Controller for AttachDetachController {
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut nodes = BTreeSet::new();
         if !is_irrelevant(change) {
-            change.sides().for_each(|side| collect_affected_nodes(cache, side, &mut nodes));
+            change.versions().for_each(|side| collect_affected_nodes(cache, side, &mut nodes));
         }
         nodes.into_iter().map(|node| ObjectKey::new(Node::RESOURCE, "", node)).collect()
     }
@@ -100,7 +100,8 @@ fn is_irrelevant(change: &Change) -> bool {
 
 /// Collects the nodes that an object affects, including those that may be waiting for its volumes.
 fn collect_affected_nodes<'a>(cache: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a str>) {
-    let volumes_named = |name: &str| cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
+    let volumes_named =
+        |name: &str| cache.by_storage_key::<Volume>(&IndexKey::UniqueName(name.to_owned()));
     let is_exclusive = |name: &&str| !is_shared(cache, name);
     let mut volumes: Vec<&Volume> = Vec::new();
     match &object.view {
@@ -108,7 +109,7 @@ fn collect_affected_nodes<'a>(cache: &'a Cache, object: &'a Object, nodes: &mut 
             nodes.insert(&pod.node);
         }
         TypedView::Claim(claim) => {
-            let pods = cache.linked::<Pod>(&IndexKey::Uses((*claim.head.key).clone()));
+            let pods = cache.by_storage_key::<Pod>(&IndexKey::Uses((*claim.identity.key).clone()));
             nodes.extend(pods.filter(|pod| pod.bound()).map(|pod| &*pod.node));
         }
         TypedView::Volume(volume) => {
@@ -144,10 +145,10 @@ fn in_use(node: &Node) -> impl Iterator<Item = &str> {
 
 /// The nodes that hold the volume with this unique name.
 fn holders<'a>(cache: &'a Cache, name: &str) -> BTreeSet<&'a str> {
-    let listing_nodes = cache.linked::<Node>(&IndexKey::ListsAttached(name.to_owned()));
-    let volumes = cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
+    let listing_nodes = cache.by_storage_key::<Node>(&IndexKey::ListsAttached(name.to_owned()));
+    let volumes = cache.by_storage_key::<Volume>(&IndexKey::UniqueName(name.to_owned()));
     let attachments = volumes.flat_map(|volume| {
-        cache.linked::<Attachment>(&IndexKey::Attaches(volume.head.key.name.clone()))
+        cache.by_storage_key::<Attachment>(&IndexKey::Attaches(volume.identity.key.name.clone()))
     });
     let listing_nodes = listing_nodes.filter_map(|node| node.metadata.name.as_deref());
     listing_nodes.chain(attachments.map(|attachment| attachment.node.as_str())).collect()
@@ -181,7 +182,7 @@ impl<'a> NodeAttachments<'a> {
         for pod in cache.pods_on(self.name).filter(|pod| !pod.finished() && !pod.is_shut_down()) {
             for volume in claims_of(cache, pod).filter_map(|claim| claim.bound(cache)) {
                 let Some(name) = volume.unique_name.as_deref() else { continue };
-                if volume.reaches(node) || self.listed.contains(name) {
+                if volume.is_accessible_from(node) || self.listed.contains(name) {
                     let desired =
                         desired_volumes.entry(name).or_insert_with(|| DesiredAttachment {
                             volume,
@@ -202,7 +203,8 @@ impl<'a> NodeAttachments<'a> {
         let is_reported =
             self.node.is_some_and(|node| in_use(node).any(|reported| reported == name));
         let is_fenced = || {
-            let mut volumes = self.cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
+            let mut volumes =
+                self.cache.by_storage_key::<Volume>(&IndexKey::UniqueName(name.to_owned()));
             volumes.any(replicated::is_replicated)
                 && (replicated::is_failover_due(self.cache, self.name)
                     || replicated::has_hung_disk(self.cache, self.name))
@@ -218,14 +220,15 @@ impl<'a> NodeAttachments<'a> {
     fn detach_unused(&mut self, desired_volumes: &BTreeMap<&str, DesiredAttachment<'_>>) {
         let cache = self.cache;
         let is_kept = |name: &str| desired_volumes.contains_key(name) || self.uses(name);
-        let attachments = cache.linked::<Attachment>(&IndexKey::AttachesTo(self.name.to_owned()));
+        let attachments =
+            cache.by_storage_key::<Attachment>(&IndexKey::AttachesTo(self.name.to_owned()));
         let unused = attachments.filter(|attachment| {
             let name =
                 attachment.managed_volume(cache).and_then(|volume| volume.unique_name.as_deref());
-            !attachment.head.terminating
+            !attachment.identity.terminating
                 && name.is_some_and(|name| !is_kept(name) && !self.listed.contains(name))
         });
-        let unused = unused.filter_map(|attachment| cache.object(&attachment.head.key));
+        let unused = unused.filter_map(|attachment| cache.object(&attachment.identity.key));
         let steps: Vec<Step> =
             unused.map(|object| object.delete(Propagation::Background)).collect();
         let kept = self.listed.iter().copied().filter(|name| is_kept(name)).collect();
@@ -238,7 +241,7 @@ impl<'a> NodeAttachments<'a> {
     fn attach(&mut self, name: &'a str, desired: &DesiredAttachment<'a>) {
         let cache = self.cache;
         let volume = desired.volume;
-        let volume_name = &volume.head.key.name;
+        let volume_name = &volume.identity.key.name;
         if desired.pods.is_empty() {
             return;
         }
@@ -253,7 +256,9 @@ impl<'a> NodeAttachments<'a> {
         // Built-in drivers have no attacher, so skip attachment even if their CSIDriver is deleted.
         let needs_attachment = |driver: &&String| {
             !crate::volumes::volume_drivers::is_built_in(driver)
-                && cache.named::<Driver>("", driver).is_none_or(|csi_driver| csi_driver.attaches)
+                && cache
+                    .named::<Driver>("", driver)
+                    .is_none_or(|csi_driver| csi_driver.requires_attach)
         };
         let driver = volume.csi.as_ref().map(|(driver, _)| driver).filter(needs_attachment);
         let Some((driver, attachment_name)) = driver.zip(volume.attachment_name(self.name)) else {
@@ -269,7 +274,7 @@ impl<'a> NodeAttachments<'a> {
                     "spec": {"attacher": driver, "nodeName": self.name, "source": {"persistentVolumeName": volume_name}},
                 }),
             }),
-            Some(attachment) if attachment.head.terminating => {}
+            Some(attachment) if attachment.identity.terminating => {}
             Some(attachment) if attachment.is_attached => self.listed.extend([name]),
             Some(attachment) => {
                 if let Some(error) = &attachment.error {
@@ -285,8 +290,8 @@ impl<'a> NodeAttachments<'a> {
         let Some(attachment_name) = volume.attachment_name(self.name) else { return };
         let Some(attachment) = self.cache.named::<Attachment>("", &attachment_name) else { return };
         let may_be_mounted = attachment.is_attached && self.listed.contains(name);
-        if !may_be_mounted && !attachment.head.terminating {
-            let object = self.cache.object(&attachment.head.key);
+        if !may_be_mounted && !attachment.identity.terminating {
+            let object = self.cache.object(&attachment.identity.key);
             self.plan.steps.extend(object.map(|object| object.delete(Propagation::Background)));
         }
     }
@@ -301,7 +306,7 @@ impl<'a> NodeAttachments<'a> {
 
 /// Whether all PVCs of this volume allow multi-node access.
 fn is_shared(cache: &Cache, name: &str) -> bool {
-    let mut volumes = cache.linked::<Volume>(&IndexKey::UniqueName(name.to_owned()));
+    let mut volumes = cache.by_storage_key::<Volume>(&IndexKey::UniqueName(name.to_owned()));
     volumes.all(|volume| volume.claim(cache).is_none_or(|claim: &Claim| volume.is_shared_by(claim)))
 }
 

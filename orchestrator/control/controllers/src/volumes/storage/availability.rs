@@ -36,9 +36,13 @@ pub fn affected_claims<'a>(
                 VolumeImpact::Unavailable
             });
         }
-        failed.iter().filter_map(|name| cache.node(name)).find(|node| volume.reaches(node))?;
-        let is_reachable =
-            cache.all::<Node>().any(|(key, node)| is_up(&key.name) && volume.reaches(node));
+        failed
+            .iter()
+            .filter_map(|name| cache.node(name))
+            .find(|node| volume.is_accessible_from(node))?;
+        let is_reachable = cache
+            .all::<Node>()
+            .any(|(key, node)| is_up(&key.name) && volume.is_accessible_from(node));
         (!is_reachable).then_some(VolumeImpact::Unavailable)
     };
     cache.all::<Claim>().filter_map(|(key, claim)| Some((&**key, impact(claim)?))).collect()
@@ -52,7 +56,7 @@ pub fn unattached_claim<'a>(cache: &'a Cache, pod: &'a Pod) -> Option<&'a str> {
         let name = claim.bound(cache).and_then(|volume| volume.unique_name.as_deref());
         name.is_some_and(|name| !listed(node).any(|attached| attached == name))
     });
-    claim.map(|claim| claim.head.key.name.as_str())
+    claim.map(|claim| claim.identity.key.name.as_str())
 }
 
 /// Returns the external provisioner that one of the pod's unbound PVCs waits for.

@@ -46,7 +46,7 @@ impl Controller for Binder {
         }
         if let Some(pod) = change.after::<Pod>().filter(|pod| pod.bound()) {
             let unbound = claims_of(cache, pod).filter(|claim| claim.volume.is_none());
-            return unbound.map(|claim| (*claim.head.key).clone()).collect();
+            return unbound.map(|claim| (*claim.identity.key).clone()).collect();
         }
         let mut keys = Vec::new();
         let mut index_keys = Vec::new();
@@ -60,25 +60,28 @@ impl Controller for Binder {
             index_keys.push(IndexKey::ReferencesVolume(name.clone()));
             let available = change.after::<Volume>().filter(|volume| volume.claim_ref.is_none());
             index_keys
-                .extend(available.map(|volume| IndexKey::Unbound(volume.shape.class.clone())));
+                .extend(available.map(|volume| IndexKey::Unbound(volume.properties.class.clone())));
             keys.extend(
-                change.sides_of::<Volume>().filter_map(|volume| Some(volume.claim_ref.clone()?.0)),
+                change
+                    .versions_of::<Volume>()
+                    .filter_map(|volume| Some(volume.claim_ref.clone()?.0)),
             );
         }
-        let claims = index_keys.iter().flat_map(|index_key| cache.linked::<Claim>(index_key));
-        keys.extend(claims.map(|claim| (*claim.head.key).clone()));
+        let claims =
+            index_keys.iter().flat_map(|index_key| cache.by_storage_key::<Claim>(index_key));
+        keys.extend(claims.map(|claim| (*claim.identity.key).clone()));
         keys
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some(claim) = cache.get::<Claim>(key) else { return Plan::nothing() };
         let next = match &claim.volume {
-            None if claim.head.terminating => BindAction::Idle,
+            None if claim.identity.terminating => BindAction::Idle,
             None => find_volume(cache, claim, now),
             Some(name) => verify_binding(cache, claim, name),
         };
         match next {
-            BindAction::Write(step) => Plan::of(vec![step]),
+            BindAction::Write(step) => Plan::from_steps(vec![step]),
             BindAction::Report(event) => emit_once(cache, key, COMPONENT, event),
             BindAction::Wait(time) => Plan::wait(time),
             BindAction::Idle => Plan::nothing(),
@@ -89,9 +92,12 @@ impl Controller for Binder {
     fn family(&self, cache: &Cache, key: &ObjectKey) -> ObjectKey {
         if let Some(claim) = cache.get::<Claim>(key)
             && claim.volume.is_none()
-            && cache.linked::<Volume>(&IndexKey::Free(claim.shape.class.clone())).next().is_some()
+            && cache
+                .by_storage_key::<Volume>(&IndexKey::Free(claim.properties.class.clone()))
+                .next()
+                .is_some()
         {
-            return ObjectKey::new(Class::RESOURCE, "", &claim.shape.class);
+            return ObjectKey::new(Class::RESOURCE, "", &claim.properties.class);
         }
         key.clone()
     }
@@ -114,11 +120,11 @@ fn find_volume(cache: &Cache, claim: &Claim, now: Now) -> BindAction {
         if !volume.is_bound_to(claim) {
             return BindAction::Write(volume.bind_to(claim));
         }
-        return BindAction::Write(claim.head.patch(
+        return BindAction::Write(claim.identity.patch(
             None,
             json!({
                 "metadata": {"annotations": {BIND_COMPLETED: "yes", BOUND_BY_CONTROLLER: "yes"}},
-                "spec": {"volumeName": volume.head.key.name},
+                "spec": {"volumeName": volume.identity.key.name},
             }),
         ));
     }
@@ -126,10 +132,10 @@ fn find_volume(cache: &Cache, claim: &Claim, now: Now) -> BindAction {
         && let Some(default) = default_class(cache)
     {
         return BindAction::Write(
-            claim.head.patch(None, json!({"spec": {"storageClassName": default}})),
+            claim.identity.patch(None, json!({"spec": {"storageClassName": default}})),
         );
     }
-    match (class, claim.shape.class.as_str()) {
+    match (class, claim.properties.class.as_str()) {
         (Some(class), _) => provision(cache, claim, class, now),
         (None, "") => {
             let message =
@@ -149,11 +155,11 @@ fn find_available_volume<'a>(
     claim: &'a Claim,
     class: Option<&Class>,
 ) -> Option<&'a Volume> {
-    if class.is_none_or(|class| !class.waits) {
-        return claim.offers(cache).first().copied();
+    if class.is_none_or(|class| !class.waits_for_consumer) {
+        return claim.list_available_volumes(cache).first().copied();
     }
     let (_, node) = find_consumer_node(cache, claim)?;
-    claim.offers(cache).into_iter().find(|volume| volume.reaches(node))
+    claim.list_available_volumes(cache).into_iter().find(|volume| volume.is_accessible_from(node))
 }
 
 /// The name and Node of a pod that was bound before its PVC.
@@ -174,7 +180,9 @@ fn default_class(cache: &Cache) -> Option<&str> {
 /// Hands a PVC to its class's provisioner through annotations, after selecting a node if the class needs one.
 fn provision(cache: &Cache, claim: &Claim, class: &Class, now: Now) -> BindAction {
     let annotate = |annotations| {
-        BindAction::Write(claim.head.patch(None, json!({"metadata": {"annotations": annotations}})))
+        BindAction::Write(
+            claim.identity.patch(None, json!({"metadata": {"annotations": annotations}})),
+        )
     };
     match &claim.provisioning.node {
         // The provisioner that would clear the selection may have run on that node.
@@ -182,14 +190,16 @@ fn provision(cache: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
             return annotate(json!({SELECTED_NODE: null}));
         }
         // The driver reports the error.
-        None if class.waits && volume_drivers::check_supported(claim, class).is_err() => {
+        None if class.waits_for_consumer
+            && volume_drivers::check_supported(claim, class).is_err() =>
+        {
             return BindAction::Idle;
         }
-        None if class.waits => {
+        None if class.waits_for_consumer => {
             let is_served =
                 |(_, node): &(&str, &Node)| class.provisioner.is_some() && class.allows(node);
             if let Some((node, _)) = find_consumer_node(cache, claim).filter(is_served) {
-                return match claim.pause(now) {
+                return match claim.selection_backoff(now) {
                     Some(delay) => BindAction::Wait(delay),
                     None => BindAction::Write(claim.select(node, now)),
                 };
@@ -228,7 +238,7 @@ fn verify_binding(cache: &Cache, claim: &Claim, name: &str) -> BindAction {
         _ if !claim.completed => BindAction::Report((Severity::Warning, "FailedBinding", message)),
         "Lost" => BindAction::Report((Severity::Warning, reason_if_lost, message)),
         _ => BindAction::Write(
-            claim.head.patch(Some("status"), json!({"status": {"phase": "Lost"}})),
+            claim.identity.patch(Some("status"), json!({"status": {"phase": "Lost"}})),
         ),
     };
     let Some(volume) = cache.named::<Volume>("", name) else {
@@ -247,7 +257,7 @@ fn verify_binding(cache: &Cache, claim: &Claim, name: &str) -> BindAction {
         Some(message) => {
             fail("ClaimLost", format!("Cannot bind to requested volume {name:?}: {message}"))
         }
-        None if claim.head.terminating => BindAction::Idle,
+        None if claim.identity.terminating => BindAction::Idle,
         None => BindAction::Write(volume.bind_to(claim)),
     }
 }
@@ -257,17 +267,18 @@ fn verify_binding(cache: &Cache, claim: &Claim, name: &str) -> BindAction {
 fn complete(claim: &Claim, volume: &Volume) -> BindAction {
     if !claim.completed {
         let patch = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}});
-        return BindAction::Write(claim.head.patch(None, patch));
+        return BindAction::Write(claim.identity.patch(None, patch));
     }
     if claim.phase != "Bound" {
-        let shape = &volume.shape;
-        return BindAction::Write(claim.head.patch(Some("status"), json!({"status": {
+        let shape = &volume.properties;
+        return BindAction::Write(claim.identity.patch(Some("status"), json!({"status": {
             "phase": "Bound", "accessModes": shape.modes, "capacity": {"storage": shape.size.to_string()},
             "currentVolumeAttributesClassName": shape.attributes_class,
         }})));
     }
-    if claim.shape.size > claim.capacity.max(volume.shape.size) {
-        let message = format!("waiting for the driver to grow the volume to {}", claim.shape.size);
+    if claim.properties.size > claim.capacity.max(volume.properties.size) {
+        let message =
+            format!("waiting for the driver to grow the volume to {}", claim.properties.size);
         return BindAction::Report((Severity::Normal, "ExternalExpanding", message));
     }
     BindAction::Idle

@@ -27,7 +27,7 @@ impl Controller for EphemeralClaims {
         let lacks = |pod: &Pod| missing(cache, pod).next().map(|_| (*pod.key).clone());
         if change.key.resource == Claim::RESOURCE && change.after.is_none() {
             return cache
-                .linked::<Pod>(&IndexKey::Uses((*change.key).clone()))
+                .by_storage_key::<Pod>(&IndexKey::Uses((*change.key).clone()))
                 .filter_map(lacks)
                 .collect();
         }
@@ -37,12 +37,12 @@ impl Controller for EphemeralClaims {
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let Some((object, pod)) = cache.get_with_object::<Pod>(key) else { return Plan::nothing() };
         let create = |claim_use: &ClaimUse| {
-            let template = serde_json::from_str(&claim_use.made.as_ref()?.template).ok()?;
+            let template = serde_json::from_str(&claim_use.ephemeral.as_ref()?.template).ok()?;
             let mut claim = claim_from(&template, &key.namespace, &claim_use.name);
             claim["metadata"]["ownerReferences"] = json!([reference_to(object)]);
             Some(Step::Create { resource: Claim::RESOURCE, object: claim })
         };
-        Plan::of(missing(cache, pod).filter_map(create).collect())
+        Plan::from_steps(missing(cache, pod).filter_map(create).collect())
     }
 
     fn refused(
@@ -53,13 +53,16 @@ impl Controller for EphemeralClaims {
         message: &str,
     ) -> Option<EventRecord> {
         let message = format!("failed to create the PVC of an ephemeral volume: {message}");
-        Some(cache.object(key)?.notice(COMPONENT, Severity::Warning, "FailedBinding", message))
+        Some(cache.object(key)?.build_event(COMPONENT, Severity::Warning, "FailedBinding", message))
     }
 }
 
 fn missing<'a>(cache: &'a Cache, pod: &'a Pod) -> impl Iterator<Item = &'a ClaimUse> {
-    let made =
-        pod.spec.claims.iter().filter(move |claim_use| claim_use.made.is_some() && pod.active());
+    let made = pod
+        .spec
+        .claims
+        .iter()
+        .filter(move |claim_use| claim_use.ephemeral.is_some() && pod.active());
     made.filter(move |claim_use| {
         cache.named::<Claim>(&pod.key.namespace, &claim_use.name).is_none()
     })

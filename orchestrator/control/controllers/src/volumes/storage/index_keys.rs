@@ -59,20 +59,20 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
             match &claim.volume {
                 Some(volume) => keys.push(IndexKey::ReferencesVolume(volume.clone())),
                 None => {
-                    keys.push(IndexKey::Unbound(claim.shape.class.clone()));
+                    keys.push(IndexKey::Unbound(claim.properties.class.clone()));
                     keys.extend(claim.provisioning.node.clone().map(IndexKey::Selected));
                 }
             }
             keys
         }
         TypedView::Volume(volume) => {
-            let free = || IndexKey::Free(volume.shape.class.clone());
+            let free = || IndexKey::Free(volume.properties.class.clone());
             let binding = volume
                 .claim_ref
                 .clone()
                 .map_or_else(free, |(claim, _)| IndexKey::ReservedFor(claim));
             let unique_name = volume.unique_name.clone();
-            let attributes_class = volume.shape.attributes_class.clone();
+            let attributes_class = volume.properties.attributes_class.clone();
             [
                 Some(binding),
                 unique_name.map(IndexKey::UniqueName),

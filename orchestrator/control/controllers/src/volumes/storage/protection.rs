@@ -39,8 +39,9 @@ impl Controller for Protection {
         let mut keys: Vec<_> =
             change.before.iter().flat_map(links).filter_map(protected_key).collect();
         if change.key.resource == Claim::RESOURCE {
-            let reserved = cache.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
-            keys.extend(reserved.map(|volume| (*volume.head.key).clone()));
+            let reserved =
+                cache.by_storage_key::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
+            keys.extend(reserved.map(|volume| (*volume.identity.key).clone()));
         }
         keys.retain(|key| cache.object(key).is_some_and(Object::terminating));
         keys.extend(change.after.as_ref().and_then(finalizer).map(|_| (*change.key).clone()));
@@ -51,9 +52,9 @@ impl Controller for Protection {
         let found = cache.object(key).and_then(|object| Some((object, finalizer(object)?)));
         let Some((object, finalizer)) = found else { return Plan::nothing() };
         match (object.terminating(), object.metadata.has_finalizer(finalizer)) {
-            (false, false) => Plan::of(vec![object.add_finalizer(finalizer)]),
+            (false, false) => Plan::from_steps(vec![object.add_finalizer(finalizer)]),
             (true, true) if !is_in_use(cache, object) => {
-                Plan::of(vec![remove_finalizer(object, finalizer)])
+                Plan::from_steps(vec![remove_finalizer(object, finalizer)])
             }
             _ => Plan::nothing(),
         }
@@ -78,14 +79,15 @@ fn is_in_use(cache: &Cache, object: &Object) -> bool {
         }
         TypedView::Volume(volume) => {
             let claim = volume.claim(cache);
-            let mut attachments = cache.linked::<Attachment>(&IndexKey::Attaches(name.clone()));
+            let mut attachments =
+                cache.by_storage_key::<Attachment>(&IndexKey::Attaches(name.clone()));
             claim.is_some_and(|claim| claim.volume.as_ref().is_none_or(|named| named == name))
                 || attachments.any(|attachment| attachment.managed_volume(cache).is_some())
         }
         _ => {
             let link = IndexKey::AttributesClass(name.clone());
-            cache.linked::<Claim>(&link).next().is_some()
-                || cache.linked::<Volume>(&link).next().is_some()
+            cache.by_storage_key::<Claim>(&link).next().is_some()
+                || cache.by_storage_key::<Volume>(&link).next().is_some()
         }
     }
 }

@@ -27,15 +27,16 @@ impl Controller for Reclaimer {
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == Claim::RESOURCE {
-            let kept = cache.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
-            return kept.map(|volume| (*volume.head.key).clone()).collect();
+            let kept =
+                cache.by_storage_key::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
+            return kept.map(|volume| (*volume.identity.key).clone()).collect();
         }
         change.after::<Volume>().map(|_| (*change.key).clone()).into_iter().collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let step = cache.get::<Volume>(key).and_then(|volume| next_step(cache, volume, now));
-        Plan::of(step.into_iter().collect())
+        Plan::from_steps(step.into_iter().collect())
     }
 }
 
@@ -47,11 +48,11 @@ fn next_step(cache: &Cache, volume: &Volume, now: Now) -> Option<Step> {
             "reason": failure.map(|_| "VolumeFailedDelete"), "message": failure,
         });
         (volume.phase != phase)
-            .then(|| volume.head.patch(Some("status"), json!({"status": status})))
+            .then(|| volume.identity.patch(Some("status"), json!({"status": status})))
     };
     let unbind = || {
         let metadata = json!({"annotations": {BOUND_BY_CONTROLLER: null}});
-        Some(volume.head.patch(None, json!({"metadata": metadata, "spec": {"claimRef": null}})))
+        Some(volume.identity.patch(None, json!({"metadata": metadata, "spec": {"claimRef": null}})))
     };
     let has_claim_uid = matches!(volume.claim_ref, Some((_, Some(_))));
     if !has_claim_uid {
@@ -74,9 +75,9 @@ fn next_step(cache: &Cache, volume: &Volume, now: Now) -> Option<Step> {
     };
     // If two PVs were reserved for one PVC and the other was bound, this one was never written to.
     match claim.volume.as_ref()? {
-        name if *name == volume.head.key.name => set_phase("Bound", None),
+        name if *name == volume.identity.key.name => set_phase("Bound", None),
         _ if volume.was_provisioned && volume.has_delete_policy => set_phase("Released", None),
         _ if volume.bound_by_controller => unbind(),
-        _ => Some(volume.head.patch(None, json!({"spec": {"claimRef": {"uid": null}}}))),
+        _ => Some(volume.identity.patch(None, json!({"spec": {"claimRef": {"uid": null}}}))),
     }
 }

@@ -46,8 +46,8 @@ pub(crate) struct ObjectIdentity {
 /// A PersistentVolumeClaim.
 #[derive(Debug)]
 pub struct Claim {
-    pub(crate) head: ObjectIdentity,
-    pub(crate) shape: VolumeProperties,
+    pub(crate) identity: ObjectIdentity,
+    pub(crate) properties: VolumeProperties,
     /// Whether a storage class is specified, even an empty one.
     pub(crate) has_class_name: bool,
     pub(crate) selector: Option<LabelSelector>,
@@ -95,8 +95,8 @@ pub(crate) struct VolumeProperties {
 /// A PersistentVolume.
 #[derive(Debug)]
 pub struct Volume {
-    pub(crate) head: ObjectIdentity,
-    pub(crate) shape: VolumeProperties,
+    pub(crate) identity: ObjectIdentity,
+    pub(crate) properties: VolumeProperties,
     labels: Labels,
     /// `claimRef`: the PVC's key, and its UID once bound.
     pub(crate) claim_ref: Option<(ObjectKey, Option<String>)>,
@@ -112,7 +112,7 @@ pub struct Volume {
     /// The volume's name in a Node's `volumesAttached`; see [`storage::unique_name`].
     pub(crate) unique_name: Option<String>,
     /// The node affinity terms; empty for all nodes.
-    pub(crate) places: Vec<NodeSelectorTerm>,
+    pub(crate) node_affinity: Vec<NodeSelectorTerm>,
     pub(crate) phase: String,
 }
 
@@ -123,11 +123,11 @@ pub struct Class {
     /// The provisioner's name; `None` for static provisioning.
     pub(crate) provisioner: Option<String>,
     /// Whether the binding mode is `WaitForFirstConsumer`.
-    pub(crate) waits: bool,
+    pub(crate) waits_for_consumer: bool,
     /// The creation time, if this is a default class.
     pub(crate) default_since: Option<Timestamp>,
     /// `allowedTopologies`; empty for all nodes.
-    pub(crate) places: Vec<NodeSelectorTerm>,
+    pub(crate) allowed_topologies: Vec<NodeSelectorTerm>,
     pub(crate) settings: ClassParameters,
 }
 
@@ -143,7 +143,7 @@ pub(crate) struct ClassParameters {
 /// A VolumeAttachment.
 #[derive(Debug)]
 pub struct Attachment {
-    pub(crate) head: ObjectIdentity,
+    pub(crate) identity: ObjectIdentity,
     pub(crate) volume: String,
     pub(crate) node: String,
     pub(crate) is_attached: bool,
@@ -154,7 +154,7 @@ pub struct Attachment {
 /// A CSIDriver.
 #[derive(Debug)]
 pub struct Driver {
-    pub(crate) attaches: bool,
+    pub(crate) requires_attach: bool,
     /// Whether the driver publishes CSIStorageCapacity objects.
     pub(crate) publishes_capacity: bool,
     /// `preventPodSchedulingIfMissing`: whether pods are kept off nodes that lack the driver.
@@ -181,7 +181,7 @@ macro_rules! views {
         $(impl Typed for $view {
             const RESOURCE: GroupResource = resources::$resource;
             const KIND: &'static str = $kind;
-            fn of(view: &TypedView) -> Option<&Arc<Self>> {
+            fn from_view(view: &TypedView) -> Option<&Arc<Self>> {
                 if let TypedView::$view(object) = view { Some(object) } else { None }
             }
         })*
@@ -259,8 +259,8 @@ impl Claim {
             text(object, &["status", "modifyVolumeStatus", "targetVolumeAttributesClassName"]),
         ];
         Ok(Self {
-            head,
-            shape,
+            identity: head,
+            properties: shape,
             has_class_name: storage::names_class(object),
             selector: Deserialize::deserialize(at(object, &["spec", "selector"]))?,
             source: ["dataSourceRef", "dataSource"]
@@ -284,28 +284,28 @@ impl Claim {
     }
 
     /// Whether this PVC satisfies a pod's reference. An ephemeral volume requires ownership, not just a matching name.
-    pub(crate) fn serves(&self, wanted: &ClaimUse) -> bool {
-        wanted.made.as_ref().is_none_or(|made| self.owner.as_deref() == Some(&*made.pod_uid))
+    pub(crate) fn satisfies(&self, wanted: &ClaimUse) -> bool {
+        wanted.ephemeral.as_ref().is_none_or(|made| self.owner.as_deref() == Some(&*made.pod_uid))
     }
 
     /// The step that requests provisioning for a node.
     pub(crate) fn select(&self, node: &str, now: Now) -> Step {
         let annotations =
             json!({storage::SELECTED_NODE: node, TRIED: format!("{node} {}", now.time())});
-        self.head.patch(None, json!({"metadata": {"annotations": annotations}}))
+        self.identity.patch(None, json!({"metadata": {"annotations": annotations}}))
     }
 
     /// The time until a node may be selected again.
-    pub(crate) fn pause(&self, now: Now) -> Option<Duration> {
+    pub(crate) fn selection_backoff(&self, now: Now) -> Option<Duration> {
         remaining_delay(PAUSE, self.provisioning.tried.as_ref()?.1, now)
     }
 
     pub(crate) fn is_for_one_pod(&self) -> bool {
-        self.shape.modes == ["ReadWriteOncePod"]
+        self.properties.modes == ["ReadWriteOncePod"]
     }
 
     pub(crate) fn class<'a>(&self, cache: &'a Cache) -> Option<&'a Class> {
-        cache.named::<Class>("", &self.shape.class).map(|class| &**class)
+        cache.named::<Class>("", &self.properties.class).map(|class| &**class)
     }
 
     /// The bound PV, if the two reference each other.
@@ -316,7 +316,8 @@ impl Claim {
 
     /// A suitable PV reserved for this unbound PVC, preferring one that references it by UID.
     pub(crate) fn reserved<'a>(&self, cache: &'a Cache) -> Option<&'a Volume> {
-        let reserved = cache.linked::<Volume>(&IndexKey::ReservedFor((*self.head.key).clone()));
+        let reserved =
+            cache.by_storage_key::<Volume>(&IndexKey::ReservedFor((*self.identity.key).clone()));
         let reserved =
             reserved.filter(|volume| volume.is_bound_to(self) || volume.is_prebound_to(self));
         reserved
@@ -325,14 +326,14 @@ impl Claim {
     }
 
     /// The suitable available PVs, smallest first.
-    pub(crate) fn offers<'a>(&self, cache: &'a Cache) -> Vec<&'a Volume> {
+    pub(crate) fn list_available_volumes<'a>(&self, cache: &'a Cache) -> Vec<&'a Volume> {
         let is_selected = |volume: &&Volume| {
             self.selector.as_ref().is_none_or(|selector| selects(selector, Some(&volume.labels)))
         };
-        let free = cache.linked::<Volume>(&IndexKey::Free(self.shape.class.clone()));
+        let free = cache.by_storage_key::<Volume>(&IndexKey::Free(self.properties.class.clone()));
         let mut offers: Vec<_> =
             free.filter(|volume| volume.mismatch(self).is_none()).filter(is_selected).collect();
-        offers.sort_by_key(|volume| (volume.shape.size, volume.shape.modes.len()));
+        offers.sort_by_key(|volume| (volume.properties.size, volume.properties.modes.len()));
         offers
     }
 }
@@ -348,8 +349,8 @@ impl Volume {
         let node_selector =
             spec.node_affinity.and_then(|affinity| affinity.required).unwrap_or_default();
         Ok(Self {
-            head,
-            shape: VolumeProperties::read(object, storage::capacity(object)),
+            identity: head,
+            properties: VolumeProperties::read(object, storage::capacity(object)),
             labels: object::labels(object)
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .collect(),
@@ -360,19 +361,19 @@ impl Volume {
             has_delete_policy: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
             csi: csi.map(|csi| (csi.driver, csi.volume_handle)),
             unique_name: storage::unique_name(object),
-            places: node_selector.node_selector_terms,
+            node_affinity: node_selector.node_selector_terms,
             phase: text(object, &["status", "phase"]).unwrap_or_default(),
         })
     }
 
     /// Whether `claimRef` references this PVC by UID.
     pub(crate) fn is_bound_to(&self, claim: &Claim) -> bool {
-        matches!(&self.claim_ref, Some((key, Some(uid))) if *uid == claim.head.uid && *key == *claim.head.key)
+        matches!(&self.claim_ref, Some((key, Some(uid))) if *uid == claim.identity.uid && *key == *claim.identity.key)
     }
 
     /// Whether `claimRef` references this PVC by name only.
     pub(crate) fn is_prebound_to(&self, claim: &Claim) -> bool {
-        matches!(&self.claim_ref, Some((key, None)) if *key == *claim.head.key)
+        matches!(&self.claim_ref, Some((key, None)) if *key == *claim.identity.key)
     }
 
     /// The PVC that `claimRef` references by UID, if it exists.
@@ -383,9 +384,9 @@ impl Volume {
 
     /// The reason why the PV cannot satisfy a PVC. The class is not checked for a pre-bound PV.
     pub(crate) fn mismatch(&self, claim: &Claim) -> Option<&'static str> {
-        let offered = &self.shape;
-        let requested = &claim.shape;
-        if self.head.terminating && !self.is_bound_to(claim) {
+        let offered = &self.properties;
+        let requested = &claim.properties;
+        if self.identity.terminating && !self.is_bound_to(claim) {
             Some("it is being deleted")
         } else if offered.size < requested.size {
             Some("it is too small")
@@ -404,11 +405,12 @@ impl Volume {
 
     /// Whether several nodes may attach the PV for a PVC (ReadWriteMany or ReadOnlyMany).
     pub(crate) fn is_shared_by(&self, claim: &Claim) -> bool {
-        self.shape.modes.contains(&"ReadWriteMany") || claim.shape.modes == ["ReadOnlyMany"]
+        self.properties.modes.contains(&"ReadWriteMany")
+            || claim.properties.modes == ["ReadOnlyMany"]
     }
 
-    pub(crate) fn reaches(&self, node: &Node) -> bool {
-        !self.is_on_hold && is_among(&self.places, node)
+    pub(crate) fn is_accessible_from(&self, node: &Node) -> bool {
+        !self.is_on_hold && is_among(&self.node_affinity, node)
     }
 
     /// The name of a CSI volume's VolumeAttachment for a node.
@@ -418,14 +420,14 @@ impl Volume {
 
     /// The step that binds the PV to a PVC.
     pub(crate) fn bind_to(&self, claim: &Claim) -> Step {
-        let ObjectKey { namespace, name, .. } = &*claim.head.key;
+        let ObjectKey { namespace, name, .. } = &*claim.identity.key;
         let mut patch = json!({"spec": {"claimRef": {
-            "apiVersion": "v1", "kind": Claim::KIND, "namespace": namespace, "name": name, "uid": claim.head.uid,
+            "apiVersion": "v1", "kind": Claim::KIND, "namespace": namespace, "name": name, "uid": claim.identity.uid,
         }}});
         if self.claim_ref.is_none() {
             patch["metadata"] = json!({"annotations": {storage::BOUND_BY_CONTROLLER: "yes"}});
         }
-        self.head.patch(None, patch)
+        self.identity.patch(None, patch)
     }
 }
 
@@ -442,13 +444,14 @@ impl Class {
                 mount_options: class.mount_options.unwrap_or_default(),
                 retains: class.reclaim_policy.as_deref() == Some("Retain"),
             },
-            waits: class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"),
+            waits_for_consumer: class.volume_binding_mode.as_deref()
+                == Some("WaitForFirstConsumer"),
             default_since: if storage::is_default(object) {
                 object::creation_timestamp(object)
             } else {
                 None
             },
-            places: class
+            allowed_topologies: class
                 .allowed_topologies
                 .into_iter()
                 .flatten()
@@ -458,7 +461,7 @@ impl Class {
     }
 
     pub(crate) fn allows(&self, node: &Node) -> bool {
-        is_among(&self.places, node)
+        is_among(&self.allowed_topologies, node)
     }
 }
 
@@ -467,7 +470,7 @@ impl Attachment {
         let VolumeAttachment { spec, status, .. } = VolumeAttachment::deserialize(object)?;
         let status = status.unwrap_or_default();
         Ok(Self {
-            head,
+            identity: head,
             volume: spec.source.persistent_volume_name.unwrap_or_default(),
             node: spec.node_name,
             is_attached: status.attached,
@@ -479,7 +482,7 @@ impl Attachment {
     /// attachments are left to their creators.
     pub(crate) fn managed_volume<'a>(&self, cache: &'a Cache) -> Option<&'a Volume> {
         let volume: &Volume = cache.named::<Volume>("", &self.volume)?;
-        (volume.attachment_name(&self.node)? == self.head.key.name).then_some(volume)
+        (volume.attachment_name(&self.node)? == self.identity.key.name).then_some(volume)
     }
 }
 
@@ -487,7 +490,7 @@ impl Driver {
     fn read(_: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
         let spec = CSIDriver::deserialize(object)?.spec;
         Ok(Self {
-            attaches: storage::needs_attachment(Some(object)),
+            requires_attach: storage::needs_attachment(Some(object)),
             publishes_capacity: spec.storage_capacity == Some(true),
             required_on_node: spec.prevent_pod_scheduling_if_missing == Some(true),
         })

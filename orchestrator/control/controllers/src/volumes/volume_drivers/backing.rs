@@ -72,7 +72,7 @@ impl<'a> BackingVolume<'a> {
         }
     }
 
-    pub(super) fn of(object: &'a Object) -> Option<Self> {
+    pub(super) fn from_object(object: &'a Object) -> Option<Self> {
         match &object.view {
             TypedView::Allotment(allotment) => Some(Self::Single(allotment)),
             TypedView::ReplicatedVolume(volume) => Some(Self::Replicated(volume)),
@@ -85,7 +85,7 @@ impl<'a> BackingVolume<'a> {
         let object = [Allotment::RESOURCE, ReplicatedVolume::RESOURCE]
             .into_iter()
             .find_map(|resource| cache.object(&ObjectKey::new(resource, "", handle)))?;
-        Some((object, Self::of(object)?))
+        Some((object, Self::from_object(object)?))
     }
 
     /// `namespace/name` of the PVC that the storage was provisioned for.

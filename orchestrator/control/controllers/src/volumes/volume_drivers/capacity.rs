@@ -39,10 +39,10 @@ impl Controller for CapacityController {
                 .flat_map(|(class, _)| nodes.iter().map(move |node| key_for(&class.name, node)))
                 .collect();
         }
-        if change.sides_of::<Class>().any(|class| uses_local_disks(class)) {
+        if change.versions_of::<Class>().any(|class| uses_local_disks(class)) {
             return cache.all::<Machine>().map(|(node, _)| key_for(name, &node.name)).collect();
         }
-        let published = change.sides_of::<Capacity>().filter_map(|capacity| {
+        let published = change.versions_of::<Capacity>().filter_map(|capacity| {
             Some(key_for(
                 &capacity.class,
                 capacity.nodes.as_ref()?.match_labels.as_ref()?.get(HOSTNAME)?,
@@ -62,7 +62,7 @@ impl Controller for CapacityController {
         ));
         let Some((free, largest)) = measure_free_space(cache, class, node) else {
             let deletion = published.map(|(object, _)| object.delete(Propagation::Background));
-            return Plan::of(deletion.into_iter().collect());
+            return Plan::from_steps(deletion.into_iter().collect());
         };
         let mut manifest =
             json!({"capacity": free.to_string(), "maximumVolumeSize": largest.to_string()});
@@ -82,7 +82,7 @@ impl Controller for CapacityController {
                 Step::Create { resource: Capacity::RESOURCE, object: manifest }
             }
         };
-        Plan::of(vec![step])
+        Plan::from_steps(vec![step])
     }
 }
 

@@ -64,7 +64,7 @@ pub(super) enum SourceProblem<'a> {
 
 /// The name of the temporary snapshot of a replicated source. It is deleted once the PVC has its volume.
 pub(super) fn temporary_snapshot_name(claim: &Claim) -> String {
-    format!("source-{}", claim.head.uid)
+    format!("source-{}", claim.identity.uid)
 }
 
 /// Resolves the data source, or explains why it is not available.
@@ -74,7 +74,7 @@ pub(super) fn find<'a>(
     reference: &'a Value,
 ) -> Result<DataSource, DataSourceError<'a>> {
     let field = |name| str_at(reference, &[name]).unwrap_or_default();
-    let namespace = &claim.head.key.namespace;
+    let namespace = &claim.identity.key.namespace;
     if !["", namespace].contains(&field("namespace")) {
         return Err(DataSourceError::CrossNamespace);
     }
@@ -122,9 +122,9 @@ fn resolve_handle<'a>(
                 }
                 Some(_) => Ok(DataSource::Pending(None)),
                 None => {
-                    let spec = replicated::build_snapshot_spec(cache, volume, &claim.head.uid)
+                    let spec = replicated::build_snapshot_spec(cache, volume, &claim.identity.uid)
                         .map_err(SourceProblem::NoReplica)?;
-                    let key = &claim.head.key;
+                    let key = &claim.identity.key;
                     let claim = format!("{}/{}", key.namespace, key.name);
                     let spec = AllotmentSpec { claim, ..spec };
                     Ok(DataSource::Pending(Some(request_backing::<Allotment>(&name, &spec))))
@@ -137,11 +137,11 @@ fn resolve_handle<'a>(
 
 /// Checks that a PVC can hold a copy of a source with this volume mode and size.
 fn check_fits(claim: &Claim, is_block: bool, size: u64) -> Result<(), SourceProblem<'static>> {
-    if is_block != claim.shape.is_block {
+    if is_block != claim.properties.is_block {
         return Err(SourceProblem::VolumeModeMismatch);
     }
     // ResourceQuota counts the requested size.
-    if bytes(claim.shape.size).next_multiple_of(MIB).max(SMALLEST_BYTES) < size {
+    if bytes(claim.properties.size).next_multiple_of(MIB).max(SMALLEST_BYTES) < size {
         return Err(SourceProblem::TooLarge(quantity(size)));
     }
     Ok(())
@@ -152,7 +152,7 @@ fn find_claim_handle<'a>(
     namespace: &str,
     name: &str,
 ) -> Result<&'a str, SourceProblem<'a>> {
-    let claim = cache.named::<Claim>(namespace, name).filter(|claim| !claim.head.terminating);
+    let claim = cache.named::<Claim>(namespace, name).filter(|claim| !claim.identity.terminating);
     let claim = claim.ok_or(SourceProblem::NotFound)?;
     let volume = claim.bound(cache).ok_or(SourceProblem::Unbound)?;
     handle_of(volume).ok_or(SourceProblem::OtherDriver)

@@ -28,12 +28,14 @@ impl Controller for Deleter {
             .flat_map(|(name, _)| volumes_of(cache, name))
             .collect();
         if change.before::<Claim>().is_some() && change.after.is_none() {
-            volumes.extend(cache.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone())));
+            volumes.extend(
+                cache.by_storage_key::<Volume>(&IndexKey::ReservedFor((*change.key).clone())),
+            );
         }
         let changed = change.after::<Volume>().map(|volume| &**volume);
         let built_in =
             volumes.into_iter().chain(changed).filter(|volume| handle_of(volume).is_some());
-        built_in.map(|volume| (*volume.head.key).clone()).collect()
+        built_in.map(|volume| (*volume.identity.key).clone()).collect()
     }
 
     /// Applies a PV's reclaim policy. If its data should be erased, deletes the storage, and the PV once that is gone.
@@ -74,18 +76,18 @@ impl Controller for Deleter {
             (Some(_), false) if is_erased_on_release(volume) => None,
             (_, _) => release_finalizer(object),
         };
-        Plan::of(step.into_iter().collect())
+        Plan::from_steps(step.into_iter().collect())
     }
 }
 
 /// Whether the PV's data should be erased. The phase alone is insufficient: it lags when an administrator rebinds the
 /// PV to a PVC.
 pub(super) fn should_erase(cache: &Cache, volume: &Volume) -> bool {
-    if volume.head.terminating && planted_bugs::active(Bug::EraseWithDeletedVolume) {
+    if volume.identity.terminating && planted_bugs::active(Bug::EraseWithDeletedVolume) {
         return true;
     }
     let is_bound_elsewhere =
-        |claim: &Claim| claim.volume.as_ref().is_some_and(|name| *name != volume.head.key.name);
+        |claim: &Claim| claim.volume.as_ref().is_some_and(|name| *name != volume.identity.key.name);
     is_erased_on_release(volume)
         && volume.phase == "Released"
         && volume.claim(cache).is_none_or(is_bound_elsewhere)

@@ -44,18 +44,21 @@ impl Controller for VolumeLifecycle {
             names.extend([name, storage.source()].map(str::to_owned));
         }
         names.extend(
-            change.sides_of::<Volume>().filter_map(|volume| handle_of(volume)).map(str::to_owned),
+            change
+                .versions_of::<Volume>()
+                .filter_map(|volume| handle_of(volume))
+                .map(str::to_owned),
         );
         let snapshots =
-            change.sides_of::<ReplicatedVolume>().flat_map(|volume| &volume.spec.snapshot);
+            change.versions_of::<ReplicatedVolume>().flat_map(|volume| &volume.spec.snapshot);
         names.extend(snapshots.map(|snapshot| snapshot.name.clone()));
-        for claim in change.sides_of::<Claim>() {
+        for claim in change.versions_of::<Claim>() {
             names.extend([handle_for(claim), data_source::temporary_snapshot_name(claim)]);
         }
         names.extend(
             change
-                .sides()
-                .filter_map(Content::of)
+                .versions()
+                .filter_map(Content::from_object)
                 .map(|content| snapshotter::allotment_name(&content)),
         );
         names.extend(detached(change).map(str::to_owned));
@@ -66,8 +69,8 @@ impl Controller for VolumeLifecycle {
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let step = cache
             .object(key)
-            .and_then(|object| next_step(cache, object, BackingVolume::of(object)?));
-        Plan::of(step.into_iter().collect())
+            .and_then(|object| next_step(cache, object, BackingVolume::from_object(object)?));
+        Plan::from_steps(step.into_iter().collect())
     }
 }
 
@@ -138,7 +141,7 @@ fn is_referenced(cache: &Cache, name: &str, storage: BackingVolume<'_>) -> bool 
 /// but the volume stays in `volumesAttached` until it has left `volumesInUse` or the node is fenced.
 fn is_attached(cache: &Cache, handle: &str) -> bool {
     unique_names(handle)
-        .any(|name| cache.linked::<Node>(&IndexKey::ListsAttached(name)).next().is_some())
+        .any(|name| cache.by_storage_key::<Node>(&IndexKey::ListsAttached(name)).next().is_some())
 }
 
 /// The handles of the volumes that a change removes from a Node's `volumesAttached`.
@@ -153,8 +156,8 @@ fn detached(change: &Change) -> impl Iterator<Item = &str> {
 /// Whether the storage is the source of a pending clone or the target of a replicated volume's snapshot.
 fn has_pending_copy(cache: &Cache, name: &str, storage: BackingVolume<'_>) -> bool {
     let link = IndexKey::CopyOf(name.to_owned());
-    let singles = cache.linked::<Allotment>(&link).map(BackingVolume::Single);
-    let mut copies = singles.chain(cache.linked(&link).map(BackingVolume::Replicated));
+    let singles = cache.by_storage_key::<Allotment>(&link).map(BackingVolume::Single);
+    let mut copies = singles.chain(cache.by_storage_key(&link).map(BackingVolume::Replicated));
     let source = cache.named::<ReplicatedVolume>("", storage.source());
     copies.any(BackingVolume::needs_source)
         || source
@@ -165,9 +168,10 @@ fn has_pending_copy(cache: &Cache, name: &str, storage: BackingVolume<'_>) -> bo
 /// Whether the PVC or VolumeSnapshotContent with this UID may still use the storage.
 fn is_awaited(cache: &Cache, name: &str, uid: &str) -> bool {
     cache.by_uid(uid).is_some_and(|object| {
-        let bound_volume = Claim::of(&object.view).and_then(|claim| claim.volume.as_deref());
+        let bound_volume = Claim::from_view(&object.view).and_then(|claim| claim.volume.as_deref());
         // A replicated volume being restored waits for its source snapshot.
-        let is_filled = BackingVolume::of(object).is_some_and(|storage| !storage.needs_source());
+        let is_filled =
+            BackingVolume::from_object(object).is_some_and(|storage| !storage.needs_source());
         !object.terminating() && !is_filled && bound_volume.is_none_or(|volume| volume == name)
     })
 }

@@ -95,7 +95,7 @@ impl Controller for Provisioner {
             keys.push((*change.key).clone());
         }
         keys.extend(
-            change.sides_of::<Volume>().filter_map(|volume| Some(volume.claim_ref.clone()?.0)),
+            change.versions_of::<Volume>().filter_map(|volume| Some(volume.claim_ref.clone()?.0)),
         );
         let resource = &change.key.resource;
         let phase = |claim: Option<&Arc<Claim>>| claim.map(|claim| claim.phase.clone());
@@ -110,10 +110,11 @@ impl Controller for Provisioner {
             || phase(change.before()) != phase(change.after());
         if may_unblock_any || may_be_source {
             let classes = cache.all::<Class>().filter(|(_, class)| driver_of(class).is_some());
-            let waiting = classes
-                .flat_map(|(key, _)| cache.linked::<Claim>(&IndexKey::Unbound(key.name.clone())));
+            let waiting = classes.flat_map(|(key, _)| {
+                cache.by_storage_key::<Claim>(&IndexKey::Unbound(key.name.clone()))
+            });
             let unblocked = waiting.filter(|claim| may_unblock_any || claim.source.is_some());
-            keys.extend(unblocked.map(|claim| (*claim.head.key).clone()));
+            keys.extend(unblocked.map(|claim| (*claim.identity.key).clone()));
         }
         keys
     }
@@ -150,13 +151,13 @@ pub(crate) fn check_supported<'a>(claim: &Claim, class: &'a Class) -> Result<(),
         return Err(Unsupported::UnknownParameter { driver, name, supported });
     }
     Policy::parse(class).map_err(Unsupported::InvalidParameter)?;
-    let is_shared = claim.shape.modes.iter().any(|mode| mode.ends_with("Many"));
+    let is_shared = claim.properties.modes.iter().any(|mode| mode.ends_with("Many"));
     let unsupported_features = [
         (is_local && is_shared, "spec.accessModes for several nodes; use NFS instead"),
-        (!is_local && claim.shape.is_block, "spec.volumeMode Block"),
+        (!is_local && claim.properties.is_block, "spec.volumeMode Block"),
         (!is_local && claim.source.is_some(), "spec.dataSource"),
         (claim.selector.is_some(), "spec.selector"),
-        (claim.shape.attributes_class.is_some(), "spec.volumeAttributesClassName"),
+        (claim.properties.attributes_class.is_some(), "spec.volumeAttributesClassName"),
     ];
     match unsupported_features.into_iter().find(|(is_requested, _)| *is_requested) {
         Some((_, feature)) => Err(Unsupported::Feature { driver, feature }),
@@ -188,9 +189,9 @@ impl<'a> ProvisionRequest<'a> {
         let name = handle_for(claim);
         let provisioning = &claim.provisioning;
         let is_requested = provisioning.provisioner.as_deref() == Some(driver)
-            && (provisioning.node.is_some() || !class.waits);
+            && (provisioning.node.is_some() || !class.waits_for_consumer);
         // No node is ever selected for an unsupported PVC, so report the error without waiting for one.
-        let is_unsupported = class.waits && check_supported(claim, class).is_err();
+        let is_unsupported = class.waits_for_consumer && check_supported(claim, class).is_err();
         let is_due = is_requested || is_unsupported || claim.source.is_some();
         let has_volume = claim.volume.is_some()
             || claim.reserved(cache).is_some()
@@ -205,9 +206,9 @@ impl<'a> ProvisionRequest<'a> {
     fn plan(&self) -> Result<Plan, ProvisionError<'a>> {
         let Some((object, storage)) = BackingVolume::named(self.cache, &self.name) else {
             return match check_supported(self.claim, self.class) {
-                Ok(()) => Ok(Plan::of(self.request_storage()?.into_iter().collect())),
+                Ok(()) => Ok(Plan::from_steps(self.request_storage()?.into_iter().collect())),
                 Err(_) if self.claim.provisioning.node.is_some() => {
-                    Ok(Plan::of(vec![self.clear_selected_node()]))
+                    Ok(Plan::from_steps(vec![self.clear_selected_node()]))
                 }
                 Err(error) => Err(ProvisionError::Unsupported(error)),
             };
@@ -227,8 +228,8 @@ impl<'a> ProvisionRequest<'a> {
         let claim = self.claim;
         let key = &self.object.key;
         let mut spec = AllotmentSpec {
-            bytes: bytes(claim.shape.size),
-            block: claim.shape.is_block,
+            bytes: bytes(claim.properties.size),
+            block: claim.properties.is_block,
             claim: format!("{}/{}", key.namespace, key.name),
             made_for: self.object.uid().to_owned(),
             ..AllotmentSpec::default()
@@ -324,7 +325,7 @@ impl<'a> ProvisionRequest<'a> {
         let fitting = free_space.filter(|(free, node)| {
             free.saturating_add(trash::measure(self.cache, node, disk)) >= spec.bytes
         });
-        let (_, node) = fitting.max().ok_or(ProvisionError::NoSpace(self.claim.shape.size))?;
+        let (_, node) = fitting.max().ok_or(ProvisionError::NoSpace(self.claim.properties.size))?;
         Ok(node.clone())
     }
 
@@ -340,7 +341,7 @@ impl<'a> ProvisionRequest<'a> {
         let selected = self.claim.provisioning.node.as_ref();
         // An NFS volume is on no node, and a clone must be on the node of its source.
         let is_movable = spec.nfs.is_none() && spec.source.is_empty();
-        let recreate = Plan::of(vec![object.delete(Propagation::Background)]);
+        let recreate = Plan::from_steps(vec![object.delete(Propagation::Background)]);
         let is_node_gone = spec.nfs.is_none() && self.cache.node(node).is_none();
         if is_node_gone || (is_movable && selected.is_some_and(|selected| selected != node)) {
             return Ok(recreate);
@@ -375,7 +376,7 @@ impl<'a> ProvisionRequest<'a> {
             return Err(ProvisionError::Suspended(explanation));
         }
         let ReplicatedVolume { spec, status, .. } = volume;
-        let recreate = Plan::of(vec![object.delete(Propagation::Background)]);
+        let recreate = Plan::from_steps(vec![object.delete(Propagation::Background)]);
         // A clone starts on the node of its source, whichever node is selected.
         let selected =
             if spec.source.is_empty() { self.claim.provisioning.node.as_ref() } else { None };
@@ -405,8 +406,8 @@ impl<'a> ProvisionRequest<'a> {
 
     /// Extends the plan so that the scheduler chooses another node.
     fn reschedule(&self, mut recreate: Plan, message: String) -> Plan {
-        let notice = self.object.notice(COMPONENT, Severity::Warning, FAILED, message);
-        recreate.push_with_event(self.clear_selected_node(), notice);
+        let event = self.object.build_event(COMPONENT, Severity::Warning, FAILED, message);
+        recreate.push_with_event(self.clear_selected_node(), event);
         recreate
     }
 
@@ -416,7 +417,7 @@ impl<'a> ProvisionRequest<'a> {
         let mut plan = Plan::nothing();
         plan.push_with_event(
             step,
-            self.object.notice(COMPONENT, Severity::Normal, "ProvisioningSucceeded", message),
+            self.object.build_event(COMPONENT, Severity::Normal, "ProvisioningSucceeded", message),
         );
         plan
     }
@@ -424,15 +425,15 @@ impl<'a> ProvisionRequest<'a> {
     /// Builds the PersistentVolume for the provisioned storage, bound to the PVC.
     fn build_pv(&self, storage: BackingVolume<'_>) -> Value {
         let (requested_bytes, actual_bytes) = storage.bytes();
-        let is_block = self.claim.shape.is_block;
+        let is_block = self.claim.properties.is_block;
         let key = &self.object.key;
         let settings = &self.class.settings;
         let mut volume = json!({
             "apiVersion": "v1", "kind": Volume::KIND,
             "metadata": {"name": self.name, "annotations": {PROVISIONED_BY: self.driver}, "finalizers": [POLICY_PROTECTION]},
             "spec": {
-                "capacity": {"storage": quantity(actual_bytes.max(requested_bytes)).max(self.claim.shape.size).to_string()},
-                "accessModes": self.claim.shape.modes,
+                "capacity": {"storage": quantity(actual_bytes.max(requested_bytes)).max(self.claim.properties.size).to_string()},
+                "accessModes": self.claim.properties.modes,
                 "volumeMode": if is_block { "Block" } else { "Filesystem" },
                 "storageClassName": self.class.name,
                 "persistentVolumeReclaimPolicy": if settings.retains { "Retain" } else { "Delete" },

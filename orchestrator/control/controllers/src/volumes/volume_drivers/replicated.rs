@@ -176,7 +176,7 @@ pub(crate) fn volumes_on_node<'a>(
     cache: &'a Cache,
     node: &str,
 ) -> impl Iterator<Item = &'a ReplicatedVolume> + use<'a> {
-    cache.linked::<ReplicatedVolume>(&IndexKey::ReplicaOn(node.to_owned()))
+    cache.by_storage_key::<ReplicatedVolume>(&IndexKey::ReplicaOn(node.to_owned()))
 }
 
 /// Whether a node is Ready and not still tainted after a failure.
@@ -209,7 +209,7 @@ fn claim_of<'a>(cache: &'a Cache, volume: &'a ReplicatedVolume) -> Option<&'a Cl
     bound.or_else(|| {
         let (namespace, name) = volume.spec.claim.split_once('/')?;
         let claim: &Claim = cache.get::<Claim>(&claim_key(namespace, name))?;
-        (claim.head.uid == volume.spec.made_for).then_some(claim)
+        (claim.identity.uid == volume.spec.made_for).then_some(claim)
     })
 }
 
@@ -233,6 +233,7 @@ fn volumes_of_pod<'a>(
 
 /// The active pods that use or wait for a PVC.
 fn pods_of<'a>(cache: &'a Cache, claim: Option<&Claim>) -> Vec<&'a Pod> {
-    let users = claim.map(|claim| cache.linked::<Pod>(&IndexKey::Uses((*claim.head.key).clone())));
+    let users = claim
+        .map(|claim| cache.by_storage_key::<Pod>(&IndexKey::Uses((*claim.identity.key).clone())));
     users.into_iter().flatten().filter(|pod| pod.active()).collect()
 }

@@ -102,7 +102,7 @@ fn expand(
     (claim, volume): (&Claim, &Volume),
     (object, storage): (&Object, BackingVolume<'_>),
 ) -> Option<Condition> {
-    let claim_size = claim.shape.size;
+    let claim_size = claim.properties.size;
     let claim_bytes = bytes(claim_size);
     let (spec_bytes, actual_bytes) = storage.bytes();
     let must_update_spec = match storage {
@@ -130,9 +130,9 @@ fn expand(
             None => (RESIZING, format!("expanding the volume to {claim_size}")),
         });
     }
-    if volume.shape.size < claim_size {
+    if volume.properties.size < claim_size {
         let size = quantity(actual_bytes).max(claim_size).to_string();
-        plan.push(volume.head.patch(None, json!({"spec": {"capacity": {"storage": size}}})));
+        plan.push(volume.identity.patch(None, json!({"spec": {"capacity": {"storage": size}}})));
     }
     None
 }
@@ -158,7 +158,7 @@ fn update_status(
         }
         (condition, existing) => condition.is_none() && existing.is_empty(),
     };
-    let size = volume.shape.size;
+    let size = volume.properties.size;
     let has_grown = claim.capacity < size;
     if is_up_to_date && !has_grown {
         return;
@@ -180,5 +180,5 @@ fn update_status(
             return;
         }
     };
-    plan.push_with_event(step, object.notice(COMPONENT, severity, reason, message));
+    plan.push_with_event(step, object.build_event(COMPONENT, severity, reason, message));
 }

@@ -48,8 +48,12 @@ impl Controller for Snapshotter {
 
     /// Enqueues a changed VolumeSnapshotContent, and those whose snapshot or source storage the change affects.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let mut keys: Vec<_> =
-            change.after.iter().filter_map(Content::of).map(|_| (*change.key).clone()).collect();
+        let mut keys: Vec<_> = change
+            .after
+            .iter()
+            .filter_map(Content::from_object)
+            .map(|_| (*change.key).clone())
+            .collect();
         let names: Vec<&str> = affected(cache, change).into_iter().map(|(name, _)| name).collect();
         if !names.is_empty() {
             let is_affected = |content: &Content<'_>| {
@@ -66,7 +70,9 @@ impl Controller for Snapshotter {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let Some(content) = cache.object(key).and_then(Content::of) else { return Plan::nothing() };
+        let Some(content) = cache.object(key).and_then(Content::from_object) else {
+            return Plan::nothing();
+        };
         if !is_built_in(content.driver()) {
             return Plan::nothing();
         }
@@ -76,7 +82,7 @@ impl Controller for Snapshotter {
             take_snapshot(cache, &content, now)
                 .unwrap_or_else(|error| content.fail(&error.to_string(), now))
         };
-        Plan::of(step.into_iter().collect())
+        Plan::from_steps(step.into_iter().collect())
     }
 }
 

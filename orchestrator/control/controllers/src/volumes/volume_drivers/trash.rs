@@ -33,8 +33,11 @@ impl Controller for TrashReclaimer {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let files =
-            change.after.iter().filter_map(BackingVolume::of).flat_map(BackingVolume::files);
+        let files = change
+            .after
+            .iter()
+            .filter_map(BackingVolume::from_object)
+            .flat_map(BackingVolume::files);
         let mut nodes = find_changed_nodes(cache, change);
         nodes.extend(files.filter(|file| file.has_error).map(|file| file.node));
         if capacity::capacity_changed(change) {
@@ -72,7 +75,7 @@ impl Controller for TrashReclaimer {
             );
             plan.push_with_event(
                 object.delete(Propagation::Background),
-                object.notice(self.name(), Severity::Warning, "TrashEvicted", message),
+                object.build_event(self.name(), Severity::Warning, "TrashEvicted", message),
             );
         }
         plan
@@ -91,7 +94,7 @@ pub(super) fn release(cache: &Cache, object: &Object, storage: BackingVolume<'_>
     let is_unchanged = |volume: &Volume| {
         let claim_uid = volume.claim_ref.as_ref().and_then(|claim| claim.1.as_deref());
         let has_new_claim = claim_uid != Some(uid)
-            && volume.claim(cache).is_some_and(|claim| !claim.head.terminating);
+            && volume.claim(cache).is_some_and(|claim| !claim.identity.terminating);
         deleter::is_erased_on_release(volume) && !has_new_claim
     };
     let volume = volumes_of(cache, &object.key.name).find(|volume| !is_unchanged(volume))?;
@@ -104,13 +107,13 @@ pub(super) fn release(cache: &Cache, object: &Object, storage: BackingVolume<'_>
 
 /// Returns the nodes on which a change may alter [`measure`].
 pub(super) fn find_changed_nodes<'a>(cache: &'a Cache, change: &'a Change) -> Vec<&'a str> {
-    if change.key.name == namespace::SYSTEM && change.sides().any(forbids_eviction) {
+    if change.key.name == namespace::SYSTEM && change.versions().any(forbids_eviction) {
         return cache.all::<Machine>().map(|(key, _)| key.name.as_str()).collect();
     }
     let of_volumes = change
-        .sides_of::<Volume>()
+        .versions_of::<Volume>()
         .filter_map(|volume| Some(BackingVolume::named(cache, handle_of(volume)?)?.1));
-    let storage = change.sides().filter_map(BackingVolume::of).chain(of_volumes);
+    let storage = change.versions().filter_map(BackingVolume::from_object).chain(of_volumes);
     storage
         .filter(|storage| find_claim_uid(*storage).is_some())
         .flat_map(BackingVolume::files)
@@ -172,8 +175,9 @@ fn list_on_node<'a>(
     node: &'a str,
     disk: &'a str,
 ) -> impl Iterator<Item = TrashedVolume<'a>> {
-    let allotments =
-        cache.linked::<Allotment>(&IndexKey::TrashOn(node.to_owned())).map(BackingVolume::Single);
+    let allotments = cache
+        .by_storage_key::<Allotment>(&IndexKey::TrashOn(node.to_owned()))
+        .map(BackingVolume::Single);
     let volumes =
         allotments.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
     volumes.filter(|volume| find_claim_uid(*volume).is_some()).filter_map(move |volume| {

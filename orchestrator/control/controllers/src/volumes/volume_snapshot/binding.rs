@@ -68,8 +68,8 @@ impl Controller for SnapshotController {
         };
         let unbound = || {
             cache
-                .of(&SNAPSHOTS)
-                .filter_map(Snapshot::of)
+                .list(&SNAPSHOTS)
+                .filter_map(Snapshot::from_object)
                 .filter(|snapshot| snapshot.bound(cache).is_none())
         };
         if key.resource == SNAPSHOTS {
@@ -77,7 +77,11 @@ impl Controller for SnapshotController {
         } else if key.resource == CLASSES {
             collect_keys(&mut unbound())
         } else if key.resource == CONTENTS {
-            change.sides().filter_map(Content::of).map(|content| content.snapshot_key()).collect()
+            change
+                .versions()
+                .filter_map(Content::from_object)
+                .map(|content| content.snapshot_key())
+                .collect()
         } else if key.resource == Claim::RESOURCE {
             let is_affected = |snapshot: &Snapshot<'_>| {
                 snapshot.object.terminating() || snapshot.claim() == Some(&key.name)
@@ -90,7 +94,7 @@ impl Controller for SnapshotController {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
-        let Some(snapshot) = cache.object(key).and_then(Snapshot::of) else { return plan };
+        let Some(snapshot) = cache.object(key).and_then(Snapshot::from_object) else { return plan };
         let object = snapshot.object;
         let next = if object.terminating() {
             Ok(finalize(cache, snapshot))
@@ -106,7 +110,7 @@ impl Controller for SnapshotController {
                 {
                     plan.push_with_event(
                         step,
-                        object.notice(COMPONENT, Severity::Warning, "SnapshotFailed", message),
+                        object.build_event(COMPONENT, Severity::Warning, "SnapshotFailed", message),
                     );
                 }
             }
@@ -127,7 +131,7 @@ fn bind<'a>(cache: &'a Cache, snapshot: Snapshot<'a>) -> Result<Option<Step>, Bi
         return Ok(copy_status(snapshot, content));
     }
     let key = snapshot.content_key();
-    let content = cache.object(&key).and_then(Content::of);
+    let content = cache.object(&key).and_then(Content::from_object);
     // A snapshot that was bound before is never retaken.
     let source_claim = if snapshot.bound_name().is_none() { snapshot.claim() } else { None };
     match (source_claim, content) {
@@ -179,7 +183,7 @@ fn request_snapshot<'a>(
 }
 
 fn find_default_class<'a>(cache: &'a Cache, driver: &'a str) -> Result<&'a str, BindError<'a>> {
-    let classes = cache.of(&CLASSES).filter_map(|class| SnapshotClass::for_driver(class, driver));
+    let classes = cache.list(&CLASSES).filter_map(|class| SnapshotClass::for_driver(class, driver));
     let defaults: Vec<_> = classes
         .filter(|class| read_annotation(class.object, DEFAULT_CLASS) == Some("true"))
         .collect();
@@ -200,7 +204,7 @@ fn build_content(snapshot: Snapshot<'_>, volume: &Volume, class: SnapshotClass<'
             "driver": class.fields.driver, "deletionPolicy": class.fields.deletion_policy,
             "volumeSnapshotClassName": class.object.key.name,
             "source": {"volumeHandle": volume.csi.as_ref().map(|(_, handle)| handle)},
-            "sourceVolumeMode": if volume.shape.is_block { "Block" } else { "Filesystem" },
+            "sourceVolumeMode": if volume.properties.is_block { "Block" } else { "Filesystem" },
             "volumeSnapshotRef": {
                 "apiVersion": format!("{GROUP}/v1"), "kind": "VolumeSnapshot",
                 "namespace": key.namespace, "name": key.name, "uid": snapshot.object.uid(),
@@ -266,7 +270,7 @@ fn is_restoring(claim: &Claim, snapshot_name: &str) -> bool {
             && source["name"] == snapshot_name
     };
     claim.volume.is_none()
-        && !claim.head.terminating
+        && !claim.identity.terminating
         && claim.source.as_ref().is_some_and(names_snapshot)
 }
 
@@ -279,7 +283,7 @@ fn finalize(cache: &Cache, snapshot: Snapshot<'_>) -> Option<Step> {
         FINALIZERS.into_iter().find(|finalizer| object.metadata.has_finalizer(finalizer))?;
     let mut claims = cache
         .in_namespace::<Claim>(&object.key.namespace)
-        .filter_map(|claim| Claim::of(&claim.view));
+        .filter_map(|claim| Claim::from_view(&claim.view));
     match content {
         Some(content)
             if content.is_ready() && claims.any(|claim| is_restoring(claim, &object.key.name)) =>

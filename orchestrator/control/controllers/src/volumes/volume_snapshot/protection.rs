@@ -22,12 +22,12 @@ impl Controller for SnapshotProtection {
 
     fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut keys = Vec::new();
-        for snapshot in change.sides().filter_map(Snapshot::of) {
+        for snapshot in change.versions().filter_map(Snapshot::from_object) {
             keys.extend(snapshot.claim().map(|name| claim_key(&change.key.namespace, name)));
             keys.push(snapshot.content_key());
         }
         if change.after::<Claim>().is_some()
-            || change.after.as_ref().and_then(Content::of).is_some()
+            || change.after.as_ref().and_then(Content::from_object).is_some()
         {
             keys.push((*change.key).clone());
         }
@@ -35,11 +35,11 @@ impl Controller for SnapshotProtection {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let step = cache.object(key).and_then(|object| match Content::of(object) {
+        let step = cache.object(key).and_then(|object| match Content::from_object(object) {
             Some(content) => plan_content(cache, content),
-            None => plan_claim(cache, object, Claim::of(&object.view)?),
+            None => plan_claim(cache, object, Claim::from_view(&object.view)?),
         });
-        Plan::of(step.into_iter().collect())
+        Plan::from_steps(step.into_iter().collect())
     }
 }
 

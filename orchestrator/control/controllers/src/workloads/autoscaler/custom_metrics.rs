@@ -51,7 +51,7 @@ impl<'a> Metric<'a> {
         // Validation rejects unparsable selectors.
         let series = LabelSelector::from_object(&json!(self.identifier.selector));
         let series = series.map(|selector| selector.to_string()).unwrap_or_default();
-        MetricQuery { metric: self.identifier.name.clone(), series, about }
+        MetricQuery { metric: self.identifier.name.clone(), series, subject: about }
     }
 
     /// Returns the replica count that would bring the metric to its target, and the metric's current value.
@@ -123,7 +123,7 @@ fn sum_pod_samples(
     target: f64,
 ) -> Result<Usage, MetricError<'static>> {
     let values: BTreeMap<&str, i64> =
-        samples.iter().map(|sample| (&*sample.of, sample.value_milli)).collect();
+        samples.iter().map(|sample| (&*sample.object_name, sample.value_milli)).collect();
     let mut usage = Usage::default();
     for pod in pods {
         let value = if pod.ready() { values.get(&*pod.key.name) } else { None };

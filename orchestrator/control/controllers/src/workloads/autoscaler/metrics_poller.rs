@@ -98,7 +98,7 @@ impl MetricsPoller {
     }
 
     /// Records the nodes' summaries. Returns recommendations, by UID, for all HPAs with no query outstanding.
-    pub(crate) fn measured(
+    pub(crate) fn record_summaries(
         &mut self,
         cache: &Cache,
         summaries: Summaries,
@@ -127,13 +127,13 @@ impl MetricsPoller {
     }
 
     /// Records a query result. Returns a recommendation if the HPA now has all its inputs.
-    pub(crate) fn found(
+    pub(crate) fn record_query_result(
         &mut self,
         cache: &Cache,
         response: MetricsResponse,
         now: Now,
     ) -> Option<(Arc<str>, Recommendation)> {
-        let key = response.inquiry.autoscaler.clone();
+        let key = response.request.autoscaler.clone();
         self.in_flight.remove(&key);
         if self.is_polling {
             self.early_responses.insert(key, response);
@@ -187,7 +187,7 @@ impl MetricsPoller {
         if has_new_selector {
             return None;
         }
-        let answered_request = response.map(|response| &response.inquiry);
+        let answered_request = response.map(|response| &response.request);
         if answered_request != self.build_request(cache, key, autoscaler).as_ref() {
             return None;
         }
@@ -211,7 +211,8 @@ impl MetricsPoller {
             Ok(workload) => {
                 let answers = response.map_or(&[][..], |response| &response.results);
                 let pods = workload.pods(cache).collect();
-                let target_pods = TargetPods { pods, summaries: &self.summaries, answers, now };
+                let target_pods =
+                    TargetPods { pods, summaries: &self.summaries, metric_results: answers, now };
                 let desired = target_pods.compute_replicas(&autoscaler.spec, &mut recommendation);
                 let history = self.histories.entry(Arc::clone(&uid)).or_default();
                 (recommendation.to, recommendation.limit) =
@@ -226,10 +227,13 @@ impl MetricsPoller {
     }
 
     /// Caches the fetched scale. Returns whether its selector differs from the one used in this round's queries.
-    fn record_scale(&mut self, MetricsResponse { inquiry, scale, .. }: &MetricsResponse) -> bool {
-        let before = self.scales.remove(&inquiry.autoscaler);
-        let (Some(named), Some(Ok(scale))) = (&inquiry.target, scale) else { return false };
-        self.scales.insert(inquiry.autoscaler.clone(), (named.clone(), scale.clone()));
+    fn record_scale(
+        &mut self,
+        MetricsResponse { request: metrics_request, scale, .. }: &MetricsResponse,
+    ) -> bool {
+        let before = self.scales.remove(&metrics_request.autoscaler);
+        let (Some(named), Some(Ok(scale))) = (&metrics_request.target, scale) else { return false };
+        self.scales.insert(metrics_request.autoscaler.clone(), (named.clone(), scale.clone()));
         before.is_none_or(|(_, before)| before.selector != scale.selector)
     }
 
@@ -264,7 +268,7 @@ impl MetricsPoller {
     ) -> Option<Workload<'a>> {
         let cached = self.scales.get(key);
         let cached = cached.filter(|(named, _)| target::custom(autoscaler).as_ref() == Some(named));
-        Workload::of(cache, autoscaler, cached.map(|(_, scale)| scale))
+        Workload::resolve(cache, autoscaler, cached.map(|(_, scale)| scale))
     }
 
     /// Returns the workload if the HPA may scale it.

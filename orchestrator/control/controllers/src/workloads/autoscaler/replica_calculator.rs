@@ -25,7 +25,7 @@ pub(super) struct TargetPods<'a> {
     pub(super) pods: Vec<&'a Pod>,
     pub(super) summaries: &'a Summaries,
     /// One response per custom or external metric, in spec order.
-    pub(super) answers: &'a [MetricResult],
+    pub(super) metric_results: &'a [MetricResult],
     pub(super) now: Now,
 }
 
@@ -89,7 +89,7 @@ impl<'a> TargetPods<'a> {
     ) -> i32 {
         let current_replicas = recommendation.from;
         let mut highest = None;
-        let mut responses = self.answers.iter();
+        let mut responses = self.metric_results.iter();
         for metric in spec.metrics.iter().flatten() {
             let (replicas, status) = if let Some(metric) = Metric::from_spec(metric) {
                 let proposal = match self.sum_usage(&metric) {

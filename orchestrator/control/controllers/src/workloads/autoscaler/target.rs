@@ -22,7 +22,7 @@ pub(super) struct Workload<'a> {
 
 impl<'a> Workload<'a> {
     /// Resolves an HPA's target, if it exists and has a replica count.
-    pub(super) fn of(
+    pub(super) fn resolve(
         cache: &'a Cache,
         autoscaler: &HorizontalPodAutoscaler,
         scale: Option<&'a Scale>,
@@ -64,10 +64,13 @@ impl<'a> Workload<'a> {
     {
         let selector = self.selector().unwrap_or_else(LabelSelector::nothing);
         let object = self.object;
-        let tallies = cache.tallies(&object.key.namespace).filter(move |(pod_class, _)| {
+        let pod_groups = cache.pod_counts(&object.key.namespace).filter(move |(pod_class, _)| {
             selector.matches_labels(|key| pod_class.labels.get(key).map(String::as_str))
         });
-        tallies.flat_map(|(_, tally)| tally.pods()).map(|pod| &**pod).filter(|pod| pod.active())
+        pod_groups
+            .flat_map(|(_, group_counts)| group_counts.pods())
+            .map(|pod| &**pod)
+            .filter(|pod| pod.active())
     }
 }
 

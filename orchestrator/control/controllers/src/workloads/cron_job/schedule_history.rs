@@ -37,7 +37,7 @@ pub(super) struct ScheduleHistory {
 impl ScheduleHistory {
     /// Reads the history from a CronJob's status and annotations. A malformed gap is dropped, so its times count as
     /// run.
-    pub(super) fn of(cron: &CronJob) -> Self {
+    pub(super) fn from_cron_job(cron: &CronJob) -> Self {
         let annotation = |key| cron.metadata.annotations.as_ref()?.get(key);
         let gaps =
             annotation(GAPS).into_iter().flat_map(|text| text.split(',')).filter_map(|gap| {
@@ -120,7 +120,7 @@ impl ScheduleHistory {
     ) -> Option<Step> {
         let before = cron.status.clone().unwrap_or_default();
         let after = CronJobStatus { last_schedule_time: self.last.map(Time), ..status };
-        if before == after && *self == Self::of(cron) {
+        if before == after && *self == Self::from_cron_job(cron) {
             return None;
         }
         let gaps = self.gaps.iter().map(|(from, to)| [*from, *to].map(print_time).join("/"));

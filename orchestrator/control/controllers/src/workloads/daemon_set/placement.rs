@@ -34,7 +34,7 @@ pub(super) struct Placement<'a> {
 
 impl<'a> Placement<'a> {
     /// Builds the placement of a DaemonSet. `None` if its template has no valid pod spec.
-    pub(super) fn of(set: &'a DaemonSet) -> Option<Self> {
+    pub(super) fn from_daemon_set(set: &'a DaemonSet) -> Option<Self> {
         let mut template = json!(set.spec.template);
         // A daemon pod stays on its node whatever the node's condition.
         let no_execute = [taint::NOT_READY, taint::UNREACHABLE].map(|key| (key, NO_EXECUTE));
@@ -55,15 +55,16 @@ impl<'a> Placement<'a> {
     }
 
     /// Returns a node's eligibility. An untolerated `NoSchedule` taint blocks only new pods.
-    pub(super) fn on(&self, node: &Node) -> NodeEligibility {
+    pub(super) fn eligibility(&self, node: &Node) -> NodeEligibility {
         let tolerates = |effect: &str| {
             let mut taints = taint::all(node).filter(|taint| taint.effect == effect);
             taints.all(|taint| tolerated(&self.spec.tolerations, taint))
         };
         let matches_node_name =
             self.node_name.is_none() || self.node_name == node.metadata.name.as_ref();
-        let may_run =
-            matches_node_name && node_affinity::wants(&self.spec, node) && tolerates(NO_EXECUTE);
+        let may_run = matches_node_name
+            && node_affinity::allows_node(&self.spec, node)
+            && tolerates(NO_EXECUTE);
         if !may_run {
             NodeEligibility::None
         } else if tolerates(NO_SCHEDULE) {

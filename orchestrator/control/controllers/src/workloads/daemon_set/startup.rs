@@ -37,7 +37,8 @@ impl Controller for NodeStartup {
             Some(pod) if pod.ready() && !pod.is_movable() => vec![&pod.node],
             None if change.key.resource == Node::RESOURCE => vec![&change.key.name],
             None if change.key.resource == DaemonSet::RESOURCE => {
-                let restricted = cache.nodes().all().filter(|(_, node_info)| !node_info.open);
+                let restricted =
+                    cache.nodes().all().filter(|(_, node_info)| !node_info.is_schedulable);
                 restricted.map(|(_, node_info)| &*node_info.name).collect()
             }
             Some(_) | None => Vec::new(),
@@ -76,7 +77,7 @@ impl Controller for NodeStartup {
                 );
                 plan.push_with_event(
                     remove_taint,
-                    object.notice(COMPONENT, Severity::Warning, "DaemonsLate", message),
+                    object.build_event(COMPONENT, Severity::Warning, "DaemonsLate", message),
                 );
             }
         }
@@ -93,7 +94,8 @@ fn find_unready_daemon_set<'a>(cache: &'a Cache, name: &str, node: &Node) -> Opt
     let lacks_ready_pod = |set: &DaemonSet| {
         let is_its_ready_pod =
             |pod: &Pod| pod.ready() && pod.pod_class.controller() == set.metadata.uid.as_deref();
-        Placement::of(set).is_some_and(|placement| placement.on(node) == NodeEligibility::Wanted)
+        Placement::from_daemon_set(set)
+            .is_some_and(|placement| placement.eligibility(node) == NodeEligibility::Wanted)
             && !cache.pods_on(name).any(|pod| is_its_ready_pod(pod))
     };
     cache.all::<DaemonSet>().find(|(_, set)| lacks_ready_pod(set)).map(|(key, _)| &**key)

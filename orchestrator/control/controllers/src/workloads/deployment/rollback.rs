@@ -51,7 +51,7 @@ struct LastGoodRevision {
 }
 
 impl LastGoodRevision {
-    fn of(set: &PlannedReplicaSet) -> Option<Self> {
+    fn from_replica_set(set: &PlannedReplicaSet) -> Option<Self> {
         serde_json::from_str(set.annotations.get(KNOWN_GOOD)?).ok()
     }
 }
@@ -70,7 +70,7 @@ impl Controller for RollbackController {
             return Vec::new();
         }
         let owner =
-            change.sides().find_map(|object| cache.by_uid(&object.metadata.controller()?.uid));
+            change.versions().find_map(|object| cache.by_uid(&object.metadata.controller()?.uid));
         let enabled = change
             .after
             .iter()
@@ -97,7 +97,7 @@ impl Controller for RollbackController {
             "Failed to copy a ConfigMap, so this revision cannot be a rollback target: {message}"
         );
         let object = cache.object(key)?;
-        Some(object.notice(COMPONENT, Severity::Warning, "FailedCopy", message))
+        Some(object.build_event(COMPONENT, Severity::Warning, "FailedCopy", message))
     }
 }
 
@@ -111,7 +111,7 @@ pub(super) fn find_target<'a>(
 }
 
 fn find_last_good(sets: &ReplicaSets) -> Option<(&PlannedReplicaSet, LastGoodRevision)> {
-    let marked = sets.all().filter_map(|set| Some((set, LastGoodRevision::of(set)?)));
+    let marked = sets.all().filter_map(|set| Some((set, LastGoodRevision::from_replica_set(set)?)));
     marked.max_by_key(|(_, last_good)| last_good.revision)
 }
 
@@ -124,18 +124,18 @@ fn read_enabled_deployment(object: &Object) -> Option<&Deployment> {
     if object.terminating() {
         return None;
     }
-    let deployment = Deployment::of(&object.view)?;
+    let deployment = Deployment::from_view(&object.view)?;
     (is_enabled(deployment) && deployment.spec.paused != Some(true)).then_some(&**deployment)
 }
 
 /// Returns the Deployment whose verdict may depend on this change of a pod.
 fn find_deployment_of_pod(cache: &Cache, change: &Change) -> Option<ObjectKey> {
-    let before = change.before::<Pod>().map(|pod| (pod.phase, &pod.record));
-    let after = change.after::<Pod>().map(|pod| (pod.phase, &pod.record));
-    if before == after && !change.counts() {
+    let before = change.before::<Pod>().map(|pod| (pod.phase, &pod.history));
+    let after = change.after::<Pod>().map(|pod| (pod.phase, &pod.history));
+    if before == after && !change.affects_replica_counts() {
         return None;
     }
-    let set = change.sides().find_map(|pod| cache.by_uid(&pod.metadata.controller()?.uid))?;
+    let set = change.versions().find_map(|pod| cache.by_uid(&pod.metadata.controller()?.uid))?;
     let owner = cache.by_uid(&set.metadata.controller()?.uid)?;
     read_enabled_deployment(owner)?;
     Some((*owner.key).clone())
@@ -151,7 +151,7 @@ fn plan(cache: &Cache, object: &Object, now: Now) -> Option<Plan> {
     let sets = ReplicaSets::new(cache, deployment, &owned.objects, now);
     let sync = RollbackSync { cache, object, deployment };
     let new = sets.new.as_ref()?;
-    if LastGoodRevision::of(new)
+    if LastGoodRevision::from_replica_set(new)
         .is_some_and(|last_good| last_good.revision == revision::number(&new.annotations))
     {
         return Some(sync.prune_copies(&sets));
@@ -176,9 +176,12 @@ impl RollbackSync<'_> {
             let message = format!(
                 "ConfigMap {name} has changed since the pods started, so this revision is no rollback target until one is replaced"
             );
-            let notice =
-                self.object.notice(COMPONENT, Severity::Warning, "UntestedConfig", message);
-            return Some(Plan { reports: vec![Report { notice, of: None }], ..Plan::nothing() });
+            let event =
+                self.object.build_event(COMPONENT, Severity::Warning, "UntestedConfig", message);
+            return Some(Plan {
+                reports: vec![Report { event, after_step: None }],
+                ..Plan::nothing()
+            });
         }
         let mut last_good = LastGoodRevision {
             revision: revision::number(&set.annotations),
@@ -211,9 +214,10 @@ impl RollbackSync<'_> {
     /// Finds a ConfigMap with whose current contents no pod has started.
     fn find_untested_config_map(&self, set: &PlannedReplicaSet) -> Option<String> {
         let uid = set.before.as_ref()?.metadata.uid.as_deref()?;
-        let tallies = self.cache.tallies_of(&set.key.namespace, uid);
-        let pods = tallies.flat_map(|(_, tally)| tally.pods()).filter(|pod| pod.active());
-        let starts = pods.map(|pod| pod.record.restarted_at.unwrap_or(pod.metadata.created));
+        let pod_groups = self.cache.pod_counts_of(&set.key.namespace, uid);
+        let pods =
+            pod_groups.flat_map(|(_, group_counts)| group_counts.pods()).filter(|pod| pod.active());
+        let starts = pods.map(|pod| pod.history.restarted_at.unwrap_or(pod.metadata.created));
         let last_start = starts.max()?;
         config_maps(set).into_iter().find(|name| {
             let Some(config_map) = self.config_map(name) else { return false };
@@ -246,7 +250,7 @@ impl RollbackSync<'_> {
         let mut plan = Plan::nothing();
         plan.push_with_event(
             Step::Update { key: (*self.object.key).clone(), subresource: None, object },
-            self.object.notice(COMPONENT, Severity::Warning, "RolledBack", message),
+            self.object.build_event(COMPONENT, Severity::Warning, "RolledBack", message),
         );
         Some(plan)
     }
@@ -255,7 +259,7 @@ impl RollbackSync<'_> {
     fn prune_copies(&self, sets: &ReplicaSets) -> Plan {
         let kept = sets
             .all()
-            .filter_map(LastGoodRevision::of)
+            .filter_map(LastGoodRevision::from_replica_set)
             .flat_map(|last_good| last_good.copies.into_values());
         let needed: BTreeSet<String> = sets.all().flat_map(config_maps).chain(kept).collect();
         let copies = self
@@ -263,7 +267,7 @@ impl RollbackSync<'_> {
             .dependents(self.object.uid())
             .filter(|object| is_copy(object) && !object.terminating());
         let spare = copies.filter(|copy| !needed.contains(&copy.key.name));
-        Plan::of(spare.map(|copy| copy.delete(Propagation::Background)).collect())
+        Plan::from_steps(spare.map(|copy| copy.delete(Propagation::Background)).collect())
     }
 
     /// Returns the name and content that a copy of this ConfigMap would have if it were made now.

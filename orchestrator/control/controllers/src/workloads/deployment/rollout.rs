@@ -29,7 +29,7 @@ pub(super) struct Limits {
 impl Limits {
     /// Resolves percentages against `spec.replicas`, rounding the surge up and unavailability down. If both are zero,
     /// one pod may be unavailable so that the rollout can progress.
-    pub(super) fn of(deployment: &Deployment) -> Self {
+    pub(super) fn from_deployment(deployment: &Deployment) -> Self {
         let desired = deployment.spec.replicas.unwrap_or(1).max(0);
         let strategy = deployment.spec.strategy.as_ref();
         let recreate =
@@ -194,7 +194,7 @@ pub(super) fn recreate(sets: &mut ReplicaSets, limits: &Limits) {
 }
 
 /// Rolling update: one scale-up and one scale-down, each safe on its own.
-pub(super) fn roll(sets: &mut ReplicaSets, limits: &Limits) {
+pub(super) fn step_rolling_update(sets: &mut ReplicaSets, limits: &Limits) {
     let surge_budget = limits.max_pods().saturating_sub(sets.sum(PlannedReplicaSet::surge_usage));
     let Some(new) = &mut sets.new else { return };
     if new.replicas >= limits.desired || planted_bugs::active(Bug::ExceedSurge) {

@@ -127,7 +127,7 @@ fn build_counts(
 
 /// Sets the `Available` condition by comparing the available replicas with the minimum that the strategy allows.
 fn set_available(deployment: &Deployment, status: &mut DeploymentStatus, now: Now) {
-    let min_available = Limits::of(deployment).min_available();
+    let min_available = Limits::from_deployment(deployment).min_available();
     let condition = if status.available_replicas.unwrap_or_default() >= min_available {
         condition(
             AVAILABLE,

@@ -34,7 +34,11 @@ impl JobResult {
     }
 
     /// Returns `None` while the Job is undecided, and requeues the plan for its deadline.
-    pub(super) fn of(job: &JobSync<'_>, tracker: &PodTracker<'_>, plan: &mut Plan) -> Option<Self> {
+    pub(super) fn decide(
+        job: &JobSync<'_>,
+        tracker: &PodTracker<'_>,
+        plan: &mut Plan,
+    ) -> Option<Self> {
         let failure = check_failure(job, tracker, plan);
         let is_success = failure.is_none();
         let (reason, message) = failure.or_else(|| check_success(job, tracker))?;
@@ -83,7 +87,7 @@ fn exceeds_backoff_limit(job: &JobSync<'_>, tracker: &PodTracker<'_>) -> bool {
     let limit = job.spec.backoff_limit;
     let pod = job.spec.template.spec.as_ref();
     let restarts_in_place = pod.and_then(|pod| pod.restart_policy.as_deref()) == Some("OnFailure");
-    let restarts: i64 = job.active().map(|job_pod| job_pod.pod.record.restarts).sum();
+    let restarts: i64 = job.active().map(|job_pod| job_pod.pod.history.restarts).sum();
     tracker.failed() > size(limit)
         || restarts_in_place && restarts >= limit.unwrap_or_default().max(1).into()
 }

@@ -39,7 +39,7 @@ pub(super) fn indexes(spec: &JobSpec) -> Option<u32> {
 }
 
 impl<'a> JobPod<'a> {
-    pub(super) fn of(pod: &'a Pod, spec: &JobSpec) -> Self {
+    pub(super) fn new(pod: &'a Pod, spec: &JobSpec) -> Self {
         let index = pod.label(INDEX).and_then(|index| index.parse().ok());
         let index = index.filter(|index| indexes(spec).is_some_and(|end| *index < end));
         let mut job_pod = Self { pod, index, outcome: None };
@@ -66,12 +66,12 @@ impl<'a> JobPod<'a> {
 
     /// The failure count of the pod's index, including this pod.
     pub(super) fn failures(&self) -> u32 {
-        self.pod.record.failures_before.saturating_add(self.counts_as_failure().into())
+        self.pod.history.failures_before.saturating_add(self.counts_as_failure().into())
     }
 
     /// The time at which the last container exited, or else the pod's creation time.
     pub(super) fn ended(&self) -> Timestamp {
-        let ends = self.pod.record.exits.iter().filter_map(|exit| exit.at);
+        let ends = self.pod.history.exits.iter().filter_map(|exit| exit.at);
         ends.max().unwrap_or(self.pod.metadata.created)
     }
 }
@@ -95,7 +95,7 @@ fn apply_failure_policy(pod: &Pod, spec: &JobSpec) -> Outcome {
 
 fn match_exit_code(pod: &Pod, rule: &PodFailurePolicyRule) -> Option<String> {
     let codes = rule.on_exit_codes.as_ref()?;
-    let Exit { container, code, .. } = pod.record.exits.iter().find(|exit| {
+    let Exit { container, code, .. } = pod.history.exits.iter().find(|exit| {
         exit.code != 0
             && codes.container_name.as_ref().is_none_or(|name| *name == exit.container)
             && codes.values.contains(&exit.code) == (codes.operator == "In")

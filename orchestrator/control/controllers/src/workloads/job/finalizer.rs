@@ -35,7 +35,7 @@ impl Controller for JobPodRelease {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let pod = cache.get::<Pod>(key).filter(|pod| is_orphaned(cache, pod));
-        Plan::of(pod.map(|pod| set_tracking_finalizer(pod, false)).into_iter().collect())
+        Plan::from_steps(pod.map(|pod| set_tracking_finalizer(pod, false)).into_iter().collect())
     }
 }
 
@@ -62,7 +62,7 @@ pub(super) fn set_tracking_finalizer(pod: &Pod, tracked: bool) -> Step {
 /// Whether an object is a Job that still counts its finished pods in its status.
 fn is_counting_job(object: &Object) -> bool {
     !object.terminating()
-        && Job::of(&object.view).is_some_and(|job| terminal_condition(job).is_none())
+        && Job::from_view(&object.view).is_some_and(|job| terminal_condition(job).is_none())
 }
 
 fn is_orphaned(cache: &Cache, pod: &Pod) -> bool {

@@ -17,7 +17,7 @@ use super::pod_tracking::PodTracker;
 use crate::plan::Plan;
 use crate::pod::{DeletionRank, Pod, remaining_delay};
 use crate::workload::counts::size;
-use crate::workload::pods::{BURST, burst_of};
+use crate::workload::pods::{BURST, max_pods_per_plan};
 
 /// The initial backoff, which doubles with each failure up to the maximum. Both values match Kubernetes.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ impl JobSync<'_> {
     pub(super) fn manage_pods(&self, tracker: &PodTracker<'_>, plan: &mut Plan) {
         let desired = self.count_desired(tracker);
         let mut active: Vec<&JobPod<'_>> = self.active().collect();
-        active.sort_by_cached_key(|job_pod| Reverse(DeletionRank::of(job_pod.pod, None)));
+        active.sort_by_cached_key(|job_pod| Reverse(DeletionRank::new(job_pod.pod, None)));
         let mut kept = 0;
         let mut seen_indexes = BTreeSet::new();
         for JobPod { pod, index, .. } in active {
@@ -97,7 +97,7 @@ impl JobSync<'_> {
         }
         let mut template = json!(self.spec.template);
         add_finalizer(&mut template, TRACKING);
-        let count = count.min(burst_of(&template));
+        let count = count.min(max_pods_per_plan(&template));
         let workload = self.workload;
         let job_name = &workload.object.key.name;
         let name_seed = workload.fingerprint(self.cache);

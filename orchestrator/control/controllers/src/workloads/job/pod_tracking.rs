@@ -46,7 +46,11 @@ struct TerminatedPods<'a> {
 impl<'a> TerminatedPods<'a> {
     /// Reads the stored counter and uncounted UIDs. A UID that is not in `tracked` has lost its finalizer, and moves to
     /// the counter.
-    fn of(counted: Option<i32>, uids: Option<&'a Vec<String>>, tracked: &BTreeSet<&str>) -> Self {
+    fn from_status(
+        counted: Option<i32>,
+        uids: Option<&'a Vec<String>>,
+        tracked: &BTreeSet<&str>,
+    ) -> Self {
         let uids = uids.into_iter().flatten().map(String::as_str);
         let (uncounted, released): (BTreeSet<_>, _) = uids.partition(|uid| tracked.contains(uid));
         Self { counted: size(counted) + released.len(), uncounted, waiting: 0 }
@@ -131,12 +135,12 @@ impl<'a> PodTracker<'a> {
             (job_pod.failures(), job_pod.outcome.is_none(), job_pod.pod.metadata.created)
         });
         Self {
-            successes: TerminatedPods::of(
+            successes: TerminatedPods::from_status(
                 status.succeeded,
                 uncounted.and_then(|lists| lists.succeeded.as_ref()),
                 &tracked,
             ),
-            failures: TerminatedPods::of(
+            failures: TerminatedPods::from_status(
                 status.failed,
                 uncounted.and_then(|lists| lists.failed.as_ref()),
                 &tracked,

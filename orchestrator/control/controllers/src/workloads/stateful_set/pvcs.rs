@@ -28,7 +28,7 @@ pub(super) struct Claims<'a> {
 }
 
 /// The StatefulSets that a changed PVC may belong to.
-pub(super) fn concerned(cache: &Cache, change: &Change) -> Vec<ObjectKey> {
+pub(super) fn list_affected(cache: &Cache, change: &Change) -> Vec<ObjectKey> {
     if change.key.resource != Claim::RESOURCE {
         return Vec::new();
     }
@@ -70,9 +70,10 @@ impl<'a> Claims<'a> {
             if let Some(owner) = self.owner(None) {
                 claim["metadata"]["ownerReferences"] = json!([owner]);
             }
-            let notice =
-                self.workload.notice("SuccessfulCreate", format!("Created claim: {}", key.name));
-            plan.push_with_event(Step::Create { resource: Claim::RESOURCE, object: claim }, notice);
+            let event = self
+                .workload
+                .build_event("SuccessfulCreate", format!("Created claim: {}", key.name));
+            plan.push_with_event(Step::Create { resource: Claim::RESOURCE, object: claim }, event);
             are_usable = false;
         }
         are_usable

@@ -105,7 +105,7 @@ impl LeaderEnv for Environment {
 
     fn read_metric(&self, _: &str, _: &MetricQuery) -> BoxFuture<'static, MetricResult> {
         let reading = |pod: &Value| MetricSample {
-            of: pod["name"].as_str().expect("a name").to_owned(),
+            object_name: pod["name"].as_str().expect("a name").to_owned(),
             value_milli: i64::MAX,
         };
         ready(Ok(self.pods.lock().expect("one thread").iter().map(reading).collect())).boxed()

@@ -4,8 +4,8 @@
 //! Normally a pod with a PVC stays until its node or an administrator confirms its termination, because it may still be
 //! writing. A pod with only replicated volumes cannot corrupt them, because the next node to open a volume first blocks
 //! (fences) writes from the old node. If the old node is only cut off from the network, it kills these pods itself
-//! before the leader [declares it lost](crate::machines::node_health::Timings::failover_delay), so the pods' names can be
-//! reused.
+//! before the leader [declares it lost](crate::machines::node_health::Timings::failover_delay), so the pods' names can
+//! be reused.
 //!
 //! The same applies to the pods of a volume whose primary reports a hung disk. They are killed, but cannot exit.
 
@@ -87,7 +87,7 @@ impl Controller for FailoverController {
                 format!("Node {node} {cause}, and all volumes of the pod are in sync elsewhere");
             plan.push_with_event(
                 pod.remove(),
-                object.notice(COMPONENT, Severity::Normal, "FailedOver", message),
+                object.build_event(COMPONENT, Severity::Normal, "FailedOver", message),
             );
         }
         plan

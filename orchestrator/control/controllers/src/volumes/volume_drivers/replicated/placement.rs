@@ -60,8 +60,8 @@ impl<'a> PlacementConstraints<'a> {
     /// Collects an existing volume's placement requirements from its PV or PVC, its class and its pods.
     pub(super) fn for_volume(cache: &'a Cache, volume: &'a ReplicatedVolume) -> Self {
         let claim = claim_of(cache, volume);
-        let pv_shape = volumes_of(cache, name_of(volume)).next().map(|pv| &pv.shape);
-        let shape = pv_shape.or(claim.map(|claim| &claim.shape));
+        let pv_shape = volumes_of(cache, name_of(volume)).next().map(|pv| &pv.properties);
+        let shape = pv_shape.or(claim.map(|claim| &claim.properties));
         let pods = pods_of(cache, claim);
         Self {
             cache,
@@ -86,7 +86,7 @@ impl<'a> PlacementConstraints<'a> {
     }
 
     /// Whether a new replica fits on a machine without erasing a volume in the trash.
-    pub(super) fn spares_trash(&self, node: &str) -> bool {
+    pub(super) fn fits_beside_trash(&self, node: &str) -> bool {
         free_space(self.cache, node, self.disk)
             >= self.bytes.saturating_add(trash::measure(self.cache, node, self.disk))
     }
@@ -100,7 +100,7 @@ impl<'a> PlacementConstraints<'a> {
         });
         let admits_pod = node_info.is_some_and(|node_info| match self.pods.first() {
             Some(pod) => filter::admits(&pod.spec, node_info),
-            None => node_info.open,
+            None => node_info.is_schedulable,
         });
         let siblings = self
             .siblings
@@ -123,7 +123,9 @@ impl<'a> PlacementConstraints<'a> {
         let nodes = self.cache.nodes().all().map(|(_, node_info)| node_info);
         let eligible = nodes.filter(|node_info| is_free(&node_info.name) && self.allows(node_info));
         let names = eligible.map(|node_info| &*node_info.name);
-        names.max_by_key(|name| (self.spares_trash(name), self.score(name, others), Reverse(*name)))
+        names.max_by_key(|name| {
+            (self.fits_beside_trash(name), self.score(name, others), Reverse(*name))
+        })
     }
 }
 
@@ -140,7 +142,7 @@ pub(in crate::volumes::volume_drivers) fn place_new_volume(
         cache,
         class: Some(class),
         disk: capacity::disk_of(class),
-        bytes: bytes(claim.shape.size),
+        bytes: bytes(claim.properties.size),
         siblings: list_siblings(cache, &pods, ""),
         pods,
     };
@@ -150,7 +152,7 @@ pub(in crate::volumes::volume_drivers) fn place_new_volume(
             return Err(TooFewMachines {
                 required: count,
                 found: nodes.len(),
-                size: claim.shape.size,
+                size: claim.properties.size,
             });
         };
         nodes.push(next);

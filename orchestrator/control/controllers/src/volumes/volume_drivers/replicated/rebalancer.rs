@@ -63,8 +63,8 @@ impl Controller for ReplicaRebalancer {
 }
 
 fn list_volumes(cache: &Cache) -> impl Iterator<Item = (&Object, &ReplicatedVolume)> {
-    let objects = cache.of(&ReplicatedVolume::RESOURCE);
-    objects.filter_map(|object| Some((object, &**ReplicatedVolume::of(&object.view)?)))
+    let objects = cache.list(&ReplicatedVolume::RESOURCE);
+    objects.filter_map(|object| Some((object, &**ReplicatedVolume::from_view(&object.view)?)))
 }
 
 /// Whether a volume has exactly its desired replicas, all in sync on available machines.
@@ -85,7 +85,7 @@ fn has_surplus(cache: &Cache, volume: &ReplicatedVolume) -> bool {
 /// has recently become Ready is one too.
 fn list_targets<'a>(cache: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a NodeInfo)> {
     let mut zones: BTreeMap<Option<&str>, Vec<(usize, &NodeInfo)>> = BTreeMap::new();
-    for (_, node_info) in cache.nodes().all().filter(|(_, node_info)| node_info.open) {
+    for (_, node_info) in cache.nodes().all().filter(|(_, node_info)| node_info.is_schedulable) {
         match node_info.node.as_deref().and_then(|node| remaining_probation(node, now)) {
             Some(remaining) => plan.wake(remaining),
             None => {
@@ -135,7 +135,7 @@ fn find_move<'a>(
                 zones_after > zones_before || (zones_after == zones_before && evens_load);
             if is_improvement
                 && constraints.allows(target)
-                && constraints.spares_trash(&target.name)
+                && constraints.fits_beside_trash(&target.name)
             {
                 let cause = format!("rebalancing away from {}", source.node_name);
                 return sync.add(&target.name, Some(source.id), &cause);

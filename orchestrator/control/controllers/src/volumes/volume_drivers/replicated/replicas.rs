@@ -71,8 +71,8 @@ impl Controller for ReplicaController {
         if placement_changed(change) || (*resource == Machine::RESOURCE && change.after.is_none()) {
             return volumes_on_node(cache, &change.key.name).map(key_of).collect();
         }
-        let of_pods = change.sides_of::<Pod>().flat_map(|pod| volumes_of_pod(cache, pod));
-        let of_claims = change.sides_of::<Claim>().filter_map(|claim| volume_of(cache, claim));
+        let of_pods = change.versions_of::<Pod>().flat_map(|pod| volumes_of_pod(cache, pod));
+        let of_claims = change.versions_of::<Claim>().filter_map(|claim| volume_of(cache, claim));
         let copied = super::snapshots::list_snapshot_sources(cache, change);
         of_pods.chain(of_claims).chain(copied).map(key_of).collect()
     }
@@ -150,7 +150,7 @@ impl<'a> VolumeSync<'a> {
     fn plan(&self) -> Plan {
         let Self { cache, volume, .. } = *self;
         if let Some(step) = self.forget_erased() {
-            return Plan::of(vec![step]);
+            return Plan::from_steps(vec![step]);
         }
         // Nothing can be rebuilt without a source, and an administrator may recover from any of the replicas.
         if available_replicas(cache, volume).next().is_none() {
@@ -159,7 +159,7 @@ impl<'a> VolumeSync<'a> {
         // Clear `acceptedLoss`, or it would apply again the next time the in-sync replica is lost, despite newer
         // writes.
         if volume.spec.accepted_loss.is_some_and(|loss| loss.epoch == volume.status.epoch) {
-            return Plan::of(vec![
+            return Plan::from_steps(vec![
                 self.object.patch(None, json!({"spec": {"acceptedLoss": null}})),
             ]);
         }
@@ -350,12 +350,12 @@ impl<'a> VolumeSync<'a> {
 
     /// Patches the volume and emits the Event on its PVC, where users look.
     fn patch_with_event(&self, patch: Value, reason: &str, message: String) -> Plan {
-        let claim =
-            claim_of(self.cache, self.volume).and_then(|claim| self.cache.object(&claim.head.key));
-        let notice =
-            claim.unwrap_or(self.object).notice(COMPONENT, Severity::Normal, reason, message);
+        let claim = claim_of(self.cache, self.volume)
+            .and_then(|claim| self.cache.object(&claim.identity.key));
+        let event =
+            claim.unwrap_or(self.object).build_event(COMPONENT, Severity::Normal, reason, message);
         let mut plan = Plan::nothing();
-        plan.push_with_event(self.object.patch(None, patch), notice);
+        plan.push_with_event(self.object.patch(None, patch), event);
         plan
     }
 }
@@ -370,7 +370,7 @@ fn find_taint_time(node: &Node, key: &str) -> Option<Timestamp> {
 fn is_unschedulable(pod: &Pod) -> bool {
     !pod.bound()
         && pod
-            .refusal
+            .scheduling_failure
             .as_ref()
             .is_some_and(|refusal| refusal.reason == "Unschedulable" && refusal.nominated.is_none())
 }

@@ -53,7 +53,7 @@ impl Controller for SnapshotRequests {
             return Plan::nothing();
         };
         let set_order = |order: Option<SnapshotOrder>| {
-            Plan::of(vec![object.patch(None, json!({"spec": {"snapshot": order}}))])
+            Plan::from_steps(vec![object.patch(None, json!({"spec": {"snapshot": order}}))])
         };
         let mut waiting = waiting_allotments(cache, &key.name);
         if let Some(order) = &volume.spec.snapshot {
@@ -105,10 +105,10 @@ const GONE: &str = "the snapshot's machine no longer has a copy of the volume";
 /// another, possibly on a different replica.
 fn retry_later(cache: &Cache, target: &Object, message: &str, now: Now) -> Plan {
     let Some(delay) = remaining_delay(RETRY, target.metadata.created, now) else {
-        return Plan::of(vec![target.delete(Propagation::Background)]);
+        return Plan::from_steps(vec![target.delete(Propagation::Background)]);
     };
-    let requester =
-        Allotment::of(&target.view).and_then(|allotment| cache.by_uid(&allotment.spec.made_for));
+    let requester = Allotment::from_view(&target.view)
+        .and_then(|allotment| cache.by_uid(&allotment.spec.made_for));
     let event = (Severity::Warning, "SnapshotFailed", message.to_owned());
     let mut plan = emit_once(cache, &requester.unwrap_or(target).key, COMPONENT, event);
     plan.wake(delay);
@@ -121,7 +121,7 @@ pub(super) fn list_snapshot_sources<'a>(
     change: &'a Change,
 ) -> impl Iterator<Item = &'a ReplicatedVolume> {
     let handles = change
-        .sides_of::<Allotment>()
+        .versions_of::<Allotment>()
         .filter_map(|allotment| allotment.spec.source.strip_prefix(SOURCE_PREFIX));
     handles.filter_map(|handle| cache.named::<ReplicatedVolume>("", handle)).map(|volume| &**volume)
 }
@@ -132,7 +132,7 @@ pub(super) fn waiting_allotments<'a>(
     cache: &'a Cache,
     handle: &str,
 ) -> impl Iterator<Item = (&'a Object, &'a Allotment)> + use<'a> {
-    let snapshots = cache.linked::<Allotment>(&IndexKey::CopyOf(handle.to_owned()));
+    let snapshots = cache.by_storage_key::<Allotment>(&IndexKey::CopyOf(handle.to_owned()));
     let with_objects =
         snapshots.filter_map(|snapshot| allotment(cache, snapshot.metadata.name.as_deref()?));
     with_objects.filter(|(object, Allotment { spec, status, .. })| {

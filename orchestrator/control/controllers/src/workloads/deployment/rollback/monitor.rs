@@ -68,7 +68,9 @@ pub(super) fn judge(
         now,
     };
     let uid = set.before.as_ref()?.metadata.uid.as_deref()?;
-    let pods = cache.tallies_of(&set.key.namespace, uid).flat_map(|(_, tally)| tally.pods());
+    let pods = cache
+        .pod_counts_of(&set.key.namespace, uid)
+        .flat_map(|(_, group_counts)| group_counts.pods());
     let mut is_good = is_complete && set.replicas > 0;
     let mut wake_after = sets.next_available();
     for pod in pods.filter(|pod| !pod.terminating()) {
@@ -101,7 +103,7 @@ impl Monitor {
         }
         // A quick restart may never show in the Ready condition.
         let healthy_since =
-            pod.ready_since.map(|ready| ready.max(pod.record.restarted_at.unwrap_or(ready)));
+            pod.ready_since.map(|ready| ready.max(pod.history.restarted_at.unwrap_or(ready)));
         let until_stable =
             healthy_since.and_then(|since| remaining_delay(self.period, since, self.now));
         if healthy_since.is_some() && until_stable.is_none() {
@@ -118,7 +120,7 @@ impl Monitor {
     /// A pod that the node ends for its own fault is replaced instead of restarted. Pods that ended earlier say nothing
     /// about this release.
     fn judge_finished_pod(&self, pod: &Pod) -> Verdict {
-        let ended_at = pod.record.exits.iter().filter_map(|exit| exit.at).max();
+        let ended_at = pod.history.exits.iter().filter_map(|exit| exit.at).max();
         let times = self.completed_at.zip(ended_at);
         let has_ended_since = times.is_some_and(|(completed, ended)| ended > completed);
         if self.period.is_zero() || !has_ended_since {
@@ -131,10 +133,10 @@ impl Monitor {
     }
 
     fn has_crashed(&self, pod: &Pod) -> bool {
-        let times = self.completed_at.zip(pod.record.restarted_at);
+        let times = self.completed_at.zip(pod.history.restarted_at);
         let has_restarted_since = times.is_some_and(|(completed, restarted)| restarted > completed);
         !self.period.is_zero()
-            && (has_restarted_since || pod.record.restarts > STARTUP_RESTARTS_MAX)
+            && (has_restarted_since || pod.history.restarts > STARTUP_RESTARTS_MAX)
     }
 
     /// Applies the progress deadline after the rollout has completed. A pod that waits for a machine says nothing about
