@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use podium_client::exit::ExitReason;
 use podium_types::k8s::jiff::Timestamp;
-use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
+use podium_types::kinds::podium::replicated_volume::health::{ReplicaHealth, VolumeHealth};
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 use podium_types::{Quantity, table};
 use serde::Serialize;
@@ -142,7 +142,7 @@ struct Replica<'a> {
     node: &'a str,
     /// Whether the replica's node is Ready.
     ready: bool,
-    state: CopyStanding,
+    state: ReplicaHealth,
     /// When a stale replica was last in sync, if ever.
     stale_since: Option<Timestamp>,
     /// Bytes left to resynchronize, if the primary has reported them.
@@ -183,7 +183,7 @@ impl State {
                 volume
                     .copies
                     .iter()
-                    .filter(|replica| replica.ready && replica.state == CopyStanding::InSync)
+                    .filter(|replica| replica.ready && replica.state == ReplicaHealth::InSync)
             };
             for replica in in_sync_replicas() {
                 let impact = machines.entry(replica.node).or_default();
@@ -203,7 +203,7 @@ impl State {
         let ReplicatedVolume { metadata, spec, status } = volume;
         let replica = |copy: &'a CopyOrder| {
             let replica_status = status.copy(copy.id);
-            let state = CopyStanding::of(volume, copy);
+            let state = ReplicaHealth::from_status(volume, copy);
             let last_in_sync = replica_status.lag.since.as_ref().map(|time| time.0);
             let stale_since = if replica_status.was_in_sync { last_in_sync } else { None };
             Replica {
@@ -221,7 +221,7 @@ impl State {
             name: metadata.name.as_deref().unwrap_or_default(),
             claim: &spec.claim,
             bytes: status.bytes,
-            state: VolumeHealth::of(volume, |node| self.ready.contains(node)),
+            state: VolumeHealth::compute(volume, |node| self.ready.contains(node)),
             wanted: spec.replicas,
             writer: primary.map(|replica| replica.node_name.as_str()),
             copies: spec.copies.iter().map(replica).collect(),
@@ -266,13 +266,13 @@ impl Replica<'_> {
     /// Formats the replica's state, with its lag and problems.
     fn describe(&self, now: Timestamp) -> String {
         let state = match self.state {
-            CopyStanding::InSync => "in sync",
-            CopyStanding::Syncing => "catching up",
-            CopyStanding::Stale => "stale",
-            CopyStanding::New => "empty",
-            CopyStanding::Refused => "not created",
-            CopyStanding::Lost => "lost",
-            CopyStanding::Erasing => "to be erased",
+            ReplicaHealth::InSync => "in sync",
+            ReplicaHealth::Syncing => "catching up",
+            ReplicaHealth::Stale => "stale",
+            ReplicaHealth::New => "empty",
+            ReplicaHealth::Refused => "not created",
+            ReplicaHealth::Lost => "lost",
+            ReplicaHealth::Erasing => "to be erased",
         };
         let age = |then| table::age(now.duration_since(then).try_into().unwrap_or_default());
         let details = [

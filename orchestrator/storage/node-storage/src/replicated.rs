@@ -44,8 +44,8 @@ use reconciler::{MountWaiter, Task, TaskMessage};
 
 /// The state shared by all volume tasks.
 pub struct Replicator {
-    pub own: Identity,
-    /// The parsed form of the address in `own`.
+    pub local_node: Identity,
+    /// The parsed form of the address in `local_node`.
     pub address: Ipv4Addr,
     pub timings: Timings,
     pub state: Arc<dyn StoreHandle>,
@@ -79,8 +79,8 @@ impl Replicator {
                     self.tasks().values().for_each(|task| drop(task.send(TaskMessage::Changed)));
                 }
                 for ((_, handle), volume) in objects::<ReplicatedVolume>(&event) {
-                    let is_here =
-                        volume.is_some_and(|volume| volume.spec.copy_on(&self.own.node).is_some());
+                    let is_here = volume
+                        .is_some_and(|volume| volume.spec.copy_on(&self.local_node.node).is_some());
                     if is_here || self.tasks().contains_key(&handle) {
                         self.notify(&handle, TaskMessage::Changed);
                     }

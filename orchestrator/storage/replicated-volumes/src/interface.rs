@@ -25,9 +25,9 @@ pub struct Identity {
 pub struct Timings {
     /// Time without a response after which a replica is disconnected and I/O to it is held (queued). This is the
     /// shortest timeout that NVMe supports.
-    pub silence: Duration,
+    pub replica_timeout: Duration,
     /// Timeout after which a store call is retried. Longer than a leader election.
-    pub call: Duration,
+    pub store_call_timeout: Duration,
     /// If I/O has been held (queued) for this long, the primary was partitioned rather than the replica, which would
     /// otherwise have been marked stale by now. Waiting a little longer is then cheaper than a resync.
     pub long_hold: Duration,
@@ -36,26 +36,26 @@ pub struct Timings {
     pub reconnect: Duration,
     /// Time for which a primary's I/O may be held (queued) before it kills its pods, even if it is not partitioned.
     /// This spans several leader elections, during which the pods have been blocked.
-    pub patience: Duration,
+    pub max_hold: Duration,
     /// Maximum time that a filesystem stays frozen while waiting for the store commit that detaches a replica for a
     /// snapshot.
-    pub freeze: Duration,
+    pub max_freeze: Duration,
     /// Maximum time that a mount waits for stale replicas on healthy nodes to rejoin. A replica that missed few writes
     /// rejoins within a second.
-    pub rejoin: Duration,
+    pub rejoin_timeout: Duration,
 }
 
 impl Default for Timings {
     fn default() -> Self {
         let seconds = Duration::from_secs;
         Self {
-            silence: seconds(1),
-            call: seconds(2),
+            replica_timeout: seconds(1),
+            store_call_timeout: seconds(2),
             long_hold: seconds(3),
             reconnect: seconds(2),
-            patience: seconds(8),
-            freeze: seconds(2),
-            rejoin: seconds(10),
+            max_hold: seconds(8),
+            max_freeze: seconds(2),
+            rejoin_timeout: seconds(10),
         }
     }
 }
@@ -65,13 +65,13 @@ impl Timings {
     #[must_use]
     pub fn scaled(self, factor: u32) -> Self {
         Self {
-            silence: self.silence.saturating_mul(factor),
-            call: self.call.saturating_mul(factor),
+            replica_timeout: self.replica_timeout.saturating_mul(factor),
+            store_call_timeout: self.store_call_timeout.saturating_mul(factor),
             long_hold: self.long_hold.saturating_mul(factor),
             reconnect: self.reconnect.saturating_mul(factor),
-            patience: self.patience.saturating_mul(factor),
-            freeze: self.freeze.saturating_mul(factor),
-            rejoin: self.rejoin.saturating_mul(factor),
+            max_hold: self.max_hold.saturating_mul(factor),
+            max_freeze: self.max_freeze.saturating_mul(factor),
+            rejoin_timeout: self.rejoin_timeout.saturating_mul(factor),
         }
     }
 }
@@ -91,16 +91,16 @@ pub struct ObservedVolume {
     /// The size of the local replica; `None` if it is missing or its disk is unreadable.
     pub bytes: Option<u64>,
     /// The name under which the local replica is exported over NVMe/TCP, if it is.
-    pub offer: Option<String>,
+    pub export_name: Option<String>,
     /// Set if the volume is fully or partly open on this node.
-    pub open: Option<OpenVolume>,
+    pub open_volume: Option<OpenVolume>,
 }
 
 /// The state of an open volume on its primary, the node that writes to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenVolume {
     /// The number of RAID slots.
-    pub width: usize,
+    pub raid_slots: usize,
     /// The volume size.
     pub bytes: u64,
     /// True if pods may be using the volume.
@@ -113,7 +113,7 @@ pub struct OpenVolume {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaidMember {
     /// The name of the replica export that the primary last connected to. `None` for the primary's own replica.
-    pub offer: Option<String>,
+    pub export_name: Option<String>,
     /// True if the connection is up. If I/O to a connected member is held (queued), its disk is failing.
     pub connected: bool,
     pub state: RaidMemberState,
@@ -166,13 +166,13 @@ pub enum MountRequest {
 /// The operations to start. The caller reports each completion to the reconciler.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
-    pub call: Option<StoreCall>,
+    pub store_call: Option<StoreCall>,
     /// An operation on the replica file or the volume.
-    pub work: Option<DiskOperation>,
+    pub disk_operation: Option<DiskOperation>,
     /// An operation that resolves I/O that is held (queued) for a failed replica.
     pub io_hold: Option<IoHoldOperation>,
     /// The delay until the next reconcile pass if nothing happens.
-    pub pause: Duration,
+    pub requeue_after: Duration,
 }
 
 /// A call to the store that bypasses the node's cache. Each returns the resulting record.
@@ -209,7 +209,7 @@ pub enum DiskOperation {
     /// Erase the replica file.
     Erase,
     /// Revoke the replica's current export (fence it), then export it under a name that was never used before.
-    Offer,
+    Export,
     /// Revoke the replica's export and wait until all writes are on disk.
     Fence,
     /// Capture the replica for the named snapshot, whose file is then written in the background.
@@ -259,9 +259,9 @@ pub enum DiskOperation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum IoHoldOperation {
     /// Reconnect a RAID member whose I/O is held to a new export of its replica.
-    Heal(CopyId, CopyOffer),
+    Reconnect(CopyId, CopyOffer),
     /// Drop a member and continue without it.
-    GiveUp(CopyId),
+    DropMember(CopyId),
     /// Permanently terminate all pods that use the volume with SIGKILL, and report this reason.
     Kill(&'static str),
     /// Drop all RAID members.
@@ -276,7 +276,7 @@ impl fmt::Display for DiskOperation {
             Self::Enlarge(bytes) => write!(out, "expand the replica to {bytes} bytes"),
             Self::Reserve(_) => out.write_str("reserve space for the expansion"),
             Self::Erase => out.write_str("erase the replica"),
-            Self::Offer => out.write_str("export the replica"),
+            Self::Export => out.write_str("export the replica"),
             Self::Fence => out.write_str("fence the replica"),
             Self::CopyOut { name, .. } => write!(out, "take the snapshot {name}"),
             Self::Open { .. } => out.write_str("open"),
@@ -300,8 +300,8 @@ impl fmt::Display for DiskOperation {
 impl fmt::Display for IoHoldOperation {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Heal(leg, _) => write!(out, "reconnect replica {leg}"),
-            Self::GiveUp(leg) => write!(out, "drop replica {leg}"),
+            Self::Reconnect(leg, _) => write!(out, "reconnect replica {leg}"),
+            Self::DropMember(leg) => write!(out, "drop replica {leg}"),
             Self::Kill(why) => write!(out, "kill the volume's pods because {why}"),
             Self::Abandon => out.write_str("release all I/O holds"),
         }

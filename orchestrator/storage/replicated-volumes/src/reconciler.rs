@@ -46,7 +46,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// The state machine for one volume on one node. The crate documentation lists its rules.
 #[derive(Debug)]
 pub struct VolumeReconciler {
-    own: Identity,
+    local_node: Identity,
     timings: Timings,
     store: Store,
     history: Option<ReplicaHistory>,
@@ -54,7 +54,7 @@ pub struct VolumeReconciler {
     file: File,
     session: Session,
     request: Option<PendingRequest>,
-    answer: Option<Result<(), String>>,
+    mount_result: Option<Result<(), String>>,
     /// The earliest time at which this node may become the primary. A failed primary lets other nodes try first.
     takeover_at: Duration,
     is_done: bool,
@@ -165,7 +165,7 @@ impl VolumeReconciler {
     #[must_use]
     pub fn new(own: Identity, timings: Timings) -> Self {
         Self {
-            own,
+            local_node: own,
             timings,
             store: Store::default(),
             history: None,
@@ -173,16 +173,16 @@ impl VolumeReconciler {
             file: File::default(),
             session: Session::default(),
             request: None,
-            answer: None,
+            mount_result: None,
             takeover_at: Duration::ZERO,
             is_done: false,
         }
     }
 
-    /// Sets [`Timings::patience`], which depends on how long the cluster waits before it evicts the pods of an
+    /// Sets [`Timings::max_hold`], which depends on how long the cluster waits before it evicts the pods of an
     /// unreachable node.
-    pub fn set_patience(&mut self, patience: Duration) {
-        self.timings.patience = patience;
+    pub fn set_max_hold(&mut self, max_hold: Duration) {
+        self.timings.max_hold = max_hold;
     }
 
     /// Supplies the volume from the node's cache, which may be stale; `None` if it is no longer cached.
@@ -266,20 +266,20 @@ impl VolumeReconciler {
             self.session.mount.cancel();
         }
         self.request = request.map(|kind| PendingRequest { kind, epoch: None });
-        self.answer = None;
+        self.mount_result = None;
     }
 
     /// Takes the result of the mount request, if any. Call after each [`Self::plan`].
-    pub fn answer(&mut self) -> Option<Result<(), String>> {
-        self.answer.take()
+    pub fn take_mount_result(&mut self) -> Option<Result<(), String>> {
+        self.mount_result.take()
     }
 
     /// Returns a human-readable reason why the request is still pending.
     #[must_use]
     pub fn wait_reason(&self) -> String {
         let volume = self.store.record.as_ref().map(|record| &record.volume);
-        let local =
-            volume.and_then(|volume| Some((volume, volume.spec.copy_on(&self.own.node)?.id)));
+        let local = volume
+            .and_then(|volume| Some((volume, volume.spec.copy_on(&self.local_node.node)?.id)));
         if let Some(reason) = volume.and_then(|volume| volume.describe_suspension()) {
             return reason;
         }
@@ -321,7 +321,7 @@ impl VolumeReconciler {
         // The record with this node's replica, if it has one.
         let local = record
             .as_ref()
-            .and_then(|record| Some((record, record.volume.spec.copy_on(&self.own.node)?)));
+            .and_then(|record| Some((record, record.volume.spec.copy_on(&self.local_node.node)?)));
         let mut commit = None;
         if let Some((record, own_replica)) =
             local.filter(|(record, _)| self.is_suspended(&record.volume))
@@ -351,12 +351,12 @@ impl VolumeReconciler {
         let is_idle =
             operations.disk.is_empty() && self.in_flight.work.is_none() && self.request.is_none();
         self.is_done =
-            self.store.is_certain() && local.is_none() && observed.open.is_none() && is_idle;
+            self.store.is_certain() && local.is_none() && observed.open_volume.is_none() && is_idle;
         Plan {
-            call: self.begin_store_call(commit, now.monotonic),
-            work: self.begin_disk_operation(operations.disk),
+            store_call: self.begin_store_call(commit, now.monotonic),
+            disk_operation: self.begin_disk_operation(operations.disk),
             io_hold: self.begin_io_hold_operation(operations.io_holds, now.monotonic),
-            pause: self.choose_delay(observed.open.as_ref(), is_idle),
+            requeue_after: self.choose_delay(observed.open_volume.as_ref(), is_idle),
         }
     }
 
@@ -368,7 +368,7 @@ impl VolumeReconciler {
         if known_revision.is_none_or(|known_revision| known_revision < record.revision)
             || has_planted_bug
         {
-            if let Some(own) = record.volume.spec.copy_on(&self.own.node) {
+            if let Some(own) = record.volume.spec.copy_on(&self.local_node.node) {
                 let saved = if has_planted_bug { None } else { self.history.take() };
                 self.history =
                     Some(ReplicaHistory::advance(saved, &record.volume, record.revision, own));
@@ -381,7 +381,7 @@ impl VolumeReconciler {
 
     fn finish_request(&mut self, outcome: Result<(), String>) {
         self.request = None;
-        self.answer = Some(outcome);
+        self.mount_result = Some(outcome);
     }
 
     fn is_requested(&self, request: MountRequest) -> bool {
@@ -406,15 +406,15 @@ impl VolumeReconciler {
         observed: &ObservedVolume,
         operations: &mut PendingOperations,
     ) {
-        if observed.open.is_some() {
+        if observed.open_volume.is_some() {
             self.self_fence("this node no longer has a replica of the volume");
-        } else if observed.offer.is_some() {
+        } else if observed.export_name.is_some() {
             operations.disk.push(DiskOperation::Fence);
         }
         if self.is_requested(MountRequest::Mount) && self.store.is_certain() {
             self.finish_request(Err("this node has no replica of the volume".to_owned()));
         }
-        if observed.open.is_none() {
+        if observed.open_volume.is_none() {
             self.file = File::default();
         }
     }
@@ -428,7 +428,7 @@ impl VolumeReconciler {
         now: Duration,
         operations: &mut PendingOperations,
     ) {
-        let is_mounted = observed.open.as_ref().is_some_and(|open| open.mounted);
+        let is_mounted = observed.open_volume.as_ref().is_some_and(|open| open.mounted);
         if let Some(self_fence) = &mut self.session.self_fence {
             *operations = self_fence.next_operations(now);
             // A frozen filesystem must be thawed before the volume is closed.
@@ -499,7 +499,7 @@ impl VolumeReconciler {
         };
         let operation = candidates.into_iter().find(may_start)?;
         match &operation {
-            DiskOperation::Offer => {
+            DiskOperation::Export => {
                 self.file.fenced_in = None;
                 self.file.export = ExportState::MaybeUsed;
             }
@@ -567,7 +567,7 @@ impl ReconcilePass<'_> {
     fn run(mut self) -> ReplicatedVolumeStatus {
         self.check_request();
         self.handle_hung_disk();
-        match &self.observed.open {
+        match &self.observed.open_volume {
             Some(open) => self.reconcile_open(open),
             None => self.reconcile_closed(),
         }
@@ -603,7 +603,7 @@ impl ReconcilePass<'_> {
 
     /// Returns whether local pods use the volume or wait for it.
     fn is_wanted(&self) -> bool {
-        let is_mounted = self.observed.open.as_ref().is_some_and(|open| open.mounted);
+        let is_mounted = self.observed.open_volume.as_ref().is_some_and(|open| open.mounted);
         let has_pods = is_mounted && self.reconciler.session.self_fence.is_none();
         has_pods
             || self.reconciler.is_requested(MountRequest::Mount)

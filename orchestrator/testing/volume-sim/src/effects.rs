@@ -21,7 +21,7 @@ impl Simulation {
         let machine = &self.machines[node];
         let is_working = machine.process.as_ref().is_some_and(|it| it.is_working);
         let leg = |leg: &RaidMember| ObservedMember {
-            offer: leg.offer.map(|it| it.to_string()),
+            export_name: leg.offer.map(|it| it.to_string()),
             connected: leg.connection.is_some(),
             completions: [
                 None,
@@ -42,13 +42,17 @@ impl Simulation {
             },
         };
         let open = machine.array.as_ref().map(|array| OpenVolume {
-            width: array.width,
+            raid_slots: array.width,
             bytes: array.size,
             mounted: array.is_mounted,
             raid_members: array.legs.iter().map(|(id, it)| (*id, leg(it))).collect(),
         });
         let bytes = machine.file.as_ref().filter(|it| it.is_linked).map(|it| it.size);
-        ObservedVolume { bytes, offer: bytes.and(machine.offer).map(|it| it.to_string()), open }
+        ObservedVolume {
+            bytes,
+            export_name: bytes.and(machine.offer).map(|it| it.to_string()),
+            open_volume: open,
+        }
     }
 
     pub(crate) fn work(&mut self, node: Node, work: DiskOperation) {
@@ -60,7 +64,7 @@ impl Simulation {
             }
             DiskOperation::Reserve(_) => self.file(node).map(drop),
             DiskOperation::Erase => self.erase(node),
-            DiskOperation::Offer => self.offer(node),
+            DiskOperation::Export => self.offer(node),
             DiskOperation::Fence => self.fence(node),
             DiskOperation::Open { own, width } => self.open(node, *own, *width),
             DiskOperation::CopyOut { name, .. } if is_mounted != Some(true) => {
@@ -174,7 +178,7 @@ impl Simulation {
     pub(crate) fn work_on_gate(&mut self, node: Node, work: IoHoldOperation) {
         let mut is_done = true;
         match work {
-            IoHoldOperation::Heal(id, offer) => {
+            IoHoldOperation::Reconnect(id, offer) => {
                 let (target, offer) = place(&offer);
                 let has_leg = self.array(node).is_some_and(|it| it.legs.contains_key(&id));
                 is_done = has_leg && self.answers(node, target, offer);
@@ -183,7 +187,7 @@ impl Simulation {
                     self.lead_to(node, id, offer);
                 }
             }
-            IoHoldOperation::GiveUp(id) => {
+            IoHoldOperation::DropMember(id) => {
                 self.count("legs given up");
                 self.give_up(node, id);
             }
@@ -232,7 +236,7 @@ impl Simulation {
 
     fn erase(&mut self, node: Node) -> Outcome {
         self.disk(node)?;
-        if self.has_own_leg(node) || self.observe(node).offer.is_some() {
+        if self.has_own_leg(node) || self.observe(node).export_name.is_some() {
             return Err("it is in use");
         }
         self.machines[node].file.iter_mut().for_each(|file| file.is_linked = false);

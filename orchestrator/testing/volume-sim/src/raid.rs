@@ -331,7 +331,8 @@ impl Simulation {
     /// Sends keep-alives, advances a resync and clears dirty bits.
     pub(crate) fn tick_array(&mut self, node: Node) {
         let Some(array) = &self.machines[node].array else { return };
-        let (now, limit) = (self.now, Timings::default().silence.as_millis() as Time * 3 / 2);
+        let (now, limit) =
+            (self.now, Timings::default().replica_timeout.as_millis() as Time * 3 / 2);
         let remote = array.legs.iter().filter(|(_, leg)| leg.offer.is_some());
         let remote: Vec<_> =
             remote.map(|(id, it)| (*id, self.answers(node, it.node, it.offer))).collect();

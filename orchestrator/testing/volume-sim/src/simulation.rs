@@ -270,20 +270,20 @@ impl Simulation {
         let now = Now { monotonic: Duration::from_millis(self.now), wall: Default::default() };
         let Some(process) = &mut self.machines[node].process else { return };
         let Some(keeper) = &mut process.keeper else { return };
-        let (plan, answer) = (keeper.plan(&seen, around, now), keeper.answer());
-        let pause = plan.pause.as_millis() as Time;
+        let (plan, answer) = (keeper.plan(&seen, around, now), keeper.take_mount_result());
+        let pause = plan.requeue_after.as_millis() as Time;
         process.look_at = self.now + pause;
-        process.is_working |= plan.work.is_some();
+        process.is_working |= plan.disk_operation.is_some();
         let history = keeper.history().cloned();
         if keeper.is_done() {
             process.keeper = None;
         }
         self.machines[node].history = history;
         self.tell(pause, node, Message::Look);
-        if let Some(call) = plan.call {
+        if let Some(call) = plan.store_call {
             self.call(node, call);
         }
-        if let Some(work) = plan.work {
+        if let Some(work) = plan.disk_operation {
             self.trace(node, || format!("begins {work:?}"));
             let delay = self.delay(30);
             self.tell(delay, node, Message::Work(work));

@@ -48,7 +48,11 @@ impl Simulation {
         let Some(process) = &mut self.machines[node].process else { return };
         process.call = Some(number);
         let process = process.id;
-        self.tell(Timings::default().call.as_millis() as Time, node, Message::Answer(number, None));
+        self.tell(
+            Timings::default().store_call_timeout.as_millis() as Time,
+            node,
+            Message::Answer(number, None),
+        );
         // A blocked request may wait in a socket or log, and commit long after its timeout.
         let delay = match self.reaches_store(node) {
             true => self.delay(15),

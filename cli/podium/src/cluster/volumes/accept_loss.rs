@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_types::k8s::jiff::Timestamp;
-use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
+use podium_types::kinds::podium::replicated_volume::health::{ReplicaHealth, VolumeHealth};
 use podium_types::kinds::podium::replicated_volume::{AcceptedLoss, CopyOrder, ReplicatedVolume};
 use serde_json::json;
 
@@ -172,12 +172,12 @@ fn choose(
     let node = keep.ok_or(Refusal::NoChoice)?;
     let copy = volume.spec.copy_on(node).ok_or_else(|| Refusal::NoReplica(node.to_owned()))?;
     let replica_status = volume.status.copy(copy.id);
-    let replica_state = CopyStanding::of(volume, copy);
+    let replica_state = ReplicaHealth::from_status(volume, copy);
     if !state.ready.contains(node) {
         return Err(Refusal::NotReady(node.to_owned()));
     }
     if !replica_status.was_in_sync
-        || !matches!(replica_state, CopyStanding::Stale | CopyStanding::Syncing)
+        || !matches!(replica_state, ReplicaHealth::Stale | ReplicaHealth::Syncing)
     {
         return Err(Refusal::NoData(node.to_owned()));
     }

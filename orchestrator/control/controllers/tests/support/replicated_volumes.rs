@@ -89,7 +89,8 @@ impl ReplicatedCluster {
 
     /// The nodes that have any volume mounted.
     pub fn mounted(&self) -> Vec<&str> {
-        let has = |kept: &ReplicaState| kept.seen.open.as_ref().is_some_and(|open| open.mounted);
+        let has =
+            |kept: &ReplicaState| kept.seen.open_volume.as_ref().is_some_and(|open| open.mounted);
         self.kept.iter().filter(|(_, kept)| has(kept)).map(|((node, _), _)| node.as_str()).collect()
     }
 
@@ -111,7 +112,8 @@ impl ReplicatedCluster {
         for place in places {
             let mut kept = self.kept.remove(&place).expect("just seen");
             let is_hung = self.hung.contains(&place.0);
-            for member in kept.seen.open.iter_mut().flat_map(|open| open.raid_members.values_mut())
+            for member in
+                kept.seen.open_volume.iter_mut().flat_map(|open| open.raid_members.values_mut())
             {
                 member.completions[1] = is_hung.then_some(0);
             }
@@ -167,12 +169,13 @@ impl ReplicatedCluster {
         };
         let around = ClusterView { is_partitioned: &|| false, is_down: &is_away };
         let plan = kept.keeper.plan(&kept.seen, around, now);
-        let is_busy = plan.call.is_some() || plan.work.is_some() || plan.io_hold.is_some();
-        if let Some(call) = plan.call {
+        let is_busy =
+            plan.store_call.is_some() || plan.disk_operation.is_some() || plan.io_hold.is_some();
+        if let Some(call) = plan.store_call {
             self.commit(place, call);
             kept.keeper.store_call_completed(self.record(place), now.monotonic);
         }
-        if let Some(work) = plan.work {
+        if let Some(work) = plan.disk_operation {
             let outcome = self.work(&place.0, work, &mut kept.seen);
             kept.keeper.disk_operation_completed(outcome, now.monotonic);
         }
@@ -196,10 +199,10 @@ impl ReplicatedCluster {
 
     /// Holds I/O on RAID members whose remote replica is no longer exported.
     fn update_members(&self, handle: &str, seen: &mut ObservedVolume) {
-        let legs = seen.open.iter_mut().flat_map(|open| open.raid_members.values_mut());
-        for leg in legs.filter(|leg| leg.offer.is_some()) {
+        let legs = seen.open_volume.iter_mut().flat_map(|open| open.raid_members.values_mut());
+        for leg in legs.filter(|leg| leg.export_name.is_some()) {
             let mut others = self.kept.iter().filter(|((_, of), _)| of == handle);
-            leg.connected = others.any(|(_, other)| other.seen.offer == leg.offer);
+            leg.connected = others.any(|(_, other)| other.seen.export_name == leg.export_name);
             leg.state = match leg.state {
                 _ if !leg.connected => RaidMemberState::Held,
                 RaidMemberState::Syncing { .. } if self.is_slow => leg.state,
@@ -214,9 +217,13 @@ impl ReplicatedCluster {
         work: DiskOperation,
         seen: &mut ObservedVolume,
     ) -> Result<(), String> {
-        let leg =
-            |offer, state| RaidMember { offer, connected: true, state, completions: [None; 2] };
-        match (work, &mut seen.open) {
+        let leg = |offer, state| RaidMember {
+            export_name: offer,
+            connected: true,
+            state,
+            completions: [None; 2],
+        };
+        match (work, &mut seen.open_volume) {
             (DiskOperation::Make { .. }, _) if self.broken.contains(node) => {
                 return Err("I/O error".to_owned());
             }
@@ -231,17 +238,21 @@ impl ReplicatedCluster {
             }
             (DiskOperation::Close, _) if self.hung.contains(node) => return Err("busy".to_owned()),
             (DiskOperation::Erase, _) => seen.bytes = None,
-            (DiskOperation::Offer, _) => {
+            (DiskOperation::Export, _) => {
                 self.offers += 1;
-                seen.offer = Some(self.offers.to_string());
+                seen.export_name = Some(self.offers.to_string());
             }
-            (DiskOperation::Fence, _) => seen.offer = None,
+            (DiskOperation::Fence, _) => seen.export_name = None,
             (DiskOperation::CopyOut { name, .. }, _) => drop(self.filled.insert(name)),
             (DiskOperation::Open { own, width }, open) => {
                 let (bytes, legs) =
                     (seen.bytes.unwrap_or_default(), [(own, leg(None, RaidMemberState::InSync))]);
-                *open =
-                    Some(OpenVolume { width, bytes, mounted: false, raid_members: legs.into() });
+                *open = Some(OpenVolume {
+                    raid_slots: width,
+                    bytes,
+                    mounted: false,
+                    raid_members: legs.into(),
+                });
             }
             (DiskOperation::Close, open) => *open = None,
             (DiskOperation::Join { leg: id, offer, .. }, Some(open)) => {
@@ -249,7 +260,7 @@ impl ReplicatedCluster {
                     leg(offer.map(|it| it.name), RaidMemberState::Syncing { left_bytes: 1 });
                 open.raid_members.insert(id, joined);
             }
-            (DiskOperation::SetWidth(width), Some(open)) => open.width = width,
+            (DiskOperation::SetWidth(width), Some(open)) => open.raid_slots = width,
             (DiskOperation::Grow(bytes), Some(open)) => open.bytes = bytes,
             (DiskOperation::Mount, Some(open)) => open.mounted = true,
             (DiskOperation::Unmount, Some(open)) => open.mounted = false,
@@ -275,12 +286,12 @@ impl ReplicatedCluster {
 }
 
 fn work_on_gates(work: IoHoldOperation, seen: &mut ObservedVolume) {
-    let Some(open) = &mut seen.open else { return };
+    let Some(open) = &mut seen.open_volume else { return };
     match work {
-        IoHoldOperation::Heal(id, offer) => {
-            open.raid_members.entry(id).and_modify(|leg| leg.offer = Some(offer.name));
+        IoHoldOperation::Reconnect(id, offer) => {
+            open.raid_members.entry(id).and_modify(|leg| leg.export_name = Some(offer.name));
         }
-        IoHoldOperation::GiveUp(id) => drop(open.raid_members.remove(&id)),
+        IoHoldOperation::DropMember(id) => drop(open.raid_members.remove(&id)),
         IoHoldOperation::Abandon => open.raid_members.clear(),
         IoHoldOperation::Kill(_) => {}
     }

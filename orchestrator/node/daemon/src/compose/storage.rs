@@ -74,7 +74,7 @@ impl NodeContext {
     fn replicator(&self, disks: Arc<Disks>, repairs: RepairReporter) -> Replicator {
         let address = self.ranges.node;
         Replicator {
-            own: Identity {
+            local_node: Identity {
                 node: self.name.clone(),
                 boot: self.machine_status.boot_id.clone(),
                 address: address.to_string(),

@@ -41,7 +41,7 @@ pub(super) fn write(exposition: &mut Exposition, state: &View, is_leader: bool) 
             lag_bytes = lag_bytes
                 .saturating_add(volume.status.copy(replica.id).lag.bytes.unwrap_or_default());
         }
-        healths.push(VolumeHealth::of(&volume, |node| readiness.get(node) == Some(&true)));
+        healths.push(VolumeHealth::compute(&volume, |node| readiness.get(node) == Some(&true)));
     }
     exposition.gauge(
         "podium_replicated_volumes",

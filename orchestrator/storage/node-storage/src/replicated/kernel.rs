@@ -38,7 +38,7 @@ impl Replicator {
         let observed =
             self.disks.mirror(handle).and_then(|mirror| mirror.observe()).map_err(driver_error)?;
         let open = observed.open.map(|open| OpenVolume {
-            width: open.width as usize,
+            raid_slots: open.width as usize,
             bytes: open.bytes,
             mounted: open.mounted || Path::new(PUBLISHED_DEVICES_DIR).join(handle).exists(),
             raid_members: open
@@ -47,7 +47,7 @@ impl Replicator {
                 .map(|(id, member)| (id, convert_member(member)))
                 .collect(),
         });
-        Ok(ObservedVolume { bytes: observed.bytes, offer: observed.offer, open })
+        Ok(ObservedVolume { bytes: observed.bytes, export_name: observed.offer, open_volume: open })
     }
 
     /// Runs a disk operation. For [`DiskOperation::Mount`], returns the mount directory or the device.
@@ -86,7 +86,7 @@ impl Replicator {
                 disks.reserve_growth(handle, bytes.unwrap_or_default())
             }
             DiskOperation::Erase => disks.erase(handle),
-            DiskOperation::Offer => mirror.offer(self.address, &generate_export_name()?),
+            DiskOperation::Export => mirror.offer(self.address, &generate_export_name()?),
             DiskOperation::Fence => mirror.fence(),
             DiskOperation::Open { own, width } => mirror.open(*own, *width as u32),
             DiskOperation::Join { leg, offer, whole } => {
@@ -125,10 +125,10 @@ impl Replicator {
     ) -> Result<(), DriverError> {
         let mirror = self.disks.mirror(handle).map_err(driver_error)?;
         match operation {
-            IoHoldOperation::Heal(replica, export) => {
+            IoHoldOperation::Reconnect(replica, export) => {
                 mirror.heal(*replica, &self.replica_location(export)?).map_err(driver_error)
             }
-            IoHoldOperation::GiveUp(replica) => mirror.give_up(*replica).map_err(driver_error),
+            IoHoldOperation::DropMember(replica) => mirror.give_up(*replica).map_err(driver_error),
             IoHoldOperation::Abandon => mirror.abandon().map_err(driver_error),
             IoHoldOperation::Kill(reason) => {
                 let agent = self.agent.get();
@@ -150,14 +150,14 @@ impl Replicator {
         Ok(ReplicaLocation::Offered {
             address,
             offer: offer.name.clone(),
-            patience: self.timings.silence,
+            patience: self.timings.replica_timeout,
         })
     }
 }
 
 /// Loads the kernel modules that the operation needs, and withdraws a published device that it would invalidate.
 fn prepare(handle: &str, operation: &DiskOperation) -> Result<(), DriverError> {
-    if matches!(operation, DiskOperation::Offer | DiskOperation::Open { .. }) {
+    if matches!(operation, DiskOperation::Export | DiskOperation::Open { .. }) {
         MODULES.into_iter().try_for_each(ensure_module)?;
     }
     if matches!(
@@ -183,7 +183,7 @@ fn convert_member(member: replicated::RaidMember) -> RaidMember {
         replicated::RaidMemberState::Failed => RaidMemberState::Failed,
     };
     RaidMember {
-        offer: member.offer,
+        export_name: member.offer,
         connected: member.connected,
         state,
         completions: member.completions,

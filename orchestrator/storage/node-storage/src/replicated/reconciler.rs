@@ -87,7 +87,7 @@ pub(super) struct Task {
 impl Task {
     pub(super) fn new(shared: Arc<Replicator>, handle: &str) -> Self {
         Self {
-            reconciler: VolumeReconciler::new(shared.own.clone(), shared.timings),
+            reconciler: VolumeReconciler::new(shared.local_node.clone(), shared.timings),
             shared,
             handle: handle.into(),
             started: Instant::now(),
@@ -153,7 +153,7 @@ impl Task {
             };
         let plan = self.plan(&observed);
         history_file.save(self.reconciler.history().cloned()).await;
-        if observed.open.is_some() {
+        if observed.open_volume.is_some() {
             self.advance_generation();
         }
         self.start_operations(plan)
@@ -176,8 +176,8 @@ impl Task {
 
     fn plan(&mut self, observed: &ObservedVolume) -> Plan {
         let reachability = &self.shared.reachability;
-        let patience = self.shared.timings.patience.saturating_add(reachability.eviction_grace());
-        self.reconciler.set_patience(patience);
+        let max_hold = self.shared.timings.max_hold.saturating_add(reachability.eviction_grace());
+        self.reconciler.set_max_hold(max_hold);
         let is_down = |node: &str| reachability.is_down(node);
         let cluster =
             ClusterView { is_partitioned: &|| reachability.is_partitioned(), is_down: &is_down };
@@ -187,12 +187,18 @@ impl Task {
 
     /// Starts the plan's store call, disk operation and I/O hold operation concurrently. Returns the delay until the
     /// next reconcile pass.
-    fn start_operations(&mut self, Plan { call, work, io_hold, pause }: Plan) -> Duration {
+    fn start_operations(
+        &mut self,
+        Plan { store_call: call, disk_operation: work, io_hold, requeue_after: pause }: Plan,
+    ) -> Duration {
         let clone_context = || (Arc::clone(&self.shared), Arc::clone(&self.handle));
         if let Some(call) = call {
             let (shared, handle) = clone_context();
             self.in_flight.push(Box::pin(async move {
-                let outcome = tokio::time::timeout(shared.timings.call, shared.call(&handle, call));
+                let outcome = tokio::time::timeout(
+                    shared.timings.store_call_timeout,
+                    shared.call(&handle, call),
+                );
                 Completion::Call(outcome.await.unwrap_or(CallOutcome::Unknown))
             }));
         }
@@ -285,7 +291,7 @@ impl Task {
     /// Replies to the mount request once it has a result or has timed out.
     fn reply_to_caller(&mut self) {
         let is_late = self.caller.as_ref().is_some_and(|(_, deadline)| *deadline <= Instant::now());
-        let result = match self.reconciler.answer() {
+        let result = match self.reconciler.take_mount_result() {
             Some(result) => result,
             None if is_late => Err(self.reconciler.wait_reason()),
             None => return,
@@ -308,7 +314,7 @@ impl Replicator {
     }
 
     fn record(&self, revision: u64, mut volume: ReplicatedVolume) -> Option<Record> {
-        volume.spec.copy_on(&self.own.node)?;
+        volume.spec.copy_on(&self.local_node.node)?;
         volume.metadata.managed_fields = None;
         Some(Record { revision, volume: Arc::new(volume) })
     }

@@ -47,7 +47,7 @@ impl ReconcilePass<'_> {
             }
         } else if is_primary && !status.open {
             self.fence_predecessor();
-        } else if is_primary && self.is_alone() {
+        } else if is_primary && self.is_only_replica() {
             // No other replica is in sync or joining, so the volume can open with the local one only.
             self.open();
         } else {
@@ -92,7 +92,7 @@ impl ReconcilePass<'_> {
     }
 
     /// Returns whether no other replica is in sync or joining.
-    fn is_alone(&self) -> bool {
+    fn is_only_replica(&self) -> bool {
         let mut others =
             self.volume.spec.members().filter(|replica| replica.id != self.own_replica.id);
         !others.any(|replica| self.is_in_sync_or_joining(replica.id))

@@ -40,7 +40,7 @@ impl ReconcilePass<'_> {
     pub(super) fn handle_hung_disk(&mut self) {
         let id = self.own_replica.id;
         let status = &self.volume.status;
-        let Some(open) = &self.observed.open else {
+        let Some(open) = &self.observed.open_volume else {
             if status.copy(id).hung {
                 self.next_status.copy_mut(id).hung = false;
             }

@@ -59,7 +59,7 @@ impl ReconcilePass<'_> {
     /// RAID slots, growing the volume, and closing it once it is no longer needed.
     fn resize_or_close(&mut self, open: &OpenVolume) {
         let (spec, status) = (&self.volume.spec, &self.volume.status);
-        if open.width != self.width(open) {
+        if open.raid_slots != self.width(open) {
             self.operations.disk.push(DiskOperation::SetWidth(self.width(open)));
         }
         let grown_to = self.reconciler.session.grown_to;
@@ -82,7 +82,7 @@ impl ReconcilePass<'_> {
     /// later.
     fn take_snapshot(&mut self, open: &OpenVolume) {
         let now = self.now.monotonic;
-        let max_freeze = self.reconciler.timings.freeze;
+        let max_freeze = self.reconciler.timings.max_freeze;
         let request = self.volume.spec.snapshot.as_ref();
         let is_healthy = |id: CopyId| {
             self.volume.is_in_sync(id)

@@ -103,7 +103,7 @@ impl ReconcilePass<'_> {
             if (!self.is_in_sync_or_joining(id) && can_drop)
                 || (is_held && planted_bugs::active(early_release_bug))
             {
-                self.operations.io_holds.insert(0, IoHoldOperation::GiveUp(id));
+                self.operations.io_holds.insert(0, IoHoldOperation::DropMember(id));
             }
             if !self.is_in_sync_or_joining(id) {
                 continue;
@@ -202,7 +202,7 @@ impl ReconcilePass<'_> {
         let now = self.now.monotonic;
         let export = self.volume.status.copy(id).offer.as_ref();
         let is_export_used =
-            export.is_some_and(|export| Some(&export.name) == member.offer.as_ref());
+            export.is_some_and(|export| Some(&export.name) == member.export_name.as_ref());
         if !is_export_used {
             hold.reconnecting_since.get_or_insert(now);
             self.reconciler.session.peers.entry(id).or_default().hold = Some(hold);
@@ -216,7 +216,7 @@ impl ReconcilePass<'_> {
         } else if is_export_used {
             self.next_status.copy_mut(id).offer = None;
         } else if let Some(export) = export {
-            self.operations.io_holds.push(IoHoldOperation::Heal(id, export.clone()));
+            self.operations.io_holds.push(IoHoldOperation::Reconnect(id, export.clone()));
         }
     }
 
@@ -263,7 +263,7 @@ impl ReconcilePass<'_> {
     /// marked stale again.
     fn rejoin(&mut self, id: CopyId, open: &OpenVolume) {
         if self.is_being_joined(id)
-            || self.reconciler.in_flight.io_hold == Some(IoHoldOperation::GiveUp(id))
+            || self.reconciler.in_flight.io_hold == Some(IoHoldOperation::DropMember(id))
         {
             return;
         }
@@ -277,7 +277,7 @@ impl ReconcilePass<'_> {
             && reported.bytes >= open.bytes
             && !self.is_detached(id);
         // Requires a slot for each replica, and none left over from a removed one.
-        let has_slot = open.width == self.width(open)
+        let has_slot = open.raid_slots == self.width(open)
             && open.raid_members.keys().all(|member_id| self.is_in_sync_or_joining(*member_id));
         let peer = self.reconciler.session.peers.entry(id).or_default();
         if !reported.lag.joining {

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | fewer replicas in sync than its minimum | without a limit |
 //! | first epoch, one replica in sync, another can rejoin | without a limit |
-//! | a replica can rejoin | for at most [`Timings::rejoin`](crate::Timings::rejoin) |
+//! | a replica can rejoin | for at most [`Timings::rejoin_timeout`](crate::Timings::rejoin_timeout) |
 
 use std::time::Duration;
 
@@ -116,7 +116,9 @@ impl ReconcilePass<'_> {
         };
         let is_new = volume.status.epoch == 1 && volume.in_sync().count() == 1;
         !self.reconciler.session.mount.was_mounted
-            && (is_new || self.now.monotonic < since.saturating_add(self.reconciler.timings.rejoin))
+            && (is_new
+                || self.now.monotonic
+                    < since.saturating_add(self.reconciler.timings.rejoin_timeout))
             && volume.spec.members().any(can_rejoin)
     }
 

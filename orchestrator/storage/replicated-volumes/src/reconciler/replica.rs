@@ -16,7 +16,7 @@ impl ReconcilePass<'_> {
     pub(super) fn reconcile_replica(&mut self) {
         let id = self.own_replica.id;
         let reported = self.volume.status.copy(id);
-        if self.observed.open.is_none() {
+        if self.observed.open_volume.is_none() {
             self.export_or_fence();
         }
         if !self.volume.spec.is_member(id) {
@@ -121,9 +121,9 @@ impl ReconcilePass<'_> {
         if self.reconciler.file.is_erased && self.observed.bytes.is_none() {
             self.next_status.copy_mut(id).phase = Some(AllotmentPhase::Erased);
         } else if self.volume.status.copy(id).phase != Some(AllotmentPhase::Erased) {
-            let is_free = match &self.observed.open {
+            let is_free = match &self.observed.open_volume {
                 Some(open) => !open.raid_members.contains_key(&id),
-                None => self.observed.offer.is_none(),
+                None => self.observed.export_name.is_none(),
             };
             if is_free {
                 self.operations.disk.push(DiskOperation::Erase);
@@ -140,7 +140,7 @@ impl ReconcilePass<'_> {
         let capture = self.plan_capture();
         // A replica that counts as in sync or joining is exported again only in the boot in which it last was.
         let is_safe_to_export = !self.is_in_sync_or_joining(id)
-            || reported.boot == self.reconciler.own.boot
+            || reported.boot == self.reconciler.local_node.boot
             || planted_bugs::active(Bug::OfferAfterReboot);
         let should_export = status.open
             && self.volume.writer().is_some_and(|writer| writer.id != id)
@@ -155,7 +155,7 @@ impl ReconcilePass<'_> {
         let is_unfenced =
             self.reconciler.file.fenced_in.is_none() && !planted_bugs::active(Bug::OpenUnfenced);
         let skips_fence = status.writer == Some(id) && planted_bugs::active(Bug::OpenUnfenced);
-        if (is_unfenced || self.observed.offer.is_some()) && !skips_fence {
+        if (is_unfenced || self.observed.export_name.is_some()) && !skips_fence {
             self.operations.disk.insert(0, DiskOperation::Fence);
         } else {
             self.operations.disk.extend(capture);
@@ -167,7 +167,7 @@ impl ReconcilePass<'_> {
     fn publish_export(&mut self) {
         let reported =
             self.volume.status.copy(self.own_replica.id).offer.as_ref().map(|offer| &offer.name);
-        let current = self.observed.offer.as_ref();
+        let current = self.observed.export_name.as_ref();
         if current.is_some() && current == reported {
             self.reconciler.file.export = ExportState::MaybeUsed;
             return;
@@ -180,13 +180,13 @@ impl ReconcilePass<'_> {
         };
         match current {
             Some(name) if is_unused => {
-                let own = &self.reconciler.own;
+                let own = &self.reconciler.local_node;
                 let replica = self.next_status.copy_mut(self.own_replica.id);
                 replica.offer =
                     Some(CopyOffer { name: name.clone(), address: own.address.clone() });
                 replica.boot.clone_from(&own.boot);
             }
-            Some(_) | None => self.operations.disk.push(DiskOperation::Offer),
+            Some(_) | None => self.operations.disk.push(DiskOperation::Export),
         }
     }
 

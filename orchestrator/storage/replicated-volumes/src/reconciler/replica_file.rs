@@ -38,7 +38,7 @@ impl File {
                 self.sized_for = None;
                 self.is_erased = true;
             }
-            (DiskOperation::Offer, Ok(())) => self.export = ExportState::Unpublished,
+            (DiskOperation::Export, Ok(())) => self.export = ExportState::Unpublished,
             (DiskOperation::Fence, Ok(())) => {
                 self.fenced_in = Some(epoch);
                 self.export = ExportState::MaybeUsed;
@@ -49,7 +49,7 @@ impl File {
                 DiskOperation::Make { .. }
                 | DiskOperation::Enlarge(_)
                 | DiskOperation::Erase
-                | DiskOperation::Offer
+                | DiskOperation::Export
                 | DiskOperation::Fence,
                 _,
             ) => {}

@@ -44,8 +44,8 @@ impl VolumeReconciler {
         observed: &ObservedVolume,
         operations: &mut PendingOperations,
     ) -> Option<ReplicatedVolumeStatus> {
-        let is_open_here = observed.open.is_some();
-        let is_exported = observed.offer.is_some();
+        let is_open_here = observed.open_volume.is_some();
+        let is_exported = observed.export_name.is_some();
         if is_open_here {
             self.self_fence("machines were rolled back, so the volume may lack writes");
         } else if is_exported {

@@ -57,7 +57,7 @@ impl SelfFencing {
         match completed {
             IoHoldOperation::Kill(_) => self.step = Step::Abandon,
             IoHoldOperation::Abandon => self.step = Step::Close { since: now },
-            IoHoldOperation::Heal(..) | IoHoldOperation::GiveUp(_) => {}
+            IoHoldOperation::Reconnect(..) | IoHoldOperation::DropMember(_) => {}
         }
     }
 }
@@ -77,7 +77,7 @@ impl VolumeReconciler {
         is_partitioned: &dyn Fn() -> bool,
         now: Duration,
     ) {
-        let Some(open) = &observed.open else {
+        let Some(open) = &observed.open_volume else {
             // Wait for operations in flight, which would otherwise affect the volume when it is next opened.
             let is_over = self.in_flight.io_hold.is_none()
                 && !matches!(self.running_operation(), Some(DiskOperation::Open { .. }));
@@ -89,8 +89,7 @@ impl VolumeReconciler {
             }
             return;
         };
-        let is_reconnecting =
-            |id| matches!(self.in_flight.io_hold, Some(IoHoldOperation::Heal(leg, _)) if leg == id);
+        let is_reconnecting = |id| matches!(self.in_flight.io_hold, Some(IoHoldOperation::Reconnect(leg, _)) if leg == id);
         let peers = &mut self.session.peers;
         for id in open.raid_members.keys() {
             peers.entry(*id).or_default();
@@ -104,7 +103,7 @@ impl VolumeReconciler {
             Some(_) if is_partitioned() => {
                 self.self_fence("this node is cut off from the cluster, and another node may have taken over the volume");
             }
-            Some(longest) if longest >= self.timings.patience => {
+            Some(longest) if longest >= self.timings.max_hold => {
                 self.self_fence("writes have hung for too long, and another node may have taken over the volume");
             }
             Some(_) | None => {}

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Node;
-use podium_types::kinds::podium::replicated_volume::health::CopyStanding;
+use podium_types::kinds::podium::replicated_volume::health::ReplicaHealth;
 use podium_types::kinds::podium::replicated_volume::{
     CopyOrder, REPLICATED_DRIVER, ReplicatedVolume,
 };
@@ -157,8 +157,8 @@ fn is_waiting_on_node(cache: &Cache, volume: &ReplicatedVolume, node: &str) -> b
 
 /// Whether a replica is out of sync and nothing keeps it from syncing.
 fn is_catching_up(cache: &Cache, volume: &ReplicatedVolume, copy: &CopyOrder) -> bool {
-    use CopyStanding::{New, Stale, Syncing};
-    matches!(CopyStanding::of(volume, copy), New | Stale | Syncing)
+    use ReplicaHealth::{New, Stale, Syncing};
+    matches!(ReplicaHealth::from_status(volume, copy), New | Stale | Syncing)
         && volume.status.copy(copy.id).message.is_empty()
         && cache.node(&copy.node_name).is_some_and(|node| filter::ready(node))
 }

@@ -23,7 +23,7 @@ pub enum VolumeHealth {
 
 impl VolumeHealth {
     /// Computes the health of a volume. `is_available` reports whether the named machine is available.
-    pub fn of(volume: &ReplicatedVolume, is_available: impl Fn(&str) -> bool) -> Self {
+    pub fn compute(volume: &ReplicatedVolume, is_available: impl Fn(&str) -> bool) -> Self {
         match volume.in_sync().filter(|copy| is_available(&copy.node_name)).count() {
             _ if volume.spec.erase => Self::Erasing,
             0 if volume.status.bytes == 0 && volume.suspension().is_none() => Self::Making,
@@ -36,7 +36,7 @@ impl VolumeHealth {
 
 /// A replica's recorded health. A replica on a machine that has just failed may still show as in sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub enum CopyStanding {
+pub enum ReplicaHealth {
     /// The replica has all acknowledged writes.
     InSync,
     /// The replica is being resynchronized.
@@ -53,9 +53,9 @@ pub enum CopyStanding {
     Erasing,
 }
 
-impl CopyStanding {
+impl ReplicaHealth {
     #[must_use]
-    pub fn of(volume: &ReplicatedVolume, copy: &CopyOrder) -> Self {
+    pub fn from_status(volume: &ReplicatedVolume, copy: &CopyOrder) -> Self {
         let status = volume.status.copy(copy.id);
         match status.phase {
             _ if !volume.spec.is_member(copy.id) => Self::Erasing,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use podium_types::Now;
-use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
+use podium_types::kinds::podium::replicated_volume::health::{ReplicaHealth, VolumeHealth};
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 
 use super::is_node_available;
@@ -23,7 +23,7 @@ pub(in crate::volumes::volume_drivers) const DEGRADED: &str = "VolumeDegraded";
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 fn assess_health(cache: &Cache, volume: &ReplicatedVolume) -> VolumeHealth {
-    VolumeHealth::of(volume, |node| is_ready(cache, node))
+    VolumeHealth::compute(volume, |node| is_ready(cache, node))
 }
 
 fn is_ready(cache: &Cache, node: &str) -> bool {
@@ -105,19 +105,19 @@ fn describe_unusable(cache: &Cache, volume: &ReplicatedVolume) -> String {
 fn describe_problem(cache: &Cache, volume: &ReplicatedVolume, copy: &CopyOrder) -> Option<String> {
     let node = &copy.node_name;
     let message = &volume.status.copy(copy.id).message;
-    let state = match CopyStanding::of(volume, copy) {
-        CopyStanding::InSync if !is_ready(cache, node) => {
+    let state = match ReplicaHealth::from_status(volume, copy) {
+        ReplicaHealth::InSync if !is_ready(cache, node) => {
             "is in sync, but its machine is not Ready"
         }
         _ if !is_ready(cache, node) => "is stale, and its machine is not Ready",
-        CopyStanding::InSync | CopyStanding::Erasing => return None,
-        CopyStanding::Lost => "is lost",
+        ReplicaHealth::InSync | ReplicaHealth::Erasing => return None,
+        ReplicaHealth::Lost => "is lost",
         _ if !message.is_empty() => {
             return Some(format!("the copy on {node} is failing ({message})"));
         }
-        CopyStanding::Syncing => "is catching up",
-        CopyStanding::Stale => "is stale",
-        CopyStanding::New | CopyStanding::Refused => "is being created",
+        ReplicaHealth::Syncing => "is catching up",
+        ReplicaHealth::Stale => "is stale",
+        ReplicaHealth::New | ReplicaHealth::Refused => "is being created",
     };
     Some(format!("the copy on {node} {state}"))
 }

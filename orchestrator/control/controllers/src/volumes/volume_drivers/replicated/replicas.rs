@@ -21,7 +21,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::AllotmentPhase;
-use podium_types::kinds::podium::replicated_volume::health::CopyStanding;
+use podium_types::kinds::podium::replicated_volume::health::ReplicaHealth;
 use podium_types::kinds::podium::replicated_volume::{CopyId, CopyOrder, ReplicatedVolume};
 use podium_types::{Machine, Now, ObjectKey, Severity, Step};
 use serde_json::{Value, json};
@@ -211,7 +211,7 @@ impl<'a> VolumeSync<'a> {
         let node = &copy.node_name;
         let was_filled =
             self.volume.status.copy(copy.id).was_in_sync || self.volume.is_in_sync(copy.id);
-        CopyStanding::of(self.volume, copy) == CopyStanding::Lost
+        ReplicaHealth::from_status(self.volume, copy) == ReplicaHealth::Lost
             || has_left(self.cache, node)
             || (!was_filled && !is_node_available(self.cache, node))
     }
@@ -240,14 +240,14 @@ impl<'a> VolumeSync<'a> {
                 policy.rebuild_after.max(crate::machines::node_health::eviction_delay(self.cache));
             return self.await_grace_period(period, down_since, plan);
         }
-        let is_healthy = match CopyStanding::of(self.volume, copy) {
-            CopyStanding::InSync | CopyStanding::Syncing => true,
-            CopyStanding::New => status.message.is_empty(),
-            CopyStanding::Stale => {
+        let is_healthy = match ReplicaHealth::from_status(self.volume, copy) {
+            ReplicaHealth::InSync | ReplicaHealth::Syncing => true,
+            ReplicaHealth::New => status.message.is_empty(),
+            ReplicaHealth::Stale => {
                 status.snapshot.is_some()
                     || self.await_grace_period(STUCK, stale_since.max(readiness_changed_at), plan)
             }
-            CopyStanding::Refused | CopyStanding::Lost | CopyStanding::Erasing => false,
+            ReplicaHealth::Refused | ReplicaHealth::Lost | ReplicaHealth::Erasing => false,
         };
         if !is_healthy || self.pinned.contains(&copy.node_name.as_str()) {
             return is_healthy;
