@@ -51,7 +51,7 @@ pub struct Fingerprint(pub [u8; 32]);
 impl Fingerprint {
     /// Hashes a DER-encoded public key.
     #[must_use]
-    pub fn of(public_key: &[u8]) -> Self {
+    pub fn from_public_key(public_key: &[u8]) -> Self {
         Self(Sha256::digest(public_key).into())
     }
 }
@@ -99,7 +99,7 @@ pub struct MachineIdentity {
 impl MachineIdentity {
     #[must_use]
     pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint::of(&self.public_key)
+        Fingerprint::from_public_key(&self.public_key)
     }
 }
 
@@ -191,21 +191,21 @@ pub struct ReceivedHello {
 #[derive(Clone, Copy, Debug)]
 pub struct DecisionInputs<'a> {
     /// This machine.
-    pub me: &'a MachineIdentity,
+    pub local_machine: &'a MachineIdentity,
     /// Expected number of initial members.
     pub expect: u32,
-    /// An operator's override of the initial members, which must include this machine; see [`narrow`].
-    pub only: Option<&'a BTreeSet<Fingerprint>>,
+    /// An operator's override of the initial members, which must include this machine; see [`check_member_override`].
+    pub member_override: Option<&'a BTreeSet<Fingerprint>>,
     /// This machine's persisted membership state.
-    pub standing: &'a BootstrapState,
+    pub bootstrap_state: &'a BootstrapState,
     /// The latest status message (hello) from each peer since the process started, by the peer's authenticated key.
-    pub heard: &'a BTreeMap<Fingerprint, ReceivedHello>,
+    pub hellos: &'a BTreeMap<Fingerprint, ReceivedHello>,
     /// The current time on the monotonic clock.
     pub now: Duration,
     /// Time without a status message (hello) after which a peer counts as unreachable.
     pub peer_timeout: Duration,
     /// Random cluster ID to use if this decision creates a cluster.
-    pub fresh: ClusterId,
+    pub new_cluster_id: ClusterId,
 }
 
 /// A bootstrap action.
@@ -233,9 +233,9 @@ pub struct Decision {
     /// Idempotent actions to run in order.
     pub intents: Vec<Intent>,
     /// Reachable peers, to report in this machine's next status message (hello).
-    pub sees: BTreeMap<Fingerprint, String>,
+    pub reachable_peers: BTreeMap<Fingerprint, String>,
     /// Candidate member set, to report in this machine's next status message (hello).
-    pub choice: Option<BTreeSet<Fingerprint>>,
+    pub candidate_members: Option<BTreeSet<Fingerprint>>,
     /// Console status line: the machines found, the machines missing and what bootstrap is waiting for.
     pub report: String,
 }
@@ -276,14 +276,19 @@ pub enum RejectReason {
 /// Decides the next bootstrap actions. Call it on every status message (hello) from a peer, and periodically.
 #[must_use]
 pub fn decide(inputs: &DecisionInputs<'_>) -> Decision {
-    let choice = inputs.choice();
-    let intents = match inputs.standing {
+    let choice = inputs.candidate_members();
+    let intents = match inputs.bootstrap_state {
         BootstrapState::Blank { accepted: None } => inputs.decide_unbound(choice.as_ref()),
         BootstrapState::Blank { accepted: Some(set) } => inputs.decide_accepted(set),
         BootstrapState::Member(_) | BootstrapState::Worker(_) => Vec::new(),
     };
     let report = report::describe(inputs, choice.as_ref());
-    Decision { intents, sees: inputs.sees(), choice, report }
+    Decision {
+        intents,
+        reachable_peers: inputs.reachable_peers(),
+        candidate_members: choice,
+        report,
+    }
 }
 
 /// Evaluates a peer's proposal. On `Ok`, the caller must persist the set, unless it already has, before replying. An
@@ -293,7 +298,7 @@ pub fn evaluate_proposal(
     from: Fingerprint,
     proposed: &MemberSet,
 ) -> Result<(), RejectReason> {
-    match inputs.standing {
+    match inputs.bootstrap_state {
         BootstrapState::Blank { accepted: Some(accepted) } if accepted == proposed => return Ok(()),
         BootstrapState::Blank { accepted: Some(accepted) } => {
             return Err(RejectReason::Accepted(accepted.cluster));
@@ -303,9 +308,9 @@ pub fn evaluate_proposal(
         }
         BootstrapState::Blank { accepted: None } => {}
     }
-    let me = inputs.me.fingerprint();
+    let me = inputs.local_machine.fingerprint();
     // The set must be the machines that an operator named, or else have the configured size.
-    match inputs.only {
+    match inputs.member_override {
         Some(only) if !only.iter().eq(proposed.machines.keys()) => {
             return Err(RejectReason::NotNamed);
         }
@@ -321,7 +326,7 @@ pub fn evaluate_proposal(
     if proposed.proposer() != Some(from) || from == me {
         return Err(RejectReason::NotLowest);
     }
-    if proposed.machines.get(&me) != Some(inputs.me) {
+    if proposed.machines.get(&me) != Some(inputs.local_machine) {
         return Err(RejectReason::NotInSet);
     }
     for (key, machine) in proposed.machines.iter().filter(|(key, _)| **key != me) {
@@ -339,13 +344,13 @@ pub fn evaluate_proposal(
 }
 
 /// Validates an operator's request to bootstrap with exactly these machines, fewer than configured. On `Ok` they become
-/// [`DecisionInputs::only`]. Unlike an accepted member set, the request is not persisted, and a later one may differ.
-/// Bootstrap follows the usual rules once all listed machines have received the request.
-pub fn narrow(
+/// [`DecisionInputs::member_override`]. Unlike an accepted member set, the request is not persisted, and a later one
+/// may differ. Bootstrap follows the usual rules once all listed machines have received the request.
+pub fn check_member_override(
     inputs: &DecisionInputs<'_>,
     only: &BTreeSet<Fingerprint>,
 ) -> Result<(), RejectReason> {
-    match inputs.standing {
+    match inputs.bootstrap_state {
         BootstrapState::Member(cluster) | BootstrapState::Worker(cluster) => {
             Err(RejectReason::Belongs(*cluster))
         }
@@ -353,7 +358,9 @@ pub fn narrow(
         BootstrapState::Blank { accepted: None } if only.len() > inputs.expect as usize => {
             Err(RejectReason::Size { expected: inputs.expect, proposed: only.len() })
         }
-        BootstrapState::Blank { accepted: None } if !only.contains(&inputs.me.fingerprint()) => {
+        BootstrapState::Blank { accepted: None }
+            if !only.contains(&inputs.local_machine.fingerprint()) =>
+        {
             Err(RejectReason::NotInSet)
         }
         BootstrapState::Blank { accepted: None } => match inputs.clusters().keys().next() {
@@ -366,7 +373,7 @@ pub fn narrow(
 impl<'a> DecisionInputs<'a> {
     /// Number of initial members.
     fn expected(&self) -> usize {
-        self.only.map_or(self.expect as usize, BTreeSet::len)
+        self.member_override.map_or(self.expect as usize, BTreeSet::len)
     }
 
     fn is_fresh(&self, received: &ReceivedHello) -> bool {
@@ -374,16 +381,16 @@ impl<'a> DecisionInputs<'a> {
     }
 
     fn find_fresh(&self, key: &Fingerprint) -> Option<&'a ReceivedHello> {
-        self.heard.get(key).filter(|received| self.is_fresh(received))
+        self.hellos.get(key).filter(|received| self.is_fresh(received))
     }
 
     /// Returns the currently reachable peers.
     fn list_reachable(&self) -> impl Iterator<Item = (Fingerprint, &'a Hello)> {
-        let fresh = self.heard.iter().filter(|(_, received)| self.is_fresh(received));
+        let fresh = self.hellos.iter().filter(|(_, received)| self.is_fresh(received));
         fresh.map(|(key, received)| (*key, &received.hello))
     }
 
-    fn sees(&self) -> BTreeMap<Fingerprint, String> {
+    fn reachable_peers(&self) -> BTreeMap<Fingerprint, String> {
         self.list_reachable().map(|(key, hello)| (key, hello.machine.name.clone())).collect()
     }
 
@@ -409,7 +416,7 @@ impl<'a> DecisionInputs<'a> {
 
     /// Returns the state that a peer last announced, however long ago.
     fn find_state(&self, key: &Fingerprint) -> Option<&'a BootstrapState> {
-        self.heard.get(key).map(|received| &received.hello.standing)
+        self.hellos.get(key).map(|received| &received.hello.standing)
     }
 
     /// Returns the reachable peers that are eligible as initial members.
@@ -420,22 +427,23 @@ impl<'a> DecisionInputs<'a> {
     /// Returns the candidate member set: of the machines not yet committed to a set, those with the lowest keys.
     /// Returns `None` unless this machine is among them, sees no cluster and no accepted set containing it, and sees
     /// enough machines with distinct names.
-    fn choice(&self) -> Option<BTreeSet<Fingerprint>> {
-        let me = self.me.fingerprint();
+    fn candidate_members(&self) -> Option<BTreeSet<Fingerprint>> {
+        let me = self.local_machine.fingerprint();
         let formed = self.list_reachable().any(|(_, hello)| hello.standing.cluster().is_some());
         let forming = self.list_reachable().any(|(_, hello)| {
             matches!(&hello.standing, BootstrapState::Blank { accepted: Some(set) } if set.machines.contains_key(&me))
         });
-        if !self.standing.is_free() || formed || forming {
+        if !self.bootstrap_state.is_free() || formed || forming {
             return None;
         }
-        let is_allowed = |key: &Fingerprint| self.only.is_none_or(|only| only.contains(key));
+        let is_allowed =
+            |key: &Fingerprint| self.member_override.is_none_or(|only| only.contains(key));
         let free = self
             .eligible_peers()
             .filter(|(key, hello)| hello.standing.is_free() && is_allowed(key));
         let mut names: BTreeMap<Fingerprint, &str> =
             free.map(|(key, hello)| (key, hello.machine.name.as_str())).collect();
-        names.insert(me, &self.me.name);
+        names.insert(me, &self.local_machine.name);
         let expect = self.expected();
         let lowest: BTreeMap<_, _> = names.into_iter().take(expect).collect();
         let distinct = lowest.values().collect::<BTreeSet<_>>().len();
@@ -453,14 +461,14 @@ impl<'a> DecisionInputs<'a> {
             }
             return vec![Intent::Join { cluster, through: self.select_join_handlers(through) }];
         }
-        let me = self.me.fingerprint();
+        let me = self.local_machine.fingerprint();
         // Only the machine with the lowest key of the candidate set proposes it, once all others have chosen the same
         // set.
         let Some(choice) = choice.filter(|choice| choice.first() == Some(&me)) else {
             return Vec::new();
         };
         let others = choice.iter().filter(|key| **key != me);
-        let mut machines = vec![self.me.clone()];
+        let mut machines = vec![self.local_machine.clone()];
         for key in others {
             match self.find_fresh(key) {
                 Some(received)
@@ -472,14 +480,14 @@ impl<'a> DecisionInputs<'a> {
                 Some(_) | None => return Vec::new(),
             }
         }
-        vec![Intent::Accept(MemberSet::new(self.fresh, machines))]
+        vec![Intent::Accept(MemberSet::new(self.new_cluster_id, machines))]
     }
 
     /// Decides for a machine that has accepted `set`. It initialises the store once all others have accepted the set or
     /// one is already a member, and releases the set if one belongs to another cluster. Otherwise the proposer sends
     /// the set to the machines that have accepted none.
     fn decide_accepted(&self, set: &MemberSet) -> Vec<Intent> {
-        let me = self.me.fingerprint();
+        let me = self.local_machine.fingerprint();
         let others = || set.machines.keys().filter(|key| **key != me);
         let is_member = |key| self.find_state(key) == Some(&BootstrapState::Member(set.cluster));
         let has_accepted = |key| match self.find_state(key) {

@@ -30,7 +30,7 @@ pub enum ProposalError {
 /// Configuration of the bootstrap driver.
 pub struct FormationConfig {
     /// This machine.
-    pub me: MachineIdentity,
+    pub local_machine: MachineIdentity,
     /// Number of initial members.
     pub expect: u32,
     /// Time without a status message (hello) after which a peer counts as unreachable.
@@ -40,7 +40,7 @@ pub struct FormationConfig {
     /// Storage for the membership state.
     pub files: StateFiles,
     /// The membership state read from `files`.
-    pub standing: BootstrapState,
+    pub bootstrap_state: BootstrapState,
     pub host: Arc<dyn Host>,
 }
 
@@ -74,7 +74,8 @@ pub struct ReconcileResult {
 impl Bootstrapper {
     #[must_use]
     pub fn new(config: FormationConfig) -> Self {
-        let state = Mutex::new(State { bootstrap_state: config.standing.clone(), only: None });
+        let state =
+            Mutex::new(State { bootstrap_state: config.bootstrap_state.clone(), only: None });
         Self { config, state, hello_source: OnceLock::new() }
     }
 
@@ -86,7 +87,7 @@ impl Bootstrapper {
     /// Returns the status message (hello) to publish before any peer is known.
     #[must_use]
     pub fn first_hello(&self) -> Hello {
-        let state = State { bootstrap_state: self.config.standing.clone(), only: None };
+        let state = State { bootstrap_state: self.config.bootstrap_state.clone(), only: None };
         self.hello(&state, BTreeMap::new(), None)
     }
 
@@ -98,8 +99,8 @@ impl Bootstrapper {
 
     /// Returns the latest status message (hello) received from each peer.
     #[must_use]
-    pub fn heard(&self) -> Hellos {
-        self.hello_source.get().map(|hello_source| hello_source.heard()).unwrap_or_default()
+    pub fn latest_hellos(&self) -> Hellos {
+        self.hello_source.get().map(|hello_source| hello_source.latest_hellos()).unwrap_or_default()
     }
 
     /// Bootstraps or joins a cluster unless this machine is already in one. Returns the resulting state: member or
@@ -113,7 +114,7 @@ impl Bootstrapper {
             if current.cluster().is_some() {
                 return Ok(current);
             }
-            let changed = self.news();
+            let changed = self.wait_for_hello();
             let reconcile = self.reconcile().await?;
             peers.publish_hello(reconcile.hello);
             let last_error = join_error.take().or_else(|| peers.last_error());
@@ -163,9 +164,9 @@ impl Bootstrapper {
     }
 
     /// Keeps publishing this machine's membership state in its status messages (hellos).
-    pub async fn greet(&self, peers: &dyn BootstrapPeers) -> ! {
+    pub async fn publish_hellos(&self, peers: &dyn BootstrapPeers) -> ! {
         loop {
-            let changed = self.news();
+            let changed = self.wait_for_hello();
             match self.reconcile().await {
                 Ok(reconcile) => {
                     peers.publish_hello(reconcile.hello);
@@ -178,7 +179,7 @@ impl Bootstrapper {
     }
 
     /// Completes when the next hello (a peer's status message) arrives after this call.
-    pub fn news(&self) -> BoxFuture<'static, ()> {
+    pub fn wait_for_hello(&self) -> BoxFuture<'static, ()> {
         match self.hello_source.get() {
             Some(hello_source) => hello_source.changed(),
             None => std::future::pending().boxed(),
@@ -196,7 +197,7 @@ impl Bootstrapper {
     pub async fn reconcile(&self) -> Result<ReconcileResult, FormError> {
         let mut state = self.state.lock().await;
         loop {
-            let hellos = self.heard();
+            let hellos = self.latest_hellos();
             let inputs = self.inputs(&state, &hellos)?;
             let decision = decision::decide(&inputs);
             let conflict = decision::conflict(&inputs);
@@ -230,7 +231,7 @@ impl Bootstrapper {
                 state.bootstrap_state = next;
                 continue;
             }
-            let hello = self.hello(&state, decision.sees, decision.choice);
+            let hello = self.hello(&state, decision.reachable_peers, decision.candidate_members);
             return Ok(ReconcileResult {
                 hello,
                 conflict,
@@ -248,7 +249,7 @@ impl Bootstrapper {
         choice: Option<BTreeSet<Fingerprint>>,
     ) -> Hello {
         Hello {
-            machine: self.config.me.clone(),
+            machine: self.config.local_machine.clone(),
             expect: expected(state, self.config.expect),
             standing: state.bootstrap_state.clone(),
             sees,
@@ -264,7 +265,7 @@ impl Bootstrapper {
     ) -> Result<Result<(), PeerRequestError>, FormError> {
         let mut last_error = PeerRequestError::NoSession;
         for to in through {
-            match peers.join(*to, self.config.me.clone()).await {
+            match peers.join(*to, self.config.local_machine.clone()).await {
                 Ok(joined) => {
                     let mut state = self.state.lock().await;
                     // This machine has accepted a member set during the request, and is bound to it.
@@ -283,9 +284,13 @@ impl Bootstrapper {
     }
 
     /// Handles a peer's proposal. `Ok` means that it was durably accepted. An error is sent to the proposer.
-    pub async fn consider(&self, from: Fingerprint, set: MemberSet) -> Result<(), ProposalError> {
+    pub async fn handle_proposal(
+        &self,
+        from: Fingerprint,
+        set: MemberSet,
+    ) -> Result<(), ProposalError> {
         let mut state = self.state.lock().await;
-        let hellos = self.heard();
+        let hellos = self.latest_hellos();
         let inputs = self.inputs(&state, &hellos)?;
         decision::evaluate_proposal(&inputs, from, &set)?;
         if state.bootstrap_state == (BootstrapState::Blank { accepted: Some(set.clone()) }) {
@@ -299,11 +304,11 @@ impl Bootstrapper {
 
     /// Applies an operator's override of the initial members until the process exits. An error is shown to the
     /// operator.
-    pub async fn narrow(&self, only: BTreeSet<Fingerprint>) -> Result<(), ProposalError> {
+    pub async fn override_members(&self, only: BTreeSet<Fingerprint>) -> Result<(), ProposalError> {
         let mut state = self.state.lock().await;
-        let hellos = self.heard();
+        let hellos = self.latest_hellos();
         let inputs = self.inputs(&state, &hellos)?;
-        decision::narrow(&inputs, &only)?;
+        decision::check_member_override(&inputs, &only)?;
         tracing::info!(
             machines = only.len(),
             "operator requested cluster bootstrap with fewer machines"
@@ -328,14 +333,14 @@ impl Bootstrapper {
         heard: &'a Hellos,
     ) -> Result<DecisionInputs<'a>, FormError> {
         Ok(DecisionInputs {
-            me: &self.config.me,
+            local_machine: &self.config.local_machine,
             expect: self.config.expect,
-            only: state.only.as_ref(),
-            standing: &state.bootstrap_state,
-            heard,
+            member_override: state.only.as_ref(),
+            bootstrap_state: &state.bootstrap_state,
+            hellos: heard,
             now: self.config.host.now(),
             peer_timeout: self.config.peer_timeout,
-            fresh: self.config.host.new_cluster_id().map_err(FormError::Random)?,
+            new_cluster_id: self.config.host.new_cluster_id().map_err(FormError::Random)?,
         })
     }
 }

@@ -62,7 +62,7 @@ pub trait Host: Send + Sync {
 /// A source of the status messages (hellos) that peers send.
 pub trait HelloSource: Send + Sync {
     /// Returns the latest status message (hello) from each peer that has had a session with this machine.
-    fn heard(&self) -> Hellos;
+    fn latest_hellos(&self) -> Hellos;
 
     /// Resolves when a peer's status message next changes after this call.
     fn changed(&self) -> BoxFuture<'static, ()>;

@@ -157,33 +157,37 @@ mod tests {
 
     #[test]
     fn learner_accepts_leader_while_replaying_old_memberships() {
-        let seat = MembershipState { member: Some(9), list: list(70, &[(4, 4), (9, 9)]) };
+        let membership = MembershipState { member: Some(9), list: list(70, &[(4, 4), (9, 9)]) };
         let (nothing, long_ago) = (MemberList::default(), list(1, &[(1, 1), (2, 2)]));
-        assert_eq!(seat.allowed_peers(&nothing, &long_ago), &seat.list);
+        assert_eq!(membership.allowed_peers(&nothing, &long_ago), &membership.list);
         let later = list(80, &[(5, 5), (9, 9)]);
         assert_eq!(
-            [seat.allowed_peers(&later, &long_ago), seat.allowed_peers(&nothing, &later)],
+            [
+                membership.allowed_peers(&later, &long_ago),
+                membership.allowed_peers(&nothing, &later)
+            ],
             [&later; 2]
         );
     }
 
     #[test]
     fn member_list_after_recovery_supersedes_longer_logs() {
-        let seat = MembershipState { member: Some(3), list: list(500, &[(1, 1), (2, 2), (3, 3)]) };
+        let membership =
+            MembershipState { member: Some(3), list: list(500, &[(1, 1), (2, 2), (3, 3)]) };
         let received =
             MemberList { at: LogPosition { term: 1 << 32, index: 400 }, ..list(0, &[(1, 1)]) };
         assert_eq!(
-            seat.transition(&[3], &received),
+            membership.transition(&[3], &received),
             MembershipAction::Leave(MembershipState { member: None, list: received.clone() })
         );
     }
 
     #[test]
     fn readded_machine_gets_new_member_id() {
-        let seat = MembershipState { member: Some(3), list: list(5, &[(3, 4)]) };
+        let membership = MembershipState { member: Some(3), list: list(5, &[(3, 4)]) };
         let received = list(9, &[(8, 4)]);
         assert_eq!(
-            seat.transition(&[4], &received),
+            membership.transition(&[4], &received),
             MembershipAction::Take(MembershipState { member: Some(8), list: received.clone() })
         );
     }

@@ -42,7 +42,7 @@ impl StateFiles {
     pub async fn read(&self, has_store: bool) -> Result<BootstrapState, FormError> {
         if let Some(joined) = self.read_joined().await? {
             // The machine remains a worker until it has received the start of the log.
-            let is_member = has_store && self.read_seat().await?.member.is_some();
+            let is_member = has_store && self.read_membership().await?.member.is_some();
             return Ok(match is_member {
                 true => BootstrapState::Member(joined.cluster),
                 false => BootstrapState::Worker(joined.cluster),
@@ -101,7 +101,7 @@ impl StateFiles {
     }
 
     /// Reads this machine's last known Raft membership.
-    pub async fn read_seat(&self) -> Result<MembershipState, FormError> {
+    pub async fn read_membership(&self) -> Result<MembershipState, FormError> {
         let Some(bytes) = self.read_file(SEAT).await? else {
             return Ok(MembershipState::default());
         };
@@ -110,9 +110,9 @@ impl StateFiles {
 
     /// Persists this machine's Raft membership. To demote it, use [`StateFiles::leave`]. After an error the write may
     /// or may not be on disk.
-    pub async fn write_seat(&self, seat: &MembershipState) -> Result<(), FormError> {
-        let bytes =
-            serde_json::to_vec_pretty(seat).map_err(|error| unreadable(SEAT, error.to_string()))?;
+    pub async fn write_membership(&self, membership: &MembershipState) -> Result<(), FormError> {
+        let bytes = serde_json::to_vec_pretty(membership)
+            .map_err(|error| unreadable(SEAT, error.to_string()))?;
         self.replace(SEAT, bytes).await
     }
 
@@ -121,22 +121,22 @@ impl StateFiles {
     pub async fn leave(
         &self,
         joined: &JoinResponse,
-        seat: &MembershipState,
+        membership: &MembershipState,
     ) -> Result<(), FormError> {
         if self.read_joined().await?.is_some() {
             self.write_joined(joined).await?;
-            return self.write_seat(seat).await;
+            return self.write_membership(membership).await;
         }
-        self.write_seat(seat).await?;
+        self.write_membership(membership).await?;
         self.write_joined(joined).await
     }
 
     /// Returns the initial members of the cluster that this machine has bootstrapped, or the members at the time of its
     /// promotion.
     pub async fn first_members(&self) -> Result<Vec<Member>, FormError> {
-        let seat = self.read_seat().await?;
-        if seat.member.is_some() && !seat.list.members.is_empty() {
-            let members = seat.list.members.into_iter();
+        let membership = self.read_membership().await?;
+        if membership.member.is_some() && !membership.list.members.is_empty() {
+            let members = membership.list.members.into_iter();
             return Ok(members
                 .map(|(id, member)| Member {
                     id: podium_store::MemberId(id),

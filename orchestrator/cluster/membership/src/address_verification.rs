@@ -51,7 +51,7 @@ struct PendingCheck {
 }
 
 /// Verifies the addresses that workers report, for as long as the node runs.
-pub fn prove(
+pub fn verify_addresses(
     state: Arc<dyn StoreHandle>,
     client: SharedClient,
     peers: Arc<Peers>,

@@ -92,7 +92,7 @@ impl Host for NodeHost {
 struct PeerHellos(watch::Receiver<Hellos>);
 
 impl HelloSource for PeerHellos {
-    fn heard(&self) -> Hellos {
+    fn latest_hellos(&self) -> Hellos {
         self.0.borrow().clone()
     }
 
@@ -218,7 +218,7 @@ impl NodeBootstrap {
     }
 
     /// If the cluster has no leader, returns since when and why.
-    pub fn silence(&self) -> Option<Leaderless> {
+    pub fn describe_leader_loss(&self) -> Option<Leaderless> {
         self.leaderless.borrow().clone()
     }
 
@@ -233,7 +233,7 @@ impl NodeBootstrap {
     /// Asks the other voters for their member lists.
     pub(crate) async fn poll_voters(&self, others: &AnyVoter) -> Vec<Reply> {
         let position = LogPosition::from(self.store.applied_membership().0);
-        member_poll::poll(others, &self.bootstrapper.config().me, position).await
+        member_poll::poll(others, &self.bootstrapper.config().local_machine, position).await
     }
 
     /// Lists the names of the Raft members that still announce themselves as such, whether or not they accept this
@@ -241,11 +241,11 @@ impl NodeBootstrap {
     pub(crate) fn list_running_members(&self) -> BTreeSet<String> {
         let config = self.bootstrapper.config();
         let now = config.host.now();
-        let hellos = self.bootstrapper.heard();
+        let hellos = self.bootstrapper.latest_hellos();
         let members = self.store.status().membership.members;
         let trusted = members.values().filter(|member| !self.is_expelled(&member.public_key));
         trusted
-            .filter_map(|member| hellos.get(&Fingerprint::of(&member.public_key)))
+            .filter_map(|member| hellos.get(&Fingerprint::from_public_key(&member.public_key)))
             .filter(|received| now.saturating_sub(received.at) <= config.peer_timeout)
             .filter(|received| matches!(received.hello.standing, BootstrapState::Member(_)))
             .map(|received| received.hello.machine.name.clone())
@@ -255,7 +255,7 @@ impl NodeBootstrap {
     /// Returns the name of the Raft member with this key.
     pub(crate) fn name_member(&self, key: &[u8]) -> String {
         let members = self.store.status().membership.members;
-        let names = self.names(members.values().filter(|member| member.public_key == key));
+        let names = self.member_names(members.values().filter(|member| member.public_key == key));
         names.into_values().next().unwrap_or_else(|| "OTHER".to_owned())
     }
 
@@ -272,8 +272,8 @@ impl NodeBootstrap {
     }
 
     /// On a worker, keeps publishing this machine's status messages (hellos).
-    pub(crate) async fn greet(self: Arc<Self>, others: PeerClient) -> ! {
-        self.bootstrapper.greet(&others).await
+    pub(crate) async fn publish_hellos(self: Arc<Self>, others: PeerClient) -> ! {
+        self.bootstrapper.publish_hellos(&others).await
     }
 
     /// Refreshes the member list from the store.
@@ -291,7 +291,7 @@ impl NodeBootstrap {
 
     /// Tells the peer transport which keys belong to Raft members. If corruption has erased the membership, uses the
     /// initial members (`first`), so that they can repair the store.
-    pub fn pin(&self, others: &PeerClient, cluster: ClusterId, first: &[Member]) {
+    pub fn pin_member_keys(&self, others: &PeerClient, cluster: ClusterId, first: &[Member]) {
         let members = self.store.status().membership.members;
         let pins = match members.is_empty() {
             true => list_pinned_keys(cluster, first.iter()),
@@ -313,9 +313,9 @@ impl NodeBootstrap {
         let last_read = watch::Sender::new(host.now());
         podium_tasks::ThreadPool::Raft.spawn(Arc::clone(&self).probe_leader(last_read.clone()));
         loop {
-            let next_hello = self.bootstrapper.news();
+            let next_hello = self.bootstrapper.wait_for_hello();
             let status = self.store.status();
-            self.pin(&others, cluster, initial_members);
+            self.pin_member_keys(&others, cluster, initial_members);
             // Refresh the voters' keys and the published member list from the store.
             self.voters.replace(voters::pinned(&status.membership));
             self.count();
@@ -362,13 +362,13 @@ impl NodeBootstrap {
         status: &Status,
         now: Duration,
     ) -> Vec<PeerConflict> {
-        let is_leaderless = self.silence().is_some();
+        let is_leaderless = self.describe_leader_loss().is_some();
         if is_leaderless || self.sessions.get().is_none() {
             return Vec::new();
         }
         let config = self.bootstrapper.config();
         let mut conflicts = Vec::new();
-        for received in self.bootstrapper.heard().into_values() {
+        for received in self.bootstrapper.latest_hellos().into_values() {
             let key = &received.hello.machine.public_key;
             let registration =
                 if status.membership.members.values().any(|member| member.public_key == *key) {
@@ -378,8 +378,12 @@ impl NodeBootstrap {
                 } else {
                     Registration::Unknown
                 };
-            let peer_conflicts =
-                forgotten::compare(&received.hello, registration, cluster, &config.me.name);
+            let peer_conflicts = forgotten::compare(
+                &received.hello,
+                registration,
+                cluster,
+                &config.local_machine.name,
+            );
             let is_recent = now.saturating_sub(received.at) <= config.peer_timeout;
             if !peer_conflicts.is_empty() && is_recent && !self.is_expelled(key) {
                 conflicts.extend(peer_conflicts);
@@ -417,10 +421,10 @@ impl NodeBootstrap {
     /// Whether there is a reachable leader with a quorum. The reported leader alone does not show this: a leader that
     /// has lost quorum still reports itself, and followers that cannot elect a new one still report the old one.
     fn has_leader(&self, status: &Status, now: Duration) -> bool {
-        let hellos = self.bootstrapper.heard();
+        let hellos = self.bootstrapper.latest_hellos();
         let peer_timeout = self.bootstrapper.config().peer_timeout;
         let is_reachable = |member: &Member| {
-            let received = hellos.get(&Fingerprint::of(&member.public_key));
+            let received = hellos.get(&Fingerprint::from_public_key(&member.public_key));
             member.id == status.member
                 || received.is_some_and(|received| now.saturating_sub(received.at) <= peer_timeout)
         };
@@ -433,16 +437,16 @@ impl NodeBootstrap {
     }
 
     /// Returns member names by key fingerprint.
-    pub fn names<'a>(
+    pub fn member_names<'a>(
         &self,
         members: impl Iterator<Item = &'a Member>,
     ) -> BTreeMap<Fingerprint, String> {
-        let hellos = self.bootstrapper.heard();
+        let hellos = self.bootstrapper.latest_hellos();
         // For peers not seen since boot, fall back to the names in the API objects.
         let stored_names = machine_directory::names(&self.store.local());
         let mut names = BTreeMap::new();
         for member in members {
-            let key = Fingerprint::of(&member.public_key);
+            let key = Fingerprint::from_public_key(&member.public_key);
             let name = hellos.get(&key).map(|received| &received.hello.machine.name);
             let name = name.or_else(|| stored_names.get(&member.public_key)).cloned();
             names.insert(key, name.unwrap_or_else(|| format!("key {key}")));
@@ -456,10 +460,15 @@ impl NodeBootstrap {
         members: impl Iterator<Item = &'a Member>,
         seen: &BTreeMap<Fingerprint, String>,
     ) -> String {
-        let voters = self.names(members);
-        let me = self.bootstrapper.config().me.fingerprint();
+        let voters = self.member_names(members);
+        let me = self.bootstrapper.config().local_machine.fingerprint();
         let seen = seen.keys().copied().collect();
-        podium_bootstrap::quorum(&Quorum { cluster, me, voters: &voters, seen: &seen })
+        podium_bootstrap::quorum(&Quorum {
+            cluster,
+            local_machine: me,
+            voters: &voters,
+            reachable_peers: &seen,
+        })
     }
 }
 
@@ -496,9 +505,10 @@ impl LeaderMonitor for NodeBootstrap {
         let config = self.bootstrapper.config();
         let status = self.store.status();
         let ids = self.store.list_conflicts();
-        let mut names =
-            self.names(ids.iter().filter_map(|id| status.membership.members.get(id))).into_values();
-        let own_name = &config.me.name;
+        let mut names = self
+            .member_names(ids.iter().filter_map(|id| status.membership.members.get(id)))
+            .into_values();
+        let own_name = &config.local_machine.name;
         let mut conflicts = if status.role == Role::Diverged {
             vec![PeerConflict::Diverged {
                 odd: own_name.clone(),
@@ -507,7 +517,7 @@ impl LeaderMonitor for NodeBootstrap {
         } else {
             names.map(|odd| PeerConflict::Diverged { odd, other: own_name.clone() }).collect()
         };
-        for received in self.bootstrapper.heard().into_values() {
+        for received in self.bootstrapper.latest_hellos().into_values() {
             let is_recent = config.host.now().saturating_sub(received.at) <= config.peer_timeout;
             if is_recent
                 && let Some(own_cluster) = self.cluster.get()
@@ -525,7 +535,7 @@ impl LeaderMonitor for NodeBootstrap {
     }
 
     fn leaderless(&self) -> Option<Leaderless> {
-        self.silence()
+        self.describe_leader_loss()
     }
 
     fn leader_lost(&self) -> BoxFuture<'_, Leaderless> {
@@ -547,11 +557,11 @@ impl LeaderMonitor for NodeBootstrap {
 
 impl Services for NodeBootstrap {
     fn propose(&self, from: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), Refusal>> {
-        Box::pin(async move { Ok(self.bootstrapper.consider(from, set).await?) })
+        Box::pin(async move { Ok(self.bootstrapper.handle_proposal(from, set).await?) })
     }
 
     fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), Refusal>> {
-        Box::pin(async move { Ok(self.bootstrapper.narrow(only).await?) })
+        Box::pin(async move { Ok(self.bootstrapper.override_members(only).await?) })
     }
 
     fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, Refusal>> {
@@ -583,7 +593,7 @@ impl Services for NodeBootstrap {
     }
 
     fn votes(&self, key: Fingerprint) -> bool {
-        self.voters.keys().iter().any(|voter| Fingerprint::of(voter) == key)
+        self.voters.keys().iter().any(|voter| Fingerprint::from_public_key(voter) == key)
     }
 
     fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {

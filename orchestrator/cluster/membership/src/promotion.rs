@@ -48,7 +48,7 @@ pub struct MembershipContext {
     pub files: StateFiles,
     pub peers: Arc<Peers>,
     /// Routes messages from other members to the store.
-    pub former: Arc<NodeBootstrap>,
+    pub bootstrap: Arc<NodeBootstrap>,
     /// The store's transport to other members.
     pub transport: Arc<DeferredTransport>,
     /// Options for opening the store.
@@ -57,7 +57,7 @@ pub struct MembershipContext {
 
 impl MembershipContext {
     /// On a worker, waits for promotion to Raft member. Returns when the process must restart, with the reason.
-    pub async fn take(&self, mut lists: watch::Receiver<MemberList>) -> &'static str {
+    pub async fn wait_for_promotion(&self, mut lists: watch::Receiver<MemberList>) -> &'static str {
         let mut state = self.read().await;
         let received = lists.clone();
         loop {
@@ -103,12 +103,12 @@ impl MembershipContext {
     ) -> &'static str {
         let has_diverged = || store.status().role == podium_store::Role::Diverged;
         let started_diverged = has_diverged();
-        let mut listing = self.former.listing.subscribe();
+        let mut listing = self.bootstrap.listing.subscribe();
         loop {
             tokio::select! {
                 Ok(()) = listing.changed() => {}
                 () = sleep(POLL_INTERVAL) => {}
-                () = self.former.await_leader_loss() => {}
+                () = self.bootstrap.await_leader_loss() => {}
                 () = store.superseded() => sleep(RETRY).await,
             }
             if has_diverged() && !started_diverged {
@@ -121,7 +121,7 @@ impl MembershipContext {
                 continue;
             }
             let is_leave_requested = *listing.borrow_and_update() == Listing::Leaving;
-            let replies = self.former.poll_voters(others).await;
+            let replies = self.bootstrap.poll_voters(others).await;
             for reply in &replies {
                 if self.has_left(store, &reply.list, &worker_settings).await {
                     return "this machine is no longer a Raft member";
@@ -132,11 +132,11 @@ impl MembershipContext {
             match replies.into_iter().find(|reply| reply.has_forgotten) {
                 Some(Reply { list, .. }) if is_leave_requested => {
                     self.leave(&worker_settings, &MembershipState { member: None, list }).await;
-                    self.former.listing.send_replace(Listing::Left);
+                    self.bootstrap.listing.send_replace(Listing::Left);
                     return "an administrator has discarded this voter's history";
                 }
                 Some(Reply { voter, .. }) => {
-                    let by = self.former.name_member(&voter);
+                    let by = self.bootstrap.name_member(&voter);
                     self.record_listing(Listing::Forgotten { by }, is_leave_requested);
                 }
                 None => self.record_listing(Listing::Listed, is_leave_requested),
@@ -171,7 +171,7 @@ impl MembershipContext {
 
     /// Records the result of a poll. A request to leave that arrived during the poll stays for the next one.
     fn record_listing(&self, result: Listing, was_requested: bool) {
-        self.former.listing.send_if_modified(|listing| {
+        self.bootstrap.listing.send_if_modified(|listing| {
             let has_new_request = *listing == Listing::Leaving && !was_requested;
             if has_new_request || *listing == result {
                 return false;
@@ -191,7 +191,7 @@ impl MembershipContext {
 
     async fn read(&self) -> MembershipState {
         loop {
-            match self.files.read_seat().await {
+            match self.files.read_membership().await {
                 Ok(state) => return state,
                 Err(error) => tracing::error!("{:#}", anyhow::Error::new(error)),
             }
@@ -200,7 +200,7 @@ impl MembershipContext {
     }
 
     async fn persist(&self, state: &MembershipState) {
-        while let Err(error) = self.files.write_seat(state).await {
+        while let Err(error) = self.files.write_membership(state).await {
             tracing::error!("{:#}", anyhow::Error::new(error));
             sleep(RETRY).await;
         }
@@ -219,7 +219,7 @@ impl MembershipContext {
             sleep(RETRY).await;
         };
         // Set only once, because another membership change restarts the process.
-        let _ = self.former.learner.set(Arc::clone(&store));
+        let _ = self.bootstrap.learner.set(Arc::clone(&store));
         loop {
             self.pin(&store, state, &received.borrow());
             match store.read().await {

@@ -40,11 +40,11 @@ pub struct QuorumRecovery {
     /// This machine's name.
     pub name: String,
     /// Provides member names and leader state.
-    pub former: Arc<NodeBootstrap>,
+    pub bootstrap: Arc<NodeBootstrap>,
     /// This voter's replica.
     pub store: Arc<RaftStore>,
     /// The transport to the other voters.
-    pub others: AnyVoter,
+    pub voter_transport: AnyVoter,
     /// Triggers a node restart.
     pub restart: RestartSender,
 }
@@ -56,17 +56,20 @@ impl QuorumRecovery {
         let (log_positions, damaged, replies) = tokio::join!(
             self.store.ask_around(),
             self.store.find_damaged_voters(),
-            self.former.poll_voters(&self.others)
+            self.bootstrap.poll_voters(&self.voter_transport)
         );
         let is_forgotten = replies.iter().any(|reply| reply.has_forgotten);
         let status = self.store.status();
-        let leaderless = self.former.silence();
+        let leaderless = self.bootstrap.describe_leader_loss();
         let members = status.membership.members.values();
         let voters: Vec<&Member> =
             members.filter(|member| status.membership.is_voter(member.id)).collect();
-        let names = self.former.names(voters.iter().copied());
+        let names = self.bootstrap.member_names(voters.iter().copied());
         let name = |member: &Member| {
-            names.get(&Fingerprint::of(&member.public_key)).cloned().unwrap_or_default()
+            names
+                .get(&Fingerprint::from_public_key(&member.public_key))
+                .cloned()
+                .unwrap_or_default()
         };
         let has_responded = |id: MemberId| {
             id == status.member || log_positions.contains_key(&id) || damaged.contains(&id)
@@ -119,7 +122,7 @@ impl QuorumRecovery {
         let keeps_own_history = survey.diverged && lost == survey.format_others();
         if !discards_own_history && !keeps_own_history {
             check_lost(&survey, lost)?;
-            check_stopped(&survey.missing, &self.former.list_running_members())?;
+            check_stopped(&survey.missing, &self.bootstrap.list_running_members())?;
         }
         tracing::warn!(lost, "an administrator requested quorum recovery without the lost voters");
         let result = if discards_own_history {
@@ -153,8 +156,8 @@ impl QuorumRecovery {
                  `podium cluster voters` lists there, and run `podium cluster recover` with the address of {name} as --endpoint"
             )));
         }
-        let mut listing = self.former.listing.subscribe();
-        self.former.listing.send_replace(Listing::Leaving);
+        let mut listing = self.bootstrap.listing.subscribe();
+        self.bootstrap.listing.send_replace(Listing::Leaving);
         let decision = listing.wait_for(|listing| *listing != Listing::Leaving);
         let has_left = matches!(timeout(LEAVE_TIMEOUT, decision).await, Ok(Ok(listing)) if *listing == Listing::Left);
         if !has_left {

@@ -2,7 +2,7 @@
 //! the cluster.
 //!
 //! There are two steps, because the first needs no network. [`OpenedMachine`] holds the store.
-//! [`OpenedMachine::meet`] discovers peers and bootstraps the cluster with them if none exists.
+//! [`OpenedMachine::form_or_join`] discovers peers and bootstraps the cluster with them if none exists.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ pub struct Options {
     /// Number of initial members.
     pub expect: u32,
     /// Timeout multiplier for slow machines.
-    pub factor: u32,
+    pub timing_factor: u32,
     /// Whether a new store is encrypted from the start. Set when no other installed OS version may have to read the
     /// store.
     pub encrypts: bool,
@@ -86,7 +86,7 @@ pub struct DiscoveryConfig {
     /// This machine's addresses, as they change.
     pub addresses: watch::Receiver<Vec<IpAddr>>,
     /// Peer addresses from the config.
-    pub listed: Vec<SocketAddr>,
+    pub configured_peers: Vec<SocketAddr>,
     /// Whether to discover peers by multicast.
     pub multicast: bool,
     /// A one-line description of the current problem, if any.
@@ -122,9 +122,9 @@ pub struct Cluster {
     /// Transport to the voters. A worker has one connection to each.
     pub uplink: Arc<dyn VoterTransport>,
     /// Serves peer requests.
-    pub former: Arc<NodeBootstrap>,
+    pub bootstrap: Arc<NodeBootstrap>,
     /// Handles this machine's promotion to Raft member and its demotion to worker.
-    pub seating: Arc<MembershipContext>,
+    pub membership: Arc<MembershipContext>,
     /// Hook that runs if the store stops unexpectedly.
     pub shutdown_hook: Arc<ShutdownHook>,
 }
@@ -159,7 +159,7 @@ impl OpenedMachine {
             disk.open_sibling(&directory).context("cannot open the identity directory")?;
         let files = StateFiles::new(Arc::new(identity_disk));
         // Erase the store of a former membership, which would otherwise take part in Raft again.
-        let listed_member = files.read_seat().await?.member.map(MemberId);
+        let listed_member = files.read_membership().await?.member.map(MemberId);
         if files.read_joined().await?.is_some() && listed_member != Some(identity.member) {
             podium_store::erase(&disk).await.context("cannot erase the store directory")?;
         }
@@ -201,7 +201,7 @@ impl OpenedMachine {
 
     /// Discovers peers and returns once this machine is in a cluster. Starts the peer service, bootstraps or joins a
     /// cluster, and then starts the background tasks of a worker or a Raft member.
-    pub async fn meet(self, discovery: DiscoveryConfig) -> anyhow::Result<Cluster> {
+    pub async fn form_or_join(self, discovery: DiscoveryConfig) -> anyhow::Result<Cluster> {
         let Self {
             identity,
             directory,
@@ -213,24 +213,24 @@ impl OpenedMachine {
             options,
             shutdown_hook,
         } = self;
-        let pace = PeerTimeouts::default().scaled(options.factor);
+        let pace = PeerTimeouts::default().scaled(options.timing_factor);
         let clock_host = Arc::clone(&host);
         let clock: Arc<dyn Fn() -> Duration + Send + Sync> = Arc::new(move || clock_host.now());
         let voters = Voters::new([]);
         let may_found_alone =
             options.expect == 1 && bootstrap_state == BootstrapState::Blank { accepted: None };
-        let has_listed_peers =
-            discovery.listed.iter().any(|peer| !discovery.addresses.borrow().contains(&peer.ip()));
+        let is_remote = |peer: &SocketAddr| !discovery.addresses.borrow().contains(&peer.ip());
+        let has_listed_peers = discovery.configured_peers.iter().any(is_remote);
         let formation = FormationConfig {
-            me: describe_machine(&identity, discovery.name),
+            local_machine: describe_machine(&identity, discovery.name),
             expect: options.expect,
             peer_timeout: pace.peer_timeout,
             interval: pace.hello,
             files: files.clone(),
-            standing: bootstrap_state,
+            bootstrap_state,
             host,
         };
-        let former = NodeBootstrap::new(formation, Arc::clone(&store), voters.clone());
+        let bootstrap = NodeBootstrap::new(formation, Arc::clone(&store), voters.clone());
         let hints = directory.join(HINTS);
         let config = PeerConfig {
             key: identity.key.clone(),
@@ -239,14 +239,14 @@ impl OpenedMachine {
             join_token: discovery.join_token,
             listen: discovery.listen,
             addresses: discovery.addresses.borrow().clone(),
-            listed: discovery.listed,
+            listed: discovery.configured_peers,
             hints: read_hints(&hints),
             multicast: discovery.multicast,
             pace,
             clock,
-            hello: former.first_hello(),
+            hello: bootstrap.first_hello(),
         };
-        let peers = Arc::new(Peers::start(config, former.clone()).await?);
+        let peers = Arc::new(Peers::start(config, bootstrap.clone()).await?);
         // This is the only writer.
         let _ = transport.0.set(peers.transport());
         let key = identity.key.public().to_vec();
@@ -255,16 +255,16 @@ impl OpenedMachine {
         if may_found_alone {
             search_for_cluster(&others, pace, has_listed_peers).await;
         }
-        let bootstrap_state = former.form(&others).await?;
+        let bootstrap_state = bootstrap.form(&others).await?;
         let id = bootstrap_state.cluster().context("this machine is not in a cluster")?;
         podium_tasks::spawn(follow_addresses(Arc::downgrade(&peers), discovery.addresses));
         podium_tasks::spawn(save_hints(Arc::downgrade(&peers), hints));
-        let seating = Arc::new(MembershipContext {
+        let membership = Arc::new(MembershipContext {
             key,
             cluster: id,
             files: files.clone(),
             peers: Arc::clone(&peers),
-            former: Arc::clone(&former),
+            bootstrap: Arc::clone(&bootstrap),
             transport,
             options,
         });
@@ -272,21 +272,22 @@ impl OpenedMachine {
         let joined = match bootstrap_state {
             BootstrapState::Worker(_) => {
                 store.shutdown().await;
-                podium_tasks::spawn(greet(Arc::clone(&former), others));
-                let joined = load_worker_state(&files, &voters, &former).await?;
+                podium_tasks::spawn(publish_hellos(Arc::clone(&bootstrap), others));
+                let joined = load_worker_state(&files, &voters, &bootstrap).await?;
                 peers.pin(PinnedKeys { cluster: Some(id), ..PinnedKeys::default() });
                 Some(joined)
             }
             BootstrapState::Member(_) | BootstrapState::Blank { .. } => {
                 let initial_members = files.first_members().await?;
-                former.pin(&others, id, &initial_members);
+                bootstrap.pin_member_keys(&others, id, &initial_members);
                 voters.replace(voters::pinned(&store.status().membership));
-                former.count();
-                podium_tasks::spawn(run_member(Arc::clone(&former), others, id, initial_members));
+                bootstrap.count();
+                let member = run_member(Arc::clone(&bootstrap), others, id, initial_members);
+                podium_tasks::spawn(member);
                 None
             }
         };
-        let uplink = build_uplink(&peers, joined.is_some(), seating.options.factor);
+        let uplink = build_uplink(&peers, joined.is_some(), membership.options.timing_factor);
         Ok(Cluster {
             identity,
             id,
@@ -296,8 +297,8 @@ impl OpenedMachine {
             voters,
             peers,
             uplink,
-            former,
-            seating,
+            bootstrap,
+            membership,
             shutdown_hook,
         })
     }
@@ -307,7 +308,7 @@ impl OpenedMachine {
 async fn load_worker_state(
     files: &StateFiles,
     voters: &Voters,
-    former: &NodeBootstrap,
+    bootstrap: &NodeBootstrap,
 ) -> anyhow::Result<JoinResponse> {
     let joined = files
         .read_joined()
@@ -315,8 +316,8 @@ async fn load_worker_state(
         .context("cannot start as a worker: the saved result of joining the cluster is missing")?;
     voters.replace(joined.voters.clone());
     // A former voter that missed a quorum recovery may contact this machine first.
-    let reported_term = files.read_seat().await?.list.at.term;
-    former.reported_term.fetch_max(reported_term, Ordering::Relaxed);
+    let reported_term = files.read_membership().await?.list.at.term;
+    bootstrap.reported_term.fetch_max(reported_term, Ordering::Relaxed);
     Ok(joined)
 }
 
@@ -351,16 +352,16 @@ fn build_uplink(peers: &Arc<Peers>, is_worker: bool, factor: u32) -> Arc<dyn Vot
 }
 
 async fn run_member(
-    former: Arc<NodeBootstrap>,
+    bootstrap: Arc<NodeBootstrap>,
     others: PeerClient,
     cluster: ClusterId,
     initial_members: Vec<Member>,
 ) {
-    former.run_member(others, cluster, &initial_members).await;
+    bootstrap.run_member(others, cluster, &initial_members).await;
 }
 
-async fn greet(former: Arc<NodeBootstrap>, others: PeerClient) {
-    former.greet(others).await;
+async fn publish_hellos(bootstrap: Arc<NodeBootstrap>, others: PeerClient) {
+    bootstrap.publish_hellos(others).await;
 }
 
 /// Opens the store. The disk must be empty or hold this member's data.
@@ -375,7 +376,7 @@ pub(crate) async fn open_store(
     let has_peers = options.expect != 1 || !read_hints(&options.identity().join(HINTS)).is_empty();
     let options = StoreOptions {
         member,
-        factor: if has_peers { options.factor } else { 1 },
+        timing_factor: if has_peers { options.timing_factor } else { 1 },
         first_key_seconds: options.encrypts.then(now_seconds),
     };
     let store = podium_control_plane::open_store(options, disk, transport).await;

@@ -43,7 +43,7 @@ impl NodeKey {
         let no_key =
             || IdentityError::Read(rustls::Error::General("cannot derive the public key".into()));
         let public = key.public_key().ok_or_else(no_key)?.to_vec();
-        let fingerprint = Fingerprint::of(&public);
+        let fingerprint = Fingerprint::from_public_key(&public);
         let certified = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public)], key));
         let secret = [b"podium peer 1: clone probe", pkcs8].concat();
         Ok(Self {
@@ -86,7 +86,7 @@ mod tests {
         let (one, two) = (one.expect("a key"), two.expect("a key"));
         assert_eq!(one.public(), two.public());
         assert_eq!(one.public().len(), 91);
-        assert_eq!(one.fingerprint(), Fingerprint::of(two.public()));
+        assert_eq!(one.fingerprint(), Fingerprint::from_public_key(two.public()));
         assert!(NodeKey::from_pkcs8(b"nonsense").is_err());
         assert!(!format!("{one:?}").contains("["));
     }

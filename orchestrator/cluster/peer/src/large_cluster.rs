@@ -25,7 +25,7 @@ impl LargeCluster {
 
     /// Adds the machine with this key (SubjectPublicKeyInfo, DER).
     pub fn add(&mut self, key: &[u8], addresses: &[IpAddr], votes: bool) {
-        let key = Fingerprint::of(key);
+        let key = Fingerprint::from_public_key(key);
         let addresses = addresses.iter().take(crate::address_book::PER_MACHINE_MAX);
         if votes {
             self.voters.insert(key);
@@ -59,7 +59,9 @@ impl Shared {
         let mut members =
             self.large_cluster.borrow().as_ref().map(|large_cluster| large_cluster.voters.clone());
         if let Some(members) = &mut members {
-            members.extend(self.pinned.borrow().keys.values().map(|key| Fingerprint::of(key)));
+            members.extend(
+                self.pinned.borrow().keys.values().map(|key| Fingerprint::from_public_key(key)),
+            );
         }
         DiscoveryScope { me: self.me, members }
     }

@@ -327,7 +327,7 @@ impl Peers {
 
     /// Opens a session to the machine with this key.
     pub async fn open(&self, to: &[u8], protocol: Protocol) -> Result<Session, ReachError> {
-        let key = Fingerprint::of(to);
+        let key = Fingerprint::from_public_key(to);
         let mut addresses = self.shared.peer_addresses(&key);
         let fallback = self.fallback_addresses.lock_unpoisoned().get(&key).copied();
         if let Some(address) = fallback {

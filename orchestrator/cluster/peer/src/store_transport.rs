@@ -426,7 +426,7 @@ impl Shared {
     /// Returns a member's known addresses.
     fn addresses_of(&self, member: MemberId) -> Vec<SocketAddr> {
         let pinned = self.pinned.borrow();
-        let key = pinned.keys.get(&member).map(|key| Fingerprint::of(key));
+        let key = pinned.keys.get(&member).map(|key| Fingerprint::from_public_key(key));
         drop(pinned);
         key.map(|key| self.peer_addresses(&key)).unwrap_or_default()
     }

@@ -190,7 +190,7 @@ impl Tls {
             .export_keying_material([0; 32], EXPORT_LABEL, None)
             .map_err(io::Error::other)?;
         let key = peer_key(session.peer_certificates())?;
-        let fingerprint = Fingerprint::of(&key);
+        let fingerprint = Fingerprint::from_public_key(&key);
         let stream = TlsStream::Client(stream);
         Ok(AuthenticatedStream { stream, protocol, key, fingerprint, remote: to, exported })
     }
@@ -210,7 +210,7 @@ impl Tls {
             .export_keying_material([0; 32], EXPORT_LABEL, None)
             .map_err(io::Error::other)?;
         let key = peer_key(session.peer_certificates())?;
-        let fingerprint = Fingerprint::of(&key);
+        let fingerprint = Fingerprint::from_public_key(&key);
         let stream = TlsStream::Server(stream);
         Ok(AuthenticatedStream { stream, protocol, key, fingerprint, remote, exported })
     }

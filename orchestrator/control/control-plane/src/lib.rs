@@ -39,7 +39,7 @@ pub type RaftStore = Store<TokioRuntime>;
 pub struct StoreOptions {
     pub member: MemberId,
     /// Multiplies the heartbeat interval and the election timeouts (`timings.factor`).
-    pub factor: u32,
+    pub timing_factor: u32,
     /// The creation time, in Unix seconds, of the first encryption key of a new, empty store. With `None`, a new store starts unencrypted.
     pub first_key_seconds: Option<u64>,
 }
@@ -52,7 +52,7 @@ impl StoreOptions {
         };
         let mut config = Config { encryption: Some(encryption), ..Config::new(self.member) };
         config.history.bytes = podium_limits::sizing::WATCH_HISTORY_BYTES.get();
-        let (timings, factor) = (&mut config.timings, self.factor.max(1));
+        let (timings, factor) = (&mut config.timings, self.timing_factor.max(1));
         timings.heartbeat = timings.heartbeat.saturating_mul(factor);
         timings.election_min = timings.election_min.saturating_mul(factor);
         timings.election_max = timings.election_max.saturating_mul(factor);

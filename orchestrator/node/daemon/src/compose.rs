@@ -148,7 +148,7 @@ pub(crate) async fn run() -> anyhow::Result<()> {
         state: STATE.into(),
         expect: config.cluster.expect,
         encrypts: crate::store_key_rotation::is_the_only_version(&status.slots),
-        factor: config.timings.factor.max(1),
+        timing_factor: config.timings.factor.max(1),
     };
     let opened = OpenedMachine::open(options).await?;
     tracing::info!(milliseconds = started.elapsed().as_millis(), "the store is open");
@@ -199,14 +199,14 @@ async fn join_and_run(
         join_token: config.cluster.join_token.as_ref().map(|token| token.as_bytes().to_vec()),
         listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, PEER_PORT)),
         addresses: machine.addresses.clone(),
-        listed: config.cluster.peers.clone(),
+        configured_peers: config.cluster.peers.clone(),
         multicast: true,
         problem: cluster_problem,
     };
     let clone_guard = identity::build_guard(&config, &machine, &opened);
     let discover = async {
         clone_guard.check_at_start(&join_problem).await;
-        opened.meet(discovery).await
+        opened.form_or_join(discovery).await
     };
     let cluster = unless_shutdown(&machine, discover).await?;
     let Some(cluster) = cluster else { return Ok(()) };
@@ -355,7 +355,7 @@ impl NodeContext {
             names: KeyIndex::follow(self.directory.clone()),
             voters: self.cluster.voters.clone(),
             node_service: self.voter.as_ref().map(|voter| {
-                let members = self.cluster.former.members();
+                let members = self.cluster.bootstrap.members();
                 NodeService::start(voter.pipeline.clone(), members, voter.authority.clone())
             }),
             heartbeats: Arc::clone(&heartbeats),
@@ -366,7 +366,7 @@ impl NodeContext {
             in_cloud: self.config.cluster.external_cloud,
         };
         // Only set here, so this cannot fail.
-        let _ = self.cluster.former.sessions.set(Arc::new(sessions));
+        let _ = self.cluster.bootstrap.sessions.set(Arc::new(sessions));
         self.start_pod_watch(agent.clone());
         podium_tasks::spawn(self.registration(agent.clone(), &upgrader).run(registered));
         self.start_kubelet_port();

@@ -101,7 +101,7 @@ impl TestCluster {
     fn begin(&self, at: usize, problem: &watch::Sender<Option<String>>) -> StartingNode {
         let runtime = runtime();
         let state = self.disks[at].path().to_owned();
-        let options = Options { state, expect: self.expect, factor: 1, encrypts: true };
+        let options = Options { state, expect: self.expect, timing_factor: 1, encrypts: true };
         let address = self.address(at);
         let discovery = DiscoveryConfig {
             name: format!("n{}", at + 1),
@@ -110,7 +110,7 @@ impl TestCluster {
             join_token: None,
             listen: address,
             addresses: watch::channel(vec![address.ip()]).1,
-            listed: (0..self.disks.len()).map(|at| self.address(at)).collect(),
+            configured_peers: (0..self.disks.len()).map(|at| self.address(at)).collect(),
             multicast: false,
             problem: problem.clone(),
         };
@@ -282,8 +282,12 @@ async fn start(
     problem: watch::Sender<Option<String>>,
 ) -> (Cluster, Pipeline, String, Cidr) {
     let (name, disk) = (discovery.name.clone(), options.state.clone());
-    let cluster =
-        OpenedMachine::open(options).await.expect("opened").meet(discovery).await.expect("met");
+    let cluster = OpenedMachine::open(options)
+        .await
+        .expect("opened")
+        .form_or_join(discovery)
+        .await
+        .expect("met");
     let store: Arc<dyn StoreHandle> = cluster.store.clone();
     let config = PipelineConfig {
         pods: Some(PodRange {
@@ -346,7 +350,7 @@ async fn start(
         machine: Arc::new(machine),
         peer_logs: Arc::new(copies),
     };
-    assert!(cluster.former.sessions.set(Arc::new(sessions)).is_ok());
+    assert!(cluster.bootstrap.sessions.set(Arc::new(sessions)).is_ok());
     if let Some(joined) = cluster.joined.clone() {
         let pods = joined.pods.parse().expect("a range");
         return (cluster, pipeline, joined.authority_pem, pods);
@@ -362,7 +366,7 @@ async fn start(
         voters: cluster.voters.clone(),
         in_cloud: false,
     };
-    assert!(cluster.former.join_handler.set(Arc::new(admission)).is_ok());
+    assert!(cluster.bootstrap.join_handler.set(Arc::new(admission)).is_ok());
     (cluster, pipeline, authority, pods)
 }
 
@@ -514,9 +518,9 @@ fn worker_is_promoted_and_removed_voter_continues_as_worker() {
     let (key, place) = (worker.cluster.identity.key.public().to_vec(), worker.pods);
     let learner = Member { id: MemberId(77), public_key: key };
     rack.change(|_| MemberChange::AddLearner(learner.clone()));
-    let lists = rack.node(0).cluster.former.members();
-    let seating = Arc::clone(&worker.cluster.seating);
-    let taken = rack.run_on(3, async move { seating.take(lists).await });
+    let lists = rack.node(0).cluster.bootstrap.members();
+    let seating = Arc::clone(&worker.cluster.membership);
+    let taken = rack.run_on(3, async move { seating.wait_for_promotion(lists).await });
     assert_eq!(taken, "this machine now has a replica of the store");
     rack.off(3);
     rack.on(&[3], &all_good());
@@ -532,9 +536,9 @@ fn worker_is_promoted_and_removed_voter_continues_as_worker() {
         let voters = roll.membership.voters.iter().flatten().copied().chain([MemberId(77)]);
         MemberChange::SetVoters(voters.filter(|id| *id != left).collect())
     });
-    let mut lists = rack.node(leader).cluster.former.members();
+    let mut lists = rack.node(leader).cluster.bootstrap.members();
     let node = rack.node(leaves);
-    let (seating, store) = (Arc::clone(&node.cluster.seating), Arc::clone(&node.cluster.store));
+    let (seating, store) = (Arc::clone(&node.cluster.membership), Arc::clone(&node.cluster.store));
     let place = JoinResponse {
         cluster: node.cluster.id,
         authority_pem: node.authority.clone(),

@@ -42,7 +42,8 @@ impl ControlPlane {
         factor: u32,
         transport: Arc<dyn Transport>,
     ) -> anyhow::Result<Self> {
-        let options = StoreOptions { member: id, factor, first_key_seconds: Some(1) };
+        let options =
+            StoreOptions { member: id, timing_factor: factor, first_key_seconds: Some(1) };
         let disk = OsDisk::open(folder.join(format!("store-{}", id.0)))?;
         let member = open_store(options, disk, transport).await.context("open the store")?;
         let store: Arc<dyn StoreHandle> = Arc::new(member.clone());

@@ -50,7 +50,7 @@ pub fn register(index: usize, key: &[u8]) -> Vec<Step> {
     let mut status = node["status"].clone();
     status["addresses"] = addresses.clone();
     // As incompressible as a real WireGuard key.
-    let tunnel = json!({"publicKey": STANDARD.encode(Fingerprint::of(key).0), "endpoint": format!("{address}:51820")});
+    let tunnel = json!({"publicKey": STANDARD.encode(Fingerprint::from_public_key(key).0), "endpoint": format!("{address}:51820")});
     let slot = json!({"version": "0.1.0", "digest": format!("sha256:{DIGEST}"), "blessed": true});
     let machine = json!({"addresses": addresses, "voter": false, "os": {"running": slot}});
     let patches = [

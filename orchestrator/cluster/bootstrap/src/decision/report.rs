@@ -12,11 +12,11 @@ const NAMES_MAX: usize = 8;
 pub struct Quorum<'a> {
     pub cluster: ClusterId,
     /// This machine.
-    pub me: Fingerprint,
+    pub local_machine: Fingerprint,
     /// Voter names, by key.
     pub voters: &'a BTreeMap<Fingerprint, String>,
     /// Reachable peers.
-    pub seen: &'a BTreeSet<Fingerprint>,
+    pub reachable_peers: &'a BTreeSet<Fingerprint>,
 }
 
 /// Explains in one line why the cluster is unavailable, naming the missing voters.
@@ -25,7 +25,7 @@ pub fn quorum(quorum: &Quorum<'_>) -> String {
     let missing = quorum
         .voters
         .iter()
-        .filter(|(key, _)| **key != quorum.me && !quorum.seen.contains(key))
+        .filter(|(key, _)| **key != quorum.local_machine && !quorum.reachable_peers.contains(key))
         .map(|(_, name)| name.as_str());
     let cluster = quorum.cluster;
     match format_list(missing) {
@@ -39,7 +39,7 @@ pub(super) fn describe(
     inputs: &DecisionInputs<'_>,
     choice: Option<&BTreeSet<Fingerprint>>,
 ) -> String {
-    match inputs.standing {
+    match inputs.bootstrap_state {
         BootstrapState::Blank { accepted: None } => describe_blank(inputs, choice),
         BootstrapState::Blank { accepted: Some(set) } => describe_accepted(inputs, set),
         BootstrapState::Member(cluster) => {
@@ -54,7 +54,7 @@ pub(super) fn describe(
 /// Describes the conflict if two clusters use the same cluster token. Such a conflict cannot be resolved automatically.
 #[must_use]
 pub fn conflict(inputs: &DecisionInputs<'_>) -> Option<String> {
-    let own_cluster = inputs.standing.cluster()?;
+    let own_cluster = inputs.bootstrap_state.cluster()?;
     let (key, hello) = inputs.list_reachable().find(|(_, hello)| {
         hello.standing.cluster().is_some_and(|cluster| cluster != own_cluster)
     })?;
@@ -81,7 +81,7 @@ fn describe_blank(inputs: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerpr
     if inputs.expect == 0 {
         return "waiting for a cluster to join".to_owned();
     }
-    let me = inputs.me.fingerprint();
+    let me = inputs.local_machine.fingerprint();
     let count = inputs.eligible_peers().count() + 1;
     let mut line = format!(
         "{} of {}: {}",
@@ -103,7 +103,7 @@ fn describe_blank(inputs: &DecisionInputs<'_>, choice: Option<&BTreeSet<Fingerpr
 
 /// Lists the candidate machines, this one first.
 fn candidate_names(inputs: &DecisionInputs<'_>) -> String {
-    let me = format!("{} (me)", inputs.me.name);
+    let me = format!("{} (me)", inputs.local_machine.name);
     let others = inputs.eligible_peers().map(|(_, hello)| hello.machine.name.clone());
     let names: Vec<String> = std::iter::once(me).chain(others).collect();
     format_list(names.iter().map(String::as_str)).unwrap_or_default()
@@ -119,7 +119,8 @@ fn find_obstacle(inputs: &DecisionInputs<'_>, me: Fingerprint) -> Option<String>
 
 fn find_config_mismatch(inputs: &DecisionInputs<'_>) -> Option<String> {
     let expected = inputs.expected();
-    let is_allowed = |key: &Fingerprint| inputs.only.is_none_or(|only| only.contains(key));
+    let is_allowed =
+        |key: &Fingerprint| inputs.member_override.is_none_or(|only| only.contains(key));
     let (_, other) = inputs
         .eligible_peers()
         .find(|(key, hello)| is_allowed(key) && hello.expect as usize != expected)?;
@@ -127,7 +128,8 @@ fn find_config_mismatch(inputs: &DecisionInputs<'_>) -> Option<String> {
 }
 
 fn find_duplicate_name(inputs: &DecisionInputs<'_>) -> Option<String> {
-    let mut names = BTreeMap::from([(inputs.me.name.as_str(), inputs.me.fingerprint())]);
+    let mut names =
+        BTreeMap::from([(inputs.local_machine.name.as_str(), inputs.local_machine.fingerprint())]);
     for (key, hello) in inputs.list_reachable() {
         if let Some(other) = names.insert(&hello.machine.name, key) {
             let name = &hello.machine.name;
@@ -161,10 +163,10 @@ fn find_partition(inputs: &DecisionInputs<'_>, me: Fingerprint) -> Option<String
         let name = &hello.machine.name;
         let unseen = hello.sees.iter().find(|(key, _)| **key != me && !seen.contains_key(key));
         if let Some((_, other)) = unseen {
-            return Some(format!("{name} sees {other}, {} does not", inputs.me.name));
+            return Some(format!("{name} sees {other}, {} does not", inputs.local_machine.name));
         }
         if !hello.sees.contains_key(&me) {
-            return Some(format!("{name} does not see {}", inputs.me.name));
+            return Some(format!("{name} does not see {}", inputs.local_machine.name));
         }
     }
     for (key, hello) in &seen {
@@ -178,7 +180,7 @@ fn find_partition(inputs: &DecisionInputs<'_>, me: Fingerprint) -> Option<String
 }
 
 fn describe_accepted(inputs: &DecisionInputs<'_>, set: &MemberSet) -> String {
-    let me = inputs.me.fingerprint();
+    let me = inputs.local_machine.fingerprint();
     let cluster = set.cluster;
     let others = set.machines.iter().filter(|(key, _)| **key != me);
     let waits = others.filter_map(|(key, machine)| {

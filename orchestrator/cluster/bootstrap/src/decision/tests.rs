@@ -92,14 +92,14 @@ impl Model {
     fn inputs(&self, at: usize) -> DecisionInputs<'_> {
         let it = &self.slots[at];
         DecisionInputs {
-            me: &it.machine,
+            local_machine: &it.machine,
             expect: self.expect,
-            only: it.only.as_ref(),
-            standing: &it.standing,
-            heard: &it.heard,
+            member_override: it.only.as_ref(),
+            bootstrap_state: &it.standing,
+            hellos: &it.heard,
             now: self.now,
             peer_timeout: PEER_TIMEOUT,
-            fresh: ClusterId(self.ids << 96),
+            new_cluster_id: ClusterId(self.ids << 96),
         }
     }
 
@@ -113,8 +113,8 @@ impl Model {
             machine: it.machine.clone(),
             expect: self.expect,
             standing: it.standing.clone(),
-            sees: decision.sees,
-            choice: decision.choice,
+            sees: decision.reachable_peers,
+            choice: decision.candidate_members,
         };
         let (key, at) = (it.machine.fingerprint(), self.now);
         self.slots[to].heard.insert(key, ReceivedHello { hello, at });
@@ -491,8 +491,9 @@ fn operator_can_bootstrap_with_fewer_machines_and_the_others_join_later() {
     model.step(&Event::Cut(1, 2));
     rounds(&mut model, 8);
     assert!(model.formed.is_empty(), "there are too few");
-    let narrowed =
-        |model: &Model, at: usize, only: &BTreeSet<Fingerprint>| narrow(&model.inputs(at), only);
+    let narrowed = |model: &Model, at: usize, only: &BTreeSet<Fingerprint>| {
+        check_member_override(&model.inputs(at), only)
+    };
     assert_eq!(narrowed(&model, 2, &pair), Err(RejectReason::NotInSet));
     let four = keys(&model, &[0, 1, 2, 3]);
     assert_eq!(narrowed(&model, 0, &four), Err(RejectReason::Size { expected: 3, proposed: 4 }));
@@ -548,7 +549,10 @@ fn join_only_machine_is_not_an_initial_member() {
     // The peer's latest hello still marks it as join-only.
     model.expect = 2;
     let decision = model.decide(0);
-    assert_eq!((decision.choice, &*decision.report), (None, "1 of 2: n1 (me); waiting for 1 more"));
+    assert_eq!(
+        (decision.candidate_members, &*decision.report),
+        (None, "1 of 2: n1 (me); waiting for 1 more")
+    );
 }
 
 #[test]
@@ -582,7 +586,7 @@ fn console_reports_voters_missing_from_quorum() {
     let cluster = ClusterId(0x1a2b_3c4d << 96);
     let line = |seen: &[&MachineIdentity]| {
         let seen = seen.iter().map(|it| it.fingerprint()).collect();
-        quorum(&Quorum { cluster, me, voters: &voters, seen: &seen })
+        quorum(&Quorum { cluster, local_machine: me, voters: &voters, reachable_peers: &seen })
     };
     let missing = line(&[]);
     assert!(

@@ -74,7 +74,7 @@ fn worker_becomes_member_once_it_has_a_store_and_worker_again_after_leaving() {
         pods: "10.244.3.0/24".to_owned(),
         voters: vec![vec![1, 2]],
     };
-    let seat = |member, index| {
+    let membership = |member, index| {
         let at = LogPosition { term: 1, index };
         MembershipState { member, list: MemberList { at, ..MemberList::default() } }
     };
@@ -87,14 +87,14 @@ fn worker_becomes_member_once_it_has_a_store_and_worker_again_after_leaving() {
     assert_eq!(standing(&founder, true), member);
     let (_, later) = files();
     block_on(later.write_joined(&joined)).expect("kept");
-    block_on(later.write_seat(&seat(Some(4), 8))).expect("kept");
+    block_on(later.write_membership(&membership(Some(4), 8))).expect("kept");
     assert_eq!(standing(&later, false), worker, "it has a seat and not the log");
     for files in [founder, later] {
         assert_eq!(standing(&files, true), member);
-        block_on(files.leave(&joined, &seat(None, 9))).expect("left");
+        block_on(files.leave(&joined, &membership(None, 9))).expect("left");
         assert_eq!(standing(&files, true), worker, "whatever is left of the log");
-        assert_eq!(block_on(files.read_seat()).expect("read"), seat(None, 9));
-        block_on(files.write_seat(&seat(Some(5), 10))).expect("kept");
+        assert_eq!(block_on(files.read_membership()).expect("read"), membership(None, 9));
+        block_on(files.write_membership(&membership(Some(5), 10))).expect("kept");
         assert_eq!(standing(&files, true), member);
     }
 }
@@ -122,18 +122,23 @@ fn files_from_released_versions_stay_readable() {
     let joined =
         r#"{"cluster": 7, "authority_pem": "pem", "pods": "10.244.3.0/24", "voters": [[9]]}"#;
     let members = r#"{"5": {"key": [9], "votes": true}}"#;
-    let seat = format!(
+    let membership = format!(
         r#"{{"member": 5, "list": {{"at": {{"term": 1, "index": 2}}, "members": {members}}}}}"#
     );
-    for (name, text) in [(JOINED, joined.to_owned()), (SEAT, seat), (CLUSTER, "7\n".to_owned())] {
+    for (name, text) in
+        [(JOINED, joined.to_owned()), (SEAT, membership), (CLUSTER, "7\n".to_owned())]
+    {
         let file = block_on(disk.create(name)).expect("a file");
         block_on(file.write(0, text.into())).expect("written");
     }
     let joined = block_on(files.read_joined()).expect("read").expect("joined");
     assert_eq!((joined.cluster, joined.voters), (ClusterId(7), vec![vec![9]]));
-    let seat = block_on(files.read_seat()).expect("read");
-    assert_eq!((seat.member, seat.list.at), (Some(5), LogPosition { term: 1, index: 2 }));
-    assert_eq!(seat.list.voters(), [[9]]);
+    let membership = block_on(files.read_membership()).expect("read");
+    assert_eq!(
+        (membership.member, membership.list.at),
+        (Some(5), LogPosition { term: 1, index: 2 })
+    );
+    assert_eq!(membership.list.voters(), [[9]]);
     assert_eq!(block_on(files.read_cluster()).expect("read"), Some(ClusterId(7)));
 }
 

@@ -73,7 +73,11 @@ impl Services for Echo {
     }
 
     fn votes(&self, key: Fingerprint) -> bool {
-        self.nodes.lock().expect("it").iter().any(|known| Fingerprint::of(known) == key)
+        self.nodes
+            .lock()
+            .expect("it")
+            .iter()
+            .any(|known| Fingerprint::from_public_key(known) == key)
     }
 
     fn session(&self, _: Protocol, mut session: Session) -> BoxFuture<'_, ()> {

@@ -228,7 +228,10 @@ fn overlaps(networks: &BTreeSet<Cidr>, other: Cidr) -> bool {
 fn find_fallback_address(machine: &PeerEndpoint, pod_cidr: Cidr) -> Option<(Fingerprint, IpAddr)> {
     let key = STANDARD.decode(machine.identity_key.as_ref()?).ok()?;
     let IpAddr::V4(network) = pod_cidr.address else { return None };
-    Some((Fingerprint::of(&key), Ipv4Addr::from_bits(network.to_bits().wrapping_add(1)).into()))
+    Some((
+        Fingerprint::from_public_key(&key),
+        Ipv4Addr::from_bits(network.to_bits().wrapping_add(1)).into(),
+    ))
 }
 
 /// Returns a Node's IPv4 pod CIDRs. The IPv6 ones are derived from them.
@@ -387,7 +390,7 @@ mod tests {
         assert!(table.peers["n2"].roams && !table.underlay.behind_nat);
         assert_eq!(
             table.fallback_addresses,
-            [(Fingerprint::of(&[2]), IpAddr::from([10, 244, 1, 1]))].into()
+            [(Fingerprint::from_public_key(&[2]), IpAddr::from([10, 244, 1, 1]))].into()
         );
         label(&mut peers, "n1");
         assert!(peers.seen().underlay.behind_nat);

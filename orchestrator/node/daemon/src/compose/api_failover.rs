@@ -24,7 +24,7 @@ impl NodeContext {
         let (sender, receiver) = watch::channel(Vec::new());
         let Some(voter) = &self.voter else { return receiver };
         let store = Arc::clone(&voter.store);
-        let monitor = Arc::clone(&self.cluster.former);
+        let monitor = Arc::clone(&self.cluster.bootstrap);
         let directory = self.directory.clone();
         let own_addresses = self.machine.addresses.clone();
         let find_address = move |key: Vec<u8>| {

@@ -46,7 +46,7 @@ impl NodeContext {
         let started = Instant::now();
         loop {
             let is_leaving = is_name_expelled(&self.state.local(), &self.name);
-            let is_leaderless = self.cluster.former.silence().is_some();
+            let is_leaderless = self.cluster.bootstrap.describe_leader_loss().is_some();
             let (must_ask_voters, interval) = match &self.voter {
                 Some(_) if is_leaving => (true, LEAVING_INTERVAL),
                 Some(_) => (is_leaderless || started.elapsed() < STARTUP_TIME, VOTER_INTERVAL),

@@ -42,9 +42,9 @@ impl NodeContext {
     pub(super) fn build_recovery(&self, voter: &super::VoterParts) -> Arc<QuorumRecovery> {
         Arc::new(QuorumRecovery {
             name: self.name.clone(),
-            former: Arc::clone(&self.cluster.former),
+            bootstrap: Arc::clone(&self.cluster.bootstrap),
             store: Arc::clone(&voter.store),
-            others: super::membership::any_voter(&self.cluster),
+            voter_transport: super::membership::any_voter(&self.cluster),
             restart: voter.restart.clone(),
         })
     }

@@ -100,7 +100,7 @@ pub(super) async fn voter(
             .with_expressions(Arc::new(expressions))
             .with_validator(Arc::new(crate::config_patches::PatchValidator))
             .with_callbacks(https.clone())
-            .with_leaders(cluster.former.clone());
+            .with_leaders(cluster.bootstrap.clone());
     let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();
     let in_cloud = config.cluster.external_cloud;
@@ -113,7 +113,7 @@ pub(super) async fn voter(
         join_client::enrol(&join_request, &client, || state.local(), join_problem).await;
     let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
     podium_tasks::spawn(join_server::found_token(pipeline.clone()));
-    podium_tasks::spawn(address_verification::prove(
+    podium_tasks::spawn(address_verification::verify_addresses(
         Arc::clone(&state),
         Arc::clone(&client),
         Arc::clone(&cluster.peers),
@@ -126,7 +126,7 @@ pub(super) async fn voter(
         in_cloud,
     };
     // Only set here, so this cannot fail.
-    let _ = cluster.former.join_handler.set(Arc::new(join_server));
+    let _ = cluster.bootstrap.join_handler.set(Arc::new(join_server));
     let join_response = JoinResponse {
         cluster: cluster.id,
         authority_pem: authority.pem(),
@@ -134,14 +134,14 @@ pub(super) async fn voter(
         voters: Vec::new(),
     };
     // After a demotion, the process restarts as a worker.
-    let membership = Arc::clone(&cluster.seating);
+    let membership = Arc::clone(&cluster.membership);
     let raft_store = Arc::clone(&store);
     let other_voters = any_voter(cluster);
     let restart_on_demotion = restart.clone();
     podium_tasks::spawn(async move {
         let reason = membership.await_demotion(&raft_store, &other_voters, join_response).await;
         // This member has given up its history for that of the other voters.
-        if *membership.former.listing.borrow() == Listing::Left {
+        if *membership.bootstrap.listing.borrow() == Listing::Left {
             drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
             tokio::time::sleep(podium_membership::quorum_recovery::RESTART_DELAY).await;
         }
@@ -178,7 +178,7 @@ pub(super) fn worker(
     let mut voter_keys =
         VoterKeyCache::new(cluster.voters.clone(), joined.clone(), cluster.files.clone());
     let (members, members_rx) = watch::channel(MemberList::default());
-    let former = Arc::clone(&cluster.former);
+    let former = Arc::clone(&cluster.bootstrap);
     let on_member_list = move |list: MemberList| {
         former.reported_term.fetch_max(list.at.term, Ordering::Relaxed);
         voter_keys.update(list.voters());
@@ -193,10 +193,10 @@ pub(super) fn worker(
         restart_on_rollback.send_replace(Some("the voters were rolled back to an earlier state"));
     });
     // `take` waits for a promotion to Raft member, which needs a restart.
-    let membership = Arc::clone(&cluster.seating);
-    podium_tasks::spawn(
-        async move { restart.send_replace(Some(membership.take(members_rx).await)) },
-    );
+    let membership = Arc::clone(&cluster.membership);
+    podium_tasks::spawn(async move {
+        restart.send_replace(Some(membership.wait_for_promotion(members_rx).await))
+    });
     podium_tasks::spawn(follow_pod_cidr(
         name.to_owned(),
         joined.pods.clone(),

@@ -188,7 +188,7 @@ impl Services for SessionHandler {
     }
 
     fn votes(&self, key: Fingerprint) -> bool {
-        self.voters.keys().iter().any(|voter| Fingerprint::of(voter) == key)
+        self.voters.keys().iter().any(|voter| Fingerprint::from_public_key(voter) == key)
     }
 
     fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {

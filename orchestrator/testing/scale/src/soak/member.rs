@@ -140,7 +140,7 @@ async fn open(place: &MemberConfig) -> anyhow::Result<(RaftStore, Peers)> {
             std::thread::sleep(Duration::from_secs(2));
         }
     });
-    let options = StoreOptions { member: me.id, factor: 1, first_key_seconds: Some(0) };
+    let options = StoreOptions { member: me.id, timing_factor: 1, first_key_seconds: Some(0) };
     let store = open_store(options, disk, Arc::new(FaultyTransport(peers.transport()))).await?;
     if place.index == 0 && store.status().role == Role::Blank {
         store.initialise(members).await?;

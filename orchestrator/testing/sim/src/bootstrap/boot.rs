@@ -50,13 +50,13 @@ pub(crate) async fn run(cluster: &Cluster, life: Incarnation, store: &SimStore) 
         BootstrapState::Worker(_) | BootstrapState::Blank { .. } => {
             store.shutdown().await;
             drop(spawn(node_watch::follow(cluster.clone(), node)));
-            meeting.former().greet(&meeting).await
+            meeting.former().publish_hellos(&meeting).await
         }
     }
 }
 
 async fn greet(meeting: Discovery) {
-    meeting.former().greet(&meeting).await;
+    meeting.former().publish_hellos(&meeting).await;
 }
 
 /// Runs the bootstrap state machine once.
@@ -72,12 +72,12 @@ async fn form(
     let standing = files.read(store.status().role != Role::Blank).await?;
     let ground = SimHost { cluster: cluster.clone(), node, store: store.clone() };
     let founding = FormationConfig {
-        me,
+        local_machine: me,
         expect: EXPECT,
         peer_timeout: PATIENCE,
         interval: HELLO,
         files,
-        standing,
+        bootstrap_state: standing,
         host: Arc::new(ground),
     };
     let meeting = Discovery::new(cluster.clone(), node, Bootstrapper::new(founding));

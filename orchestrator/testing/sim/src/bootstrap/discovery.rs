@@ -53,7 +53,7 @@ type Frame = (Fingerprint, Hello, HelloSequence);
 
 impl Discovery {
     pub(super) fn new(cluster: Cluster, node: u16, former: Bootstrapper) -> Self {
-        let key = former.config().me.fingerprint();
+        let key = former.config().local_machine.fingerprint();
         let said = SimWatch::channel((former.first_hello(), 0)).0;
         let heard = ReceivedHellos(Arc::new(SimWatch::channel(Hellos::new()).0));
         let epoch = executor::with(|core| core.random());
@@ -136,7 +136,7 @@ impl Discovery {
 }
 
 impl HelloSource for ReceivedHellos {
-    fn heard(&self) -> Hellos {
+    fn latest_hellos(&self) -> Hellos {
         self.0.borrow_watched().clone()
     }
 
@@ -173,7 +173,7 @@ impl BootstrapPeers for Discovery {
         let call = self.call(to, PATIENCE, move |there| {
             let set = set.clone();
             Box::pin(async move {
-                there.0.former.consider(from, set).await.map_err(|error| error.to_string())
+                there.0.former.handle_proposal(from, set).await.map_err(|error| error.to_string())
             })
         });
         Box::pin(call.map_err(PeerRequestError::Refused))

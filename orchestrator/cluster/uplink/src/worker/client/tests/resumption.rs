@@ -46,7 +46,7 @@ impl Dial for CountingDialer {
 }
 
 fn put_machine(voter: &Voter, number: usize, seed: usize) {
-    let key = STANDARD.encode(Fingerprint::of(&seed.to_le_bytes()).0);
+    let key = STANDARD.encode(Fingerprint::from_public_key(&seed.to_le_bytes()).0);
     voter.put(
         resources::MACHINES,
         &format!("m{number:05}"),
