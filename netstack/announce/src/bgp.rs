@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 pub use session::{CloseReason, Session};
-pub use socket::speak;
+pub use socket::advertise_to_router;
 
 /// The configuration of one BGP peering.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -141,8 +141,8 @@ impl Responder {
     }
 
     /// Selects the proxy ARP and NDP entries that this node may announce: all while it reaches a majority of the
-    /// control-plane machines (`Sure`), none while another node may be taking over (`Paused`), and after that (`Alone`)
-    /// those for which no other host answered the last probe.
+    /// control-plane machines (`Confirmed`), none while another node may be taking over (`Paused`), and after that
+    /// (`Isolated`) those for which no other host answered the last probe.
     fn allowed_entries(
         &mut self,
         proxy_entries: BTreeSet<OnLink>,
@@ -150,7 +150,7 @@ impl Responder {
         ports: &[Port],
         now: Duration,
     ) -> Result<BTreeSet<OnLink>, LinkError> {
-        if contact == QuorumContact::Sure {
+        if contact == QuorumContact::Confirmed {
             self.last_probe = None;
             self.unclaimed = BTreeSet::new();
             return Ok(proxy_entries);
@@ -168,7 +168,7 @@ impl Responder {
             proxy_entries.iter().try_for_each(|entry| self.netlink.probe(*entry))?;
             self.last_probe = Some(Probe { sent_at: now, targets: proxy_entries.clone() });
         }
-        Ok(if contact == QuorumContact::Alone {
+        Ok(if contact == QuorumContact::Isolated {
             &proxy_entries & &self.unclaimed
         } else {
             BTreeSet::new()

@@ -6,8 +6,8 @@
 //! address for which no other host answers.
 //!
 //! ```text
-//!         majority unreachable for `pause`          and for `alone`
-//!  Sure ──────────────────────────────────► Paused ─────────────────► Alone
+//!            majority unreachable for `pause`       and for `resume`
+//!  Confirmed ─────────────────────────────► Paused ─────────────────► Isolated
 //!    ▲                                        │                         │
 //!    └────────────────────────────────────────┴─────────────────────────┘ contact is restored and the cache has caught up
 //! ```
@@ -19,12 +19,12 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuorumContact {
     /// A majority is reachable, so the node's cached address assignments are current.
-    Sure,
+    Confirmed,
     /// The node stops announcing, because another node may be about to take over. Hosts that have cached this node's
     /// MAC address keep sending to it.
     Paused,
     /// Any takeover would have finished, so the node resumes announcing addresses that no other host answers for.
-    Alone,
+    Isolated,
 }
 
 /// The delays after which an isolated node changes its announcements, measured from its last contact with a majority of
@@ -35,20 +35,20 @@ pub struct ContactTimeouts {
     pub pause: Duration,
     /// The delay until unclaimed addresses are announced again. Must be longer than the time to declare a node dead
     /// plus a leader election.
-    pub alone: Duration,
+    pub resume: Duration,
 }
 
 impl ContactTimeouts {
     /// Returns the state of a node that has not reached a majority of the voters (control-plane machines) for
     /// `silence`.
     #[must_use]
-    pub fn after(self, silence: Duration) -> QuorumContact {
+    pub fn state_after(self, silence: Duration) -> QuorumContact {
         if silence < self.pause {
-            QuorumContact::Sure
-        } else if silence < self.alone {
+            QuorumContact::Confirmed
+        } else if silence < self.resume {
             QuorumContact::Paused
         } else {
-            QuorumContact::Alone
+            QuorumContact::Isolated
         }
     }
 }

@@ -124,15 +124,16 @@ fn lan() -> (Namespace, Machine, Machine, Namespace) {
 #[test]
 fn address_is_announced_on_its_subnet_and_takeover_updates_client_caches() {
     let (_lan, mut one, mut two, client) = lan();
-    let networks = one.look(&[ADDRESSES[0], ADDRESSES[1], "198.51.100.1"], QuorumContact::Sure);
+    let networks =
+        one.look(&[ADDRESSES[0], ADDRESSES[1], "198.51.100.1"], QuorumContact::Confirmed);
     assert_eq!(networks, ["192.0.2.0/24", "fd00::/64"]);
     assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(1); 2]);
     assert_eq!(client.resolve_owner("198.51.100.1"), None, "it is of another network");
-    one.look(&[], QuorumContact::Sure);
+    one.look(&[], QuorumContact::Confirmed);
     assert!(!one.namespace.ip("link").contains(SINK));
     assert_eq!(one.namespace.ip("neighbour show proxy"), "");
     until("the client is told", || {
-        two.look(&ADDRESSES, QuorumContact::Sure);
+        two.look(&ADDRESSES, QuorumContact::Confirmed);
         ADDRESSES.map(|it| client.cached_owner(it)) == [Some(2); 2]
     });
 }
@@ -141,7 +142,7 @@ fn address_is_announced_on_its_subnet_and_takeover_updates_client_caches() {
 fn non_service_traffic_is_neither_delivered_nor_forwarded() {
     let (_lan, mut one, _two, client) = lan();
     let listener = one.namespace.run(|| TcpListener::bind("[::]:7")).expect("a port");
-    one.look(&ADDRESSES, QuorumContact::Sure);
+    one.look(&ADDRESSES, QuorumContact::Confirmed);
     let port = listener.local_addr().expect("its address").port();
     let connects = |address, limit| {
         client.run(|| TcpStream::connect_timeout(&(parsed(address), port).into(), limit)).is_ok()
@@ -157,16 +158,16 @@ fn non_service_traffic_is_neither_delivered_nor_forwarded() {
 #[test]
 fn announcements_survive_restart_and_link_flap() {
     let (_lan, mut one, _two, client) = lan();
-    one.look(&ADDRESSES, QuorumContact::Sure);
+    one.look(&ADDRESSES, QuorumContact::Confirmed);
     let mut one = Machine::new(one.namespace);
     assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(1); 2]);
-    one.look(&ADDRESSES[..1], QuorumContact::Sure);
+    one.look(&ADDRESSES[..1], QuorumContact::Confirmed);
     assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(1), None]);
     one.namespace.ip("link set eth0 down");
-    assert_eq!(one.look(&ADDRESSES[..1], QuorumContact::Sure), [""; 0]);
+    assert_eq!(one.look(&ADDRESSES[..1], QuorumContact::Confirmed), [""; 0]);
     one.namespace.ip("link set eth0 up");
     until("it answers again", || {
-        one.look(&ADDRESSES[..1], QuorumContact::Sure);
+        one.look(&ADDRESSES[..1], QuorumContact::Confirmed);
         client.resolve_owner(ADDRESSES[0]) == Some(1)
     });
 }
@@ -174,14 +175,14 @@ fn announcements_survive_restart_and_link_flap() {
 #[test]
 fn isolated_node_pauses_then_resumes_only_unclaimed_addresses() {
     let (_lan, mut one, mut two, client) = lan();
-    one.look(&ADDRESSES, QuorumContact::Sure);
+    one.look(&ADDRESSES, QuorumContact::Confirmed);
     one.look(&ADDRESSES, QuorumContact::Paused);
     assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [None; 2]);
-    one.look(&ADDRESSES, QuorumContact::Alone);
+    one.look(&ADDRESSES, QuorumContact::Isolated);
     assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(1); 2]);
-    two.look(&ADDRESSES, QuorumContact::Sure);
+    two.look(&ADDRESSES, QuorumContact::Confirmed);
     until("it gives way", || {
-        one.look(&ADDRESSES, QuorumContact::Alone);
+        one.look(&ADDRESSES, QuorumContact::Isolated);
         one.namespace.ip("neighbour show proxy").is_empty()
     });
     assert_eq!(ADDRESSES.map(|it| client.resolve_owner(it)), [Some(2); 2]);

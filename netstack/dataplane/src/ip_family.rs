@@ -15,7 +15,7 @@ pub enum Family {
 
 impl Family {
     #[must_use]
-    pub fn of(address: IpAddr) -> Self {
+    pub fn from_address(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 
@@ -36,7 +36,7 @@ impl Family {
     }
 
     /// The range of all addresses (/0).
-    pub(crate) fn everything(self) -> Cidr {
+    pub(crate) fn default_route(self) -> Cidr {
         match self {
             Self::V4 => Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 0),
             Self::V6 => Cidr::new(Ipv6Addr::UNSPECIFIED.into(), 0),
@@ -62,7 +62,7 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
 
 /// The host prefix (/32 or /128) of an address.
 pub(crate) fn host_prefix(address: IpAddr) -> Cidr {
-    Cidr::new(address, Family::of(address).bits())
+    Cidr::new(address, Family::from_address(address).bits())
 }
 
 /// A node's address ranges in one IP family.
@@ -81,7 +81,7 @@ pub struct FamilyConfig {
 impl FamilyConfig {
     #[must_use]
     pub fn family(&self) -> Family {
-        Family::of(self.node_pods.address)
+        Family::from_address(self.node_pods.address)
     }
 
     /// The node's own address in its pod CIDR.
@@ -101,7 +101,7 @@ impl FamilyConfig {
     pub(crate) fn mismatched_range(&self) -> Option<Cidr> {
         let mut others =
             [self.cluster_pods, self.services].into_iter().chain(self.dns.map(host_prefix));
-        others.find(|range| Family::of(range.address) != self.family())
+        others.find(|range| Family::from_address(range.address) != self.family())
     }
 }
 
@@ -119,7 +119,7 @@ pub fn dns_source_address(node_pods: Cidr) -> IpAddr {
 
 /// The offset of a pod CIDR's last address. A pod CIDR has at most 32 host bits in either family.
 fn last_offset(range: Cidr) -> u32 {
-    let host_bits = Family::of(range.address).bits().saturating_sub(range.prefix_length);
+    let host_bits = Family::from_address(range.address).bits().saturating_sub(range.prefix_length);
     u32::MAX.checked_shl(host_bits.into()).map_or(u32::MAX, |network_bits| !network_bits)
 }
 

@@ -192,7 +192,7 @@ impl Dataplane {
                 continue;
             }
             if conntrack::may_be_stale(&service, services.get(&service), row.as_ref()) {
-                self.conntrack_cleanup_due.insert(Family::of(service.address));
+                self.conntrack_cleanup_due.insert(Family::from_address(service.address));
             }
             self.cleaner.change_service(service, services.get(&service), row.as_ref());
             let before = match row {
@@ -237,7 +237,7 @@ impl Dataplane {
         for (family, table) in &mut self.tables {
             let primary = table.config.services.network();
             let is_additional =
-                |range: &Cidr| Family::of(range.address) == *family && *range != primary;
+                |range: &Cidr| Family::from_address(range.address) == *family && *range != primary;
             let desired: BTreeSet<Cidr> =
                 ranges.iter().map(|range| range.network()).filter(is_additional).collect();
             if table.ranges != desired {
@@ -254,7 +254,7 @@ impl Dataplane {
     /// The range does not contain the node's pod CIDR, or the kernel rejects the update, in which case the next call
     /// retries it.
     pub fn apply_network(&mut self, cluster_pods: Cidr) -> Result<(), DataplaneError> {
-        let table = self.tables.get_mut(&Family::of(cluster_pods.address));
+        let table = self.tables.get_mut(&Family::from_address(cluster_pods.address));
         let table = table.filter(|table| cluster_pods.contains(table.config.node_pods.address));
         let table = table.ok_or(DataplaneError::Family(cluster_pods))?;
         if table.config.cluster_pods != cluster_pods {
@@ -284,7 +284,7 @@ impl Dataplane {
     pub fn attach_pod(&mut self, pod: &PodLink<'_>) -> Result<(), DataplaneError> {
         let mut node_addresses = Vec::new();
         for &address in pod.addresses {
-            let Some(table) = self.tables.get(&Family::of(address)) else {
+            let Some(table) = self.tables.get(&Family::from_address(address)) else {
                 return Err(DataplaneError::Family(ip_family::host_prefix(address)));
             };
             node_addresses.push(table.config.node_address());

@@ -98,7 +98,7 @@ pub(crate) fn routed_services(
     let routes = netlink.routes()?.into_iter().filter(|route| route.link == link);
     // Skip the interface's other routes: to single addresses, to the cluster's pods, and to the configured ranges.
     let is_additional = |range: &Cidr| {
-        Family::of(range.address) == config.family()
+        Family::from_address(range.address) == config.family()
             && *range != host_prefix(range.address)
             && !range.contains(config.node_pods.address)
             && !configured.contains(range)
@@ -150,7 +150,7 @@ pub(crate) fn attach(
     netlink.sync_carrier(outside.index)?;
     // IPv4 comes last, so that an interrupted attachment does not look like that of an IPv4-only pod.
     for (&address, &node_address) in pod.addresses.iter().zip(node_addresses).rev() {
-        match Family::of(address) {
+        match Family::from_address(address) {
             Family::V4 => enable_route_localnet(pod.name)?,
             Family::V6 => {
                 netlink.add_address(outside.index, LINK_LOCAL)?;
@@ -227,7 +227,7 @@ fn configure_inside(addresses: &[(IpAddr, IpAddr)], outside: &Link) -> Result<Li
     netlink.set_up(link.index, true)?;
     for &(address, node) in addresses {
         netlink.add_address(link.index, host_prefix(address))?;
-        let family = Family::of(address);
+        let family = Family::from_address(address);
         let gateway = match family {
             Family::V4 => {
                 netlink.replace_route(&route(host_prefix(node), None, link.index, None))?;
@@ -238,7 +238,7 @@ fn configure_inside(addresses: &[(IpAddr, IpAddr)], outside: &Link) -> Result<Li
                 IPV6_GATEWAY
             }
         };
-        netlink.replace_route(&route(family.everything(), Some(gateway), link.index, None))?;
+        netlink.replace_route(&route(family.default_route(), Some(gateway), link.index, None))?;
     }
     Ok(link)
 }

@@ -161,8 +161,11 @@ impl Table {
         nodes: &BTreeSet<IpAddr>,
     ) -> Result<(), DataplaneError> {
         let family = self.config.family();
-        let desired: BTreeSet<IpAddr> =
-            nodes.iter().copied().filter(|address| Family::of(*address) == family).collect();
+        let desired: BTreeSet<IpAddr> = nodes
+            .iter()
+            .copied()
+            .filter(|address| Family::from_address(*address) == family)
+            .collect();
         let mut transaction = Transaction::new(table_id(family));
         transaction
             .delete_elements(NODES, self.nodes.difference(&desired).map(|node| octets(*node)));
@@ -175,13 +178,13 @@ impl Table {
 }
 
 pub(crate) fn add_pod(socket: &NftSocket, address: IpAddr) -> Result<(), DataplaneError> {
-    let mut transaction = Transaction::new(table_id(Family::of(address)));
+    let mut transaction = Transaction::new(table_id(Family::from_address(address)));
     transaction.add_elements(HAIRPIN, [(octets(address).repeat(2), Value::None)]);
     transaction.commit(socket).map_err(failed("add a pod"))
 }
 
 pub(crate) fn remove_pod(socket: &NftSocket, address: IpAddr) -> Result<(), DataplaneError> {
-    let mut transaction = Transaction::new(table_id(Family::of(address)));
+    let mut transaction = Transaction::new(table_id(Family::from_address(address)));
     transaction.delete_elements(HAIRPIN, [octets(address).repeat(2)]);
     match transaction.commit(socket) {
         // The element was already absent.

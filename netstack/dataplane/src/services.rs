@@ -58,7 +58,7 @@ pub struct ServiceRow {
     pub endpoints: BTreeSet<Endpoint>,
     /// The endpoints for external clients (`externalTrafficPolicy: Local`). If empty, their packets are dropped, so
     /// that a retry can reach another node.
-    pub outside: Option<BTreeSet<Endpoint>>,
+    pub external_endpoints: Option<BTreeSet<Endpoint>>,
     /// The session affinity timeout in whole seconds, measured from a client's last new connection.
     pub affinity: Option<Duration>,
     /// The allowed source ranges. Packets from other clients are dropped.
@@ -68,12 +68,12 @@ pub struct ServiceRow {
 impl ServiceRow {
     /// The endpoints for both internal and external clients.
     pub(crate) fn all_endpoints(&self) -> impl Iterator<Item = &Endpoint> {
-        self.endpoints.iter().chain(self.outside.iter().flatten())
+        self.endpoints.iter().chain(self.external_endpoints.iter().flatten())
     }
 
     pub(crate) fn leads_to(&self, endpoint: &Endpoint) -> bool {
         self.endpoints.contains(endpoint)
-            || self.outside.as_ref().is_some_and(|outside| outside.contains(endpoint))
+            || self.external_endpoints.as_ref().is_some_and(|outside| outside.contains(endpoint))
     }
 }
 

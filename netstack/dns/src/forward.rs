@@ -131,9 +131,10 @@ impl Forwarder {
         let remotes = routes.remotes_of(normalized);
         // Our own loop detection query has come back, or no upstream serves the name.
         if remotes.is_empty() || remotes.iter().any(|remote| remote.is_loop_probe(normalized)) {
-            return ForwardResult::Now(Source::Cluster, Reply::of(ResponseCode::Refused));
+            return ForwardResult::Now(Source::Cluster, Reply::from_code(ResponseCode::Refused));
         }
-        let failure = || ForwardResult::Now(Source::Upstream, Reply::of(ResponseCode::ServFail));
+        let failure =
+            || ForwardResult::Now(Source::Upstream, Reply::from_code(ResponseCode::ServFail));
         let mut queries = routes.queries.lock_unpoisoned();
         if let Some((response, age)) = queries.cache.get(&key, Instant::now()) {
             return ForwardResult::Now(Source::Cache, response.reply(age));

@@ -66,7 +66,7 @@ pub(crate) struct DeferredQuery {
 enum ZoneLookup {
     Reply(Reply),
     /// The CNAME records that lead out of the zone, and the external name.
-    Elsewhere(Vec<Record>, Name),
+    External(Vec<Record>, Name),
 }
 
 impl DnsResolver {
@@ -128,7 +128,7 @@ impl DnsResolver {
                 ZoneLookup::Reply(reply) => {
                     return self.reply(Source::Cluster, &query, reply, &mut buffers.out);
                 }
-                ZoneLookup::Elsewhere(aliases, name) => (aliases, name),
+                ZoneLookup::External(aliases, name) => (aliases, name),
             }
         };
         let key = CacheKey { name, kind: query.query.query_type, dnssec: query.dnssec_flags() };
@@ -158,7 +158,7 @@ impl DnsResolver {
             }
             Answer::NoData => ResponseCode::NoError,
             Answer::NoSuchName => ResponseCode::NXDomain,
-            Answer::Records(_) | Answer::Alias(_) | Answer::NotKnownYet | Answer::Elsewhere => {
+            Answer::Records(_) | Answer::Alias(_) | Answer::NotKnownYet | Answer::OutOfZone => {
                 return None;
             }
         };
@@ -180,7 +180,9 @@ impl DnsResolver {
         while let Answer::Alias(target) = answer {
             let next = match wire::name(target) {
                 Some(next) if reply.answers.len() < ALIASES_MAX => next,
-                Some(_) | None => return ZoneLookup::Reply(Reply::of(ResponseCode::ServFail)),
+                Some(_) | None => {
+                    return ZoneLookup::Reply(Reply::from_code(ResponseCode::ServFail));
+                }
             };
             reply.answers.push(record(name, RData::CNAME(CNAME(next.clone()))));
             wire::normalize(&next, normalized);
@@ -188,8 +190,10 @@ impl DnsResolver {
             answer = zone.lookup(normalized, to_query_type(query));
         }
         match answer {
-            Answer::Elsewhere => return ZoneLookup::Elsewhere(reply.answers, name),
-            Answer::NotKnownYet | Answer::Alias(_) => reply = Reply::of(ResponseCode::ServFail),
+            Answer::OutOfZone => return ZoneLookup::External(reply.answers, name),
+            Answer::NotKnownYet | Answer::Alias(_) => {
+                reply = Reply::from_code(ResponseCode::ServFail);
+            }
             Answer::Addresses(addresses) => {
                 let fitting = addresses.iter().take(records_max(query));
                 reply
@@ -247,7 +251,7 @@ impl DnsResolver {
                 self.finish(Source::Cluster, code, wire::write_error(&metadata, code, out))
             }
             InvalidQuery::Declined(query, code) => {
-                self.reply(Source::Cluster, &query, Reply::of(code), out)
+                self.reply(Source::Cluster, &query, Reply::from_code(code), out)
             }
         }
     }
@@ -266,7 +270,7 @@ impl DnsResolver {
         }
         // The upstream's response could be parsed but not encoded again.
         let code = ResponseCode::ServFail;
-        self.finish(source, code, query.write_reply(&Reply::of(code), out))
+        self.finish(source, code, query.write_reply(&Reply::from_code(code), out))
     }
 
     /// Counts a response in the statistics. It is sent only if it was `written`.

@@ -250,7 +250,7 @@ impl DnsQuery {
 
 impl Reply {
     /// A response with a code and no records.
-    pub(crate) fn of(code: ResponseCode) -> Self {
+    pub(crate) fn from_code(code: ResponseCode) -> Self {
         Self { code, ..Self::default() }
     }
 }

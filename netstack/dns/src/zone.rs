@@ -80,7 +80,7 @@ pub(crate) enum Answer<'a> {
     /// The name may exist, but the initial sync is incomplete.
     NotKnownYet,
     /// The name is outside this zone.
-    Elsewhere,
+    OutOfZone,
 }
 
 /// The DNS zone of a cluster.
@@ -184,11 +184,11 @@ impl Zone {
         let answer = match (below(name, &self.domain), reverse::apex(name)) {
             (Some(inside), _) => self.lookup_in_domain(inside, name, kind),
             (None, Some(_)) => self.lookup_pointer(name, kind),
-            (None, None) => Answer::Elsewhere,
+            (None, None) => Answer::OutOfZone,
         };
         match answer {
             Answer::NoSuchName if !self.is_synced => Answer::NotKnownYet,
-            Answer::NoSuchName | Answer::Elsewhere => {
+            Answer::NoSuchName | Answer::OutOfZone => {
                 self.custom.lookup(name, kind).unwrap_or(answer)
             }
             answer => answer,
@@ -250,7 +250,7 @@ impl Zone {
     fn lookup_pointer(&self, name: &str, kind: QueryType) -> Answer<'_> {
         /// The maximum PTR records per address. Tenants control endpoints, so any number of names may share one.
         const NAMES_MAX: usize = 16;
-        let Some(address) = reverse::address(name) else { return Answer::Elsewhere };
+        let Some(address) = reverse::address(name) else { return Answer::OutOfZone };
         let pointers = self.pointers.range((address, Box::default())..);
         let pointers = pointers.take_while(|(other, _)| *other == address).take(NAMES_MAX);
         let names: Vec<RecordData> = pointers
@@ -258,7 +258,7 @@ impl Zone {
             .collect();
         if names.is_empty() {
             let is_in_cluster = self.ranges.iter().any(|range| reverse::contains(*range, address));
-            return if is_in_cluster { Answer::NoSuchName } else { Answer::Elsewhere };
+            return if is_in_cluster { Answer::NoSuchName } else { Answer::OutOfZone };
         }
         if kind == QueryType::Pointer { Answer::Records(names) } else { Answer::NoData }
     }

@@ -27,7 +27,7 @@ enum Failure {
 
 /// Advertises `routes` to a router until the future is dropped. Dropping closes the connection, which withdraws the
 /// routes. `report` receives `None` when a session is established, and the error when a session fails.
-pub async fn speak(
+pub async fn advertise_to_router(
     peer: Peer,
     mut routes: watch::Receiver<Routes>,
     report: impl Fn(Option<String>),

@@ -51,7 +51,7 @@ impl Pending {
     }
 
     fn scan_for(&self, family: Family) -> Option<Scan> {
-        let is_of_family = |address: &IpAddr| Family::of(*address) == family;
+        let is_of_family = |address: &IpAddr| Family::from_address(*address) == family;
         if self.local_pods.iter().chain(&self.remote_pods).any(is_of_family) {
             return Some(Scan::All);
         }

@@ -107,7 +107,7 @@ impl BaseChains<'_> {
             // A forwarded packet could be masqueraded to this node's address and pass for tunnel traffic.
             chain.then(DropReason::Tunnel.verdict(), |rule| {
                 rule.destination_port(Protocol::Udp, VXLAN_PORT)
-                    .among(AddressField::Destination, NODES);
+                    .address_in_set(AddressField::Destination, NODES);
             });
         }
         // Hairpin traffic: a pod reaches itself through a Service.
@@ -118,19 +118,19 @@ impl BaseChains<'_> {
             [(AddressField::Source, "sender"), (AddressField::Destination, "receiver")]
         {
             chain.then(Verdict::Jump(next), |rule| {
-                rule.in_state(ConntrackState::Without).within(field, node_pods);
+                rule.in_state(ConntrackState::Without).address_in_range(field, node_pods);
             });
         }
         for (field, next) in [(AddressField::Client, "client"), (AddressField::Server, "server")] {
             chain.then(Verdict::Jump(next), |rule| {
-                rule.within(field, node_pods);
+                rule.address_in_range(field, node_pods);
             });
         }
         chain.otherwise(Verdict::Goto("judged"));
 
         let mut chain = self.policy_chain("gateway", generation);
         chain.then(Verdict::Jump("server"), |rule| {
-            rule.within(AddressField::Server, node_pods).is(
+            rule.address_in_range(AddressField::Server, node_pods).address(
                 AddressField::Server,
                 false,
                 &octets(node_address(node_pods)),
@@ -172,7 +172,7 @@ impl BaseChains<'_> {
         });
         for service in metadata_services {
             chain.then(Verdict::Jump("to-metadata"), |rule| {
-                rule.is(AddressField::Server, true, &octets(service));
+                rule.address(AddressField::Server, true, &octets(service));
             });
         }
         chain
@@ -211,10 +211,11 @@ impl BaseChains<'_> {
             let link_local = Cidr::new(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).into(), 10);
             for range in [link_local, Cidr::new(Ipv6Addr::UNSPECIFIED.into(), 128)] {
                 chain.then(Verdict::Accept, |rule| {
-                    rule.within(AddressField::Source, range).neighbour_discovery();
+                    rule.address_in_range(AddressField::Source, range).neighbour_discovery();
                 });
                 chain.then(Verdict::Drop, |rule| {
-                    rule.within(AddressField::Source, range).carries(true, ICMPV6);
+                    rule.address_in_range(AddressField::Source, range)
+                        .transport_protocol(true, ICMPV6);
                 });
             }
         }
@@ -250,11 +251,11 @@ impl BaseChains<'_> {
             // Without a tunnel, only the source address distinguishes a node from an external host.
             for range in of_family(&networks.cluster_pods, family) {
                 chain.then(Verdict::Accept, |rule| {
-                    rule.within(AddressField::Source, range);
+                    rule.address_in_range(AddressField::Source, range);
                 });
             }
             chain.then(Verdict::Accept, |rule| {
-                rule.among(AddressField::Source, NODES);
+                rule.address_in_set(AddressField::Source, NODES);
             });
         }
         chain.otherwise(DropReason::Stranger.verdict());
@@ -263,7 +264,7 @@ impl BaseChains<'_> {
             of_family(&networks.cluster_pods, family).chain(of_family(&networks.services, family))
         {
             self.chain("entering").then(Verdict::Goto("inward"), |rule| {
-                rule.within(AddressField::Destination, range);
+                rule.address_in_range(AddressField::Destination, range);
             });
         }
     }
@@ -285,10 +286,10 @@ impl BaseChains<'_> {
         self.change.base_chain("departed", "filter", Hook::Postrouting, AFTER_MASQUERADE);
         for range in of_family(&networks.cluster_pods, family) {
             self.chain("departed").then(Verdict::Goto("to-pods"), |rule| {
-                rule.within(AddressField::Source, range);
+                rule.address_in_range(AddressField::Source, range);
             });
             self.chain("departing").then(Verdict::Goto("to-pods"), |rule| {
-                rule.within(AddressField::Destination, range);
+                rule.address_in_range(AddressField::Destination, range);
             });
         }
     }
@@ -335,7 +336,7 @@ impl BaseChains<'_> {
         let Some(node_pods) = node_pods else { return };
         for range in of_family(&networks.cluster_pods, family) {
             chain.then(DropReason::Copies.verdict(), |rule| {
-                rule.within(AddressField::Destination, range)
+                rule.address_in_range(AddressField::Destination, range)
                     .is_node_address(AddressField::Destination, node_pods);
             });
         }
@@ -347,7 +348,7 @@ impl BaseChains<'_> {
         self.write_lookup("server", AddressField::Server, INGRESS);
         let mut chain = self.new_chain("to-metadata");
         chain.then(Verdict::Return, |rule| {
-            rule.among(AddressField::Client, METADATA);
+            rule.address_in_set(AddressField::Client, METADATA);
         });
         for ports in METADATA_PORTS {
             chain.then(DropReason::Metadata.verdict(), |rule| {
@@ -376,7 +377,8 @@ impl BaseChains<'_> {
             // a loop.
             for range in of_family(&networks.cluster_pods, family) {
                 chain.then(Verdict::Drop, |rule| {
-                    rule.source_port(Protocol::Udp, port).within(AddressField::Destination, range);
+                    rule.source_port(Protocol::Udp, port)
+                        .address_in_range(AddressField::Destination, range);
                 });
             }
         }
@@ -389,12 +391,12 @@ impl BaseChains<'_> {
         });
         // Its answers to pods are untracked, so they have no server.
         chain.then(Verdict::Goto("gateway"), |rule| {
-            rule.sent_by(DNS_USER).within(AddressField::Server, node_pods);
+            rule.sent_by(DNS_USER).address_in_range(AddressField::Server, node_pods);
         });
         for service in metadata_services {
             for user in [DNS_USER, DOWNLOAD_USER] {
                 chain.then(Verdict::Jump("to-metadata"), |rule| {
-                    rule.is(AddressField::Destination, true, &octets(service)).sent_by(user);
+                    rule.address(AddressField::Destination, true, &octets(service)).sent_by(user);
                 });
             }
         }
@@ -406,8 +408,12 @@ impl BaseChains<'_> {
         for range in of_family(&networks.cluster_pods, family) {
             for (user, source) in sources {
                 self.chain("postrouting").rule(|rule| {
-                    rule.sent_by(user).within(AddressField::Destination, range);
-                    rule.is(AddressField::Destination, false, &octets(node_address(node_pods)));
+                    rule.sent_by(user).address_in_range(AddressField::Destination, range);
+                    rule.address(
+                        AddressField::Destination,
+                        false,
+                        &octets(node_address(node_pods)),
+                    );
                     rule.expressions
                         .constant(Register(0), &octets(source))
                         .source(family.number(), Register(0));
@@ -428,7 +434,7 @@ impl BaseChains<'_> {
             |address| self.networks.cluster_pods.iter().any(|range| range.contains(address));
         METADATA_SERVICES
             .into_iter()
-            .filter(|address| Family::of(*address) == self.family && !is_pod(*address))
+            .filter(|address| Family::from_address(*address) == self.family && !is_pod(*address))
             .collect()
     }
 
@@ -443,11 +449,11 @@ impl BaseChains<'_> {
 }
 
 pub(super) fn of_family(ranges: &[Cidr], family: Family) -> impl Iterator<Item = Cidr> {
-    ranges.iter().copied().filter(move |range| Family::of(range.address) == family)
+    ranges.iter().copied().filter(move |range| Family::from_address(range.address) == family)
 }
 
 fn between_nodes(rule: &mut Match<'_, '_>, port: u16) {
     rule.destination_port(Protocol::Udp, port)
-        .among(AddressField::Source, NODES)
-        .among(AddressField::Destination, NODES);
+        .address_in_set(AddressField::Source, NODES)
+        .address_in_set(AddressField::Destination, NODES);
 }

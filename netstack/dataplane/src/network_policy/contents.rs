@@ -13,7 +13,7 @@ use podium_sandbox::DNS_USER;
 
 use super::base_chains::{EGRESS, INGRESS, LINKS, METADATA, NODES, of_family};
 use super::drops::DropReason;
-use super::matches::{AddressField, Chain, LINK_BYTES, address_type, after, table_of};
+use super::matches::{AddressField, Chain, LINK_BYTES, address_type, next_address, table_of};
 use super::{AllowList, AllowRule, Group, Member, NetworkRanges, Peers, Ports, Rules};
 use crate::ip_family::octets;
 use crate::nft::expression::Verdict;
@@ -91,7 +91,7 @@ impl Contents {
             ..Self::default()
         };
         for (address, pod) in
-            rules.pods.iter().filter(|(address, _)| Family::of(**address) == family)
+            rules.pods.iter().filter(|(address, _)| Family::from_address(**address) == family)
         {
             let key = octets(*address);
             let mut link = pod.link.clone().into_bytes();
@@ -138,7 +138,8 @@ impl Contents {
             if !has_new_set && Arc::ptr_eq(members, others) {
                 continue;
             }
-            let members = members.iter().filter(|member| Family::of(member.address) == family);
+            let members =
+                members.iter().filter(|member| Family::from_address(member.address) == family);
             for member in members {
                 if !others.contains(member) || (has_new_set && is_new_group(member.group)) {
                     missing.entry(member.group).or_default().push(key_of(member));
@@ -210,7 +211,8 @@ impl TableDiff<'_> {
             return;
         }
         let family = self.family;
-        let key = |address: &IpAddr| (Family::of(*address) == family).then(|| octets(*address));
+        let key =
+            |address: &IpAddr| (Family::from_address(*address) == family).then(|| octets(*address));
         self.change.delete_elements(NODES, old.difference(new).filter_map(key));
         self.change
             .add_elements(NODES, new.difference(old).filter_map(key).map(|key| (key, Value::None)));
@@ -273,7 +275,7 @@ impl TableDiff<'_> {
         const INTERVAL_END: u32 = 1;
         let family = self.family;
         let ranges: Vec<_> =
-            ranges.iter().filter(|(first, _)| Family::of(*first) == family).collect();
+            ranges.iter().filter(|(first, _)| Family::from_address(*first) == family).collect();
         for chunk in ranges.chunks(RANGES_PER_MESSAGE) {
             self.change.batch.create(Kind::NewElement, |message| {
                 message.string(1, table_of(family).name).string(2, set).nest(3, |list| {
@@ -281,7 +283,7 @@ impl TableDiff<'_> {
                         list.nest(1, |element| {
                             element.data(1, &octets(*first));
                         });
-                        let Some(end) = after(*last) else { continue };
+                        let Some(end) = next_address(*last) else { continue };
                         list.nest(1, |element| {
                             element.data(1, &end).number(3, INTERVAL_END);
                         });
@@ -311,16 +313,16 @@ impl TableDiff<'_> {
                         rule.served_at(*ports);
                     }
                     if let Some(set) = &set {
-                        rule.among(peer, set);
+                        rule.address_in_set(peer, set);
                     }
                 }),
                 AllowRule::Listeners(group) => chain.then(Verdict::Return, |rule| {
                     rule.served_by(&group_name(*group));
                 }),
                 // Cluster DNS queries bypass conntrack.
-                AllowRule::Dns(protocol) if Family::of(dns) == family => {
+                AllowRule::Dns(protocol) if Family::from_address(dns) == family => {
                     chain.then(Verdict::Return, |rule| {
-                        rule.is(AddressField::Destination, true, &octets(dns))
+                        rule.address(AddressField::Destination, true, &octets(dns))
                             .destination_port(*protocol, DNS_PORT);
                     });
                 }
@@ -342,7 +344,7 @@ fn decide_api(chain: &mut Chain<'_>, networks: &NetworkRanges, is_allowed: bool)
     for range in of_family(&networks.cluster_pods, chain.family) {
         chain.then(verdict, |rule| {
             rule.served_at(port)
-                .within(AddressField::Server, range)
+                .address_in_range(AddressField::Server, range)
                 .is_node_address(AddressField::Server, node_pods);
         });
     }

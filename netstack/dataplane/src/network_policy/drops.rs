@@ -215,11 +215,11 @@ pub(super) fn write(change: &mut Transaction, family: Family) {
         let mut chain = Chain { change: &mut *change, family, name: reason.chain() };
         // Record the flow: with its destination port if the protocol has ports, and otherwise without.
         for protocol in with_ports {
-            chain.rule(|rule| record(rule.carries(true, protocol), reason, true));
+            chain.rule(|rule| record(rule.transport_protocol(true, protocol), reason, true));
         }
         chain.rule(|rule| {
             for protocol in with_ports {
-                rule.carries(false, protocol);
+                rule.transport_protocol(false, protocol);
             }
             record(rule, reason, false);
         });
@@ -234,7 +234,7 @@ pub(super) fn write(change: &mut Transaction, family: Family) {
 
 /// Counts the packet in [`RECENT`].
 fn record(rule: &mut Match<'_, '_>, reason: DropReason, has_port: bool) {
-    let words = rule.words();
+    let words = rule.address_registers();
     let [protocol, port, reason_register] = [0, 1, 2].map(|offset| Register(2 * words + offset));
     rule.load(AddressField::Source, Register(0)).load(AddressField::Destination, Register(words));
     rule.expressions.protocol(protocol).constant(reason_register, &reason.key());

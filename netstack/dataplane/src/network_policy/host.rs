@@ -56,7 +56,7 @@ fn write_allowed(
     rules: &[HostRule],
     cluster: &BTreeSet<Cidr>,
 ) {
-    let is_of_family = |network: &&Cidr| Family::of(network.address) == family;
+    let is_of_family = |network: &&Cidr| Family::from_address(network.address) == family;
     let (machines, pods): (Vec<Cidr>, Vec<Cidr>) = cluster
         .iter()
         .filter(is_of_family)
@@ -69,7 +69,7 @@ fn write_allowed(
     change.chain("allowed");
     let mut chain = Chain { change, family, name: "allowed" };
     chain.then(Verdict::Accept, |rule| {
-        rule.among(AddressField::Source, MACHINES);
+        rule.address_in_set(AddressField::Source, MACHINES);
     });
     chain.then(Verdict::Accept, |rule| {
         rule.reply_direction();
@@ -84,14 +84,16 @@ fn write_allowed(
     }
     for network in pods {
         chain.then(Verdict::Accept, |rule| {
-            rule.within(AddressField::Source, network);
+            rule.address_in_range(AddressField::Source, network);
         });
     }
     for rule in rules {
         for network in rule.from.iter().filter(is_of_family) {
             for ports in &rule.ports {
                 chain.then(Verdict::Accept, |packet| {
-                    packet.destination_ports(*ports).within(AddressField::Source, *network);
+                    packet
+                        .destination_ports(*ports)
+                        .address_in_range(AddressField::Source, *network);
                 });
             }
         }

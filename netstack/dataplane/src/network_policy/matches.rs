@@ -58,7 +58,7 @@ pub(super) fn address_type(family: Family) -> DataType {
 }
 
 /// Returns the bytes of `address` plus one, or `None` for the highest address.
-pub(super) fn after(address: IpAddr) -> Option<Vec<u8>> {
+pub(super) fn next_address(address: IpAddr) -> Option<Vec<u8>> {
     Some(match address {
         IpAddr::V4(address) => address.to_bits().checked_add(1)?.to_be_bytes().to_vec(),
         IpAddr::V6(address) => address.to_bits().checked_add(1)?.to_be_bytes().to_vec(),
@@ -103,7 +103,7 @@ pub(super) struct Match<'a, 'b> {
 
 impl Match<'_, '_> {
     /// The number of registers that an address occupies.
-    pub(super) fn words(&self) -> u32 {
+    pub(super) fn address_registers(&self) -> u32 {
         address_type(self.family).bytes / 4
     }
 
@@ -122,11 +122,16 @@ impl Match<'_, '_> {
         self
     }
 
-    pub(super) fn is(&mut self, field: AddressField, equal: bool, address: &[u8]) -> &mut Self {
+    pub(super) fn address(
+        &mut self,
+        field: AddressField,
+        equal: bool,
+        address: &[u8],
+    ) -> &mut Self {
         self.load(field, FIRST).compare(equal, address)
     }
 
-    pub(super) fn within(&mut self, field: AddressField, range: Cidr) -> &mut Self {
+    pub(super) fn address_in_range(&mut self, field: AddressField, range: Cidr) -> &mut Self {
         let network = octets(range.network().address);
         let bits = u128::MAX.checked_shl(128 - u32::from(range.prefix_length)).unwrap_or(0);
         self.load(field, FIRST).expressions.mask(FIRST, &bits.to_be_bytes()[..network.len()]);
@@ -143,7 +148,7 @@ impl Match<'_, '_> {
         self.compare(true, &first_host[first_host.len() - address_bytes..])
     }
 
-    pub(super) fn among(&mut self, field: AddressField, set: &str) -> &mut Self {
+    pub(super) fn address_in_set(&mut self, field: AddressField, set: &str) -> &mut Self {
         self.load(field, FIRST).expressions.in_set(set, FIRST);
         self
     }
@@ -178,19 +183,24 @@ impl Match<'_, '_> {
     }
 
     /// Matches the packet's transport protocol.
-    pub(super) fn carries(&mut self, equal: bool, protocol: u8) -> &mut Self {
+    pub(super) fn transport_protocol(&mut self, equal: bool, protocol: u8) -> &mut Self {
         self.expressions.protocol(FIRST);
         self.compare(equal, &[protocol])
     }
 
     /// Matches the packet's protocol and destination port.
     pub(super) fn destination_port(&mut self, protocol: Protocol, port: u16) -> &mut Self {
-        self.carries(true, protocol.number()).expressions.payload(FIRST, Header::Transport, 2, 2);
+        self.transport_protocol(true, protocol.number()).expressions.payload(
+            FIRST,
+            Header::Transport,
+            2,
+            2,
+        );
         self.compare(true, &port.to_be_bytes())
     }
 
     pub(super) fn destination_ports(&mut self, ports: Ports) -> &mut Self {
-        self.carries(true, ports.protocol.number()).expressions.payload(
+        self.transport_protocol(true, ports.protocol.number()).expressions.payload(
             FIRST,
             Header::Transport,
             2,
@@ -201,13 +211,18 @@ impl Match<'_, '_> {
 
     /// Matches the packet's protocol and source port.
     pub(super) fn source_port(&mut self, protocol: Protocol, port: u16) -> &mut Self {
-        self.carries(true, protocol.number()).expressions.payload(FIRST, Header::Transport, 0, 2);
+        self.transport_protocol(true, protocol.number()).expressions.payload(
+            FIRST,
+            Header::Transport,
+            0,
+            2,
+        );
         self.compare(true, &port.to_be_bytes())
     }
 
     /// Matches neighbour solicitations and advertisements (RFC 4861).
     pub(super) fn neighbour_discovery(&mut self) -> &mut Self {
-        self.carries(true, ICMPV6).expressions.payload(FIRST, Header::Transport, 0, 1);
+        self.transport_protocol(true, ICMPV6).expressions.payload(FIRST, Header::Transport, 0, 1);
         self.between(&[135], &[136])
     }
 
@@ -220,7 +235,7 @@ impl Match<'_, '_> {
 
     /// Matches if `set` contains the connection's server address, protocol and port.
     pub(super) fn served_by(&mut self, set: &str) -> &mut Self {
-        let words = self.words();
+        let words = self.address_registers();
         self.load(AddressField::Server, FIRST).connection(Register(words), ct::PROTOCOL, None);
         self.connection(Register(words + 1), ct::PROTO_SRC, Some(REPLY))
             .expressions

@@ -98,7 +98,7 @@ fn write_dnat(transaction: &mut Transaction, config: &FamilyConfig) {
         });
         if matches!(hook, Hook::Prerouting) {
             transaction.rule(chain, |rule| {
-                packet.within(rule, Source, config.cluster_pods, false);
+                packet.match_range(rule, Source, config.cluster_pods, false);
                 go_to_endpoint_chain(rule, ClientScope::Outside);
             });
         }
@@ -120,22 +120,22 @@ fn write_snat(transaction: &mut Transaction, config: &FamilyConfig) {
     // Hairpin traffic: a pod reaches itself through a Service.
     transaction.rule(CHAIN, |rule| {
         packet.address(rule, Source, FIRST);
-        packet.address(rule, Destination, Register(packet.words()));
+        packet.address(rule, Destination, Register(packet.address_registers()));
         snat_to_node(rule.in_set(HAIRPIN, FIRST));
     });
     // A pod cannot reply to a loopback address.
     if family == Family::V4 {
         transaction.rule(CHAIN, |rule| {
-            packet.within(rule.redirected(FIRST), Source, LOOPBACK, true);
+            packet.match_range(rule.redirected(FIRST), Source, LOOPBACK, true);
             snat_to_node(rule);
         });
     }
     // Replies must return through this node, which reverses the DNAT.
     for to_pod in [true, false] {
         transaction.rule(CHAIN, |rule| {
-            packet.within(rule.redirected(FIRST), Source, config.node_pods, false);
-            packet.within(rule, Destination, config.node_pods, false);
-            packet.within(rule, Destination, config.cluster_pods, to_pod);
+            packet.match_range(rule.redirected(FIRST), Source, config.node_pods, false);
+            packet.match_range(rule, Destination, config.node_pods, false);
+            packet.match_range(rule, Destination, config.cluster_pods, to_pod);
             if to_pod {
                 snat_to_node(rule);
             } else {
@@ -156,8 +156,8 @@ fn write_snat(transaction: &mut Transaction, config: &FamilyConfig) {
         rule.in_set(NODES, FIRST).verdict(Verdict::Accept);
     });
     transaction.rule(CHAIN, |rule| {
-        packet.within(rule, Source, config.node_pods, true);
-        packet.within(rule, Destination, config.cluster_pods, false);
+        packet.match_range(rule, Source, config.node_pods, true);
+        packet.match_range(rule, Destination, config.cluster_pods, false);
         rule.masquerade();
     });
 }
@@ -171,12 +171,12 @@ fn mark_underlay(transaction: &mut Transaction, config: &FamilyConfig) {
     transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -150);
     let packet = Packet(config.family());
     transaction.rule(CHAIN, |rule| {
-        packet.within(rule, Source, config.node_pods, true);
+        packet.match_range(rule, Source, config.node_pods, true);
         rule.in_direction(FIRST, ct::REPLY).has_status(FIRST, ct::DESTINATION_NAT, true);
         rule.set_mark_bits(FIRST, UNDERLAY_MARK);
     });
     transaction.rule(CHAIN, |rule| {
-        packet.within(rule, Source, config.node_pods, true);
+        packet.match_range(rule, Source, config.node_pods, true);
         rule.in_direction(FIRST, ct::ORIGINAL).has_status(FIRST, ct::SOURCE_NAT, true);
         // Conntrack also changes only the source port, if two connections would clash.
         packet.is_masqueraded_outside(rule, config.node_pods);
@@ -194,18 +194,18 @@ fn write_rejects(
     let packet = Packet(family);
     // The hairpin set holds each existing pod's address twice, so it also tells whether a pod exists.
     let match_deleted_pod = |rule: &mut Expressions<'_>| {
-        packet.within(rule, Destination, config.node_pods, true);
-        packet.is(rule, Destination, config.node_address(), false);
-        packet.address(rule, Destination, Register(packet.words()));
+        packet.match_range(rule, Destination, config.node_pods, true);
+        packet.match_address(rule, Destination, config.node_address(), false);
+        packet.address(rule, Destination, Register(packet.address_registers()));
         rule.not_in_set(HAIRPIN, FIRST);
     };
     for (chain, hook) in [("forward", Hook::Forward), ("output-filter", Hook::Output)] {
         transaction.base_chain(chain, "filter", hook, 0);
         for services in [&config.services].into_iter().chain(additional_services) {
             transaction.rule(chain, |rule| {
-                packet.within(rule, Destination, *services, true);
+                packet.match_range(rule, Destination, *services, true);
                 if let Some(dns) = config.dns {
-                    packet.is(rule, Destination, dns, false);
+                    packet.match_address(rule, Destination, dns, false);
                 }
                 rule.reject(family.number());
             });
@@ -231,7 +231,7 @@ fn refuse_other_dns_ports(transaction: &mut Transaction, config: &FamilyConfig) 
     let packet = Packet(family);
     transaction.base_chain(CHAIN, "filter", Hook::Input, 0);
     transaction.rule(CHAIN, |rule| {
-        packet.is(rule, Destination, dns, false);
+        packet.match_address(rule, Destination, dns, false);
         rule.verdict(Verdict::Accept);
     });
     // The machine's own queries come from the DNS address, and their answers return to it.
@@ -260,7 +260,7 @@ fn exempt_dns_from_conntrack(transaction: &mut Transaction, config: &FamilyConfi
         // Cluster DNS queries and responses.
         for (field, port_offset) in [(Destination, 2), (Source, 0)] {
             transaction.rule(chain, |rule| {
-                Packet(config.family()).is(rule, field, dns, true);
+                Packet(config.family()).match_address(rule, field, dns, true);
                 rule.payload(FIRST, Header::Transport, port_offset, 2);
                 rule.compare(FIRST, true, &53u16.to_be_bytes()).no_track();
             });
@@ -285,7 +285,7 @@ fn translate_dns_port(transaction: &mut Transaction, config: &FamilyConfig) {
             [(TCP, Some(TCP_CHECKSUM)), (UDP, None), (UDP, Some(UDP_CHECKSUM))]
         {
             transaction.rule(chain, |rule| {
-                Packet(config.family()).is(rule, field, dns, true);
+                Packet(config.family()).match_address(rule, field, dns, true);
                 rule.protocol(FIRST).compare(FIRST, true, &[protocol]);
                 rule.payload(FIRST, Header::Transport, port_offset, 2).compare(
                     FIRST,
@@ -314,7 +314,7 @@ fn protect_loopback(transaction: &mut Transaction) {
     transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -300);
     for field in [Source, Destination] {
         transaction.rule(CHAIN, |rule| {
-            Packet(Family::V4).within(rule, field, LOOPBACK, true);
+            Packet(Family::V4).match_range(rule, field, LOOPBACK, true);
             rule.meta(FIRST, META_IIF)
                 .compare(FIRST, false, &LOOPBACK_LINK.to_ne_bytes())
                 .verdict(Verdict::Drop);

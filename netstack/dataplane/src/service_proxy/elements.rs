@@ -46,7 +46,9 @@ pub(super) enum Set {
 /// The nftables data type and byte length of a key or value that concatenates these fields.
 pub(super) fn joined(family: Family, parts: &[&[u32]]) -> DataType {
     let parts = parts.concat();
-    let words = |part: &u32| if *part == address_type(family) { Packet(family).words() } else { 1 };
+    let words = |part: &u32| {
+        if *part == address_type(family) { Packet(family).address_registers() } else { 1 }
+    };
     DataType { id: data_type::joined(&parts), bytes: 4 * parts.iter().map(words).sum::<u32>() }
 }
 
@@ -105,14 +107,18 @@ impl Elements {
         rows: impl Iterator<Item = (&'a ServiceAddress, &'a ServiceRow)>,
     ) -> Self {
         let mut elements = Self::default();
-        for (service, row) in rows.filter(|(service, _)| Family::of(service.address) == family) {
+        for (service, row) in
+            rows.filter(|(service, _)| Family::from_address(service.address) == family)
+        {
             elements.add_endpoints(service, ClientScope::Any, row, &row.endpoints);
-            if let Some(outside) = &row.outside {
+            if let Some(outside) = &row.external_endpoints {
                 elements.add_endpoints(service, ClientScope::Outside, row, outside);
             }
             let Some(sources) = &row.sources else { continue };
             let key = key(service, ClientScope::Any);
-            for range in sources.iter().filter(|range| Family::of(range.address) == family) {
+            for range in
+                sources.iter().filter(|range| Family::from_address(range.address) == family)
+            {
                 let length = u32::from(range.prefix_length).to_ne_bytes();
                 elements.add(
                     Set::Allowed,

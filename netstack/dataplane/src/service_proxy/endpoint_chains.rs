@@ -159,5 +159,5 @@ fn choose_endpoint(rule: &mut Expressions<'_>, packet: Packet, count: u32) {
 /// Applies DNAT to the endpoint in the registers after the Service key.
 fn dnat_to_endpoint(rule: &mut Expressions<'_>, packet: Packet) {
     let address = packet.tail();
-    rule.destination(packet.0.number(), address, Register(address.0 + packet.words()));
+    rule.destination(packet.0.number(), address, Register(address.0 + packet.address_registers()));
 }

@@ -30,18 +30,18 @@ impl Packet {
     pub(super) const FIRST: Register = Register(0);
 
     /// The number of registers that an address occupies.
-    pub(super) fn words(self) -> u32 {
+    pub(super) fn address_registers(self) -> u32 {
         u32::from(self.0.bits() / 32)
     }
 
     /// The first register of the Service key.
     pub(super) fn key(self) -> Register {
-        Register(self.words())
+        Register(self.address_registers())
     }
 
     /// The first register after the Service key.
     pub(super) fn tail(self) -> Register {
-        Register(2 * self.words() + 3)
+        Register(2 * self.address_registers() + 3)
     }
 
     pub(super) fn address(self, rule: &mut Expressions<'_>, field: AddressField, to: Register) {
@@ -51,7 +51,7 @@ impl Packet {
             (Family::V6, AddressField::Source) => 8,
             (Family::V6, AddressField::Destination) => 24,
         };
-        rule.payload(to, Header::Network, offset, 4 * self.words());
+        rule.payload(to, Header::Network, offset, 4 * self.address_registers());
     }
 
     /// Loads an address masked to a prefix length.
@@ -81,7 +81,7 @@ impl Packet {
 
     /// Loads the key of the packet's destination Service.
     pub(super) fn service(self, rule: &mut Expressions<'_>, scope: ClientScope) {
-        let after_address = 2 * self.words();
+        let after_address = 2 * self.address_registers();
         self.address(rule, AddressField::Destination, self.key());
         rule.protocol(Register(after_address)).payload(
             Register(after_address + 1),
@@ -93,7 +93,7 @@ impl Packet {
     }
 
     /// Matches an address field against a CIDR, optionally negated.
-    pub(super) fn within(
+    pub(super) fn match_range(
         self,
         rule: &mut Expressions<'_>,
         field: AddressField,
@@ -105,7 +105,7 @@ impl Packet {
     }
 
     /// Matches an address field against one address, optionally negated.
-    pub(super) fn is(
+    pub(super) fn match_address(
         self,
         rule: &mut Expressions<'_>,
         field: AddressField,

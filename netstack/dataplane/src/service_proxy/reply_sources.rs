@@ -62,7 +62,7 @@ fn write_protocol(
     ] {
         transaction.base_chain(chain, "filter", hook, AFTER_FILTERS);
         transaction.rule(chain, |rule| {
-            packet.within(match_protocol(rule, protocol), client, config.cluster_pods, true);
+            packet.match_range(match_protocol(rule, protocol), client, config.cluster_pods, true);
             rule.in_direction(FIRST, direction).verdict(Verdict::Goto(&remember));
         });
     }
@@ -70,7 +70,7 @@ fn write_protocol(
     let [client_port, server_port, server] = registers(packet);
     transaction.base_chain(&source, "filter", Hook::Output, BEFORE_CONNTRACK);
     transaction.rule(&source, |rule| {
-        packet.is(match_protocol(rule, protocol), Source, config.node_address(), true);
+        packet.match_address(match_protocol(rule, protocol), Source, config.node_address(), true);
         packet.address(rule, Destination, FIRST);
         rule.payload(client_port, Header::Transport, 2, 2).payload(
             server_port,
@@ -122,7 +122,7 @@ fn write_remember(
 
 /// The registers that follow the client's address: its port, the server's port and the server's address.
 fn registers(packet: Packet) -> [Register; 3] {
-    [0, 1, 2].map(|offset| Register(packet.words() + offset))
+    [0, 1, 2].map(|offset| Register(packet.address_registers() + offset))
 }
 
 fn match_protocol<'a, 'b>(

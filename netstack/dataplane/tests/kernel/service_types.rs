@@ -59,7 +59,7 @@ fn local_traffic_policy_restricts_only_external_clients() {
     let mut site = Topology::new(2);
     for family in FAMILIES {
         let local = |here: &[[u8; 4]]| ServiceRow {
-            outside: Some(row(family, here).endpoints),
+            external_endpoints: Some(row(family, here).endpoints),
             ..row(family, &[FAR_POD])
         };
         for service in published(family) {
@@ -83,7 +83,7 @@ fn host_network_endpoint_sees_external_source() {
     site.near.serve(PORT, "node");
     for family in FAMILIES {
         let (service, row) = (tcp(family, BALANCER, 80), row(family, &[NODE]));
-        site.serve(service, ServiceRow { outside: Some(row.endpoints.clone()), ..row });
+        site.serve(service, ServiceRow { external_endpoints: Some(row.endpoints.clone()), ..row });
         assert_eq!(ask(&site.outside, service), ("node".into(), at(family, OUTSIDE)));
     }
 }

@@ -73,13 +73,13 @@ impl CachedResponse {
         let message = self.message.as_deref().and_then(|bytes| Message::from_vec(bytes).ok());
         let Some(Message { metadata, mut answers, mut authorities, mut additionals, .. }) = message
         else {
-            return Reply::of(self.code);
+            return Reply::from_code(self.code);
         };
         for record in answers.iter_mut().chain(&mut authorities).chain(&mut additionals) {
             record.ttl = record.ttl.saturating_sub(age.as_secs() as u32);
         }
         let is_authentic = metadata.authentic_data;
-        Reply { is_authentic, answers, authorities, additionals, ..Reply::of(self.code) }
+        Reply { is_authentic, answers, authorities, additionals, ..Reply::from_code(self.code) }
     }
 
     fn bytes(&self) -> usize {

@@ -119,7 +119,7 @@ fn lookup_distinguishes_nxdomain_nodata_and_external() {
         assert_eq!(ask(inner), Answer::NoData, "{inner}");
     }
     for other in ["example.org", "notcluster.local", "1.0.0.127.in-addr.arpa", ""] {
-        assert_eq!(zone.lookup(other, QueryType::V4), Answer::Elsewhere, "{other}");
+        assert_eq!(zone.lookup(other, QueryType::V4), Answer::OutOfZone, "{other}");
     }
 }
 
@@ -170,7 +170,7 @@ fn reverse_lookups_in_cluster_cidrs_are_not_forwarded() {
     let mut zone = zone(&[]);
     zone.set_ranges(vec![(v4(0), 24)]);
     assert_eq!(zone.lookup("255.0.96.10.in-addr.arpa", QueryType::Pointer), Answer::NoSuchName);
-    assert_eq!(zone.lookup("0.1.96.10.in-addr.arpa", QueryType::Pointer), Answer::Elsewhere);
+    assert_eq!(zone.lookup("0.1.96.10.in-addr.arpa", QueryType::Pointer), Answer::OutOfZone);
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn alias_resolves_only_in_its_namespace_and_hides_no_service() {
     assert_eq!(lookup(REDIS), found(&[v4(7)]));
     assert_eq!(lookup("my_db.other.svc.cluster.local"), Answer::NoSuchName);
     assert_eq!(lookup("web.other.svc.cluster.local"), Answer::NoSuchName);
-    assert_eq!(lookup("db.example.org"), Answer::Elsewhere);
+    assert_eq!(lookup("db.example.org"), Answer::OutOfZone);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use podium_network_policy::allow_list::{LIMIT_REMEDY, find_omissions};
 use podium_network_policy::{
-    ConnectionEnd, Direction, Identity, Peer, Policy, PolicyDecision, Protocol, Rule, judge,
+    ConnectionEnd, Direction, Identity, Peer, Policy, PolicyDecision, Protocol, Rule, evaluate,
     labels_of,
 };
 use podium_types::kind::resources::{NAMESPACES, NETWORK_POLICIES, PODS, SERVICES};
@@ -91,7 +91,7 @@ fn list_pods_by_node<'a>(view: &NamespaceView<'a>) -> BTreeMap<&'a str, NodePods
         let mut shared_ports = None;
         for pod in pods.iter().filter(|pod| pod.is_attached()) {
             let ports =
-                shared_ports.take().unwrap_or_else(|| Identity::of(&pod.parse_full()).ports);
+                shared_ports.take().unwrap_or_else(|| Identity::from_pod(&pod.parse_full()).ports);
             if !owner_kind.is_empty() {
                 shared_ports = Some(ports.clone());
             }
@@ -131,7 +131,7 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
         };
         let server = ConnectionEnd::dns(&system, dns_address, client);
         let PolicyDecision::Denied(names) =
-            judge(policies, &to_endpoint(view, &pod), &server, Protocol::Udp, 53).egress
+            evaluate(policies, &to_endpoint(view, &pod), &server, Protocol::Udp, 53).egress
         else {
             continue;
         };
@@ -142,7 +142,8 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
             format!("pod {} cannot resolve any name", pod.name()),
             next,
         );
-        let (_, egress_rules) = find_rules(policies, &Identity::of(&pod.json), Direction::Egress);
+        let (_, egress_rules) =
+            find_rules(policies, &Identity::from_pod(&pod.json), Direction::Egress);
         // A policy that allows no egress at all may block DNS on purpose.
         if egress_rules.is_empty() {
             finding.severity = Severity::Waiting;
@@ -160,7 +161,7 @@ pub(crate) fn check_service(
     service: &Service,
     pod: &Pod,
 ) -> Option<Finding> {
-    let identity = Identity::of(&pod.json);
+    let identity = Identity::from_pod(&pod.json);
     let (policy_names, mut rules) = find_rules(read_policies(view), &identity, Direction::Ingress);
     let ports: Vec<_> =
         service.spec.ports.iter().filter_map(|port| resolve_target(port, &identity)).collect();
@@ -204,7 +205,7 @@ pub(crate) fn check_gateway(
     }
     let pod = service::find_pod(view, service.name())?;
     let service_port = service.find_port(&PortRef::Number(port))?;
-    let (protocol, target) = resolve_target(service_port, &Identity::of(&pod.json))?;
+    let (protocol, target) = resolve_target(service_port, &Identity::from_pod(&pod.json))?;
     let node = view.node(&pod.spec.node_name)?;
     let pod_range: podium_types::cidr::AllocatableCidr = node.spec.pod_cidr.parse().ok()?;
     let gateway = ConnectionEnd::part_of_node(
@@ -213,7 +214,7 @@ pub(crate) fn check_gateway(
         pod_range.base(),
     );
     let PolicyDecision::Denied(names) =
-        judge(policies, &gateway, &to_endpoint(view, &pod), protocol, target).ingress
+        evaluate(policies, &gateway, &to_endpoint(view, &pod), protocol, target).ingress
     else {
         return None;
     };
@@ -296,7 +297,7 @@ fn read_policies<'a>(view: &'a NamespaceView<'_>) -> &'a [Policy] {
     view.policies.get_or_init(|| {
         view.cache
             .objects(&NETWORK_POLICIES, Some(view.name))
-            .map(|policy| Policy::of(&policy))
+            .map(|policy| Policy::parse(&policy))
             .collect()
     })
 }

@@ -113,7 +113,7 @@ pub fn walk(inputs: &PathInputs) -> Vec<Step> {
         client_neighbors: inputs.neighbours.iter().cloned().map(Pod::from).collect(),
         nodes: inputs.nodes.iter().flatten().cloned().map(Node::from).collect(),
     };
-    let policies = inputs.policies.iter().flatten().map(Policy::of).collect();
+    let policies = inputs.policies.iter().flatten().map(Policy::parse).collect();
     let mut trace = PathTrace { inputs, objects: &objects, policies, steps: Vec::new() };
     if trace.check_client() && trace.check_dns() {
         for port in trace.select_ports() {

@@ -42,7 +42,7 @@ pub(crate) async fn poll(
 ) -> Vec<Reply> {
     let ask = |voter: Vec<u8>| async move {
         // Another task reports unreachable voters.
-        let mut session = others.way.open(&voter, SessionKind::Calls).await.ok()?;
+        let mut session = others.transport.open(&voter, SessionKind::Calls).await.ok()?;
         let reply = ask_voter(&mut session, voter, me, position).await;
         reply.inspect_err(|error| tracing::debug!(%error, "cannot fetch a member list")).ok()
     };

@@ -57,7 +57,7 @@ pub struct DrainProgress {
     revisions: watch::Sender<ProgrammedRevisions>,
     /// The revision that each node has programmed. Only voters receive these reports.
     node_revisions: Mutex<ProxyRevisions>,
-    everywhere: watch::Sender<u64>,
+    cluster_revision: watch::Sender<u64>,
 }
 
 impl DrainProgress {
@@ -69,18 +69,18 @@ impl DrainProgress {
             status: watch::Sender::default(),
             revisions: watch::Sender::new(ProgrammedRevisions { services: 0, gateway: u64::MAX }),
             node_revisions: Mutex::default(),
-            everywhere: watch::Sender::default(),
+            cluster_revision: watch::Sender::default(),
         })
     }
 
     /// Records the revision up to which this node's Service rules are programmed.
-    pub fn programmed(&self, revision: u64) {
+    pub fn record_service_revision(&self, revision: u64) {
         self.advance(|revisions| revisions.services = revision);
     }
 
     /// Records the revision up to which the gateway's endpoints are programmed. A gateway without routes is always
     /// current.
-    pub fn routed(&self, revision: u64) {
+    pub fn record_gateway_revision(&self, revision: u64) {
         self.advance(|revisions| revisions.gateway = revision);
     }
 
@@ -90,7 +90,7 @@ impl DrainProgress {
             let revision = revisions.services.min(revisions.gateway);
             if revision > self.status.borrow().programmed {
                 self.status.send_modify(|status| status.programmed = revision);
-                self.told(&self.name, revision);
+                self.record_node_revision(&self.name, revision);
             }
         });
     }
@@ -102,18 +102,18 @@ impl DrainProgress {
     }
 
     /// Returns the revision up to which this node's Service rules are programmed.
-    pub fn own(&self) -> u64 {
+    pub fn local_revision(&self) -> u64 {
         self.revisions.borrow().services
     }
 
     /// Records the revision up to which a node reports its Service rules as programmed.
-    pub fn told(&self, node: &str, revision: u64) {
+    pub fn record_node_revision(&self, node: &str, revision: u64) {
         self.update_nodes(|node_revisions| node_revisions.record_revision(node, revision));
     }
 
     /// Records the revision that all nodes have programmed, as reported by a voter.
     pub fn record_cluster_revision(&self, everywhere: u64) {
-        self.everywhere.send_if_modified(|current| {
+        self.cluster_revision.send_if_modified(|current| {
             let advanced = *current < everywhere;
             *current = everywhere.max(*current);
             advanced
@@ -121,20 +121,20 @@ impl DrainProgress {
     }
 
     /// Subscribes to the revision that all nodes have programmed.
-    pub fn everywhere(&self) -> watch::Receiver<u64> {
-        self.everywhere.subscribe()
+    pub fn watch_cluster_revision(&self) -> watch::Receiver<u64> {
+        self.cluster_revision.subscribe()
     }
 
     pub(crate) fn machines(&self) -> u32 {
         u32::try_from(self.machines.borrow().len()).unwrap_or(u32::MAX)
     }
 
-    pub(crate) fn beats_apart(&self) -> u32 {
-        crate::heartbeat::beats_apart(self.machines.borrow().len())
+    pub(crate) fn heartbeat_stride(&self) -> u32 {
+        crate::heartbeat::heartbeat_stride(self.machines.borrow().len())
     }
 
     /// Returns a stream of this node's progress reports, to send to one voter.
-    pub fn news(&self) -> DrainReporter<'_> {
+    pub fn reporter(&self) -> DrainReporter<'_> {
         let mut status = self.status.subscribe();
         status.mark_changed();
         DrainReporter { progress: self, status, next: Instant::now() }
@@ -261,7 +261,10 @@ pub async fn withdrawn(
             EndpointState::Withdrawn(revision) => {
                 drain_waiter.get_or_insert_with(|| DrainWaiter::new(progress));
                 // Cannot fail, because the sender is borrowed.
-                let _ = progress.everywhere().wait_for(|programmed| *programmed >= revision).await;
+                let _ = progress
+                    .watch_cluster_revision()
+                    .wait_for(|programmed| *programmed >= revision)
+                    .await;
                 return;
             }
         }
@@ -282,13 +285,13 @@ mod tests {
     fn reported_revision_waits_for_the_gateway_and_never_decreases() {
         let progress = DrainProgress::new("n1", watch::channel(MachineDirectory::default()).1);
         let told = || progress.status.borrow().programmed;
-        progress.programmed(5);
-        progress.routed(0);
-        progress.programmed(9);
-        assert_eq!((told(), progress.own()), (5, 9));
-        progress.routed(7);
+        progress.record_service_revision(5);
+        progress.record_gateway_revision(0);
+        progress.record_service_revision(9);
+        assert_eq!((told(), progress.local_revision()), (5, 9));
+        progress.record_gateway_revision(7);
         assert_eq!(told(), 7);
-        progress.routed(u64::MAX);
+        progress.record_gateway_revision(u64::MAX);
         assert_eq!(told(), 9);
     }
 }

@@ -53,8 +53,8 @@ use session::send_to_voter;
 const FRAME_BYTES: usize = 256 * 1024;
 /// Maximum size of a voter's heartbeat, which lists every node: tens of thousands with the longest names.
 const VOTER_FRAME_BYTES: usize = 4 * 1024 * 1024;
-/// Largest number of workers at which each sends a heartbeat every [`Timings::beat`]. In larger clusters workers skip
-/// some, because 10,000 heartbeats a second cost a voter part of a core.
+/// Largest number of workers at which each sends a heartbeat every [`Timings::heartbeat_interval`]. In larger clusters
+/// workers skip some, because 10,000 heartbeats a second cost a voter part of a core.
 const BEATING_MAX: usize = 3000;
 /// Maximum number of intervals between heartbeats in a large cluster, so that a 2 s stall neither causes a timeout nor
 /// makes a node release its addresses.
@@ -63,7 +63,7 @@ const BEATS_APART_MAX: u32 = 3;
 /// Returns n such that, at this cluster size, a worker sends only every nth heartbeat. If n is above 1, the revision of
 /// its Service rules is reported only with heartbeats.
 #[must_use]
-pub fn beats_apart(machines: usize) -> u32 {
+pub fn heartbeat_stride(machines: usize) -> u32 {
     u32::try_from(machines.div_ceil(BEATING_MAX)).unwrap_or(u32::MAX).clamp(1, BEATS_APART_MAX)
 }
 
@@ -98,7 +98,7 @@ pub enum HeartbeatAck {
 
 /// Opens heartbeat sessions to voters by name.
 pub trait HeartbeatDialer: Send + Sync + 'static {
-    fn reach(&self, voter: String) -> BoxFuture<'_, OpenResult>;
+    fn dial(&self, voter: String) -> BoxFuture<'_, OpenResult>;
 
     /// Returns the address for [`datagram`] heartbeats.
     fn find_address(&self, voter: &str) -> Option<Ipv4Addr>;
@@ -107,7 +107,7 @@ pub trait HeartbeatDialer: Send + Sync + 'static {
 /// Connects to voters using the keys in their Machine objects.
 pub struct KnownVoters {
     /// Transport to the voters.
-    pub way: Arc<dyn VoterTransport>,
+    pub transport: Arc<dyn VoterTransport>,
     /// Provides the voters' keys.
     pub directory: watch::Receiver<MachineDirectory>,
 }
@@ -120,11 +120,11 @@ impl HeartbeatDialer for KnownVoters {
         })
     }
 
-    fn reach(&self, voter: String) -> BoxFuture<'_, OpenResult> {
+    fn dial(&self, voter: String) -> BoxFuture<'_, OpenResult> {
         Box::pin(async move {
             let key = self.directory.borrow().get(&voter).map(|entry| entry.key.clone());
             let key = key.ok_or(DialError::UnknownVoter)?;
-            self.way.open(&key, SessionKind::Beats).await
+            self.transport.open(&key, SessionKind::Beats).await
         })
     }
 }
@@ -194,7 +194,7 @@ impl HeartbeatTable {
     }
 
     /// Whether this process has had any contact with a node.
-    pub fn has_ever_heard(&self, node: &str) -> bool {
+    pub fn has_had_contact(&self, node: &str) -> bool {
         node == self.name || self.tracker().has_had_contact(node)
     }
 
@@ -222,7 +222,7 @@ impl HeartbeatTable {
         }
     }
 
-    fn beat(&self, ready: bool) -> Heartbeat {
+    fn build_heartbeat(&self, ready: bool) -> Heartbeat {
         let now = self.now();
         self.tracker().build_heartbeat(&self.name, ready, now)
     }
@@ -257,7 +257,7 @@ pub async fn serve<S: Session>(
     let frame_bytes_max = if is_voter { VOTER_FRAME_BYTES } else { FRAME_BYTES };
     let (mut incoming, mut outgoing) = split(session);
     // The revision of the Service rules that all nodes have programmed. It is sent while the node drains a pod.
-    let mut cluster_revision = table.progress.everywhere();
+    let mut cluster_revision = table.progress.watch_cluster_revision();
     let mut is_draining = false;
     cluster_revision.mark_changed();
     loop {
@@ -291,7 +291,7 @@ pub async fn serve<S: Session>(
             }
             Ok(HeartbeatMessage::Services(status)) => {
                 // Record the revision that this node has programmed.
-                table.progress.told(node, status.programmed);
+                table.progress.record_node_revision(node, status.programmed);
                 is_draining = status.waiting > 0;
             }
             // A voter's heartbeats list its peers, which a datagram cannot.
@@ -307,33 +307,33 @@ pub async fn serve<S: Session>(
 /// The heartbeat sender.
 pub struct HeartbeatSender {
     /// Tracks contact with peers.
-    pub board: Arc<HeartbeatTable>,
+    pub heartbeat_table: Arc<HeartbeatTable>,
     /// The names of the voters, including this node if it is one.
     pub voters: watch::Receiver<BTreeSet<String>>,
     /// Connects to the voters.
-    pub reach: Arc<dyn HeartbeatDialer>,
+    pub dialer: Arc<dyn HeartbeatDialer>,
     /// Whether the node can run pods.
     pub ready: watch::Receiver<bool>,
     /// Holds a console message while no voter responds, and `None` otherwise.
-    pub cut_off: watch::Sender<Option<String>>,
+    pub isolation_message: watch::Sender<Option<String>>,
 }
 
 impl HeartbeatSender {
     /// Sends heartbeats forever, over one session per voter. In a large cluster, a worker skips some ticks. A worker
     /// also reports when no voter responds.
     pub async fn run(mut self) -> ! {
-        let timings = self.board.timings();
+        let timings = self.heartbeat_table.timings();
         let (heartbeats, _) = watch::channel(None::<Heartbeat>);
         let mut sessions: BTreeMap<String, tokio::task::AbortHandle> = BTreeMap::new();
         let mut tasks = JoinSet::new();
         let mut ticks = interval(timings.heartbeat_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let started = self.board.now();
+        let started = self.heartbeat_table.now();
         let mut ticks_since_sent = 0_u32;
         loop {
             ticks.tick().await;
             let voters = self.voters.borrow_and_update().clone();
-            let other_voters = voters.iter().filter(|name| *name != self.board.name());
+            let other_voters = voters.iter().filter(|name| *name != self.heartbeat_table.name());
             let other_voters: BTreeSet<String> = other_voters.cloned().collect();
             sessions.retain(|name, session| {
                 let is_voter = other_voters.contains(name);
@@ -344,22 +344,25 @@ impl HeartbeatSender {
             });
             for name in &other_voters {
                 sessions.entry(name.clone()).or_insert_with(|| {
-                    let table = Arc::clone(&self.board);
-                    let dialer = Arc::clone(&self.reach);
+                    let table = Arc::clone(&self.heartbeat_table);
+                    let dialer = Arc::clone(&self.dialer);
                     tasks.spawn(send_to_voter(table, dialer, name.clone(), heartbeats.subscribe()))
                 });
             }
             while tasks.try_join_next().is_some() {}
             // Build the heartbeat even if it is skipped, or the tracker would consider this node stalled.
-            let heartbeat = self.board.beat(*self.ready.borrow());
+            let heartbeat = self.heartbeat_table.build_heartbeat(*self.ready.borrow());
             ticks_since_sent = ticks_since_sent.saturating_add(1);
-            let ticks_per_heartbeat = self.board.progress.beats_apart();
-            if ticks_since_sent >= ticks_per_heartbeat || voters.contains(self.board.name()) {
+            let ticks_per_heartbeat = self.heartbeat_table.progress.heartbeat_stride();
+            if ticks_since_sent >= ticks_per_heartbeat
+                || voters.contains(self.heartbeat_table.name())
+            {
                 heartbeats.send_replace(Some(heartbeat));
                 ticks_since_sent = 0;
             }
-            let is_starting = self.board.now().saturating_sub(started) < timings.heartbeat_timeout;
-            if !is_starting && !voters.contains(self.board.name()) {
+            let is_starting =
+                self.heartbeat_table.now().saturating_sub(started) < timings.heartbeat_timeout;
+            if !is_starting && !voters.contains(self.heartbeat_table.name()) {
                 self.check_partition(&voters);
             }
         }
@@ -368,11 +371,11 @@ impl HeartbeatSender {
     /// Reports on the console if this worker is partitioned from all voters. An isolated voter reports lost quorum
     /// instead.
     fn check_partition(&self, voters: &BTreeSet<String>) {
-        let cut_off = (!self.board.has_contact_with_any(voters)).then(|| {
+        let cut_off = (!self.heartbeat_table.has_contact_with_any(voters)).then(|| {
             let names: Vec<&str> = voters.iter().map(String::as_str).collect();
             format!("cut off: none of the voters answers ({}); the pods go on", names.join(", "))
         });
-        self.cut_off.send_if_modified(|current| {
+        self.isolation_message.send_if_modified(|current| {
             let has_changed = *current != cut_off;
             *current = cut_off;
             has_changed

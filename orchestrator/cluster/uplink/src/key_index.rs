@@ -32,7 +32,7 @@ impl KeyIndex {
 
     /// The name of the machine with this key.
     #[must_use]
-    pub fn of(&self, key: &[u8]) -> Option<String> {
+    pub fn machine_name(&self, key: &[u8]) -> Option<String> {
         self.0.borrow().get(key).cloned()
     }
 
@@ -65,12 +65,12 @@ mod tests {
         let mut names = KeyIndex::follow(directory.subscribe());
         let entry = |key: &[u8]| Entry { key: key.to_vec(), ..Entry::default() };
         directory.send_replace([("n1".into(), entry(&[1])), ("n2".into(), entry(&[]))].into());
-        while names.of(&[1]).is_none() {
+        while names.machine_name(&[1]).is_none() {
             tokio::task::yield_now().await;
         }
-        assert_eq!((names.of(&[]), names.revocation().now_or_never()), (None, None));
+        assert_eq!((names.machine_name(&[]), names.revocation().now_or_never()), (None, None));
         directory.send_replace([("n1".into(), entry(&[]))].into());
         assert!(names.revocation().await);
-        assert_eq!(names.of(&[1]), None);
+        assert_eq!(names.machine_name(&[1]), None);
     }
 }

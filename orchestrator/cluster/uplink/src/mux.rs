@@ -91,8 +91,8 @@ impl MuxConnection {
 
     /// Whether the connection is closed.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.driver.is_finished() || self.streams.is_over()
+    pub fn is_closed(&self) -> bool {
+        self.driver.is_finished() || self.streams.is_closed()
     }
 
     /// Returns how long sent data has gone without any response.

@@ -85,7 +85,7 @@ impl VoterTransport for DirectTransport {
 /// voter.
 pub struct MuxTransport {
     connect: Arc<dyn Connect>,
-    silence: Duration,
+    silence_timeout: Duration,
     voters: Mutex<BTreeMap<Vec<u8>, Arc<tokio::sync::Mutex<VoterConnection>>>>,
 }
 
@@ -103,7 +103,7 @@ impl MuxTransport {
     /// voter does not have to resend every worker's list.
     #[must_use]
     pub fn new(connect: Arc<dyn Connect>, silence: Duration) -> Self {
-        Self { connect, silence, voters: Mutex::default() }
+        Self { connect, silence_timeout: silence, voters: Mutex::default() }
     }
 
     /// Opens a stream on the voter's multiplexed connection. Dials if there is none, or if it is unresponsive; in that
@@ -112,10 +112,10 @@ impl MuxTransport {
         let requested_at = Instant::now();
         let connection = self.find_connection(voter);
         let mut connection = connection.lock().await;
-        connection.mux.take_if(|mux| mux.is_over() || mux.unanswered_for() > STREAM_TIMEOUT);
+        connection.mux.take_if(|mux| mux.is_closed() || mux.unanswered_for() > STREAM_TIMEOUT);
         let dial = || self.connect.connect(voter, Protocol::Trunk);
         let dialled = match (&connection.mux, &connection.failure) {
-            (Some(mux), _) if mux.unanswered_for() < self.silence => {
+            (Some(mux), _) if mux.unanswered_for() < self.silence_timeout => {
                 return mux.open(purpose);
             }
             // Callers that waited for a failed dial share its error.

@@ -33,7 +33,7 @@ pub use client::{NO_VOTER, RemoteClient};
 pub use dial::AnyVoter;
 pub use members::{NoMembers, has_quorum, members};
 pub(crate) use serve::serve_with_detail;
-pub use serve::{AuthenticatedNode, NodeCertifier, NodeService, ServeError, serve};
+pub use serve::{AuthenticatedNode, NodeCertSigner, NodeService, ServeError, serve};
 pub use watch_client::follow;
 
 /// Opens sessions to any voter.

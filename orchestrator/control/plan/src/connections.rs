@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use podium_controllers::pod::Pod;
 use podium_diagnostics::Reason;
-use podium_network_policy::{ConnectionEnd, Identity, Policy, Protocol, judge};
+use podium_network_policy::{ConnectionEnd, Identity, Policy, Protocol, evaluate};
 use podium_store::View;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Service;
@@ -37,7 +37,7 @@ pub(crate) fn warn_of_lost_connections(simulation: &mut Simulation<'_>) {
         return;
     }
     let [before, after] =
-        [before, after].map(|policies| Vec::from_iter(policies.iter().map(Policy::of)));
+        [before, after].map(|policies| Vec::from_iter(policies.iter().map(Policy::parse)));
     let samples = list_samples(simulation);
     let mut lost = BTreeMap::<&str, BTreeSet<&str>>::new();
     for server in &samples {
@@ -45,7 +45,7 @@ pub(crate) fn warn_of_lost_connections(simulation: &mut Simulation<'_>) {
             let clients = samples.iter().filter(|client| client.workload != server.workload);
             for client in clients {
                 let passes = |policies: &[Policy], (protocol, port): (Protocol, u16)| {
-                    judge(policies, &client.end, &server.end, protocol, port).passes()
+                    evaluate(policies, &client.end, &server.end, protocol, port).passes()
                 };
                 if ports.iter().any(|port| passes(&before, *port) && !passes(&after, *port)) {
                     lost.entry(service).or_default().insert(&client.workload);
@@ -89,7 +89,7 @@ fn read_sample(simulation: &Simulation<'_>, workload: String, pod: &Pod, number:
     // A simulated pod has no address. This one is from a range that is reserved for documentation.
     let address = stored["status"]["podIP"].as_str().and_then(|address| address.parse().ok());
     let address = address.unwrap_or(IpAddr::V4(Ipv4Addr::new(192, 0, 2, number)));
-    let identity = Identity::of(&stored);
+    let identity = Identity::from_pod(&stored);
     let mut services = BTreeMap::new();
     for (key, _) in
         simulation.driver.cache().selecting::<Service>(&pod.key.namespace, &pod.pod_class.labels)

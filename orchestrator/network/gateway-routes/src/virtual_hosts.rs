@@ -94,7 +94,7 @@ struct HostEntries {
     listeners: Vec<Listener>,
     entries: Vec<Entry>,
     /// Set if this port has no listeners or rules for the host: the namespace that owns the host through another port.
-    owner: Option<String>,
+    owning_namespace: Option<String>,
 }
 
 /// Builds the virtual hosts of every port. Returns no ports if none has a rule.
@@ -131,7 +131,7 @@ pub(crate) fn build_ports(
     for by_host in by_port.values_mut() {
         for (host, owner) in &hosts.owners {
             let placeholder =
-                || HostEntries { owner: Some(owner.clone()), ..HostEntries::default() };
+                || HostEntries { owning_namespace: Some(owner.clone()), ..HostEntries::default() };
             by_host.entry(host.clone()).or_insert_with(placeholder);
         }
     }
@@ -163,7 +163,7 @@ fn build_virtual_host(by_host: &BTreeMap<String, HostEntries>, host: &str) -> Op
     if !host.is_empty() || namespaces.is_empty() {
         namespaces.extend(exact.listeners.iter().map(|listener| &listener.owner.namespace));
     }
-    namespaces.extend(&exact.owner);
+    namespaces.extend(&exact.owning_namespace);
     let wider: Vec<&HostEntries> = covering(host).filter_map(|host| by_host.get(&*host)).collect();
     let listeners = wider.iter().flat_map(|wider_host| &wider_host.listeners);
     let mut listeners: Vec<_> =

@@ -72,8 +72,9 @@ impl<'a> RuleBuilder<'a> {
             let AllowRule::Peers(peers, ports) = rule else { continue };
             let addresses =
                 sources.clone().filter(|address| has_address(peers, *address, &members));
-            matching
-                .extend(addresses.map(|address| AllowRule::LocalDns(Family::of(address), *ports)));
+            matching.extend(
+                addresses.map(|address| AllowRule::LocalDns(Family::from_address(address), *ports)),
+            );
         }
         matching
     }

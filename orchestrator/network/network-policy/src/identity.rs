@@ -43,7 +43,7 @@ impl Protocol {
     }
 
     /// Returns the protocol of a container port or policy port.
-    pub(crate) fn of(port: &Value) -> Option<Self> {
+    pub(crate) fn from_port(port: &Value) -> Option<Self> {
         Self::named(port["protocol"].as_str().unwrap_or_default())
     }
 }
@@ -77,14 +77,14 @@ pub struct Identity {
 impl Identity {
     /// Extracts the identity of a Pod.
     #[must_use]
-    pub fn of(pod: &Value) -> Self {
+    pub fn from_pod(pod: &Value) -> Self {
         let init_containers = list_at(pod, &["spec", "initContainers"]).iter();
         let sidecars = init_containers.filter(|container| container["restartPolicy"] == "Always");
         let containers = list_at(pod, &["spec", "containers"]).iter().chain(sidecars);
         let parse_named_port = |port: &Value| {
             let name = port["name"].as_str().filter(|name| !name.is_empty())?.to_owned();
             let number = u16::try_from(port["containerPort"].as_u64()?).ok()?;
-            Some(NamedPort { name, protocol: Protocol::of(port)?, port: number })
+            Some(NamedPort { name, protocol: Protocol::from_port(port)?, port: number })
         };
         Self {
             namespace: object::namespace(pod).to_owned(),

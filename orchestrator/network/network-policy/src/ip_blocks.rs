@@ -27,8 +27,8 @@ fn remaining_ranges(block: &IpBlock) -> Vec<(IpAddr, IpAddr)> {
         block.except.iter().map(|range| (*range.start(), *range.end())).collect();
     except.sort_unstable();
     let mut remaining = Vec::new();
-    let mut next = *block.whole.start();
-    let end = *block.whole.end();
+    let mut next = *block.range.start();
+    let end = *block.range.end();
     for (first, last) in except.into_iter().filter(|(first, _)| *first <= end) {
         if let Some(before) = offset(first, -1)
             && next <= before
@@ -60,7 +60,7 @@ mod tests {
     fn exceptions_are_removed_and_adjacent_ranges_merged() {
         let ip = |text: &str| text.parse::<IpAddr>().expect(text);
         let block = |(first, last), except: &[(&str, &str)]| IpBlock {
-            whole: ip(first)..=ip(last),
+            range: ip(first)..=ip(last),
             except: except.iter().map(|(first, last)| ip(first)..=ip(last)).collect(),
         };
         let holes = [

@@ -19,7 +19,7 @@ mod verdict;
 
 pub use identity::{Identity, Labels, NamedPort, Protocol, labels_of};
 pub use policy::{Direction, IpBlock, Peer, Policy, Port, Rule, Selection};
-pub use verdict::{ConnectionEnd, PolicyDecision, Verdict, judge};
+pub use verdict::{ConnectionEnd, PolicyDecision, Verdict, evaluate};
 
 /// Namespace label. The value `allow` lets the namespace's pods reach the cloud metadata service.
 pub const METADATA_LABEL: &str = "podium.dev/cloud-metadata";

@@ -66,7 +66,7 @@ enum Namespaces {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IpBlock {
     /// The block's full address range.
-    pub whole: RangeInclusive<IpAddr>,
+    pub range: RangeInclusive<IpAddr>,
     /// The excluded ranges.
     pub except: Vec<RangeInclusive<IpAddr>>,
 }
@@ -83,7 +83,7 @@ pub enum Port {
 impl Policy {
     /// Parses a NetworkPolicy whose defaults have been applied.
     #[must_use]
-    pub fn of(object: &Value) -> Self {
+    pub fn parse(object: &Value) -> Self {
         let spec = &object["spec"];
         let namespace = object::namespace(object);
         Self {
@@ -146,8 +146,8 @@ fn parse_rules(spec: &Value, namespace: &str, direction: Direction) -> Option<Ve
         return None;
     }
     let parse_rule = |rule: &Value| Rule {
-        peers: parse_list(rule, peers_field, |peer| Peer::of(peer, namespace)),
-        ports: parse_list(rule, "ports", Port::of),
+        peers: parse_list(rule, peers_field, |peer| Peer::parse(peer, namespace)),
+        ports: parse_list(rule, "ports", Port::parse),
     };
     Some(list_at(spec, &[rules_field]).iter().map(parse_rule).collect())
 }
@@ -184,7 +184,7 @@ impl Rule {
     #[must_use]
     pub fn has_dns_address(&self, service: IpAddr, pod: IpAddr) -> bool {
         let is_dns_block = |peer: &Peer| match peer {
-            Peer::Block(block) => block.has(service) && !block.whole.contains(&pod),
+            Peer::Block(block) => block.has(service) && !block.range.contains(&pod),
             Peer::Pods(_) => false,
         };
         self.peers.iter().flatten().any(is_dns_block)
@@ -209,11 +209,11 @@ impl Rule {
 }
 
 impl Peer {
-    fn of(peer: &Value, namespace: &str) -> Option<Self> {
+    fn parse(peer: &Value, namespace: &str) -> Option<Self> {
         if let Some(cidr) = peer["ipBlock"]["cidr"].as_str() {
             let except = list_at(peer, &["ipBlock", "except"]).iter();
             let except = except.map(|cidr| block(cidr.as_str()?)).collect::<Option<_>>()?;
-            return Some(Self::Block(IpBlock { whole: block(cidr)?, except }));
+            return Some(Self::Block(IpBlock { range: block(cidr)?, except }));
         }
         let namespaces = match &peer["namespaceSelector"] {
             Value::Null if peer["podSelector"].is_null() => return None,
@@ -242,13 +242,13 @@ impl IpBlock {
     /// Returns whether the address is in the block and not excluded.
     #[must_use]
     pub fn has(&self, address: IpAddr) -> bool {
-        self.whole.contains(&address) && !self.except.iter().any(|range| range.contains(&address))
+        self.range.contains(&address) && !self.except.iter().any(|range| range.contains(&address))
     }
 }
 
 impl Port {
-    fn of(port: &Value) -> Option<Self> {
-        let protocol = Protocol::of(port)?;
+    fn parse(port: &Value) -> Option<Self> {
+        let protocol = Protocol::from_port(port)?;
         let number = |value: &Value| u16::try_from(value.as_u64()?).ok();
         Some(match (&port["port"], &port["endPort"]) {
             (Value::Null, _) => Self::Numbers(protocol, 0..=u16::MAX),

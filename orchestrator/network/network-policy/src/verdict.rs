@@ -26,7 +26,7 @@ impl ConnectionEnd {
         if pod["spec"]["hostNetwork"] == true {
             return Self::address(address);
         }
-        let pod = Some((Identity::of(pod), labels_of(namespace)));
+        let pod = Some((Identity::from_pod(pod), labels_of(namespace)));
         Self { pod, is_subject: true, ..Self::address(address) }
     }
 
@@ -97,7 +97,7 @@ impl Verdict {
 /// Evaluates a connection from a client to a server port. `policies` must include those of both namespaces; others are
 /// ignored.
 #[must_use]
-pub fn judge(
+pub fn evaluate(
     policies: &[Policy],
     client: &ConnectionEnd,
     server: &ConnectionEnd,
@@ -152,12 +152,12 @@ mod tests {
         };
         let policy = |name: &str, rules: Value| {
             let spec = json!({"policyTypes": ["Ingress"], "ingress": rules});
-            Policy::of(&json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec}))
+            Policy::parse(&json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec}))
         };
         let web = json!([{"from": [{"podSelector": {"matchLabels": {"app": "web"}}}], "ports": [{"port": "sql"}]}]);
         let policies = [policy("nobody", json!([])), policy("web", web)];
         let ask = |client: &ConnectionEnd, port| {
-            judge(&policies, client, &pod("db", 2), Protocol::Tcp, port)
+            evaluate(&policies, client, &pod("db", 2), Protocol::Tcp, port)
         };
         let allowed = Verdict {
             egress: PolicyDecision::Open,

@@ -74,7 +74,7 @@ impl Gateway {
             self.process.adopt().await;
             loop {
                 self.wait_until_needed().await;
-                self.progress.routed(0);
+                self.progress.record_gateway_revision(0);
                 self.serve().await;
             }
         })
@@ -95,7 +95,7 @@ impl Gateway {
             }
             self.process.serve(Table::default(), Endpoints::new()).await;
             // Without routes, no terminating pod has to wait for the gateway at any revision.
-            self.progress.routed(u64::MAX);
+            self.progress.record_gateway_revision(u64::MAX);
             tokio::select! {
                 _ = select_all(kinds.iter_mut().map(|kind| kind.next().boxed())) => {}
                 () = replan_needed(&*self.store, self.leader.as_ref(), leader_state) => {}
@@ -139,7 +139,7 @@ impl Gateway {
                     self.endpoints(&served, &slices, |service| changed_services.contains(service));
                 self.process.update_endpoints(endpoints).await;
             }
-            self.progress.routed(revision.0);
+            self.progress.record_gateway_revision(revision.0);
             event = loop {
                 tokio::select! {
                     event = informer.next() => break Some(event),

@@ -118,7 +118,7 @@ impl Announcer {
                 if let Some(contact) = contact {
                     kernel.sync(announced(&assigned), contact, now).await;
                 }
-                let is_quorum_uncertain = contact != Some(QuorumContact::Sure);
+                let is_quorum_uncertain = contact != Some(QuorumContact::Confirmed);
                 routers.advertise(&assigned, is_quorum_uncertain);
                 routers.sync_sessions(&state.peers, &state.node, &self.addresses.borrow());
                 let capabilities = self.compute_capabilities(&state, &kernel, &routers);

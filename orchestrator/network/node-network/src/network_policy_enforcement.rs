@@ -256,7 +256,10 @@ impl PolicyReconciler {
     fn apply(&mut self, ranges: &NetworkRanges, compiled: &CompiledRules) -> anyhow::Result<()> {
         // After startup, the IPv6 ranges become known slightly later than the pods that use them.
         let has_range = |address: &IpAddr| {
-            ranges.node_pods.iter().any(|range| Family::of(range.address) == Family::of(*address))
+            ranges
+                .node_pods
+                .iter()
+                .any(|range| Family::from_address(range.address) == Family::from_address(*address))
         };
         anyhow::ensure!(
             compiled.rules.pods.keys().all(has_range),

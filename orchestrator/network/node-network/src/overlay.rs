@@ -135,11 +135,11 @@ pub struct OverlayContext {
     pub machines: Arc<podium_peer::Peers>,
     /// Publishes whether the kernel supports the overlay. Rejected settings of an individual peer do not count as a
     /// failure.
-    pub works: watch::Sender<bool>,
+    pub is_supported: watch::Sender<bool>,
 }
 
-/// Keeps the kernel's tunnels and routes in sync with the store. Publishes on `context.works` whether the kernel could
-/// be programmed. Never returns.
+/// Keeps the kernel's tunnels and routes in sync with the store. Publishes on `context.is_supported` whether the kernel
+/// could be programmed. Never returns.
 pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let (overlay, mut links) = open(&context.config).await;
@@ -193,7 +193,7 @@ pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
             let local = LocalNetwork { machine_address, cluster_pods: network, ipv6 };
             let result = program(&overlay, &context.dataplane, local, table).await;
             let is_programmed = result.is_ok();
-            context.works.send_replace(is_programmed);
+            context.is_supported.send_replace(is_programmed);
             if is_programmed {
                 // Remove the conntrack entries of the addresses that are no longer routed.
                 cleaner.add_remote_pods(routed_addresses.difference(&peer_addresses).copied());

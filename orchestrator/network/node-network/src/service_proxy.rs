@@ -130,7 +130,7 @@ pub fn run(
             }
             if !must_program {
                 health.apply(service_index.checks());
-                progress.programmed(revision.0);
+                progress.record_service_revision(revision.0);
             }
         }
     })

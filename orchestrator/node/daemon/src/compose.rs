@@ -494,15 +494,15 @@ impl NodeContext {
             voters.map(|(name, _)| name.clone()).collect()
         });
         let known_voters = KnownVoters {
-            way: Arc::clone(&self.cluster.uplink),
+            transport: Arc::clone(&self.cluster.uplink),
             directory: self.directory.clone(),
         };
         let sender = HeartbeatSender {
-            board: Arc::clone(&heartbeats),
+            heartbeat_table: Arc::clone(&heartbeats),
             voters,
-            reach: Arc::new(known_voters),
+            dialer: Arc::new(known_voters),
             ready: registered.subscribe(),
-            cut_off: self.cut_off.clone(),
+            isolation_message: self.cut_off.clone(),
         };
         podium_tasks::ThreadPool::Raft.spawn(sender.run());
         podium_tasks::spawn(large_cluster::follow(

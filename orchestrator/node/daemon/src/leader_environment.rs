@@ -59,7 +59,7 @@ impl LeaderEnv for NodeLeaderEnv {
         let health =
             NodeHealth::new(self.heartbeats.timings(), self.heartbeats.name(), now.monotonic);
         let nodes = driver.cache().all::<Node>().map(|(key, _)| key.name.clone());
-        let late = nodes.filter(|name| !self.heartbeats.has_ever_heard(name)).collect();
+        let late = nodes.filter(|name| !self.heartbeats.has_had_contact(name)).collect();
         driver.with_health_monitor(health.with_late_nodes(late), now)
     }
 

@@ -86,7 +86,7 @@ fn authorize(
     names: &KeyIndex,
     voters: &Voters,
 ) -> Result<SessionPurpose, SessionRejection> {
-    let node = || names.of(key).ok_or(SessionRejection::UnknownNode);
+    let node = || names.machine_name(key).ok_or(SessionRejection::UnknownNode);
     match protocol {
         Protocol::Beat => Ok(SessionPurpose::Heartbeats { node: node()?, votes: voters.has(key) }),
         Protocol::Node => Ok(SessionPurpose::Calls { node: node()? }),

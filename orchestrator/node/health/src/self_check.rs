@@ -175,7 +175,9 @@ impl HealthSources {
         let view = view.ok().flatten();
         HealthSignals {
             caught_up: view.is_some(),
-            programmed: view.as_ref().is_some_and(|view| is_programmed(view, self.progress.own())),
+            programmed: view
+                .as_ref()
+                .is_some_and(|view| is_programmed(view, self.progress.local_revision())),
             overlay: *self.overlay.borrow(),
             api: matches!(api, Ok(Ok(true))),
             dns: matches!(dns, Ok(Ok(true))),

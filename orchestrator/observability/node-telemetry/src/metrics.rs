@@ -44,9 +44,11 @@ impl MetricsEndpoints {
         let scrape_lock = Arc::clone(&self.scrape_lock).lock_owned().await;
         let gateway_output = match endpoint {
             MetricsEndpoint::Gateway => {
-                Some(gateway::process::ask(&ControlRequest::Metrics).await?)
+                Some(gateway::process::send_control_request(&ControlRequest::Metrics).await?)
             }
-            MetricsEndpoint::GatewayLog => Some(gateway::process::ask(&ControlRequest::Log).await?),
+            MetricsEndpoint::GatewayLog => {
+                Some(gateway::process::send_control_request(&ControlRequest::Log).await?)
+            }
             _ => None,
         };
         let render = move || {

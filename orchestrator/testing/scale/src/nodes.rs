@@ -12,7 +12,7 @@ use podium_controllers::machines::node_health::Timings;
 use podium_peer::{NodeKey, PeerTimeouts};
 use podium_scale::usage;
 use podium_std_ext::MutexExt as _;
-use podium_uplink::heartbeat::{beats_apart, datagram};
+use podium_uplink::heartbeat::{datagram, heartbeat_stride};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -75,7 +75,7 @@ struct SharedContext {
     voters: Vec<MemberAddresses>,
     timings: Timings,
     pace: PeerTimeouts,
-    beats_apart: u32,
+    heartbeat_stride: u32,
     uses_datagrams: bool,
     dialling: Semaphore,
     seen: Mutex<ObservedPods>,
@@ -114,7 +114,7 @@ impl Nodes {
             voters,
             timings: Timings::default().scaled(factor),
             pace: PeerTimeouts::default().scaled(factor),
-            beats_apart: beats_apart(machines),
+            heartbeat_stride: heartbeat_stride(machines),
             uses_datagrams: machines >= datagram::MACHINES_MIN as usize,
             dialling: Semaphore::new(DIALLING),
             seen: Mutex::default(),

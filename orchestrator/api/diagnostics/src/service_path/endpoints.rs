@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use podium_network_policy::allow_list::{LIMIT_REMEDY, Omission};
 use podium_network_policy::{
-    ConnectionEnd, Direction, Policy, PolicyDecision, Protocol, Verdict, judge,
+    ConnectionEnd, Direction, Policy, PolicyDecision, Protocol, Verdict, evaluate,
 };
 use podium_types::backends::{self, Backend, NodeTopology, SelectionReason, ZONE_LABEL};
 use podium_types::k8s::api::core::v1::ServicePort;
@@ -203,7 +203,7 @@ impl<'a> PathTrace<'a> {
             Some(pod) => self.to_connection_end(pod, server.address.ip()),
             None => ConnectionEnd::address(server.address.ip()),
         };
-        judge(policies, &from, &to, source.protocol, server.address.port())
+        evaluate(policies, &from, &to, source.protocol, server.address.port())
     }
 
     fn to_connection_end(&self, pod: &Pod, address: IpAddr) -> ConnectionEnd {

@@ -25,7 +25,7 @@ pub(super) fn apply_limits(
     });
     let mut pods: Vec<&Pod> = earlier_pods.chain([pod]).collect();
     pods.sort_by_key(|pod| pod.uid());
-    let identities: Vec<Identity> = pods.iter().map(|pod| Identity::of(&pod.json)).collect();
+    let identities: Vec<Identity> = pods.iter().map(|pod| Identity::from_pod(&pod.json)).collect();
     // `pod` sorts last, so the last list of omissions is its own.
     let omissions = find_omissions(&policies, &identities).pop().unwrap_or_default();
     for omission in &omissions {

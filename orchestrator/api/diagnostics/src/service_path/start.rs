@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use podium_network_policy::{ConnectionEnd, PolicyDecision, Protocol, judge};
+use podium_network_policy::{ConnectionEnd, PolicyDecision, Protocol, evaluate};
 use podium_types::k8s::api::core::v1::ServicePort;
 use podium_types::namespace::SYSTEM;
 use podium_types::object::{self, list_at};
@@ -83,7 +83,7 @@ impl PathTrace<'_> {
         let client = ConnectionEnd::pod(&pod.json, &self.namespace(pod.namespace()), source.into());
         let address = self.inputs.names.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         let server = ConnectionEnd::dns(&self.namespace(SYSTEM), address, source);
-        match judge(&self.policies, &client, &server, Protocol::named("UDP")?, 53).egress {
+        match evaluate(&self.policies, &client, &server, Protocol::named("UDP")?, 53).egress {
             PolicyDecision::Denied(policies) => Some(policies),
             PolicyDecision::Open | PolicyDecision::Allowed(_) => None,
         }

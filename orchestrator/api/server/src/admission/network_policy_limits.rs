@@ -31,7 +31,7 @@ impl ValidatingPlugin for NetworkPolicyLimits {
             if *review.resource.stored_as() == resources::NETWORK_POLICIES
                 && review.operation != Operation::Delete
             {
-                warn(&review, Policy::of(object));
+                warn(&review, Policy::parse(object));
             }
             Ok(())
         })
@@ -47,7 +47,7 @@ fn warn(review: &AdmissionRequest<'_>, written: Policy) {
         bytes <= PARSED_BYTES_MAX
     });
     let objects = stored.filter_map(|record| serde_json::from_slice::<Value>(&record.value).ok());
-    let mut policies: Vec<Policy> = objects.map(|object| Policy::of(&object)).collect();
+    let mut policies: Vec<Policy> = objects.map(|object| Policy::parse(&object)).collect();
     // Assume one pod that the written policy selects, alone on its node.
     let pod = written.example_pod();
     policies.retain(|policy| policy.name != written.name);

@@ -101,7 +101,7 @@ impl CertificateAuthority {
     }
 }
 
-impl podium_uplink::worker::NodeCertifier for CertificateAuthority {
+impl podium_uplink::worker::NodeCertSigner for CertificateAuthority {
     fn certify_node(&self, node: &str, key: &[u8], request: &[u8]) -> Result<String, String> {
         self.certify(node, key, request)
             .map_err(|error| format!("{:#}", anyhow::Error::from(error)))

@@ -23,7 +23,7 @@ pub(super) async fn send_to_voter(
     mut heartbeats: watch::Receiver<Option<Heartbeat>>,
 ) {
     loop {
-        let ended = match dialer.reach(voter.clone()).await {
+        let ended = match dialer.dial(voter.clone()).await {
             Ok(session) => {
                 run_session(session, &table, &*dialer, &voter, &mut heartbeats).await.to_string()
             }
@@ -50,11 +50,11 @@ async fn run_session(
     let send = async {
         let mut negotiation = pin!(negotiate(table, dialer, voter).fuse());
         let mut datagram_sender = None;
-        let mut drain_reports = table.progress.news();
+        let mut drain_reports = table.progress.reporter();
         heartbeats.mark_changed();
         loop {
             // In a large cluster, the drain status is sent only together with a heartbeat.
-            let reports_drain_at_once = table.progress.beats_apart() == 1;
+            let reports_drain_at_once = table.progress.heartbeat_stride() == 1;
             let (mut pending_heartbeat, drain_status) = tokio::select! {
                 changed = heartbeats.changed() => match changed {
                     Ok(()) => (heartbeats.borrow_and_update().clone(), drain_reports.now()),
@@ -120,7 +120,7 @@ async fn negotiate(
     voter: &str,
 ) -> Option<DatagramSender> {
     let address = dialer.find_address(voter)?;
-    let session = dialer.reach(voter.to_owned()).await.ok()?;
+    let session = dialer.dial(voter.to_owned()).await.ok()?;
     DatagramSender::negotiate(session, address, table.timings).await.ok()
 }
 

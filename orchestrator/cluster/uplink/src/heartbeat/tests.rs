@@ -31,9 +31,10 @@ impl HeartbeatDialer for Pipes {
         Some(Ipv4Addr::LOCALHOST)
     }
 
-    fn reach(&self, voter: String) -> BoxFuture<'_, OpenResult> {
+    fn dial(&self, voter: String) -> BoxFuture<'_, OpenResult> {
         Box::pin(async move {
-            let board = Arc::clone(self.boards.get(&voter).ok_or(DialError::UnknownVoter)?);
+            let heartbeat_table =
+                Arc::clone(self.boards.get(&voter).ok_or(DialError::UnknownVoter)?);
             if self.cut.load(Ordering::Relaxed) {
                 return Err(std::io::Error::other("no route").into());
             }
@@ -42,7 +43,7 @@ impl HeartbeatDialer for Pipes {
             let cut = Arc::clone(&self.cut);
             tokio::spawn(relay(relay_here, relay_there, cut));
             let (from, votes) = (self.from.clone(), self.from != "n3");
-            tokio::spawn(async move { drop(serve(there, &from, votes, &board).await) });
+            tokio::spawn(async move { drop(serve(there, &from, votes, &heartbeat_table).await) });
             Ok(Box::new(here) as Box<dyn Session>)
         })
     }
@@ -102,25 +103,26 @@ fn room() -> Fixture {
 fn start_cluster(progress: fn(&str) -> Arc<DrainProgress>) -> Fixture {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
     let names = ["n1", "n2", "n3"];
-    let board = |name: &&str| {
-        let board = HeartbeatTable::new(name, timings(), Arc::clone(&clock), progress(name));
-        board.accept_datagrams(0);
-        ((*name).to_owned(), board)
+    let heartbeat_table = |name: &&str| {
+        let heartbeat_table =
+            HeartbeatTable::new(name, timings(), Arc::clone(&clock), progress(name));
+        heartbeat_table.accept_datagrams(0);
+        ((*name).to_owned(), heartbeat_table)
     };
-    let boards: BTreeMap<_, _> = names.iter().map(board).collect();
+    let boards: BTreeMap<_, _> = names.iter().map(heartbeat_table).collect();
     let mut room = Fixture { boards, cuts: BTreeMap::new(), cut_off: BTreeMap::new() };
-    for (name, board) in &room.boards {
+    for (name, heartbeat_table) in &room.boards {
         let cut = Arc::new(AtomicBool::new(false));
         let voters = BTreeSet::from(["n1".to_owned(), "n2".to_owned()]);
         let pipes =
             Pipes { from: name.clone(), boards: room.boards.clone(), cut: Arc::clone(&cut) };
         let (cut_off, told) = watch::channel(None);
         let heart = HeartbeatSender {
-            board: Arc::clone(board),
+            heartbeat_table: Arc::clone(heartbeat_table),
             voters: watch::channel(voters).1,
-            reach: Arc::new(pipes),
+            dialer: Arc::new(pipes),
             ready: watch::channel(true).1,
-            cut_off,
+            isolation_message: cut_off,
         };
         tokio::spawn(heart.run());
         room.cuts.insert(name.clone(), cut);
@@ -146,7 +148,7 @@ async fn voters_receive_all_heartbeats_but_accept_peer_reports_only_from_voters(
     let beat = until(&mut beats, |beat| beat.from == "n2" && hears(beat, "n3")).await;
     assert!(beat.ready && beat.peer_contact_ages.values().all(|age| *age < DEADLINE));
     let says = async {
-        while !hears(&room.boards["n3"].beat(true), "n2") {
+        while !hears(&room.boards["n3"].build_heartbeat(true), "n2") {
             tokio::task::yield_now().await;
         }
     };
@@ -191,11 +193,11 @@ async fn partitioned_node_reports_it_and_recovers_after_healing() {
 #[tokio::test]
 async fn busy_leader_gets_latest_heartbeat_of_every_node() {
     const NODES: usize = 20_000;
-    let board =
+    let heartbeat_table =
         HeartbeatTable::new("n1", timings(), Arc::new(SystemClock::default()), progress("n1"));
-    let mut beats = board.subscribe();
+    let mut beats = heartbeat_table.subscribe();
     for (ready, node) in [false, true].into_iter().flat_map(|it| (0..NODES).map(move |n| (it, n))) {
-        board.record_heartbeat(Heartbeat {
+        heartbeat_table.record_heartbeat(Heartbeat {
             from: format!("w{node}"),
             ready,
             peer_contact_ages: BTreeMap::new(),
@@ -209,12 +211,12 @@ async fn busy_leader_gets_latest_heartbeat_of_every_node() {
 #[tokio::test]
 async fn malformed_heartbeat_is_not_recorded() {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
-    let board = HeartbeatTable::new("n1", timings(), clock, progress("n1"));
+    let heartbeat_table = HeartbeatTable::new("n1", timings(), clock, progress("n1"));
     let (mut here, there) = tokio::io::duplex(64);
     frame::send(&mut here, &(99_u8, "x"), DEADLINE).await.expect("written");
-    let ended = serve(there, "n2", true, &board).await;
+    let ended = serve(there, "n2", true, &heartbeat_table).await;
     assert!(matches!(ended, Err(FrameError::Malformed(_))));
-    assert!(board.beat(true).peer_contact_ages.is_empty());
+    assert!(heartbeat_table.build_heartbeat(true).peer_contact_ages.is_empty());
 }
 
 fn record(key: &ObjectKey, revision: u64, value: &Value) -> Record {
@@ -262,7 +264,8 @@ async fn terminating_pod_waits_until_all_nodes_remove_its_endpoint() {
         withdrawn(from, &waiter, of, "web").await;
         seen.load(Ordering::SeqCst)
     });
-    let programmed = |name: &str, revision| room.boards[name].progress.programmed(revision);
+    let programmed =
+        |name: &str, revision| room.boards[name].progress.record_service_revision(revision);
     room.boards.keys().for_each(|name| programmed(name, 5));
     assert!(store.apply(Revision(7), vec![CacheChange::Put(Arc::new(slice(7, true)))]));
     programmed("n1", 7);
@@ -292,7 +295,7 @@ fn heartbeat_encoding_is_stable() {
 
 #[test]
 fn large_cluster_sends_fewer_heartbeats_within_timeout() {
-    assert_eq!([0, 3000, 3001, 10_000, 100_000].map(beats_apart), [1, 1, 2, 3, 3]);
+    assert_eq!([0, 3000, 3001, 10_000, 100_000].map(heartbeat_stride), [1, 1, 2, 3, 3]);
     let timings = Timings::default();
     let longest = timings.heartbeat_interval * BEATS_APART_MAX;
     assert!(

@@ -55,7 +55,7 @@ struct State {
     /// When data was first sent after the last receipt, if it has been.
     unanswered_since: Option<Instant>,
     response_waker: Option<Waker>,
-    is_over: bool,
+    is_closed: bool,
 }
 
 /// The local state of a stream.
@@ -81,7 +81,7 @@ impl MuxStreams {
     /// Opens a stream with the next unused ID, and queues the frame that announces it to the peer.
     pub(super) fn open(&self, purpose: SessionKind) -> Result<MuxStream, DialError> {
         let mut state = self.lock();
-        if state.is_over {
+        if state.is_closed {
             return Err(DialError::ConnectionClosed);
         }
         if state.is_full(purpose == SessionKind::Beats) {
@@ -139,14 +139,14 @@ impl MuxStreams {
 
     pub(super) fn close_all(&self) {
         let mut state = self.lock();
-        state.is_over = true;
+        state.is_closed = true;
         state.send_buffer = ByteQueue::default();
         state.driver = None;
         state.by_id.values_mut().for_each(StreamState::close);
     }
 
-    pub(super) fn is_over(&self) -> bool {
-        self.lock().is_over
+    pub(super) fn is_closed(&self) -> bool {
+        self.lock().is_closed
     }
 
     pub(super) fn unanswered_since(&self) -> Option<Instant> {

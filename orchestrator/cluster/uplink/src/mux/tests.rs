@@ -46,7 +46,7 @@ async fn unread_stream_does_not_block_others() {
     assert!(stuck.write_all(&[0]).now_or_never().is_none());
     voter.abort();
     assert_eq!(timeout(LIMIT, one.read(&mut [0])).await.expect("in time").expect("the end"), 0);
-    assert!(trunk.is_over() && stuck.write_all(&[0]).await.is_err());
+    assert!(trunk.is_closed() && stuck.write_all(&[0]).await.is_err());
 }
 
 #[tokio::test]
@@ -105,32 +105,33 @@ impl Connect for FakeConnector {
 }
 
 fn switchboard(has_trunks: bool, silence: Duration) -> (Arc<FakeConnector>, MuxTransport) {
-    let board = Arc::new(FakeConnector { has_trunks, ends: Mutex::default() });
-    (Arc::clone(&board), MuxTransport::new(board, silence))
+    let heartbeat_table = Arc::new(FakeConnector { has_trunks, ends: Mutex::default() });
+    (Arc::clone(&heartbeat_table), MuxTransport::new(heartbeat_table, silence))
 }
 
 #[tokio::test]
 async fn sessions_share_a_connection_unless_voter_is_older() {
     let (trunk, node, beat) = (Protocol::Trunk, Protocol::Node, Protocol::Beat);
     for (has_trunks, expected) in [(true, vec![trunk]), (false, vec![node, node, beat])] {
-        let (board, trunks) = switchboard(has_trunks, LIMIT);
+        let (heartbeat_table, trunks) = switchboard(has_trunks, LIMIT);
         for purpose in [SessionKind::Calls, SessionKind::Beats] {
             trunks.open(&[1], purpose).await.expect("a session");
         }
-        let made: Vec<_> = board.ends.lock().expect("it").iter().map(|end| end.0).collect();
+        let made: Vec<_> =
+            heartbeat_table.ends.lock().expect("it").iter().map(|end| end.0).collect();
         assert_eq!(made, expected);
     }
 }
 
 #[tokio::test]
 async fn unresponsive_connection_is_replaced() {
-    let (board, trunks) = switchboard(true, Duration::from_nanos(1));
+    let (heartbeat_table, trunks) = switchboard(true, Duration::from_nanos(1));
     let mut first = trunks.open(&[1], SessionKind::Beats).await.expect("a session");
     trunks.open(&[1], SessionKind::Calls).await.expect("a session");
-    assert_eq!(board.ends.lock().expect("it").len(), 1, "it owes nothing yet");
+    assert_eq!(heartbeat_table.ends.lock().expect("it").len(), 1, "it owes nothing yet");
     first.write_all(b"beat").await.expect("written");
     trunks.open(&[1], SessionKind::Beats).await.expect("a session");
-    assert_eq!(board.ends.lock().expect("it").len(), 2);
+    assert_eq!(heartbeat_table.ends.lock().expect("it").len(), 2);
     assert_eq!(timeout(LIMIT, first.read(&mut [0])).await.expect("in time").expect("the end"), 0);
 }
 

@@ -13,21 +13,21 @@ use crate::voters::Voters;
 /// A dialler that tries the voters in round-robin order.
 pub struct AnyVoter {
     /// Transport to the voters.
-    pub way: Arc<dyn VoterTransport>,
+    pub transport: Arc<dyn VoterTransport>,
     /// The current voters.
     pub voters: Voters,
     /// Round-robin counter.
-    pub turn: AtomicUsize,
+    pub next_index: AtomicUsize,
 }
 
 impl Dial for AnyVoter {
     fn dial(&self) -> BoxFuture<'_, OpenResult> {
         Box::pin(async move {
             let keys = self.voters.keys();
-            let start = self.turn.fetch_add(1, Ordering::Relaxed) % keys.len().max(1);
+            let start = self.next_index.fetch_add(1, Ordering::Relaxed) % keys.len().max(1);
             let mut last_error = DialError::NoVoters;
             for key in keys.iter().cycle().skip(start).take(keys.len()) {
-                match self.way.open(key, SessionKind::Calls).await {
+                match self.transport.open(key, SessionKind::Calls).await {
                     Ok(session) => return Ok(session),
                     Err(error) => last_error = error,
                 }

@@ -48,7 +48,7 @@ pub enum ServeError {
 }
 
 /// Issues API client certificates to nodes.
-pub trait NodeCertifier: Send + Sync {
+pub trait NodeCertSigner: Send + Sync {
     /// Issues a PEM certificate for a request (PKCS#10, DER) from the named node, authenticated by `key`. An error is
     /// sent to the node.
     fn certify_node(&self, node: &str, key: &[u8], request: &[u8]) -> Result<String, String>;
@@ -62,9 +62,9 @@ pub struct NodeService {
     /// The Raft membership, from which nodes learn the trusted voters and their own role.
     pub members: watch::Receiver<MemberList>,
     /// Issues node client certificates.
-    pub authority: Arc<dyn NodeCertifier>,
+    pub authority: Arc<dyn NodeCertSigner>,
     /// The nodes' watch streams.
-    pub feeds: NodeWatches,
+    pub watches: NodeWatches,
     calls: ConcurrencyLimit,
     pub(super) transfers: ConcurrencyLimit,
 }
@@ -75,13 +75,13 @@ impl NodeService {
     pub fn start(
         pipeline: Pipeline,
         members: watch::Receiver<MemberList>,
-        authority: Arc<dyn NodeCertifier>,
+        authority: Arc<dyn NodeCertSigner>,
     ) -> Self {
         let feeds = NodeWatches::new(&pipeline);
         podium_tasks::spawn(feeds.clone().run(tokio::time::sleep));
         let calls = ConcurrencyLimit::new(CALLS);
         let transfers = ConcurrencyLimit::new(TRANSFERS);
-        Self { pipeline, members, authority, feeds, calls, transfers }
+        Self { pipeline, members, authority, watches: feeds, calls, transfers }
     }
 }
 
@@ -204,7 +204,7 @@ async fn issue_token(
 }
 
 fn certify(
-    authority: &dyn NodeCertifier,
+    authority: &dyn NodeCertSigner,
     peer: &AuthenticatedNode,
     request: &[u8],
 ) -> VoterResponse {

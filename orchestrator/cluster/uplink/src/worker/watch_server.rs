@@ -98,7 +98,7 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
         node: &str,
         incoming: Option<&mut (impl AsyncRead + Unpin)>,
     ) -> Result<NodeWatch, ServeError> {
-        let mut node_watch = self.service.feeds.open(node, self.detail).await?;
+        let mut node_watch = self.service.watches.open(node, self.detail).await?;
         let mut snapshot = node_watch.next(std::future::pending()).await?;
         if let Some(incoming) = incoming {
             omit_held_pages(incoming, &mut self.outgoing, &mut snapshot).await?;
@@ -143,7 +143,7 @@ impl<'a, W: AsyncWrite + Unpin> Subscriber<'a, W> {
     }
 
     async fn send_idle_interval(&mut self) -> Result<(), FrameError> {
-        let times = self.service.feeds.followers().div_ceil(BOOKMARKS_MAX).max(1);
+        let times = self.service.watches.followers().div_ceil(BOOKMARKS_MAX).max(1);
         let pause = HEARTBEAT_INTERVAL.saturating_mul(u32::try_from(times).unwrap_or(u32::MAX));
         if self.detail == NodeDetail::Whole || pause == self.idle_interval {
             return Ok(());

@@ -226,7 +226,7 @@ impl Lan {
         let asked = ReferencedFields::by(typed.iter());
         for (number, node) in self.nodes.iter().enumerate() {
             let listed = |pod: &Pod| {
-                let whole = Identity::of(&pod.object);
+                let whole = Identity::from_pod(&pod.object);
                 let identity =
                     asked.identity(&whole.namespace, &whole.labels, whole.ports.iter().cloned());
                 (identity, RosterPod { uid: pod.uid().to_owned(), addresses: pod.addresses.into() })
@@ -248,7 +248,7 @@ impl Lan {
 
     /// Programs the nodes' firewalls without updating the PodRosters (lists of pod identities).
     pub(crate) fn program_nodes(&mut self) -> [CompiledRules; 2] {
-        let policies = self.policies.iter().map(Policy::of);
+        let policies = self.policies.iter().map(Policy::parse);
         let policies = policies
             .map(|it| (format!("{}/{}", it.namespace, it.name).into(), Arc::new(it)))
             .collect();
@@ -272,7 +272,7 @@ impl Lan {
             let pod = |pod: &Pod| podium_network_policy_rules::Pod {
                 link: link_name(pod.uid()),
                 addresses: pod.addresses.into(),
-                identity: Some(Arc::new(Identity::of(&pod.object))),
+                identity: Some(Arc::new(Identity::from_pod(&pod.object))),
             };
             let pods: Vec<_> = self.pods.iter().filter(|it| it.node == number).map(pod).collect();
             let addresses: Vec<_> =

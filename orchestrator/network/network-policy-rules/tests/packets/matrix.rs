@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use podium_network_policy::{ConnectionEnd, Policy, Protocol, judge};
+use podium_network_policy::{ConnectionEnd, Policy, Protocol, evaluate};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto};
 use serde_json::{Value, json};
 
@@ -136,12 +136,12 @@ fn verdict(
         None => ConnectionEnd::address(address),
     };
     let protocol = Protocol::named(PROTOCOLS[protocol]).expect("a protocol");
-    judge(policies, &party(client), &party(server), protocol, port).passes()
+    evaluate(policies, &party(client), &party(server), protocol, port).passes()
 }
 
 /// Probes all pairs and returns the numbers of allowed and denied connections.
 fn try_all(lan: &Lan, hosts: &[Host], policy_model: &PolicyModel, seed: u64) -> (usize, usize) {
-    let policies: Vec<_> = lan.policies.iter().map(Policy::of).collect();
+    let policies: Vec<_> = lan.policies.iter().map(Policy::parse).collect();
     let each =
         |address| (0..PROTOCOLS.len()).flat_map(move |it| PORTS.map(|port| (address, it, port)));
     let targets: Vec<Target> =

@@ -29,7 +29,7 @@ pub fn serve() -> io::Result<()> {
 }
 
 /// Sends a control request to the gateway process. Returns an empty string if it is not running.
-pub async fn ask(request: &ControlRequest) -> io::Result<String> {
+pub async fn send_control_request(request: &ControlRequest) -> io::Result<String> {
     match ControlClient::find(Path::new(SOCKET)).await {
         Some(mut remote) => remote.call(request).await,
         None => Ok(String::new()),
@@ -43,7 +43,8 @@ pub async fn collect_limit_counts() {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         // There is no answer while no gateway runs.
-        let Ok(Ok(count)) = ask(&ControlRequest::LimitCount).await.map(|text| text.parse::<u64>())
+        let Ok(Ok(count)) =
+            send_control_request(&ControlRequest::LimitCount).await.map(|text| text.parse::<u64>())
         else {
             continue;
         };

@@ -17,7 +17,7 @@ use podium_types::{EventRecord, ObjectKey, Regarding, Severity, object};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::process::ask;
+use super::process::send_control_request;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// An Event is repeated at this interval while the errors last.
@@ -30,7 +30,9 @@ pub async fn run(store: Arc<dyn StoreHandle>, client: SharedClient, clock: Arc<d
     let mut reported = ReportedRoutes::default();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Ok(response) = ask(&ControlRequest::RouteHealth).await else { continue };
+        let Ok(response) = send_control_request(&ControlRequest::RouteHealth).await else {
+            continue;
+        };
         // The response is empty while no gateway runs.
         let Ok(routes) = serde_json::from_str(&response) else { continue };
         for (route, health) in reported.select_due(routes, Instant::now()) {

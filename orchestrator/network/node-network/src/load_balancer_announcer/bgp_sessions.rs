@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use podium_announce::bgp::{PathAttributes, Peer, Routes, speak};
+use podium_announce::bgp::{PathAttributes, Peer, Routes, advertise_to_router};
 use podium_controllers::selector::selects;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::address_pool::{AnnounceMode, community};
@@ -109,7 +109,7 @@ fn start(peer: Peer, routes: watch::Receiver<Routes>, notify: Arc<Notify>) -> Sp
             notify.notify_one();
         }
     };
-    Speaker { peer, failure, task: podium_tasks::spawn(speak(peer, routes, report)) }
+    Speaker { peer, failure, task: podium_tasks::spawn(advertise_to_router(peer, routes, report)) }
 }
 
 /// Derives the BGP identifier, which only has to be unique (RFC 6286).

@@ -25,7 +25,7 @@ impl QuorumTracker {
         // safety margin.
         let pause =
             timings.heartbeat_timeout.saturating_sub(timings.heartbeat_interval.saturating_mul(3));
-        let timeouts = ContactTimeouts { pause, alone: timings.unconfirmed_timeout };
+        let timeouts = ContactTimeouts { pause, resume: timings.unconfirmed_timeout };
         Self { timeouts, unconfirmed_since: Some(Duration::ZERO), has_quorum_contact: false }
     }
 
@@ -37,9 +37,9 @@ impl QuorumTracker {
         if !self.has_quorum_contact {
             self.unconfirmed_since.get_or_insert(now.saturating_sub(silence));
         }
-        let Some(since) = self.unconfirmed_since else { return Some(QuorumContact::Sure) };
-        let contact = self.timeouts.after(now.saturating_sub(since));
-        (contact != QuorumContact::Sure).then_some(contact)
+        let Some(since) = self.unconfirmed_since else { return Some(QuorumContact::Confirmed) };
+        let contact = self.timeouts.state_after(now.saturating_sub(since));
+        (contact != QuorumContact::Confirmed).then_some(contact)
     }
 
     /// Returns whether to ask the control plane to confirm this node's address assignments.
@@ -67,15 +67,19 @@ mod tests {
         assert!(!tracker.should_confirm());
         assert_eq!(tracker.contact(Duration::ZERO, second(2)), None);
         tracker.record_confirmation(true);
-        assert_eq!(tracker.contact(second(2), second(100)), Some(QuorumContact::Sure), "a hiccup");
+        assert_eq!(
+            tracker.contact(second(2), second(100)),
+            Some(QuorumContact::Confirmed),
+            "a hiccup"
+        );
         let early = timings.heartbeat_timeout - 2 * timings.heartbeat_interval;
         assert_eq!(tracker.contact(early, second(98) + early), Some(QuorumContact::Paused));
-        assert_eq!(tracker.contact(second(20), second(118)), Some(QuorumContact::Alone));
-        assert_eq!(tracker.contact(Duration::ZERO, second(119)), Some(QuorumContact::Alone));
+        assert_eq!(tracker.contact(second(20), second(118)), Some(QuorumContact::Isolated));
+        assert_eq!(tracker.contact(Duration::ZERO, second(119)), Some(QuorumContact::Isolated));
         assert!(tracker.should_confirm());
         tracker.record_confirmation(false);
-        assert_eq!(tracker.contact(Duration::ZERO, second(120)), Some(QuorumContact::Alone));
+        assert_eq!(tracker.contact(Duration::ZERO, second(120)), Some(QuorumContact::Isolated));
         tracker.record_confirmation(true);
-        assert_eq!(tracker.contact(Duration::ZERO, second(121)), Some(QuorumContact::Sure));
+        assert_eq!(tracker.contact(Duration::ZERO, second(121)), Some(QuorumContact::Confirmed));
     }
 }

@@ -165,7 +165,7 @@ impl PolicyCache {
                 // The name may have been reused by another pod.
                 if link_name(object::uid(&pod)) == *link {
                     object::uid(&pod).clone_into(&mut cached.uid);
-                    cached.identity = Some(Arc::new(Identity::of(&pod)));
+                    cached.identity = Some(Arc::new(Identity::from_pod(&pod)));
                 }
             }
         }
@@ -175,10 +175,10 @@ impl PolicyCache {
 /// Reads a NetworkPolicy. If its rules cause a panic, it still isolates its pods and allows nothing.
 fn policy(mut object: Value) -> Policy {
     let key = object::key_of(resources::NETWORK_POLICIES, &object);
-    quarantine::attempt(super::COMPONENT, key, || Policy::of(&object)).unwrap_or_else(|| {
+    quarantine::attempt(super::COMPONENT, key, || Policy::parse(&object)).unwrap_or_else(|| {
         let spec = object::child_mut(object::map_of(&mut object), "spec");
         spec.retain(|field, _| field != "ingress" && field != "egress");
-        Policy::of(&object)
+        Policy::parse(&object)
     })
 }
 

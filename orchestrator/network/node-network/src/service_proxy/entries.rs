@@ -87,7 +87,7 @@ pub(super) struct ServiceEntries<'a> {
     pub(super) service: &'a Service,
     pub(super) spec: &'a ServiceSpec,
     pub(super) slices: &'a [EndpointSlice],
-    pub(super) here: &'a ThisNode,
+    pub(super) this_node: &'a ThisNode,
     /// The addresses of all nodes.
     pub(super) nodes: &'a BTreeMap<Id, Vec<IpAddr>>,
 }
@@ -122,7 +122,8 @@ impl ServiceEntries<'_> {
         let ipv6 = self.cluster_ips().first()?.is_ipv6();
         let ports = self.spec.ports.iter().flatten();
         let backends = ports.flat_map(|port| backends::for_port(self.slices.iter(), port, ipv6));
-        let local = backends.filter(|backend| backend.is_ready() && backend.is_on(&self.here.name));
+        let local =
+            backends.filter(|backend| backend.is_ready() && backend.is_on(&self.this_node.name));
         Some(Check {
             port,
             endpoints: local.map(|backend| backend.address).collect::<BTreeSet<_>>().len(),
@@ -176,9 +177,12 @@ impl ServiceEntries<'_> {
             && !row.endpoints.is_empty()
         {
             // Clients outside the cluster reach only the local endpoints.
-            row.outside = Some(self.build_row(&backends, Some("Local"), is_ipv6).endpoints);
+            row.external_endpoints =
+                Some(self.build_row(&backends, Some("Local"), is_ipv6).endpoints);
         }
-        for address in self.here.addresses.iter().filter(|address| address.is_ipv6() == is_ipv6) {
+        for address in
+            self.this_node.addresses.iter().filter(|address| address.is_ipv6() == is_ipv6)
+        {
             reserve(
                 AddressKind::NodePort,
                 *address,
@@ -201,9 +205,10 @@ impl ServiceEntries<'_> {
         ipv6: bool,
     ) -> ServiceRow {
         if self.id.0 == "default" && self.id.1 == "kubernetes" {
-            return self.here.api_for_pods(ipv6);
+            return self.this_node.api_for_pods(ipv6);
         }
-        let topology = NodeTopology { node: &self.here.name, zone: self.here.zone.as_deref() };
+        let topology =
+            NodeTopology { node: &self.this_node.name, zone: self.this_node.zone.as_deref() };
         let chosen = backends::select(candidates, policy, topology).0.into_iter();
         let row = chosen
             .map(|backend| Endpoint { address: backend.address, port: backend.port })
@@ -242,14 +247,15 @@ impl ServiceEntries<'_> {
     /// Whether the Service may use this address and port. Those needed by pods, other Services or the machines are
     /// refused, regardless of who set them.
     fn may_use(&self, address: IpAddr, port: &ServicePort) -> bool {
-        let is_in_cluster = self.here.cluster_ranges.iter().any(|range| range.contains(address));
+        let is_in_cluster =
+            self.this_node.cluster_ranges.iter().any(|range| range.contains(address));
         let is_special = special_address(address).is_some() || address.is_multicast();
         let is_machine_port =
             podium_types::ports::is_reserved(port.protocol.as_deref().unwrap_or("TCP"), port.port)
                 && self
                     .nodes
                     .values()
-                    .chain([&self.here.addresses])
+                    .chain([&self.this_node.addresses])
                     .any(|node| node.contains(&address));
         let is_refused = is_in_cluster || is_special || is_machine_port;
         if is_refused {
@@ -282,7 +288,7 @@ pub(super) fn protocol_of(name: Option<&str>) -> Option<Protocol> {
 }
 
 fn elements_of(claim: &Reservation) -> usize {
-    let ServiceRow { endpoints, outside, sources, .. } = &claim.row;
+    let ServiceRow { endpoints, external_endpoints: outside, sources, .. } = &claim.row;
     1 + endpoints.len()
         + outside.as_ref().map_or(0, BTreeSet::len)
         + sources.as_ref().map_or(0, BTreeSet::len)

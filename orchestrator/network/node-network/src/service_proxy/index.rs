@@ -24,7 +24,7 @@ use super::port_conflicts::{Owner, Reservations};
 
 #[derive(Default)]
 pub(super) struct ServiceIndex {
-    here: ThisNode,
+    this_node: ThisNode,
     nodes: BTreeMap<Id, Vec<IpAddr>>,
     services: BTreeMap<Id, Box<Service>>,
     /// The slices of each Service.
@@ -70,17 +70,17 @@ fn has_label(metadata: &ObjectMeta, key: &str) -> bool {
 
 impl ServiceIndex {
     pub(super) fn new(here: ThisNode) -> Self {
-        Self { here, ..Self::default() }
+        Self { this_node: here, ..Self::default() }
     }
 
     /// Updates the local node's properties. A change causes every Service's entries to be recomputed.
     pub(super) fn update_local_node(&mut self, change: impl FnOnce(&mut ThisNode)) {
-        let before = self.here.clone();
-        change(&mut self.here);
-        if self.here != before {
+        let before = self.this_node.clone();
+        change(&mut self.this_node);
+        if self.this_node != before {
             self.touched.extend(self.services.keys().cloned());
             self.host_ports.touch_all();
-            self.reservations.set(Owner::Api, self.here.api_reservations());
+            self.reservations.set(Owner::Api, self.this_node.api_reservations());
         }
     }
 
@@ -104,7 +104,7 @@ impl ServiceIndex {
 
     pub(super) fn observe_announcements(&mut self, event: &InformerEvent) {
         for (id, announcement) in
-            with_deletions::<Announcement>(event, self.here.api_addresses.keys())
+            with_deletions::<Announcement>(event, self.this_node.api_addresses.keys())
         {
             let address = announcement
                 .filter(|announcement| announcement.spec.service.is_none())
@@ -117,7 +117,7 @@ impl ServiceIndex {
     }
 
     pub(super) fn observe_pods(&mut self, event: &InformerEvent) {
-        self.host_ports.observe_pods(&self.here.name, event);
+        self.host_ports.observe_pods(&self.this_node.name, event);
     }
 
     /// Returns the service table entries that may have changed since the previous call.
@@ -125,7 +125,7 @@ impl ServiceIndex {
         for id in std::mem::take(&mut self.touched) {
             self.refresh(id);
         }
-        self.host_ports.update_reservations(&self.here.addresses, &mut self.reservations);
+        self.host_ports.update_reservations(&self.this_node.addresses, &mut self.reservations);
         self.reservations.changes()
     }
 
@@ -191,7 +191,7 @@ impl ServiceIndex {
     /// with external addresses as changed.
     fn update_node(&mut self, id: Id, node: Option<Node>) {
         let (_, name) = &id;
-        if *name == self.here.name {
+        if *name == self.this_node.name {
             let zone = node.as_ref().and_then(|node| node.metadata.labels.get(ZONE_LABEL).cloned());
             self.update_local_node(|here| here.zone = zone);
         }
@@ -217,7 +217,7 @@ impl ServiceIndex {
                 service,
                 spec: service.spec.as_ref()?,
                 slices,
-                here: &self.here,
+                this_node: &self.this_node,
                 nodes: &self.nodes,
             })
         });

@@ -15,7 +15,7 @@ impl NodeContext {
     /// for the gateway to drain.
     pub(super) fn start_gateway(&self, progress: &Arc<DrainProgress>) {
         // The gateway has not programmed any endpoints yet.
-        progress.routed(0);
+        progress.record_gateway_revision(0);
         let pipeline = self.voter.as_ref().map(|voter| voter.pipeline.clone());
         if let Some(pipeline) = &pipeline {
             podium_tasks::spawn(builtin_objects::run(pipeline.clone()));

@@ -76,7 +76,7 @@ pub(super) fn any_voter(cluster: &Cluster) -> AnyVoter {
     let (way, voters) = (Arc::clone(&cluster.uplink), cluster.voters.clone());
     // Spread machines across the voters.
     let first = cluster.identity.key.fingerprint().0[0];
-    AnyVoter { way, voters, turn: AtomicUsize::new(first.into()) }
+    AnyVoter { transport: way, voters, next_index: AtomicUsize::new(first.into()) }
 }
 
 /// Sets up a machine with a store replica. Such a machine runs the API server and handles its own join request.

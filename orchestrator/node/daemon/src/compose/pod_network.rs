@@ -61,7 +61,7 @@ impl NodeContext {
             addresses: self.machine.addresses.clone(),
             families: self.families.clone(),
             machines: Arc::clone(&self.cluster.peers),
-            works: is_ready_tx,
+            is_supported: is_ready_tx,
         }));
         is_ready
     }

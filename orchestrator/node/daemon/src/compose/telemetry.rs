@@ -45,7 +45,7 @@ impl NodeContext {
             Arc::clone(&self.clock),
         ));
         let inventory = Box::new(move || agent.census());
-        let programmed = Box::new(move || progress.own());
+        let programmed = Box::new(move || progress.local_revision());
         Arc::new(MetricsEndpoints {
             inventory,
             dns: self.dns.subscribe(),

@@ -28,7 +28,7 @@ use podium_uplink::key_index::KeyIndex;
 use podium_uplink::machine_directory::{self, MachineDirectory};
 use podium_uplink::transport::DirectTransport;
 use podium_uplink::voters::Voters;
-use podium_uplink::worker::{AuthenticatedNode, NodeCertifier, NodeService};
+use podium_uplink::worker::{AuthenticatedNode, NodeCertSigner, NodeService};
 use podium_uplink::{large_cluster, mux};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -111,11 +111,11 @@ impl Ports {
         let _ = self.desk.served.set(served);
         let way = Arc::new(DirectTransport(self.for_nodes.clone()));
         let heart = HeartbeatSender {
-            board: Arc::clone(&board),
+            heartbeat_table: Arc::clone(&board),
             voters: self.members.subscribe(),
-            reach: Arc::new(KnownVoters { way, directory: directory.clone() }),
+            dialer: Arc::new(KnownVoters { transport: way, directory: directory.clone() }),
             ready: watch::Sender::new(true).subscribe(),
-            cut_off: watch::Sender::default(),
+            isolation_message: watch::Sender::default(),
         };
         self.nodes.spawn(heart.run());
         self.directory = directory;
@@ -184,7 +184,7 @@ impl Services for SessionHandler {
     }
 
     fn knows(&self, key: &[u8]) -> bool {
-        self.served.get().is_some_and(|served| served.names.of(key).is_some())
+        self.served.get().is_some_and(|served| served.names.machine_name(key).is_some())
     }
 
     fn votes(&self, key: Fingerprint) -> bool {
@@ -192,8 +192,10 @@ impl Services for SessionHandler {
     }
 
     fn session(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {
-        let Some((served, node)) =
-            self.served.get().and_then(|served| Some((served, served.names.of(&session.key)?)))
+        let Some((served, node)) = self
+            .served
+            .get()
+            .and_then(|served| Some((served, served.names.machine_name(&session.key)?)))
         else {
             return Box::pin(ready(()));
         };
@@ -212,7 +214,7 @@ impl Services for SessionHandler {
     }
 }
 
-impl NodeCertifier for SessionHandler {
+impl NodeCertSigner for SessionHandler {
     fn certify_node(&self, _: &str, _: &[u8], _: &[u8]) -> Result<String, String> {
         Err("hollow nodes have no certificates".to_owned())
     }

@@ -77,7 +77,8 @@ impl Node {
         let line = Arc::new(NodeConnector { caller, site: Arc::clone(site) });
         let trunks = Arc::new(MuxTransport::new(line, site.timings.overdue_after));
         let voters = Voters::new(site.voters.iter().map(|voter| voter.key.clone()));
-        let voter = Arc::new(AnyVoter { way: trunks.clone(), voters, turn: index.into() });
+        let voter =
+            Arc::new(AnyVoter { transport: trunks.clone(), voters, next_index: index.into() });
         let (api, site) = (RemoteClient::new(voter.clone()), Arc::clone(site));
         let (revision, pods) = (watch::Sender::new(0), Mutex::default());
         Ok(Arc::new(Self { index, site, trunks, voter, api, revision, pods }))
@@ -122,13 +123,13 @@ impl Node {
         voter: usize,
         was_heard: &mut bool,
     ) -> anyhow::Result<std::convert::Infallible> {
-        let SharedContext { voters, timings, beats_apart, .. } = &*self.site;
+        let SharedContext { voters, timings, heartbeat_stride, .. } = &*self.site;
         let opened = self.trunks.open(&voters[voter].key, SessionKind::Beats).await;
         let session = opened.map_err(anyhow::Error::msg)?;
         let hears = (0..voters.len()).map(|voter| (crate::member::name(voter), 1)).collect();
         let (beat, pause) = (
             HeartbeatMessage::V1 { ready: true, hears },
-            timings.heartbeat_interval * *beats_apart,
+            timings.heartbeat_interval * *heartbeat_stride,
         );
         let phase = pause.mul_f64((self.index as f64 * PHASE).fract());
         let mut ticks = interval_at(Instant::now() + phase, pause);
@@ -153,7 +154,7 @@ impl Node {
                 }
                 is_due = tokio::select! {
                     _ = ticks.tick() => true,
-                    _ = revision.changed(), if *beats_apart == 1 => false,
+                    _ = revision.changed(), if *heartbeat_stride == 1 => false,
                 };
             }
         };

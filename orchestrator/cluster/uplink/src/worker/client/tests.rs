@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::super::watch_client::follow;
-use super::super::{AuthenticatedNode, NodeCertifier, NodeService, serve};
+use super::super::{AuthenticatedNode, NodeCertSigner, NodeService, serve};
 use super::*;
 use crate::endpoint_draining::DrainProgress;
 use crate::heartbeat::HeartbeatTable;
@@ -29,7 +29,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 struct NoAuthority;
 
-impl NodeCertifier for NoAuthority {
+impl NodeCertSigner for NoAuthority {
     fn certify_node(&self, _: &str, _: &[u8], _: &[u8]) -> Result<String, String> {
         Err("none is asked for here".to_owned())
     }
@@ -264,14 +264,16 @@ impl MuxDialer {
         let (here, there) = tokio::io::duplex(4096);
         let desk = voter.desk.clone();
         let progress = DrainProgress::new("n0", watch::channel(Default::default()).1);
-        let board = HeartbeatTable::new(
+        let heartbeat_table = HeartbeatTable::new(
             "n0",
             Default::default(),
             Arc::new(SystemClock::default()),
             progress,
         );
         let visitor = AuthenticatedNode { node: "n1".to_owned(), key: vec![1], address: None };
-        tokio::spawn(async move { mux::serve(there, &visitor, Some(&desk), &board).await });
+        tokio::spawn(
+            async move { mux::serve(there, &visitor, Some(&desk), &heartbeat_table).await },
+        );
         Arc::new(Self(MuxConnection::start(here)))
     }
 }
@@ -296,10 +298,10 @@ async fn multiplexed_worker_gets_trimmed_objects_and_older_worker_gets_full_obje
     }
     let streams = MuxDialer::to(&voter);
     let ways: [Arc<dyn Dial>; 2] = [streams.clone(), Arc::new(TestDialer(Arc::clone(&voter)))];
-    for (way, is_told_whole) in ways.into_iter().zip([false, true]) {
+    for (transport, is_told_whole) in ways.into_iter().zip([false, true]) {
         let mirror = WatchCache::new(MemberId(1), HistoryLimits::default());
         let mut watch = mirror.watch("", Revision::ZERO).expect("a watch");
-        let following = tokio::spawn(follow(way, mirror.clone(), drop));
+        let following = tokio::spawn(follow(transport, mirror.clone(), drop));
         timeout(LIMIT, watch.next()).await.expect("in time").expect("the whole");
         for number in 100..400 {
             voter.put(resources::SERVICES, &number.to_string(), service(number + 1));

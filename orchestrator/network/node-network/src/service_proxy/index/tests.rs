@@ -121,8 +121,11 @@ fn node_port_honours_external_traffic_policy() {
         let fixture = Fixture::with_web(json!({"spec": spec}));
         assert_eq!(fixture.table.len(), 2);
         assert_eq!(fixture.behind("192.0.2.7:30080/6"), [NEAR, FAR], "for pods and the node");
-        assert_eq!(fixture.table["192.0.2.7:30080/6"].outside.as_ref().map(listed), outside);
-        assert_eq!(fixture.table["10.96.0.7:80/6"].outside, None);
+        assert_eq!(
+            fixture.table["192.0.2.7:30080/6"].external_endpoints.as_ref().map(listed),
+            outside
+        );
+        assert_eq!(fixture.table["10.96.0.7:80/6"].external_endpoints, None);
     }
 }
 
@@ -234,7 +237,7 @@ fn health_check_fails_while_last_local_endpoint_is_terminating() {
     fixture.slice("web-1", "IPv4", json!([ending, on(FAR, "n2")]));
     assert_eq!(fixture.index.checks()[&id("web")], Some(Check { port: 30_999, endpoints: 0 }));
     assert_eq!(
-        fixture.table["198.51.100.1:80/6"].outside.as_ref().map(listed),
+        fixture.table["198.51.100.1:80/6"].external_endpoints.as_ref().map(listed),
         Some(vec![NEAR.to_owned()])
     );
 }

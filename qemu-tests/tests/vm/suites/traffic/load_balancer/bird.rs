@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use podium_announce::bgp::{PathAttributes, Peer, Routes, speak};
+use podium_announce::bgp::{PathAttributes, Peer, Routes, advertise_to_router};
 use podium_local_cluster::process::Child;
 use tokio::sync::watch;
 
@@ -75,7 +75,8 @@ fn takes_routes_of_both_families() -> anyhow::Result<()> {
         let (address, id) = (SocketAddr::new(router, bird.port), Ipv4Addr::new(192, 0, 2, 10));
         let peer = Peer { address, asn: INNER_ASN, local_asn, id, hold_seconds: 3 };
         let report = report.clone();
-        runtime.spawn(speak(peer, routes.subscribe(), move |it| drop(report.send(it))));
+        runtime
+            .spawn(advertise_to_router(peer, routes.subscribe(), move |it| drop(report.send(it))));
     }
     let both = ["203.0.113.7/32", "2001:db8::7/128"];
     bird.wait(&[both[0], both[1], "as_path: 4200000000\n", "(64512,100)", "next_hop: ::1"], &[])?;
