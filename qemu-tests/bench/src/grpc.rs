@@ -46,5 +46,5 @@ pub(crate) async fn call(
 }
 
 pub(crate) fn field(message: &[u8], number: u32) -> Option<WireValue<'_>> {
-    Fields::of(message).flatten().find(|it| it.0 == number).map(|it| it.1)
+    Fields::new(message).flatten().find(|it| it.0 == number).map(|it| it.1)
 }

@@ -283,7 +283,7 @@ pub(super) fn renew_once(api: &Api, name: &str) -> anyhow::Result<()> {
 }
 
 fn create_object(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {
-    object::map_of(&mut spec).retain(|_, value| !value.is_null());
+    object::ensure_map(&mut spec).retain(|_, value| !value.is_null());
     let token = json!({"apiVersion": "podium.dev/v1", "kind": "JoinToken", "metadata": metadata, "spec": spec});
     api.send("POST", TOKENS, &token).context("create the token")
 }

@@ -63,7 +63,7 @@ pub trait CelEngine: Send + Sync {
 
     /// Validates an object against a schema's `x-kubernetes-validations` and returns the violations. `old` is the
     /// previous object in an update. The parsed schema is cached by `Arc` identity.
-    fn judge<'a>(
+    fn validate_rules<'a>(
         &'a self,
         schema: &'a Arc<Value>,
         object: &'a Value,
@@ -128,7 +128,7 @@ impl CelEngine for NoCelEngine {
         Self::reject()
     }
 
-    fn judge<'a>(
+    fn validate_rules<'a>(
         &'a self,
         _: &'a Arc<Value>,
         _: &'a Value,

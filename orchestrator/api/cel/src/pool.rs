@@ -288,7 +288,7 @@ impl CelEngine for Pool {
         Box::pin(self.evaluate_all(evaluation, Some(authorizer)))
     }
 
-    fn judge<'a>(
+    fn validate_rules<'a>(
         &'a self,
         schema: &'a Arc<Value>,
         object: &'a Value,

@@ -119,8 +119,9 @@ async fn schema_cache_never_reuses_rules_of_a_dropped_schema() {
     for most in 0..20 {
         let rule = json!({"rule": format!("self.n <= {most}"), "reason": "FieldValueForbidden"});
         let schema = Arc::new(json!({"x-kubernetes-validations": [rule]}));
-        assert_eq!(pool.judge(&schema, &json!({"n": most}), None).await, Ok(Vec::new()));
-        let causes = pool.judge(&schema, &json!({"n": most + 1}), None).await.expect("an answer");
+        assert_eq!(pool.validate_rules(&schema, &json!({"n": most}), None).await, Ok(Vec::new()));
+        let causes =
+            pool.validate_rules(&schema, &json!({"n": most + 1}), None).await.expect("an answer");
         assert_eq!(
             causes[0].to_string(),
             format!("<nil>: Forbidden: failed rule: self.n <= {most}")

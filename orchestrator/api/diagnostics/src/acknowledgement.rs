@@ -22,7 +22,7 @@ pub(crate) fn apply(cache: &ObjectCache<'_>, mut troubles: Vec<Trouble>) -> Vec<
 fn read_annotation(cache: &ObjectCache<'_>, Trouble { about, .. }: &Trouble) -> Option<String> {
     let built_in = kinds::served().iter().find(|resource| resource.kind.name == about.kind);
     let resource = match built_in {
-        Some(resource) => resource.stored_as().clone(),
+        Some(resource) => resource.storage_resource().clone(),
         None => cache.context.state.find_custom_resource(&about.kind)?,
     };
     let stored = cache.get(resource, &about.namespace, &about.name)?;

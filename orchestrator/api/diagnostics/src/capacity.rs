@@ -26,7 +26,8 @@ pub(crate) fn diagnose_controllers(cache: &ObjectCache<'_>) -> Trouble {
     let Some(note) = annotation(&lease, BEHIND) else {
         return about.report_healthy_as("The controllers are keeping up.");
     };
-    let backlog = if cache.context.sees_all { format!(" {}", quote(note)) } else { String::new() };
+    let backlog =
+        if cache.context.has_cluster_access { format!(" {}", quote(note)) } else { String::new() };
     let next = "Wait: running pods are unaffected, and the oldest work is processed first. If this \
         persists, reduce the load or \
      give the voters faster CPUs";

@@ -41,7 +41,7 @@ pub(crate) fn diagnose_one(cache: &ObjectCache<'_>, kind: &str, name: &str) -> O
 
 /// Returns the configuration that defines the named webhook, as a kubectl `kind/name`, if the user may see it.
 pub(crate) fn find_configuration(cache: &ObjectCache<'_>, webhook: &str) -> Option<String> {
-    if !cache.context.sees_all || !cache.try_charge_search() {
+    if !cache.context.has_cluster_access || !cache.try_charge_search() {
         return None;
     }
     for (kind, resource) in KINDS {

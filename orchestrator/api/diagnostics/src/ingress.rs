@@ -220,7 +220,7 @@ fn find_ingress_class(view: &NamespaceView<'_>, name: Option<&str>) -> Option<In
         Some(name) => view.get_cluster_scoped(INGRESS_CLASSES, name),
         None => {
             let classes: Vec<Value> = view.cache.objects(&INGRESS_CLASSES, None).collect();
-            ingress_class::default_among(&classes).cloned()
+            ingress_class::find_default(&classes).cloned()
         }
     };
     class.map(IngressClass::from)

@@ -21,7 +21,7 @@
 //! have no such type. Other messages are quoted under a generic [`Reason`].
 //!
 //! The diagnosis of a namespace uses only its own objects and the health of its pods' nodes. Anything else requires
-//! [cluster-wide read access](DiagnosisContext::sees_all).
+//! [cluster-wide read access](DiagnosisContext::has_cluster_access).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -104,7 +104,7 @@ pub struct DiagnosisContext<'a> {
     pub state: &'a dyn ClusterState,
     pub now: Timestamp,
     /// Whether the user may see machines and all namespaces.
-    pub sees_all: bool,
+    pub has_cluster_access: bool,
     /// Set if the store has no Raft leader: since when, and which voters are missing. The cluster state is then the
     /// last known one.
     pub leaderless: Option<(Timestamp, &'a str)>,
@@ -146,7 +146,7 @@ impl DiagnosisContext<'_> {
         let listed_in = if namespace.is_empty() { SYSTEM } else { namespace };
         report.add(cluster::check_cluster_wide(&cache, listed_in));
         // Only users with cluster-wide read access see the diagnoses of machines and cluster components.
-        if self.sees_all && listed_in == SYSTEM {
+        if self.has_cluster_access && listed_in == SYSTEM {
             let mut troubles = identity::check_all(&cache);
             troubles.extend(node::diagnose_all(&cache));
             troubles.extend(machines::check_all(&cache));
@@ -243,7 +243,7 @@ impl DiagnosisContext<'_> {
             matches!(kind, "backupplan" | "cluster" | "clusterupgrade" | "machine" | "node")
                 || extension::is_kind(kind);
         Ok(match kind {
-            _ if is_cluster_scoped && !self.sees_all => return Err(LookupError::Hidden),
+            _ if is_cluster_scoped && !self.has_cluster_access => return Err(LookupError::Hidden),
             _ if is_cluster_scoped && view.name != SYSTEM => Vec::new(),
             _ if is_cluster_scoped => diagnose_cluster_scoped(view.cache, kind, name),
             "namespace" => {

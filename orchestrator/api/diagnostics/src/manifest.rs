@@ -38,7 +38,7 @@ pub(crate) fn find_trailing_newline(
     view: &NamespaceView<'_>,
     workload: &Workload,
 ) -> Option<Finding> {
-    if !view.cache.context.sees_all {
+    if !view.cache.context.has_cluster_access {
         return None;
     }
     let variables = workload.pod_spec().all_containers().flat_map(|container| &container.env);

@@ -235,7 +235,7 @@ pub(crate) fn check_gateway(
 /// Whether a rule admits an address range or an existing pod. True if the user may not know.
 fn may_have_client(view: &NamespaceView<'_>, rules: &[&Rule]) -> bool {
     if rules.iter().any(|rule| admits_addresses(rule))
-        || !view.cache.context.sees_all
+        || !view.cache.context.has_cluster_access
         || !view.cache.try_charge_search()
     {
         return true;

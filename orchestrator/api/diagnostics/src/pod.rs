@@ -142,7 +142,7 @@ impl<'p> PodView<'p, '_> {
 
     /// The remedy for a problem with the pod's node. It depends on whether the user may see machines.
     fn node_remedy(self) -> String {
-        match self.view.cache.context.sees_all {
+        match self.view.cache.context.has_cluster_access {
             true => format!("Run `podium why node/{}` for details", shell_safe(self.node_name())),
             false => "Contact a cluster administrator".to_owned(),
         }
@@ -328,7 +328,7 @@ impl<'p> PodView<'p, '_> {
         let finding = if let Some(mut finding) = node_problem {
             if finding.reason == Reason::NodeDown
                 && self.node().is_some()
-                && self.view.cache.context.sees_all
+                && self.view.cache.context.has_cluster_access
             {
                 finding.next = format!("{}; {OUT_OF_SERVICE}", finding.next);
             }

@@ -362,7 +362,7 @@ impl ClaimView<'_, '_> {
     fn check_expansion(self) -> Option<Finding> {
         let status = &self.object.status;
         let requested = storage::requested(&self.object.json);
-        let capacity = quantity::of(&status.capacity.storage)?;
+        let capacity = quantity::from_value(&status.capacity.storage)?;
         if requested <= capacity {
             return None;
         }

@@ -28,7 +28,7 @@ pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
     let mut troubles = Vec::new();
     for (kind, resource, check) in &KINDS {
         // The role `view` may not read RoleBindings.
-        if *resource == ROLE_BINDINGS && !view.cache.context.sees_all {
+        if *resource == ROLE_BINDINGS && !view.cache.context.has_cluster_access {
             continue;
         }
         for object in view.cache.objects(resource, Some(view.name)) {
@@ -59,7 +59,7 @@ pub(crate) struct UnboundSubject {
 
 /// Finds the ServiceAccounts for which a ClusterRoleBinding was meant, but which it names with another namespace.
 fn check_cluster_bindings(view: &NamespaceView<'_>) -> Vec<Trouble> {
-    if !view.cache.context.sees_all {
+    if !view.cache.context.has_cluster_access {
         return Vec::new();
     }
     let subjects = view.cache.unbound_subjects.get_or_init(|| list_unbound_subjects(view));

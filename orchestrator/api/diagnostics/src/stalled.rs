@@ -105,7 +105,7 @@ pub(crate) fn diagnose_one(
             .extend(CAUSES.iter().flat_map(|cause| find_stalled(cache, namespace, name, cause)));
     }
     // Cluster-scoped objects are listed in kube-system.
-    if cache.context.sees_all && namespace == SYSTEM {
+    if cache.context.has_cluster_access && namespace == SYSTEM {
         troubles.extend(CAUSES.iter().flat_map(|cause| find_stalled(cache, "", name, cause)));
     }
     troubles.retain(|trouble| {
@@ -119,7 +119,7 @@ fn exists(view: &NamespaceView<'_>, subject: &InvolvedObject) -> bool {
     let InvolvedObject { kind, name, uid, .. } = subject;
     let (group, version) = subject.split_api_version();
     let Some(resource) = kinds::of_kind(group, version, kind) else { return true };
-    let Some(stored) = view.get(resource.stored_as().clone(), name) else { return false };
+    let Some(stored) = view.get(resource.storage_resource().clone(), name) else { return false };
     // A node's own Events carry its name as the uid.
     object::uid(&stored) == uid || (kind == "Node" && uid == name)
 }

@@ -86,7 +86,11 @@ impl PodStreams for LocalStreams {
         })
     }
 
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+    fn connect_to_pod_ip<'a>(
+        &'a self,
+        pod: &'a Value,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
         self.connect(pod, port)
     }
 }
@@ -150,7 +154,7 @@ async fn main() {
         Arc::new(SystemIds),
         Config::default(),
     )
-    .with_callbacks(Arc::new(https))
+    .with_webhook_client(Arc::new(https))
     .with_expressions(Arc::new(podium_cel::Pool::new(
         &[podium_cel::ROLE],
         podium_cel::Limits::default(),

@@ -97,7 +97,7 @@ impl Pipeline {
         admission.configured = vec![Arc::new(Policies::default())];
         Self::from_parts(store, clock, Arc::new(crate::host_traits::SystemIds), admission, config)
             .with_registry(crate::registry::Registry::starting_from(self.resources()))
-            .with_expressions(Arc::clone(&self.outside().expressions))
+            .with_expressions(Arc::clone(&self.external().expressions))
     }
 }
 

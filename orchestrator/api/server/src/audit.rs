@@ -149,9 +149,9 @@ impl AuditConfig {
             let file_bytes = read_number("maxSize").saturating_mul(1024 * 1024);
             Sink::File(files::RetentionLimits { file_bytes, backups: read_number("maxBackups") })
         });
-        let webhook = spec
-            .get("webhook")
-            .map(|webhook| Sink::Webhook(WebhookTarget::of(&webhook["clientConfig"])));
+        let webhook = spec.get("webhook").map(|webhook| {
+            Sink::Webhook(WebhookTarget::from_client_config(&webhook["clientConfig"]))
+        });
         let machine_log = bool_at(spec, &["machineLog"]).then_some(Sink::MachineLog);
         let sinks = [file, webhook, machine_log].into_iter().flatten().map(Arc::new).collect();
         Some(Self { policy, sinks })

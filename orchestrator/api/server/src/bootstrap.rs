@@ -123,7 +123,7 @@ async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
         if steps.is_empty() {
             return Ok(());
         }
-        for result in step_executor::make_all(pipeline, &user(), steps).await {
+        for result in step_executor::execute_all(pipeline, &user(), steps).await {
             match result {
                 Ok(_) => {}
                 // Lost a race with another writer.
@@ -143,7 +143,7 @@ async fn ensure_flows(pipeline: &Pipeline) {
         builtin::objects().into_iter().filter(|(key, _)| state.get(&key.storage_key()).is_none());
     let steps =
         missing.map(|(key, object)| Step::Create { resource: key.resource, object }).collect();
-    for result in step_executor::make_all(pipeline, &user(), steps).await {
+    for result in step_executor::execute_all(pipeline, &user(), steps).await {
         if let Some(status) = result.err().filter(|status| !status.is_already_exists()) {
             tracing::warn!(
                 "cannot create a default FlowSchema or priority level: {}",

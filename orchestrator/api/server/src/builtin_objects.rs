@@ -11,7 +11,7 @@
 use podium_store::View;
 use podium_types::gateway::{CLASS, CONTROLLER, GATEWAY_CLASSES, GROUP};
 use podium_types::kind::resources;
-use podium_types::kinds::networking::ingress_class::{DEFAULT_ANNOTATION, default_among};
+use podium_types::kinds::networking::ingress_class::{DEFAULT_ANNOTATION, find_default};
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
@@ -110,7 +110,7 @@ fn classes(state: &View) -> [(ObjectKey, Value); 2] {
     let prefix = ObjectKey::prefix(&resources::INGRESS_CLASSES, None);
     let others =
         state.range(&prefix).filter_map(|record| serde_json::from_slice(&record.value).ok());
-    let is_default = default_among(&others.collect::<Vec<Value>>()).is_none().to_string();
+    let is_default = find_default(&others.collect::<Vec<Value>>()).is_none().to_string();
     let for_ingresses = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
         "metadata": {"name": CLASS, "annotations": {DEFAULT_ANNOTATION: is_default}},

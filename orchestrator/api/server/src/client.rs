@@ -38,7 +38,7 @@ pub trait Client: Send + Sync {
 
     /// Asks a control-plane machine which peers have the image ([`crate::node_watch::lenders`]). The result is empty if
     /// none responds. It is also empty on a control-plane machine, which looks up the peers locally.
-    fn lenders<'a>(&'a self, _image: &'a str) -> BoxFuture<'a, Vec<String>> {
+    fn list_image_peers<'a>(&'a self, _image: &'a str) -> BoxFuture<'a, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }
 }
@@ -102,7 +102,9 @@ impl Client for LocalClient {
     }
 
     fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>> {
-        Box::pin(async move { Ok(step_executor::make(&self.pipeline, &self.user, step).await?) })
+        Box::pin(
+            async move { Ok(step_executor::execute_step(&self.pipeline, &self.user, step).await?) },
+        )
     }
 
     fn token<'a>(

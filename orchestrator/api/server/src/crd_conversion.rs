@@ -63,7 +63,7 @@ enum ObjectError {
 pub(crate) struct Converter {
     pub(crate) kind: Arc<RegisteredCrd>,
     pub(crate) into: Arc<Resource>,
-    pub(crate) callbacks: Arc<dyn WebhookClient>,
+    pub(crate) webhook_client: Arc<dyn WebhookClient>,
 }
 
 /// Returns true if a record can be served unchanged. Records written since the last CRD change already match the
@@ -138,7 +138,7 @@ impl Converter {
             })?;
         }
         for (object, managed_fields) in unconverted.into_iter().zip(managed_fields) {
-            object::map_of(object).insert("apiVersion".to_owned(), target_version.into());
+            object::ensure_map(object).insert("apiVersion".to_owned(), target_version.into());
             crd::prune(&self.into.definition, object);
             object::set_metadata(
                 object,
@@ -173,8 +173,8 @@ impl Converter {
             time: WEBHOOK_TIMEOUT,
             response_bytes_max: 4 * review.len() + RESPONSE_SLACK_BYTES,
         };
-        let callee = WebhookTarget::of(&webhook["clientConfig"]);
-        let response = self.callbacks.post(&callee, review.into(), limits).await;
+        let callee = WebhookTarget::from_client_config(&webhook["clientConfig"]);
+        let response = self.webhook_client.post(&callee, review.into(), limits).await;
         let converted = parse_response(&response?, &uid)?;
         if converted.len() != objects.len() {
             return Err(WebhookError::WrongCount {
@@ -260,7 +260,7 @@ fn accept_converted(
         let returned = object::metadata_mut(&mut converted).remove(field);
         object::set_metadata(object, field, returned.filter(|value| !value.is_null()));
     }
-    object::map_of(&mut converted).insert("metadata".to_owned(), object["metadata"].take());
+    object::ensure_map(&mut converted).insert("metadata".to_owned(), object["metadata"].take());
     *object = converted;
     Ok(())
 }

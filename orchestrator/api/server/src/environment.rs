@@ -11,5 +11,5 @@ use crate::webhook_client::WebhookClient;
 pub(crate) struct Environment {
     pub(crate) store: Arc<dyn StoreHandle>,
     pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) callbacks: Arc<dyn WebhookClient>,
+    pub(crate) webhook_client: Arc<dyn WebhookClient>,
 }

@@ -56,7 +56,7 @@ use crate::audit::Auditor;
 use crate::authentication::User;
 use crate::authentication::certificate_signer::ClientCertSigner;
 use crate::authentication::oidc::OidcProviders;
-use crate::authentication::person::{PEOPLE, is_on_record};
+use crate::authentication::person::{PEOPLE, is_still_valid};
 use crate::authorization::Subject;
 use crate::machines::MachineStreams;
 use crate::pipeline::Pipeline;
@@ -102,7 +102,7 @@ pub struct Server {
     backups: OnceLock<Arc<dyn Backups>>,
     planner: OnceLock<Arc<dyn Planner>>,
     machines: OnceLock<Arc<dyn MachineStreams>>,
-    certifier: OnceLock<Arc<dyn ClientCertSigner>>,
+    client_cert_signer: OnceLock<Arc<dyn ClientCertSigner>>,
     aggregator: OnceLock<Arc<Aggregator>>,
     more_metrics: OnceLock<Arc<dyn ExtraMetrics>>,
     meter: Arc<RequestMetrics>,
@@ -125,7 +125,7 @@ pub struct OpenPath {
     /// The name of the query parameter.
     pub parameter: &'static str,
     /// The handler. Returns `None` for an invalid value.
-    pub answer: Box<QueryHandler>,
+    pub handler: Box<QueryHandler>,
 }
 
 /// Everything that a handler needs to know about a request, except its body.
@@ -185,14 +185,14 @@ impl Server {
             backups: OnceLock::new(),
             planner: OnceLock::new(),
             machines: OnceLock::new(),
-            certifier: OnceLock::new(),
+            client_cert_signer: OnceLock::new(),
             aggregator: OnceLock::new(),
             more_metrics: OnceLock::new(),
             meter: Arc::default(),
             clients,
             encodings: EncodingCache::default(),
             openapi: openapi::DocumentCache::default(),
-            flow_control: FlowController::new(limits.seating),
+            flow_control: FlowController::new(limits.seat_limits),
             closing,
         })
     }
@@ -239,9 +239,9 @@ impl Server {
     }
 
     /// Enables issuing user certificates. Call once.
-    pub fn set_certificate_signer(&self, certifier: Arc<dyn ClientCertSigner>) {
+    pub fn set_certificate_signer(&self, client_cert_signer: Arc<dyn ClientCertSigner>) {
         // Repeated calls are ignored.
-        let _ = self.certifier.set(certifier);
+        let _ = self.client_cert_signer.set(client_cert_signer);
     }
 
     /// Enables proxying to aggregated API servers. Call once.
@@ -258,7 +258,7 @@ impl Server {
 
     /// Returns the total memory held by unauthenticated requests.
     #[must_use]
-    pub fn strangers_memory_bytes(&self) -> usize {
+    pub fn unauthenticated_memory_bytes(&self) -> usize {
         self.clients.unauthenticated_memory_bytes()
     }
 
@@ -293,7 +293,7 @@ impl Server {
         memory: &MemoryPermit,
     ) -> Reply {
         // A user's credential outlives the deletion of their Person object.
-        if user.is_in(PEOPLE) && !is_on_record(user, &self.pipeline.store().local()) {
+        if user.is_in_group(PEOPLE) && !is_still_valid(user, &self.pipeline.store().local()) {
             return response::status(&Status::unauthorized());
         }
         let user = match impersonation::resolve_user(&self.pipeline, request.headers(), user).await
@@ -325,7 +325,7 @@ impl Server {
             self.flow_control.classify(&context, &route, &self.pipeline.store().local());
         if let Err(status) = admission.begin().await {
             request_body::discard(incoming, &user, self.clients.limits.refused_body).await;
-            return admission.end(response::status(&status));
+            return admission.attach_to_response(response::status(&status));
         }
         let is_long = long_requests::is_long(
             &context,
@@ -335,11 +335,11 @@ impl Server {
         );
         let reply = {
             let answer = pin!(self.answer(&context, &route, &parts, incoming));
-            let work = pin!(admission.work(answer));
+            let work = pin!(admission.run_with_seats(answer));
             // A long computation must not monopolize the runtime.
             if is_long { podium_tasks::compute_in_turns(work).await } else { work.await }
         };
-        admission.end(reply)
+        admission.attach_to_response(reply)
     }
 
     /// Dispatches a request that flow control has admitted to its handler. `Route::NotFound` covers every path that the
@@ -399,7 +399,7 @@ impl Server {
                 self.describe_cluster(context)
             }
             Route::NotFound if non_resource::trash::serves(context.path) => {
-                Box::pin(non_resource::trash::answer(&self.pipeline, context)).await
+                Box::pin(non_resource::trash::serve(&self.pipeline, context)).await
             }
             Route::NotFound if let Some(report) = namespace_reports::parse(context.path) => {
                 Box::pin(self.report_namespace(context, report)).await
@@ -470,7 +470,7 @@ impl Server {
         match route {
             Route::Root => Ok(discovery::root(context.resources)),
             Route::Api | Route::Apis | Route::Group(_) | Route::GroupVersion(..) => {
-                discovery::answer(route, context, &remote())
+                discovery::serve(route, context, &remote())
             }
             Route::OpenApi => Ok(openapi::index(context.resources, &remote())),
             Route::OpenApiV2 => openapi::v2::document(&self.openapi, context).await,
@@ -480,13 +480,13 @@ impl Server {
             Route::Issuer => Ok(openid::configuration(&self.pipeline)),
             Route::TokenKeys => Ok(openid::keys(&self.pipeline)),
             Route::Version => Ok(response::json(&version())),
-            Route::Health(name) => Ok(health::answer(self, name, &context.query)),
-            Route::Metrics => prometheus::answer(self).await,
+            Route::Health(name) => Ok(health::serve(self, name, &context.query)),
+            Route::Metrics => prometheus::serve(self).await,
             Route::HealthMetrics => Ok(health::answer_metrics(self)),
             Route::NoResource => Err(Status::no_such_resource()),
             Route::NotFound | Route::Resource(_) => match self.recovery.get() {
                 Some(recovery) if recovery.path() == context.path => {
-                    recovery::answer(self, &**recovery, context).await
+                    recovery::serve(self, &**recovery, context).await
                 }
                 Some(_) | None => Ok(response::not_found()),
             },
@@ -499,7 +499,7 @@ fn answer_open(open: &OpenPath, context: &RequestContext<'_>) -> Reply {
         return response::status(&Status::method_not_allowed_on_path());
     }
     let value = context.query.get(open.parameter).unwrap_or_default();
-    match (open.answer)(value) {
+    match (open.handler)(value) {
         Some(answer) => response::json(&answer),
         None => response::status(&Status::bad_request(format!(
             "the query parameter {} is missing or malformed",

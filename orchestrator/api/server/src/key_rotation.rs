@@ -7,7 +7,7 @@
 //!
 //! Each key's phase is stored with the key, so a new Raft leader resumes the rotation. A key starts signing only after
 //! all verifiers trust it, and the old key stays trusted for the whole overlap period. The exception is a compromised
-//! key: then one new key immediately replaces all others ([`RotationRing::alone`]). Times are Unix seconds.
+//! key: then one new key immediately replaces all others ([`RotationRing::with_single_key`]). Times are Unix seconds.
 
 use serde::{Deserialize, Serialize};
 
@@ -108,7 +108,7 @@ struct Announcement {
 
 impl<Key> RotationRing<Key> {
     /// Creates a ring with a single key.
-    pub fn alone(key: Key, since: Option<i64>) -> Self {
+    pub fn with_single_key(key: Key, since: Option<i64>) -> Self {
         Self { signer: Entry { key, stage: KeyPhase::Signs { since } }, others: Vec::new() }
     }
 
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn new_key_signs_only_after_propagating_and_old_key_stays_trusted_for_the_overlap() {
-        let mut ring = RotationRing::alone(0, None);
+        let mut ring = RotationRing::with_single_key(0, None);
         let mut at = |now, has_propagated, asked: Option<u32>| {
             asked.into_iter().for_each(|key| ring.announce(key, now, DAY).expect("room"));
             settle(&mut ring, RotationInputs { now, has_propagated, period: None });
@@ -263,7 +263,7 @@ mod tests {
     #[test]
     fn automatic_rotation_never_drops_a_key_early_and_keeps_at_most_seven() {
         for step in [DAY / 4, 7 * DAY, 100 * DAY, 2 * YEAR] {
-            let (mut ring, mut signed) = (RotationRing::alone(0, None), Vec::new());
+            let (mut ring, mut signed) = (RotationRing::with_single_key(0, None), Vec::new());
             for now in (0..20 * YEAR).step_by(step as usize) {
                 let known = keys(&ring);
                 settle(
@@ -283,7 +283,7 @@ mod tests {
 
     #[test]
     fn manual_rotations_and_clock_jumps_keep_the_ring_bounded() {
-        let mut ring = RotationRing::alone(0, None);
+        let mut ring = RotationRing::with_single_key(0, None);
         for now in [0, YEAR / 2].into_iter().cycle().take(200) {
             settle(&mut ring, RotationInputs { now, has_propagated: true, period: Some(DAY) });
         }

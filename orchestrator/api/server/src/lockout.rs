@@ -33,7 +33,7 @@ pub fn check(
             && list_at(machine, &["status", "sharedSettings"]).contains(&rule["setting"])
     };
     let is_admitted_from_outside = |address: IpAddr| {
-        contains(list_at(rule, &["sources"]), address) && !is_inside(view, address)
+        contains(list_at(rule, &["sources"]), address) && !is_machine_or_pod(view, address)
     };
     let is_confirmed =
         administrator.map(|address| address.to_canonical()).is_some_and(is_admitted_from_outside)
@@ -42,7 +42,7 @@ pub fn check(
 }
 
 /// The firewall always admits machines and pods.
-fn is_inside(view: &View, address: IpAddr) -> bool {
+fn is_machine_or_pod(view: &View, address: IpAddr) -> bool {
     let text = address.to_string();
     let has_address = |node: &Value| {
         contains(list_at(node, &["spec", "podCIDRs"]), address)

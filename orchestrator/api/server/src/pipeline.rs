@@ -185,7 +185,7 @@ impl<'a> Target<'a> {
     }
 
     fn key_of(&self, name: &str) -> String {
-        ObjectKey::new(self.resource.stored_as().clone(), self.namespace, name).storage_key()
+        ObjectKey::new(self.resource.storage_resource().clone(), self.namespace, name).storage_key()
     }
 
     fn subresource_name(&self) -> &'static str {
@@ -207,7 +207,7 @@ pub struct WriteResult {
 #[derive(Clone)]
 pub struct ExternalServices {
     /// The webhook client.
-    pub callbacks: Arc<dyn WebhookClient>,
+    pub webhook_client: Arc<dyn WebhookClient>,
     /// The CEL evaluator.
     pub expressions: Arc<dyn CelEngine>,
     /// Webhook call metrics.
@@ -217,7 +217,7 @@ pub struct ExternalServices {
 impl Default for ExternalServices {
     fn default() -> Self {
         Self {
-            callbacks: Arc::new(NoWebhookClient),
+            webhook_client: Arc::new(NoWebhookClient),
             expressions: Arc::new(NoCelEngine),
             webhook_calls: Arc::default(),
         }
@@ -235,7 +235,7 @@ pub struct Pipeline {
     admission: AdmissionChain,
     heartbeats: Option<Arc<dyn HeartbeatSource>>,
     leaders: Option<Arc<dyn LeaderMonitor>>,
-    outside: ExternalServices,
+    external: ExternalServices,
     registry: Registry,
     quota_locks: QuotaLocks,
     alarm: CapacityAlarm,
@@ -266,7 +266,7 @@ impl Pipeline {
             admission,
             heartbeats: None,
             leaders: None,
-            outside: ExternalServices::default(),
+            external: ExternalServices::default(),
             registry,
             quota_locks: QuotaLocks::default(),
             alarm: CapacityAlarm::default(),
@@ -315,22 +315,22 @@ impl Pipeline {
 
     /// Sets the webhook client.
     #[must_use]
-    pub fn with_callbacks(mut self, callbacks: Arc<dyn WebhookClient>) -> Self {
-        self.outside.callbacks = callbacks;
+    pub fn with_webhook_client(mut self, webhook_client: Arc<dyn WebhookClient>) -> Self {
+        self.external.webhook_client = webhook_client;
         self
     }
 
     /// Sets the CEL evaluator.
     #[must_use]
     pub fn with_expressions(mut self, expressions: Arc<dyn CelEngine>) -> Self {
-        self.outside.expressions = expressions;
+        self.external.expressions = expressions;
         self
     }
 
     /// Returns the external dependencies.
     #[must_use]
-    pub fn outside(&self) -> &ExternalServices {
-        &self.outside
+    pub fn external(&self) -> &ExternalServices {
+        &self.external
     }
 
     /// Shares the resource registry of another pipeline on the same store.
@@ -361,7 +361,7 @@ impl Pipeline {
     /// Returns the currently served resources.
     #[must_use]
     pub fn resources(&self) -> Arc<Resources> {
-        self.registry.of(&*self.store)
+        self.registry.snapshot(&*self.store)
     }
 
     /// Returns the target for an object key, in storage version.
@@ -393,7 +393,7 @@ impl Pipeline {
         Environment {
             store: Arc::clone(&self.store),
             clock: Arc::clone(&self.clock),
-            callbacks: Arc::clone(&self.outside.callbacks),
+            webhook_client: Arc::clone(&self.external.webhook_client),
         }
     }
 
@@ -480,7 +480,7 @@ impl Pipeline {
         fields: &str,
     ) -> Result<(), Status> {
         // A Namespace object is authorized within its own namespace.
-        let is_namespace = *target.resource.stored_as() == resources::NAMESPACES;
+        let is_namespace = *target.resource.storage_resource() == resources::NAMESPACES;
         let subject = Subject::Object {
             resource: &target.resource,
             subresource: target.subresource_name(),

@@ -1,7 +1,7 @@
 //! Registry of served resources: built-in kinds and CustomResourceDefinitions (CRDs).
 //!
-//! Each request uses one snapshot ([`Registry::of`]) throughout. There is no background watch: a lookup checks the
-//! store's current CRDs and parses only the changed ones. Custom resources are ordinary entries, and no kind is
+//! Each request uses one snapshot ([`Registry::snapshot`]) throughout. There is no background watch: a lookup checks
+//! the store's current CRDs and parses only the changed ones. Custom resources are ordinary entries, and no kind is
 //! special-cased by name.
 
 mod crd;
@@ -159,7 +159,7 @@ impl Registry {
 
     /// Returns the snapshot for the store's applied state.
     #[must_use]
-    pub fn of(&self, store: &dyn StoreHandle) -> Arc<Resources> {
+    pub fn snapshot(&self, store: &dyn StoreHandle) -> Arc<Resources> {
         self.find_current(store).unwrap_or_else(|| podium_tasks::compute(|| self.compile(store)))
     }
 
@@ -207,7 +207,7 @@ mod tests {
             let kind = &resource.kind;
             let found = resources.find(&kind.group, &kind.version, &resource.names.resource);
             assert_eq!(found, Some(resource));
-            assert!(resources.stored(resource.stored_as()).is_some(), "{resource:?}");
+            assert!(resources.stored(resource.storage_resource()).is_some(), "{resource:?}");
             assert_eq!(resource.is_stored_form(), resource.conversion().is_none(), "{resource:?}");
         }
         assert!(resources.stored(&podium_types::GroupResource::new("", "gadgets")).is_none());

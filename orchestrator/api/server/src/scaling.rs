@@ -47,7 +47,7 @@ pub async fn scale_of(
             resource.names
         ));
     }
-    let stored_as = resource.stored_as().clone();
+    let stored_as = resource.storage_resource().clone();
     let target = Target { name: &reference.name, ..Target::collection(resource, namespace) };
     let user = user();
     let options = ReadOptions::default();

@@ -60,7 +60,7 @@ pub struct Details {
 }
 
 impl Details {
-    fn about(resource: &GroupResource, name: &str) -> Self {
+    fn for_object(resource: &GroupResource, name: &str) -> Self {
         Self {
             name: name.to_owned(),
             group: resource.group.to_string(),
@@ -126,8 +126,8 @@ impl Status {
         self
     }
 
-    fn about(mut self, resource: &GroupResource, name: &str) -> Self {
-        self.details = Box::new(Details::about(resource, name));
+    fn with_object(mut self, resource: &GroupResource, name: &str) -> Self {
+        self.details = Box::new(Details::for_object(resource, name));
         self
     }
 
@@ -154,7 +154,7 @@ impl Status {
         let subject =
             if name.is_empty() { resource.to_string() } else { format!("{resource} {name:?}") };
         Self::new(403, "Forbidden", format!("{subject} is forbidden: {detail}"))
-            .about(resource, name)
+            .with_object(resource, name)
     }
 
     /// 403 that no role can override.
@@ -186,7 +186,8 @@ impl Status {
     /// 404: the object does not exist.
     #[must_use]
     pub fn not_found(resource: &GroupResource, name: &str) -> Self {
-        Self::new(404, "NotFound", format!("{resource} {name:?} not found")).about(resource, name)
+        Self::new(404, "NotFound", format!("{resource} {name:?} not found"))
+            .with_object(resource, name)
     }
 
     /// 404: the resource is not served.
@@ -206,14 +207,14 @@ impl Status {
     pub fn method_not_allowed(resource: &GroupResource, verb: &str) -> Self {
         let message =
             format!("{verb} is not supported on resources of kind {:?}", resource.to_string());
-        Self::new(405, "MethodNotAllowed", message).about(resource, "")
+        Self::new(405, "MethodNotAllowed", message).with_object(resource, "")
     }
 
     /// 405: the CRD is terminating.
     #[must_use]
     pub fn crd_terminating(resource: &GroupResource) -> Self {
         let message = "create not allowed while custom resource definition is terminating";
-        Self::new(405, "MethodNotAllowed", message).about(resource, "")
+        Self::new(405, "MethodNotAllowed", message).with_object(resource, "")
     }
 
     /// 429: the CRD changed during the request.
@@ -260,7 +261,7 @@ impl Status {
     #[must_use]
     pub fn already_exists(resource: &GroupResource, name: &str) -> Self {
         Self::new(409, "AlreadyExists", format!("{resource} {name:?} already exists"))
-            .about(resource, name)
+            .with_object(resource, name)
     }
 
     /// No free name was found for `generateName`.
@@ -269,14 +270,14 @@ impl Status {
         let message = format!(
             "{resource} {name:?} already exists, the server was not able to generate a unique name for the object"
         );
-        Self::new(409, "AlreadyExists", message).about(resource, name)
+        Self::new(409, "AlreadyExists", message).with_object(resource, name)
     }
 
     /// 409: a precondition failed.
     #[must_use]
     pub fn conflict(resource: &GroupResource, name: &str, detail: &str) -> Self {
         let message = format!("Operation cannot be fulfilled on {resource} {name:?}: {detail}");
-        Self::new(409, "Conflict", message).about(resource, name)
+        Self::new(409, "Conflict", message).with_object(resource, name)
     }
 
     /// 409 for server-side apply conflicts. Causes are sorted by manager.
@@ -382,7 +383,7 @@ impl Status {
             "machine {machine} rejected the OS image: {}",
             lines.collect::<Vec<_>>().join("; ")
         );
-        let status = Self::new(422, "Invalid", message).about(&resources::MACHINES, machine);
+        let status = Self::new(422, "Invalid", message).with_object(&resources::MACHINES, machine);
         refusals.iter().fold(status, |status, refusal| {
             status.cause(&refusal.check, format!("{}; {}", refusal.found, refusal.advice), "")
         })
@@ -581,7 +582,7 @@ impl Status {
 /// Builds the `Success` response for a completed deletion.
 #[must_use]
 pub fn success(resource: &GroupResource, name: &str, uid: &str) -> Value {
-    let details = Details { uid: uid.to_owned(), ..Details::about(resource, name) };
+    let details = Details { uid: uid.to_owned(), ..Details::for_object(resource, name) };
     json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details.to_json(),
     })

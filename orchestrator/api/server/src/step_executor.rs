@@ -3,7 +3,7 @@
 
 mod refusals;
 
-pub use refusals::{make_reported, report_result};
+pub use refusals::{execute_and_report, report_result};
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -25,7 +25,7 @@ const CONCURRENCY: usize = 64;
 
 /// Executes independent API writes (steps) and returns their results in order. Creations in the same namespace share
 /// transactions.
-pub async fn make_all(
+pub async fn execute_all(
     pipeline: &Pipeline,
     user: &User,
     steps: Vec<Step>,
@@ -40,7 +40,7 @@ fn or_internal_error(attempt: CallOutcome) -> Result<u64, Status> {
     attempt.map_err(|panic| Status::panicked(&panic))?
 }
 
-/// Like [`make_all`], but returns each call's panic to the caller. A panic in one call does not stop the others.
+/// Like [`execute_all`], but returns each call's panic to the caller. A panic in one call does not stop the others.
 pub async fn make_all_contained(
     pipeline: &Pipeline,
     user: &User,
@@ -102,7 +102,7 @@ struct CreateBatch {
 ///
 /// # Errors
 /// Returns the pipeline's error. For a Bind, this is the first rejected pod's; other pods may have been bound.
-pub async fn make(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, Status> {
+pub async fn execute_step(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, Status> {
     or_internal_error(attempt(pipeline, user, step).await)
 }
 

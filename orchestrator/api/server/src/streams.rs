@@ -64,7 +64,7 @@ pub trait PodStreams: Send + Sync {
 
     /// Connects to a port on the pod's IP. Cannot reach listeners bound only to loopback. Whatever the Pod object says,
     /// never connects to anything outside the pod.
-    fn reach<'a>(
+    fn connect_to_pod_ip<'a>(
         &'a self,
         _pod: &'a Value,
         _port: u16,

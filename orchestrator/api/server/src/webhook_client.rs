@@ -95,7 +95,7 @@ pub struct TlsOptions {
 /// The target of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebhookTarget {
-    pub place: ServerLocation,
+    pub location: ServerLocation,
     /// CA bundle in PEM. If empty, the public CAs are trusted.
     pub authorities: Vec<u8>,
 }
@@ -145,7 +145,7 @@ pub enum CallError {
 impl WebhookTarget {
     /// Builds the target from a validated `clientConfig`.
     #[must_use]
-    pub fn of(config: &Value) -> Self {
+    pub fn from_client_config(config: &Value) -> Self {
         let service = |field| str_at(config, &["service", field]);
         let port = i64_at(config, &["service", "port"]).and_then(|port| port.try_into().ok());
         let place = match str_at(config, &["url"]) {
@@ -159,7 +159,7 @@ impl WebhookTarget {
         };
         // The schema accepts only valid base64 here, and stores it without line breaks.
         let bundle = str_at(config, &["caBundle"]).unwrap_or_default();
-        Self { place, authorities: STANDARD.decode(bundle).unwrap_or_default() }
+        Self { location: place, authorities: STANDARD.decode(bundle).unwrap_or_default() }
     }
 }
 

@@ -504,8 +504,12 @@ impl PodStreams for FakePodStreams {
         })
     }
 
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
-        NoPodStreams.reach(pod, port)
+    fn connect_to_pod_ip<'a>(
+        &'a self,
+        pod: &'a Value,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
+        NoPodStreams.connect_to_pod_ip(pod, port)
     }
 }
 

@@ -55,7 +55,7 @@ pub fn definitions(crd: &Value, revision: u64) -> Vec<ResourceDefinition> {
 
 /// Silently prunes unknown fields, except in metadata. Used for objects from the store and from conversion webhooks.
 pub fn prune(definition: &ResourceDefinition, object: &mut Value) {
-    if let Some(node) = definition.forms[0].kind.schema.structure() {
+    if let Some(node) = definition.versions[0].kind.schema.structure() {
         schema::prune(node, object);
     }
 }
@@ -113,7 +113,7 @@ fn build_definition(crd: &Value, version: &Value, revision: u64) -> ResourceDefi
     let schema = Schema::custom(domain_name(group, name, kind), schema_of(version));
     let mut kind = Kind::new(to_name(group), to_name(name), to_name(kind), schema.clone());
     if let Some(name) = names["listKind"].as_str() {
-        kind = kind.listed_as(to_name(name));
+        kind = kind.with_list_kind(to_name(name));
     }
     let custom = version_settings(crd, version, revision);
     let status = version["subresources"]["status"].is_object().then(Subresource::status);
@@ -124,9 +124,13 @@ fn build_definition(crd: &Value, version: &Value, revision: u64) -> ResourceDefi
         scope: if spec["scope"] == "Cluster" { Scope::Cluster } else { Scope::Namespaced },
         subresources: status.into_iter().chain(scale).collect(),
         unconditional_update: false,
-        counts_generations: true,
+        has_generation: true,
         custom: Some(Arc::new(custom)),
-        ..ResourceDefinition::of(resource, kind, rules::CustomResourceRules::new(schema, version))
+        ..ResourceDefinition::from_kind(
+            resource,
+            kind,
+            rules::CustomResourceRules::new(schema, version),
+        )
     };
     let read_names =
         |field| items(names, field).iter().filter_map(Value::as_str).map(to_name).collect();

@@ -15,7 +15,7 @@ pub(crate) fn text(map: &mut Map<String, Value>, field: &str, default: &str) {
 }
 
 /// Sets a field that is absent.
-pub(crate) fn absent(map: &mut Map<String, Value>, field: &str, default: impl Into<Value>) {
+pub(crate) fn set_default(map: &mut Map<String, Value>, field: &str, default: impl Into<Value>) {
     if map.get(field).is_none_or(Value::is_null) {
         map.insert(field.to_owned(), default.into());
     }
@@ -29,7 +29,7 @@ pub(crate) fn nonzero(map: &mut Map<String, Value>, field: &str, default: i64) {
 }
 
 /// Iterates over the objects in a list field, if it exists.
-pub(crate) fn each<'a>(
+pub(crate) fn list_items_mut<'a>(
     map: &'a mut Map<String, Value>,
     field: &str,
 ) -> impl Iterator<Item = &'a mut Map<String, Value>> {
@@ -46,7 +46,7 @@ pub(crate) fn round_quantities(map: &mut Map<String, Value>, fields: &[&str]) {
         let Some(Value::Object(amounts)) = map.get_mut(*field) else { continue };
         for amount in amounts.values_mut() {
             if let Some(exact) =
-                quantity::of(amount).filter(|amount| amount.rounded_to_milli() != *amount)
+                quantity::from_value(amount).filter(|amount| amount.rounded_to_milli() != *amount)
             {
                 *amount = exact.rounded_to_milli().to_string().into();
             }

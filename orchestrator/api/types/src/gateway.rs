@@ -76,7 +76,7 @@ impl GatewayScope {
     /// Reads the classes and grants. `list` lists the objects of a resource.
     pub fn read(mut list: impl FnMut(&GroupResource) -> Vec<Value>) -> Self {
         let [ingress_classes, gateway_classes, grants] = CHARTERING.each_ref().map(&mut list);
-        let default_class = ingress_class::default_among(&ingress_classes)
+        let default_class = ingress_class::find_default(&ingress_classes)
             .map(|class| object::name(class).to_owned());
         let ingress_classes =
             ingress_classes.into_iter().filter(|class| class["spec"]["controller"] == CONTROLLER);

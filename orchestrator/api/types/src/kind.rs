@@ -47,7 +47,7 @@ impl Kind {
 
     /// Overrides the list kind.
     #[must_use]
-    pub fn listed_as(self, name: impl Into<Name>) -> Self {
+    pub fn with_list_kind(self, name: impl Into<Name>) -> Self {
         Self { list_name: Some(name.into()), ..self }
     }
 
@@ -65,7 +65,7 @@ impl Kind {
 
     /// A response or options kind shared by all groups, such as `Status` or `DeleteOptions`.
     #[must_use]
-    pub fn machinery(name: &'static str) -> Self {
+    pub fn meta(name: &'static str) -> Self {
         Self::new("", "v1", name, Schema::built_in(definition_name("meta.k8s.io", "v1", name)))
     }
 

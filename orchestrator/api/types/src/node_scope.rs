@@ -72,7 +72,7 @@ const SECRET_FIELDS: [&str; 5] =
 impl References {
     /// Collects the references anywhere in a pod's `spec`.
     #[must_use]
-    pub fn of(spec: &Value) -> Self {
+    pub fn from_pod_spec(spec: &Value) -> Self {
         let mut references = Self::default();
         references.walk(spec);
         references
@@ -97,7 +97,7 @@ impl References {
     }
 
     /// Iterates over the resource and name of each reference.
-    pub fn each(&self) -> impl Iterator<Item = (GroupResource, &String)> {
+    pub fn iter(&self) -> impl Iterator<Item = (GroupResource, &String)> {
         let config_maps = self.config_maps.iter().map(|name| (resources::CONFIG_MAPS, name));
         config_maps.chain(self.secrets.iter().map(|name| (resources::SECRETS, name)))
     }
@@ -108,13 +108,13 @@ impl References {
         let key = |(resource, name): (GroupResource, &String)| {
             ObjectKey::new(resource, namespace, name.clone()).storage_key()
         };
-        self.each().map(key).collect()
+        self.iter().map(key).collect()
     }
 
     /// Whether the given object is referenced.
     #[must_use]
     pub fn include(&self, resource: &GroupResource, name: &str) -> bool {
-        self.each()
+        self.iter()
             .any(|(other_resource, other_name)| other_resource == *resource && other_name == name)
     }
 
@@ -180,7 +180,7 @@ mod tests {
             }],
         });
         let of = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let References { config_maps, secrets, trust_bundles } = References::of(&spec);
+        let References { config_maps, secrets, trust_bundles } = References::from_pod_spec(&spec);
         assert!(trust_bundles);
         assert_eq!(config_maps, of(&["volume", "part", "all", "one"]));
         assert_eq!(secrets, of(&["registry", "volume", "part", "all", "one"]));
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn spec_without_references_yields_none() {
         assert_eq!(
-            References::of(&json!({"containers": [{"name": "secret"}]})),
+            References::from_pod_spec(&json!({"containers": [{"name": "secret"}]})),
             References::default()
         );
     }

@@ -186,16 +186,16 @@ pub fn key_of(resource: GroupResource, object: &Value) -> ObjectKey {
 /// Returns `metadata`, creating it if it is missing or not an object. If `object` itself is not an object, it is
 /// replaced with one.
 pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
-    child_mut(map_of(object), "metadata")
+    child_mut(ensure_map(object), "metadata")
 }
 
 /// Returns the object in a map's field, creating it if it is missing or has another type.
 pub fn child_mut<'a>(map: &'a mut Map<String, Value>, field: &str) -> &'a mut Map<String, Value> {
-    map_of(map.entry(field).or_insert(Value::Null))
+    ensure_map(map.entry(field).or_insert(Value::Null))
 }
 
 /// Returns a value as a map, replacing any non-object with an empty one.
-pub fn map_of(value: &mut Value) -> &mut Map<String, Value> {
+pub fn ensure_map(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }

@@ -72,7 +72,7 @@ fn each_schema<'a>(
     for (group, version) in groups {
         for name in ["DeleteOptions", "Status"] {
             // These kinds belong to every group.
-            let schema = Kind::machinery(name).schema;
+            let schema = Kind::meta(name).schema;
             document.add_kind(&Kind::new(group.clone(), version.clone(), name, schema));
         }
     }

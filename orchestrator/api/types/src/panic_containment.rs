@@ -71,7 +71,7 @@ impl Panic {
     /// Always.
     pub fn resume(self) -> ! {
         // `resume_unwind` skips the hook, which has to abort if there is no boundary.
-        assert!(is_inside(), "{self}");
+        assert!(is_contained(), "{self}");
         resume_unwind(Box::new(self))
     }
 }
@@ -93,7 +93,7 @@ pub fn enable() {
     ENABLED.store(true, Ordering::Relaxed);
     let outside = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        if is_inside() {
+        if is_contained() {
             LOCATION.set(
                 info.location().map(|location| format!("{}:{}", location.file(), location.line())),
             );
@@ -111,7 +111,7 @@ pub fn is_enabled() -> bool {
 
 /// Whether a panic at this point would be caught by `contain`.
 #[must_use]
-pub fn is_inside() -> bool {
+pub fn is_contained() -> bool {
     INSIDE.get()
 }
 

@@ -20,7 +20,7 @@ pub struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     #[must_use]
-    pub fn of(message: &'a [u8]) -> Self {
+    pub fn new(message: &'a [u8]) -> Self {
         Self(message)
     }
 
@@ -111,7 +111,7 @@ impl Message {
 
     /// A message whose only field is another message.
     #[must_use]
-    pub fn of(field: u32, inner: &Self) -> Self {
+    pub fn nested(field: u32, inner: &Self) -> Self {
         let mut message = Self::default();
         message.message(field, inner);
         message

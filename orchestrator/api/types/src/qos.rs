@@ -62,7 +62,7 @@ pub fn class_of(spec: &Value) -> QosClass {
     for resources in requirements {
         let amount = |list: &str, name: &str| {
             let amount = resources?.get(list)?.get(name)?;
-            quantity::of(amount).filter(|amount| !amount.is_zero())
+            quantity::from_value(amount).filter(|amount| !amount.is_zero())
         };
         for name in ["cpu", "memory"] {
             let limit = amount("limits", name);

@@ -114,7 +114,7 @@ impl Quantity {
 
     /// Whether the quantity is an integer.
     #[must_use]
-    pub fn is_whole(self) -> bool {
+    pub fn is_integer(self) -> bool {
         self.nanos % NANO == 0
     }
 
@@ -140,7 +140,7 @@ impl Quantity {
 
 /// The quantity in a field: a string, or a bare number as YAML writes it.
 #[must_use]
-pub fn of(value: &Value) -> Option<Quantity> {
+pub fn from_value(value: &Value) -> Option<Quantity> {
     match value {
         Value::String(text) => Quantity::parse(text).ok(),
         Value::Number(number) => Quantity::parse(&number.to_string()).ok(),

@@ -121,9 +121,9 @@ fn usage(resource: &GroupResource, object: &Value) -> ResourceAmounts {
 
 /// A PVC's usage. After a request is lowered, the size that the driver may already have allocated is still charged.
 fn claim_usage(claim: &Value) -> ResourceAmounts {
-    let allocated = quantity::of(at(claim, &["status", "allocatedResources", "storage"]));
+    let allocated = quantity::from_value(at(claim, &["status", "allocatedResources", "storage"]));
     let size = storage::requested(claim).max(allocated.unwrap_or(Quantity::ZERO));
-    let size = if size.is_whole() { size } else { Quantity::from_value(size.value()) };
+    let size = if size.is_integer() { size } else { Quantity::from_value(size.value()) };
     let mut usage = ResourceAmounts::from([("requests.storage".to_owned(), size)]);
     let class = storage::class_of(claim);
     if !class.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use crate::object::{at, child_mut, list_at, map_of};
+use crate::object::{at, child_mut, ensure_map, list_at};
 use crate::quantity::{self, Quantity};
 
 /// Quantities by resource name.
@@ -99,7 +99,7 @@ pub fn effective_spec(pod: &Value) -> Cow<'_, Value> {
                 let requested = kind.of_container(container);
                 for (name, actual) in kind.of_container(status) {
                     if requested.get(&name).is_some_and(|requested| actual > *requested) {
-                        let resources = map_of(&mut spec.to_mut()[list][index]["resources"]);
+                        let resources = ensure_map(&mut spec.to_mut()[list][index]["resources"]);
                         child_mut(resources, kind.as_str()).insert(name, actual.to_string().into());
                     }
                 }
@@ -113,7 +113,9 @@ pub fn effective_spec(pod: &Value) -> Cow<'_, Value> {
 #[must_use]
 pub fn amounts(map: &Value) -> ResourceAmounts {
     let entries = map.as_object().into_iter().flatten();
-    entries.filter_map(|(name, amount)| Some((name.clone(), quantity::of(amount)?))).collect()
+    entries
+        .filter_map(|(name, amount)| Some((name.clone(), quantity::from_value(amount)?)))
+        .collect()
 }
 
 /// The prefix of huge page resources, such as `hugepages-2Mi`.

@@ -254,22 +254,22 @@ pub struct ResourceDefinition {
     pub names: Names,
     pub scope: Scope,
     /// The served versions, with the storage version first.
-    pub forms: Vec<ServedVersion>,
+    pub versions: Vec<ServedVersion>,
     pub verbs: &'static [Verb],
     pub subresources: Vec<Subresource>,
     pub deletion: Deletion,
     /// Every `podium.dev` kind must declare this. The API server has the rules for the other kinds.
     pub system_writes: Option<SystemWrites>,
     /// For a virtual resource, the kind of query that it answers. `None` if its objects are stored.
-    pub question: Option<ReviewKind>,
+    pub review_kind: Option<ReviewKind>,
     /// Whether an update may leave out the resourceVersion.
     pub unconditional_update: bool,
     /// Whether a delete returns the object instead of a Status.
     pub returns_deleted: bool,
     /// Whether `metadata.generation` tracks changes to the desired state.
-    pub counts_generations: bool,
+    pub has_generation: bool,
     /// The strategic merge patch strategies of the kind's types.
-    pub merge_marks: &'static [MergeMarker],
+    pub merge_markers: &'static [MergeMarker],
     /// Defaulting, validation and table output.
     pub rules: Arc<dyn Rules>,
     /// Additional settings of a custom resource version.
@@ -284,27 +284,27 @@ impl ResourceDefinition {
             unreachable!("the groups of built-in kinds are constants")
         };
         let kind = Kind::built_in(group, "v1", kind);
-        Self::of(resource, kind, rules)
+        Self::from_kind(resource, kind, rules)
     }
 
     /// Defines a plain namespaced resource from a kind with its own schema, such as a custom resource.
     #[must_use]
-    pub fn of(resource: GroupResource, kind: Kind, rules: impl Rules + 'static) -> Self {
+    pub fn from_kind(resource: GroupResource, kind: Kind, rules: impl Rules + 'static) -> Self {
         let kind = Arc::new(kind);
         let singular = kind.name.to_lowercase().into();
         Self {
             names: Names { resource, singular, short: Vec::new(), categories: Vec::new() },
             scope: Scope::Namespaced,
-            forms: vec![ServedVersion { kind, conversion: None, fields: Vec::new() }],
+            versions: vec![ServedVersion { kind, conversion: None, fields: Vec::new() }],
             verbs: Verb::ALL,
             subresources: Vec::new(),
             deletion: Deletion::Immediate,
             system_writes: None,
-            question: None,
+            review_kind: None,
             unconditional_update: true,
             returns_deleted: false,
-            counts_generations: false,
-            merge_marks: &[],
+            has_generation: false,
+            merge_markers: &[],
             rules: Arc::new(rules),
             custom: None,
         }
@@ -312,26 +312,26 @@ impl ResourceDefinition {
 
     /// Defines a review resource, such as TokenReview, which supports only `create` and is not stored.
     #[must_use]
-    pub fn question(resource: GroupResource, kind: &'static str, question: ReviewKind) -> Self {
+    pub fn review(resource: GroupResource, kind: &'static str, question: ReviewKind) -> Self {
         Self {
             scope: Scope::Cluster,
             verbs: &[Verb::Create],
-            question: Some(question),
+            review_kind: Some(question),
             ..Self::new(resource, kind, DefaultRules)
         }
     }
 
     /// Defines a metrics resource that is computed on read.
     #[must_use]
-    pub fn measured(
+    pub fn metrics(
         resource: GroupResource,
         kind: &'static str,
         rules: impl Rules + 'static,
     ) -> Self {
         Self {
             verbs: &[Verb::Get, Verb::List],
-            question: Some(ReviewKind::Usage),
-            ..Self::of(resource, Kind::built_in("metrics.k8s.io", "v1beta1", kind), rules)
+            review_kind: Some(ReviewKind::Usage),
+            ..Self::from_kind(resource, Kind::built_in("metrics.k8s.io", "v1beta1", kind), rules)
         }
     }
 
@@ -344,7 +344,7 @@ impl ResourceDefinition {
 
     /// Includes the resource in `kubectl get all`.
     #[must_use]
-    pub fn in_all(mut self) -> Self {
+    pub fn with_all_category(mut self) -> Self {
         self.names.categories = vec![Name::Borrowed("all")];
         self
     }
@@ -352,7 +352,7 @@ impl ResourceDefinition {
     /// Sets the fields that field selectors support.
     #[must_use]
     pub fn selectable(mut self, fields: Vec<Field>) -> Self {
-        self.forms[0].fields = fields;
+        self.versions[0].fields = fields;
         self
     }
 
@@ -435,7 +435,7 @@ pub trait Rules: Send + Sync {
 
     /// The cells of an object's row, one for each column.
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![table::name(object), table::since_creation(object, now)]
+        vec![table::name(object), table::age_cell(object, now)]
     }
 }
 
@@ -467,12 +467,12 @@ impl Resource {
             let kind = Arc::clone(&version.kind);
             Arc::new(Self { definition, kind, names, form })
         };
-        definition.forms.iter().enumerate().map(served).collect()
+        definition.versions.iter().enumerate().map(served).collect()
     }
 
     /// The group and resource under which objects are stored.
     #[must_use]
-    pub fn stored_as(&self) -> &GroupResource {
+    pub fn storage_resource(&self) -> &GroupResource {
         &self.definition.names.resource
     }
 
@@ -485,13 +485,13 @@ impl Resource {
     /// The conversion to and from the storage version, if they differ.
     #[must_use]
     pub fn conversion(&self) -> Option<Conversion> {
-        self.definition.forms.get(self.form)?.conversion
+        self.definition.versions.get(self.form)?.conversion
     }
 
     /// The selectable fields, in addition to name and namespace.
     #[must_use]
     pub fn fields(&self) -> &[Field] {
-        self.definition.forms.get(self.form).map_or(&[], |form| &form.fields)
+        self.definition.versions.get(self.form).map_or(&[], |form| &form.fields)
     }
 
     #[must_use]

@@ -119,7 +119,7 @@ fn set_gate(pod: &mut Value, is_set: bool) {
     if is_set {
         gates.push(json!({"name": LABEL}));
     }
-    let spec = object::child_mut(object::map_of(pod), "spec");
+    let spec = object::child_mut(object::ensure_map(pod), "spec");
     match gates.is_empty() {
         true => spec.remove("schedulingGates"),
         false => spec.insert("schedulingGates".to_owned(), gates.into()),

@@ -91,7 +91,7 @@ pub fn class_of(object: &Value) -> &str {
 
 /// Whether a PVC specifies a class, even an empty one. Otherwise it gets the default class.
 #[must_use]
-pub fn names_class(claim: &Value) -> bool {
+pub fn specifies_class(claim: &Value) -> bool {
     claim["spec"]["storageClassName"].is_string() || object::annotation(claim, CLASS_BETA).is_some()
 }
 
@@ -106,13 +106,14 @@ pub fn is_default(class: &Value) -> bool {
 /// A PVC's requested storage.
 #[must_use]
 pub fn requested(claim: &Value) -> Quantity {
-    quantity::of(at(claim, &["spec", "resources", "requests", "storage"])).unwrap_or(Quantity::ZERO)
+    quantity::from_value(at(claim, &["spec", "resources", "requests", "storage"]))
+        .unwrap_or(Quantity::ZERO)
 }
 
 /// A PV's capacity.
 #[must_use]
 pub fn capacity(volume: &Value) -> Quantity {
-    quantity::of(at(volume, &["spec", "capacity", "storage"])).unwrap_or(Quantity::ZERO)
+    quantity::from_value(at(volume, &["spec", "capacity", "storage"])).unwrap_or(Quantity::ZERO)
 }
 
 /// Whether a PVC or a PV is a raw block volume.

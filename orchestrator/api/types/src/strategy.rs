@@ -6,13 +6,13 @@
 
 use serde_json::{Map, Value};
 
-use crate::object::{self, at, map_of, metadata_mut};
+use crate::object::{self, at, ensure_map, metadata_mut};
 use crate::resource::ResourceDefinition;
 use crate::schema::without_zeros;
 
 /// Prepares a new object with its initial status and generation 1.
 pub fn prepare_create(definition: &ResourceDefinition, object: &mut Value) {
-    if definition.counts_generations {
+    if definition.has_generation {
         object::set_metadata(object, "generation", Some(1.into()));
     }
     definition.rules.prepare_create(object);
@@ -41,16 +41,16 @@ pub fn prepare_update(
 /// changes.
 fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
     if definition.has_status() {
-        keep(map_of(new), old, "status");
+        keep(ensure_map(new), old, "status");
     }
     definition.rules.prepare_update(new, old);
-    let generation = if definition.counts_generations {
-        let normalized = |object| without_zeros(&definition.forms[0].kind.schema, object);
+    let generation = if definition.has_generation {
+        let normalized = |object| without_zeros(&definition.versions[0].kind.schema, object);
         let new_normalized = normalized(new);
         let old_normalized = normalized(old);
         if new_normalized["spec"] == old_normalized["spec"] {
             // Writing back a semantically equal spec is not a change.
-            keep(map_of(new), old, "spec");
+            keep(ensure_map(new), old, "spec");
         }
         let increment =
             i64::from(definition.rules.changes_generation(&new_normalized, &old_normalized));
@@ -63,7 +63,7 @@ fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
 
 /// Restores everything from the stored object except the status and the metadata fields in `mutable_metadata`.
 fn update_status(new: &mut Value, old: &Value, mutable_metadata: &[&str]) {
-    let map = map_of(new);
+    let map = ensure_map(new);
     let metadata = map.remove("metadata").unwrap_or_default();
     map.retain(|field, _| field == "status" || old.get(field).is_some());
     for (field, value) in old.as_object().into_iter().flatten() {

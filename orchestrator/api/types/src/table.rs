@@ -42,7 +42,7 @@ pub(crate) const NAME: Column = Column {
     description: Name::Borrowed("The name of the object, unique within its namespace and kind."),
     priority: 0,
 };
-/// The Age column, whose cells come from [`since_creation`].
+/// The Age column, whose cells come from [`age_cell`].
 pub(crate) const AGE: Column = Column {
     name: Name::Borrowed("Age"),
     kind: "string",
@@ -98,7 +98,7 @@ pub(crate) fn count(object: &Value, fields: &[&str]) -> Value {
     )
 }
 
-pub(crate) fn since_creation(object: &Value, now: Timestamp) -> Value {
+pub(crate) fn age_cell(object: &Value, now: Timestamp) -> Value {
     Value::from(since(object::creation_timestamp(object), now))
 }
 

@@ -47,7 +47,7 @@ pub(crate) fn validate_selector(
         None if kind_name != "job" && kind_name != "daemonset" => {
             report.invalid(path, object.clone(), "invalid label selector");
         }
-        Some(selector) if selector.is_everything() => {
+        Some(selector) if selector.matches_all() => {
             report.invalid(
                 path,
                 object.clone(),
@@ -255,7 +255,7 @@ pub(crate) fn template_cells(object: &Value) -> [Value; 3] {
     let [containers, images] = container_cells(at(object, &["spec", "template"]));
     let selector = object.get("spec").and_then(|spec| spec.get("selector"));
     let selector = match selector.map(LabelSelector::from_object) {
-        Some(Ok(selector)) if selector.is_everything() => NONE.to_owned(),
+        Some(Ok(selector)) if selector.matches_all() => NONE.to_owned(),
         Some(Ok(selector)) => selector.to_string(),
         Some(Err(_)) => "<error>".to_owned(),
         None => NONE.to_owned(),

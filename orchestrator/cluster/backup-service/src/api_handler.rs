@@ -25,7 +25,7 @@ use super::{Backups, KEY, Unavailable, plan_key, plan_of, read_key, restore, sta
 pub struct BackupHandler(pub Arc<Backups>);
 
 impl podium_api::http::Backups for BackupHandler {
-    fn place(&self) -> (&'static str, &'static str) {
+    fn route(&self) -> (&'static str, &'static str) {
         (wire::PATH, wire::ABOUT)
     }
 
@@ -48,7 +48,7 @@ impl BackupHandler {
     /// route: a backup's name, a volume delivery as JSON, or when to back up with a new key.
     async fn serve_json(&self, request: BackupRequest<'_>) -> anyhow::Result<Value> {
         let backups = &*self.0;
-        let BackupRequest { method, path, about, body } = request;
+        let BackupRequest { method, path, parameter: about, body } = request;
         match (method, path) {
             ("GET", wire::KEY) => return Ok(describe_key(&backups.store.read().await?)),
             ("GET", wire::RESTORE) => {

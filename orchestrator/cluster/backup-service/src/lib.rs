@@ -94,7 +94,7 @@ type Session = tokio::io::Join<Reader, Writer>;
 
 impl Backups {
     async fn call(&self, step: Step) -> Result<u64, Status> {
-        step_executor::make(&self.pipeline, &User::system("backup"), step).await
+        step_executor::execute_step(&self.pipeline, &User::system("backup"), step).await
     }
 
     /// Sends a request to a machine and returns the session and the first response.

@@ -177,7 +177,8 @@ impl Backups {
                 BackupError::Superseded
             );
             progress.link.set_rate_limit(
-                quantity::of(&current.spec.rate_limit).map(|rate| rate.value().unsigned_abs()),
+                quantity::from_value(&current.spec.rate_limit)
+                    .map(|rate| rate.value().unsigned_abs()),
             );
             if reported_at.elapsed() >= PROGRESS_INTERVAL {
                 report.message = progress.describe(job.name());

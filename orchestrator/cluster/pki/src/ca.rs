@@ -118,7 +118,10 @@ impl CertificateAuthority {
             if let Some(roots) = purpose.read(&store.local())? {
                 return Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) });
             }
-            let record = serde_json::to_vec(&Roots::alone(RootCa::generate(purpose, None)?, None))?;
+            let record = serde_json::to_vec(&Roots::with_single_key(
+                RootCa::generate(purpose, None)?,
+                None,
+            ))?;
             match purpose.create_if_absent(store, &record).await {
                 Ok(()) => continue,
                 Err(StoreError::Stopped { reason }) => bail!("the store has stopped: {reason}"),
@@ -245,7 +248,7 @@ fn no_expiry() -> anyhow::Result<OffsetDateTime> {
 impl CertificateAuthority {
     /// Creates a CA without a store.
     fn make(purpose: CaPurpose) -> anyhow::Result<Self> {
-        let roots = Roots::alone(RootCa::generate(purpose, None)?, None);
+        let roots = Roots::with_single_key(RootCa::generate(purpose, None)?, None);
         Ok(Self { purpose, roots: watch::Sender::new(Arc::new(roots)) })
     }
 

@@ -124,7 +124,7 @@ impl Signer {
         else {
             return true;
         };
-        let status = object::child_mut(object::map_of(&mut request), "status");
+        let status = object::child_mut(object::ensure_map(&mut request), "status");
         match signed {
             Ok(certificate) => {
                 status.insert("certificate".to_owned(), json!(STANDARD.encode(certificate)));
@@ -144,7 +144,8 @@ impl Signer {
         let name = key.name.clone();
         let step = Step::Update { key, subresource: Some("status"), object: request };
         let user = User::system("controller:certificate-signer");
-        match step_executor::make_reported(&self.pipeline, &user, "certificate-signer", step).await
+        match step_executor::execute_and_report(&self.pipeline, &user, "certificate-signer", step)
+            .await
         {
             Ok(_) => true,
             // The request changed or was deleted, which the watch will report.

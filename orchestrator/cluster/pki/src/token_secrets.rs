@@ -96,7 +96,7 @@ impl TokenController {
         let user = User::system("controller:token");
         let mut is_done = true;
         for step in steps {
-            match step_executor::make_reported(&self.pipeline, &user, "token-controller", step)
+            match step_executor::execute_and_report(&self.pipeline, &user, "token-controller", step)
                 .await
             {
                 // The watch reports a Secret that was changed or deleted.
@@ -217,7 +217,7 @@ mod tests {
         let controller =
             TokenController { pipeline: pipeline.clone(), root_ca_pem: "CA".to_owned() };
         let write = async |step| {
-            step_executor::make(&pipeline, &User::admin(), step).await.expect("written");
+            step_executor::execute_step(&pipeline, &User::admin(), step).await.expect("written");
         };
         let replace_key = async |id| {
             let mut transaction = tokens::initial_keys(TransactionId(id)).expect("a key");

@@ -112,7 +112,7 @@ impl Channel {
         let patch = json!({"metadata": metadata, "spec": spec});
         let step = Step::Patch { key, subresource: None, patch };
         let user = User::system("controller:os-channel");
-        step_executor::make(&self.pipeline, &user, step).await?;
+        step_executor::execute_step(&self.pipeline, &user, step).await?;
         Ok(Some(version))
     }
 

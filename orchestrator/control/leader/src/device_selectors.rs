@@ -19,7 +19,7 @@ const DEVICES: &str = "devices.map(it, {
 })";
 
 pub(crate) async fn evaluate(pipeline: Pipeline, request: SelectorRequest) -> SelectorResponse {
-    let slices = match_slices(&*pipeline.outside().expressions, &request).await;
+    let slices = match_slices(&*pipeline.external().expressions, &request).await;
     SelectorResponse { selectors: request.selectors, slices: slices.map_err(|aborted| aborted.0) }
 }
 

@@ -37,7 +37,7 @@ pub(crate) async fn publish(pipeline: &Pipeline, settings: &Settings) -> Result<
         Step::Patch { key, subresource: None, patch: object }
     };
     let pipeline = pipeline.without_dynamic_admission();
-    match step_executor::make(&pipeline, &User::system("bootstrap"), step).await {
+    match step_executor::execute_step(&pipeline, &User::system("bootstrap"), step).await {
         // A rejection would repeat, and must not keep the controllers from starting.
         Err(status) if matches!(status.code, 403 | 422) => {
             tracing::error!("cannot apply cluster.nodeEvictionSeconds: {}", status.message);

@@ -264,14 +264,16 @@ impl ExtenderClient<'_> {
         verb: &str,
         body: Vec<u8>,
     ) -> Result<Response, ExtenderError> {
-        let mut target = WebhookTarget::of(&extender.client_config);
-        let (ServerLocation::Url(path) | ServerLocation::Service { path, .. }) = &mut target.place;
+        let mut target = WebhookTarget::from_client_config(&extender.client_config);
+        let (ServerLocation::Url(path) | ServerLocation::Service { path, .. }) =
+            &mut target.location;
         *path = format!("{}/{}", path.trim_end_matches('/'), verb.trim_start_matches('/'));
         let limits = CallLimits {
             time: extender.timeout(),
             response_bytes_max: 2 * body.len() + RESPONSE_SLACK_BYTES,
         };
-        let response = self.pipeline.outside().callbacks.post(&target, body.into(), limits).await?;
+        let response =
+            self.pipeline.external().webhook_client.post(&target, body.into(), limits).await?;
         Ok(serde_json::from_slice(&response)?)
     }
 }

@@ -23,9 +23,9 @@ pub(crate) fn with_wait_tracking(
     run: RunId,
     sender: UnboundedSender<Input>,
 ) -> Pipeline {
-    let outside = pipeline.outside().clone();
+    let outside = pipeline.external().clone();
     let notifier = Arc::new(WaitNotifier { outside, run, calls: AtomicUsize::new(0), sender });
-    pipeline.with_callbacks(notifier.clone()).with_expressions(notifier)
+    pipeline.with_webhook_client(notifier.clone()).with_expressions(notifier)
 }
 
 struct WaitNotifier {
@@ -63,7 +63,7 @@ impl WebhookClient for WaitNotifier {
         body: Bytes,
         limits: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        self.track(self.outside.callbacks.post(target, body, limits))
+        self.track(self.outside.webhook_client.post(target, body, limits))
     }
 }
 
@@ -99,12 +99,12 @@ impl CelEngine for WaitNotifier {
         self.track(self.outside.expressions.evaluate_with(evaluation, access))
     }
 
-    fn judge<'a>(
+    fn validate_rules<'a>(
         &'a self,
         schema: &'a Arc<Value>,
         object: &'a Value,
         old: Option<&'a Value>,
     ) -> BoxFuture<'a, Result<Vec<Cause>, EvaluationAborted>> {
-        self.track(self.outside.expressions.judge(schema, object, old))
+        self.track(self.outside.expressions.validate_rules(schema, object, old))
     }
 }

@@ -260,9 +260,12 @@ impl<'a> Term<'a> {
             }
             Action::Report(steps) => async move {
                 // A lost Event is not worth a retry.
-                let _ =
-                    step_executor::make_all(&pipeline, &User::system("controller:events"), steps)
-                        .await;
+                let _ = step_executor::execute_all(
+                    &pipeline,
+                    &User::system("controller:events"),
+                    steps,
+                )
+                .await;
                 None
             }
             .boxed(),

@@ -101,7 +101,7 @@ fn apply_corrections(pipeline: &Pipeline, steps: Vec<Step>) -> Option<BoxFuture<
     }
     let pipeline = pipeline.clone();
     let user = User::system("controller:voters");
-    Some(async move { drop(step_executor::make_all(&pipeline, &user, steps).await) }.boxed())
+    Some(async move { drop(step_executor::execute_all(&pipeline, &user, steps).await) }.boxed())
 }
 
 fn list_members(snapshot: &MembershipSnapshot) -> Members {

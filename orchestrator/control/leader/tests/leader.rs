@@ -174,7 +174,7 @@ fn new_cluster_gets_a_trash_even_if_kube_system_was_created_first() {
     let pipeline = pipeline(&store);
     let object = serde_json::json!({"metadata": {"name": "kube-system"}});
     let step = podium_types::Step::Create { resource: resources::NAMESPACES, object };
-    block_on(podium_api::step_executor::make(&pipeline, &podium_api::User::admin(), step))
+    block_on(podium_api::step_executor::execute_step(&pipeline, &podium_api::User::admin(), step))
         .expect("created");
     let mut leases = store
         .watch(&ObjectKey::prefix(&resources::LEASES, None), store.local().revision())

@@ -47,7 +47,7 @@ pub(crate) fn run(
             "" => namespace,
             explicit => explicit,
         };
-        let key = ObjectKey::new(resource.stored_as().clone(), namespace, name);
+        let key = ObjectKey::new(resource.storage_resource().clone(), namespace, name);
         apply_one(simulation, user, resource, key, manifest)?;
     }
     simulation.converge(&mut |_| {})

@@ -33,7 +33,7 @@ pub(crate) fn run(
             .find(|resource| resource.definition.names.matches(kind))
             .ok_or_else(|| invalid("has an unknown kind"))?;
         let key = ObjectKey::new(
-            resource.stored_as().clone(),
+            resource.storage_resource().clone(),
             if resource.namespaced() { namespace } else { "" },
             name,
         );

@@ -57,7 +57,11 @@ impl Fork {
 
     /// Makes an API call as a cluster component.
     pub(crate) fn call(&self, step: Step) -> Result<u64, Status> {
-        block_on(step_executor::make(&self.pipeline, &User::system("controller:plan"), step))
+        block_on(step_executor::execute_step(
+            &self.pipeline,
+            &User::system("controller:plan"),
+            step,
+        ))
     }
 
     /// Returns a stored object, or null if it does not exist.

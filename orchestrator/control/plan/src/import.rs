@@ -84,9 +84,10 @@ fn create(simulation: &mut Simulation<'_>, user: &User, manifest: &Value) -> Res
     let collection = Target::collection(Arc::clone(resource), &key.namespace);
     let existing = Target { name: &key.name, ..collection.clone() };
     let options = WriteOptions { restores: true, ..WriteOptions::default() };
-    let stored = simulation.fork.get(&object::key_of(resource.stored_as().clone(), manifest));
+    let stored =
+        simulation.fork.get(&object::key_of(resource.storage_resource().clone(), manifest));
     if !stored.is_null() {
-        if resource.namespaced() || *resource.stored_as() == NAMESPACES {
+        if resource.namespaced() || *resource.storage_resource() == NAMESPACES {
             update_existing(pipeline, user, &existing, manifest, &options);
         }
         return Ok(());
@@ -97,8 +98,11 @@ fn create(simulation: &mut Simulation<'_>, user: &User, manifest: &Value) -> Res
             simulation.findings.warn("NotSimulated", describe(kind, &key), status.message);
         }
         Err(status) => {
-            let message =
-                if *resource.stored_as() == SECRETS { redact(&status) } else { status.message };
+            let message = if *resource.storage_resource() == SECRETS {
+                redact(&status)
+            } else {
+                status.message
+            };
             simulation.findings.block(
                 rejection_reason(&message),
                 describe(kind, &key),
@@ -107,7 +111,7 @@ fn create(simulation: &mut Simulation<'_>, user: &User, manifest: &Value) -> Res
         }
     }
     // A CRD must be established, and a namespace needs its ServiceAccount.
-    if [NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS].contains(resource.stored_as()) {
+    if [NAMESPACES, CUSTOM_RESOURCE_DEFINITIONS].contains(resource.storage_resource()) {
         simulation.run_controllers()?;
     }
     Ok(())

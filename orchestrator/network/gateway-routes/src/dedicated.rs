@@ -84,7 +84,7 @@ impl Dedicated {
         service["metadata"]["name"] = json!(key.name);
         service["metadata"]["namespace"] = json!(key.namespace);
         let Some(Service { object: present, .. }) = &self.service else {
-            object::map_of(&mut service["metadata"]["annotations"])
+            object::ensure_map(&mut service["metadata"]["annotations"])
                 .retain(|_, value| !value.is_null());
             return Some(Step::Create { resource: SERVICES, object: service });
         };

@@ -122,7 +122,8 @@ impl Announcer {
                 routers.advertise(&assigned, is_quorum_uncertain);
                 routers.sync_sessions(&state.peers, &state.node, &self.addresses.borrow());
                 let capabilities = self.compute_capabilities(&state, &kernel, &routers);
-                let is_published = capabilities == AnnounceCapabilities::of(&state.node.metadata);
+                let is_published =
+                    capabilities == AnnounceCapabilities::from_node(&state.node.metadata);
                 if !is_published && kernel.networks.is_some() && publishing.is_terminated() {
                     publishing = self.write_capabilities(&state.node, capabilities).fuse();
                 }

@@ -610,7 +610,7 @@ impl NodeContext {
         let ca_discovery = OpenPath {
             path: podium_init::ca_discovery::PATH,
             parameter: podium_init::ca_discovery::NONCE_PARAMETER,
-            answer: Box::new(move |nonce| ca_discovery_handler.answer(nonce)),
+            handler: Box::new(move |nonce| ca_discovery_handler.answer(nonce)),
         };
         let pipeline = voter.pipeline.clone().with_heartbeats(heartbeats);
         let server = Server::with_open_path(pipeline, Arc::clone(&streams), Some(ca_discovery));

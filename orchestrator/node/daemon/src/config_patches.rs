@@ -303,7 +303,7 @@ impl PatchController {
             subresource: None,
             patch,
         };
-        step_executor::make(&self.pipeline, &User::system("config-patches"), step).await?;
+        step_executor::execute_step(&self.pipeline, &User::system("config-patches"), step).await?;
         if let Some(value) = annotations.get(DISRUPTION) {
             object::set_annotation(&mut work.machine, DISRUPTION, value.as_str());
         }

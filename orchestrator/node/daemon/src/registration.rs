@@ -296,9 +296,9 @@ impl Registration {
         mut current: Value,
         addresses: &[IpAddr],
     ) -> Result<Value, ApiError> {
-        let spec = object::map_of(&mut current).entry("spec").or_insert_with(|| json!({}));
+        let spec = object::ensure_map(&mut current).entry("spec").or_insert_with(|| json!({}));
         let path_mtu = *self.path_mtu.borrow();
-        if !self.overlay.write(object::map_of(spec), addresses, path_mtu) {
+        if !self.overlay.write(object::ensure_map(spec), addresses, path_mtu) {
             return Ok(current);
         }
         self.update(key, current).await
@@ -337,7 +337,7 @@ impl Registration {
         if current.get("status") == Some(&status) {
             return Ok(());
         }
-        object::map_of(&mut current).insert("status".to_owned(), status);
+        object::ensure_map(&mut current).insert("status".to_owned(), status);
         let key = key.clone();
         let step = Step::Update { key, subresource: Some("status"), object: current };
         self.client.call(step).await.map(drop)

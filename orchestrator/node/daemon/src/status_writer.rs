@@ -77,7 +77,7 @@ fn plan_update(
         return Ok(None);
     }
     let status = object::to_value(&merged).map_err(|error| refuse(&error))?;
-    object::map_of(&mut pod).insert("status".to_owned(), status);
+    object::ensure_map(&mut pod).insert("status".to_owned(), status);
     Ok(Some(Step::Update { key, subresource: Some("status"), object: pod }))
 }
 

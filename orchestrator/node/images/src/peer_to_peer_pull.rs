@@ -37,7 +37,9 @@ impl PeerSelector {
         let image = image.to_string();
         let mut names = lenders(&self.state.local(), &self.name, &image);
         if names.is_empty() {
-            names = timeout(QUERY_TIMEOUT, self.client.lenders(&image)).await.unwrap_or_default();
+            names = timeout(QUERY_TIMEOUT, self.client.list_image_peers(&image))
+                .await
+                .unwrap_or_default();
         }
         let machine =
             |name| -> Box<dyn LayerPeer> { Box::new(Machine { name, selector: Arc::clone(self) }) };

@@ -452,7 +452,7 @@ fn uid_of(pod: &Pod) -> &str {
 
 fn references_of(pod: &Pod) -> References {
     // An object decoded from JSON always serializes.
-    References::of(&podium_types::to_value(&pod.spec).unwrap_or_default())
+    References::from_pod_spec(&podium_types::to_value(&pod.spec).unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ impl Client {
 
     /// Sends one request.
     pub async fn call(&self, step: Step) -> Result<(), ApiError> {
-        Ok(step_executor::make(&self.pipeline, &self.user, step).await.map(drop)?)
+        Ok(step_executor::execute_step(&self.pipeline, &self.user, step).await.map(drop)?)
     }
 
     /// Retries a request while the API is busy or has no leader. An object created by an earlier attempt counts as success.
@@ -71,7 +71,7 @@ impl podium_api::client::Client for Client {
     }
 
     fn call(&self, step: Step) -> BoxFuture<'_, Result<u64, ApiError>> {
-        Box::pin(async { Ok(step_executor::make(&self.pipeline, &self.user, step).await?) })
+        Box::pin(async { Ok(step_executor::execute_step(&self.pipeline, &self.user, step).await?) })
     }
 
     fn token<'a>(

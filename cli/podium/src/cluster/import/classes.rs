@@ -93,7 +93,7 @@ fn assign_default_class(contents: &mut Contents) {
     let classes: Vec<&Value> = classes.map(|(_, class)| class).collect();
     let only = if classes.len() == 1 { Some(classes[0]) } else { None };
     let Some(name) =
-        ingress_class::default_among(classes).or(only).map(|class| json!(object::name(class)))
+        ingress_class::find_default(classes).or(only).map(|class| json!(object::name(class)))
     else {
         return;
     };
@@ -212,7 +212,7 @@ impl<'a> Planner<'a> {
             .filter(|(other, _)| other.resource == key.resource && key.name.is_empty());
         self.existing
             .get(key)
-            .or_else(|| ingress_class::default_among(classes.map(|(_, class)| class)))
+            .or_else(|| ingress_class::find_default(classes.map(|(_, class)| class)))
     }
 
     fn will_run(&self, workload: &ObjectKey) -> bool {
@@ -241,7 +241,7 @@ impl<'a> Planner<'a> {
     }
 
     fn add_class(&mut self, key: &ObjectKey, class: Value) {
-        if ingress_class::default_among([&class]).is_some() {
+        if ingress_class::find_default([&class]).is_some() {
             self.findings.add(
                 Verdict::Changed,
                 key,
@@ -441,7 +441,7 @@ fn build_class(key: &ObjectKey, original: Option<&Value>, settings: &Settings) -
     class["apiVersion"] = json!(format!("{}/v1", key.resource.group));
     class["metadata"] = json!({"name": key.name, "uid": format!("import-{}-{}", key.resource.resource, key.name), "annotations": settings.annotations});
     // Otherwise a chart that names no class would bypass the settings.
-    if ingress_class::default_among(original).is_some() && !settings.annotations.is_empty() {
+    if ingress_class::find_default(original).is_some() && !settings.annotations.is_empty() {
         object::set_annotation(&mut class, ingress_class::DEFAULT_ANNOTATION, Some("true"));
     }
     class

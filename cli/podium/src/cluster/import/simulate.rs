@@ -242,7 +242,7 @@ fn build_workload(mut object: Value, claims: &[&ObjectKey]) -> Value {
     // A pod with the name of a missing node would be deleted and recreated for ever.
     if let Some(template) =
         workload::locate_template(&object).and_then(|pointer| object.pointer_mut(pointer))
-        && let Some(node) = object::map_of(&mut template["spec"]).remove("nodeName")
+        && let Some(node) = object::ensure_map(&mut template["spec"]).remove("nodeName")
     {
         template["spec"]["nodeSelector"]["kubernetes.io/hostname"] = node;
     }

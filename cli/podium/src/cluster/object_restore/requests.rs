@@ -34,7 +34,7 @@ impl<'a> Sender<'a> {
         let mut versions = api
             .items(MACHINES)?
             .into_iter()
-            .filter_map(|machine| MachineVersion::of(machine.to_string().as_bytes()));
+            .filter_map(|machine| MachineVersion::from_machine(machine.to_string().as_bytes()));
         let is_current = versions.all(|version| version.reported >= Version::RESERVATIONS);
         Ok(Self {
             api,

@@ -156,8 +156,8 @@ impl PodRow {
 impl ResourceUsage {
     fn parse(resources: &Value) -> Option<Self> {
         Some(Self {
-            cpu_millicores: quantity::of(&resources["cpu"])?.milli_value(),
-            memory_bytes: quantity::of(&resources["memory"])?.value(),
+            cpu_millicores: quantity::from_value(&resources["cpu"])?.milli_value(),
+            memory_bytes: quantity::from_value(&resources["memory"])?.value(),
         })
     }
 

@@ -23,7 +23,7 @@ views! {
     }
 
     struct ClaimCapacity {
-        /// For `quantity::of`.
+        /// For `quantity::from_value`.
         storage: Value,
     }
 

@@ -60,7 +60,7 @@ pub(crate) fn check_placement(view: &NamespaceView<'_>, object: &Pod) -> Option<
     for node in list_selected_nodes(PodView { view, object }) {
         // If the pod tolerates all taints of this node, it can be placed, and there is nothing to report.
         let taint = node.lasting_taints.iter().find(|taint| !is_tolerated(spec, taint))?;
-        let visible_name = view.cache.context.sees_all.then_some(node.name.as_str());
+        let visible_name = view.cache.context.has_cluster_access.then_some(node.name.as_str());
         taint_finding.get_or_insert_with(|| explain_taint(&taint.key, &taint.value, visible_name));
     }
     Some(taint_finding.unwrap_or_else(|| explain_selection(spec)))
@@ -292,7 +292,7 @@ fn explain_no_eligible_node(pod: PodView<'_, '_>, rejections: &[NodeRejection<'_
     let taint_findings = taints.filter_map(|(key, value)| {
         let Some(nodes) = &selected_nodes else { return Some(explain_taint(key, value, None)) };
         let node = nodes.iter().find(|node| node.taints.iter().any(|taint| taint == key))?;
-        Some(explain_taint(key, value, context.sees_all.then_some(node.name.as_str())))
+        Some(explain_taint(key, value, context.has_cluster_access.then_some(node.name.as_str())))
     });
     if let Some(finding) = taint_findings.min_by_key(Finding::rank) {
         return finding;
@@ -488,7 +488,7 @@ fn find_port_holder(pod: PodView<'_, '_>, ports: &[u16]) -> Option<(u16, String)
     if !cache.try_charge_search() {
         return None;
     }
-    let namespace = (!cache.context.sees_all).then_some(pod.view.name);
+    let namespace = (!cache.context.has_cluster_access).then_some(pod.view.name);
     let stored = cache.stored(&resources::PODS, namespace).into_iter();
     let candidates =
         stored.filter(|bytes| mentions(bytes, "\"hostPort\"")).filter_map(ObjectSummary::parse);

@@ -81,7 +81,7 @@ fn leaderless_cluster_reports_nothing_as_healthy() {
         "n2, n3 missing",
         "podium cluster recover",
     );
-    let all = DiagnosisContext { sees_all: false, ..look }.survey("shop").troubles;
+    let all = DiagnosisContext { has_cluster_access: false, ..look }.survey("shop").troubles;
     let told: Vec<_> = all.iter().map(|it| (&*it.namespace, it.reason)).collect();
     assert_eq!(told, [("shop", Reason::NoQuorum)]);
 }

@@ -48,7 +48,7 @@ pub(crate) fn owned(kind: &str, name: &str) -> Value {
 pub(crate) fn pod(status: &Value) -> Value {
     let mut container =
         json!({"name": "main", "image": "shop:1", "imageID": "shop@1", "ready": false});
-    object::map_of(&mut container).extend(status.as_object().cloned().unwrap_or_default());
+    object::ensure_map(&mut container).extend(status.as_object().cloned().unwrap_or_default());
     let ready = if container["ready"] == true { "True" } else { "False" };
     json!({
         "metadata": {"labels": {"app": "web"}, "ownerReferences": owned("ReplicaSet", "web-1")},
@@ -138,7 +138,7 @@ impl Fixture {
         DiagnosisContext {
             state: self,
             now,
-            sees_all: true,
+            has_cluster_access: true,
             leaderless: None,
             store_is_full: false,
             store_percent: 0,
@@ -148,7 +148,7 @@ impl Fixture {
     }
 
     pub(crate) fn tenant(&self) -> DiagnosisContext<'_> {
-        DiagnosisContext { sees_all: false, ..self.look() }
+        DiagnosisContext { has_cluster_access: false, ..self.look() }
     }
 
     /// Returns a diagnosis by name: `deployment.web` (in `shop`) or `kube-system/node.n1`.

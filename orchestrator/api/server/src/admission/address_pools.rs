@@ -42,7 +42,7 @@ impl ValidatingPlugin for AddressPools {
                     &list_service_cidr_ranges(object),
                     &list_ranges_of_pools(review, ""),
                 )
-            } else if *review.resource.stored_as() == resources::ADDRESS_POOLS
+            } else if *review.resource.storage_resource() == resources::ADDRESS_POOLS
                 && review.operation != Operation::Delete
                 && is_spec_changed()
             {

@@ -23,11 +23,11 @@ impl MutatingPlugin for CertificateRequests {
         request: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            if *review.resource.stored_as() != resources::CERTIFICATE_SIGNING_REQUESTS {
+            if *review.resource.storage_resource() != resources::CERTIFICATE_SIGNING_REQUESTS {
                 return Ok(());
             }
             if review.operation == Operation::Create {
-                let spec = object::child_mut(object::map_of(request), "spec");
+                let spec = object::child_mut(object::ensure_map(request), "spec");
                 let info = user_info(review.user);
                 for field in ["username", "uid", "groups", "extra"] {
                     match info.get(field) {

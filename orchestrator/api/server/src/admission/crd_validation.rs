@@ -29,10 +29,10 @@ impl ValidatingPlugin for CrdValidationRules {
         Box::pin(async move {
             // This is `None` for a built-in kind, including the CRD itself.
             let version = review.resource.definition.custom.as_ref();
-            let expressions = &review.pipeline.outside().expressions;
+            let expressions = &review.pipeline.external().expressions;
             let causes = match version.and_then(|version| version.rules.as_ref()) {
                 _ if review.operation == Operation::Delete => return Ok(()),
-                Some(schema) => expressions.judge(schema, object, review.old).await,
+                Some(schema) => expressions.validate_rules(schema, object, review.old).await,
                 None if is_crd(review) => compile_new_rules(review, object).await,
                 None => return Ok(()),
             };
@@ -55,7 +55,7 @@ impl ValidatingPlugin for CrdValidationRules {
 }
 
 fn is_crd(review: AdmissionRequest<'_>) -> bool {
-    *review.resource.stored_as() == resources::CUSTOM_RESOURCE_DEFINITIONS
+    *review.resource.storage_resource() == resources::CUSTOM_RESOURCE_DEFINITIONS
         && review.subresource.is_empty()
 }
 
@@ -76,7 +76,7 @@ async fn compile_new_rules(
     // The CEL time limit applies per evaluator call.
     for (fields, texts) in fields.chunks(BATCH_SIZE).zip(texts.chunks(BATCH_SIZE)) {
         let errors =
-            review.pipeline.outside().expressions.check(texts, &["self", "oldSelf"]).await?;
+            review.pipeline.external().expressions.check(texts, &["self", "oldSelf"]).await?;
         causes.extend(fields.iter().zip(texts).zip(errors).filter_map(|((field, text), error)| {
             let message = format!("Invalid value: {text:?}: {}", error?);
             Some(Cause { reason: CauseReason::Invalid, field: field.clone(), message })
@@ -113,7 +113,7 @@ async fn check_types_and_costs(
     review: AdmissionRequest<'_>,
     definition: &Value,
 ) -> Result<Vec<Cause>, EvaluationAborted> {
-    let engine = &review.pipeline.outside().expressions;
+    let engine = &review.pipeline.external().expressions;
     let old_versions =
         review.old.map_or(&[][..], |old| object::list_at(old, &["spec", "versions"]));
     let mut all_causes = Vec::new();

@@ -20,12 +20,12 @@ impl MutatingPlugin for DefaultTimes {
         incoming: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let resource = review.resource.stored_as();
+            let resource = review.resource.storage_resource();
             if *resource == resources::RESOURCE_SLICES {
                 for taint in items_mut(incoming, "/spec/devices")
                     .flat_map(|device| items_mut(device, "/taints"))
                 {
-                    object::map_of(taint)
+                    object::ensure_map(taint)
                         .entry("timeAdded")
                         .or_insert_with(|| review.now.time().into());
                 }

@@ -29,7 +29,7 @@ impl ValidatingPlugin for DeviceRequests {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let applies = [DEVICE_CLASSES, RESOURCE_CLAIMS, RESOURCE_CLAIM_TEMPLATES]
-                .contains(review.resource.stored_as());
+                .contains(review.resource.storage_resource());
             if !applies || review.operation == Operation::Delete {
                 return Ok(());
             }
@@ -54,7 +54,7 @@ async fn check_selectors(
     }
     let texts: Vec<String> =
         selectors.iter().map(|(_, text)| text.as_str().unwrap_or_default().to_owned()).collect();
-    let engine = &review.pipeline.outside().expressions;
+    let engine = &review.pipeline.external().expressions;
     let errors =
         engine.check_typed(&texts, &["device"], &["bool"]).await.map_err(Status::internal)?;
     let mut causes = Vec::new();

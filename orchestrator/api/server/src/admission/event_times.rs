@@ -25,7 +25,7 @@ impl MutatingPlugin for EventTimes {
         event: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            if *review.resource.stored_as() != resources::EVENTS {
+            if *review.resource.storage_resource() != resources::EVENTS {
                 return Ok(());
             }
             let now = review.now;

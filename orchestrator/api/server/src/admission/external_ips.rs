@@ -25,7 +25,7 @@ impl ValidatingPlugin for ExternalIps {
         service: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            if *review.resource.stored_as() != resources::SERVICES
+            if *review.resource.storage_resource() != resources::SERVICES
                 || review.operation == Operation::Delete
             {
                 return Ok(());

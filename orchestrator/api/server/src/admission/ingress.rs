@@ -31,23 +31,23 @@ impl MutatingPlugin for IngressAdmission {
             let writes = matches!(review.operation, Operation::Create | Operation::Update)
                 && review.subresource.is_empty();
             // Record when the object first listed each hostname, which decides conflicts between objects.
-            if writes && WITH_HOSTS.contains(review.resource.stored_as()) {
+            if writes && WITH_HOSTS.contains(review.resource.storage_resource()) {
                 note_hosts(object, review.old, review.now.wall);
             }
             if review.creates(&resources::INGRESSES) && ingress::class_of(object).is_none() {
                 let classes = read_all(&review, &resources::INGRESS_CLASSES);
-                if let Some(class) = ingress_class::default_among(&classes) {
+                if let Some(class) = ingress_class::find_default(&classes) {
                     object["spec"]["ingressClassName"] = object::name(class).into();
                 }
             }
-            if writes && *review.resource.stored_as() == resources::INGRESSES {
+            if writes && *review.resource.storage_resource() == resources::INGRESSES {
                 warn(&review, object);
             }
-            if writes && *review.resource.stored_as() == resources::INGRESS_CLASSES {
+            if writes && *review.resource.storage_resource() == resources::INGRESS_CLASSES {
                 check_class(&review, object)?;
             }
             if writes
-                && *review.resource.stored_as() == resources::CONFIG_MAPS
+                && *review.resource.storage_resource() == resources::CONFIG_MAPS
                 && object::namespace(object) == namespace::SYSTEM
             {
                 check_settings(&review, object)?;
@@ -81,7 +81,7 @@ fn warn(review: &AdmissionRequest<'_>, ingress: &Value) {
         find_objects_with_host(review, &scope, host)
     });
     for warning in annotations::list_warnings(&ingress).chain(conflicts) {
-        review.warnings.say(warning);
+        review.warnings.add(warning);
     }
 }
 
@@ -115,7 +115,7 @@ fn check_settings(review: &AdmissionRequest<'_>, config_map: &Value) -> Result<(
         custom_dns::CONFIG_MAP => CustomDns::parse(config_map)
             .warnings
             .into_iter()
-            .for_each(|warning| review.warnings.say(warning)),
+            .for_each(|warning| review.warnings.add(warning)),
         _ => {}
     }
     Ok(())
@@ -132,7 +132,7 @@ fn check_class(review: &AdmissionRequest<'_>, class: &Value) -> Result<(), Statu
     let mut defaults = class.clone();
     object::set_annotation(&mut defaults, podium_types::gateway::class::SOURCE_RANGES, None);
     for warning in annotations::list_warnings(&defaults) {
-        review.warnings.say(format!("for each Ingress of this class, {warning}"));
+        review.warnings.add(format!("for each Ingress of this class, {warning}"));
     }
     podium_gateway_routes::validate_class(class)
         .map_err(|error| Status::bad_request(error.to_string()))

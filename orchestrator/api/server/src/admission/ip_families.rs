@@ -22,7 +22,7 @@ impl ValidatingPlugin for IpFamilyProtection {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             if review.operation != Operation::Delete
-                || *review.resource.stored_as() != resources::SERVICE_CIDRS
+                || *review.resource.storage_resource() != resources::SERVICE_CIDRS
             {
                 return Ok(());
             }

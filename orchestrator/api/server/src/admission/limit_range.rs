@@ -53,7 +53,7 @@ impl ValidatingPlugin for LimitRanger {
         incoming: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let resource = review.resource.stored_as();
+            let resource = review.resource.storage_resource();
             let is_resized = |old| storage::requested(old) != storage::requested(incoming);
             let check = if *resource == resources::PODS
                 && (review.is_creation() || review.subresource == RESIZE)
@@ -90,7 +90,7 @@ fn read_limits(state: &View, namespace: &str) -> Vec<Value> {
 /// Applies default requests and limits to containers and returns a description of each change.
 fn apply_defaults(pod: &mut Value, limit: &Value) -> Vec<String> {
     let mut changes = Vec::new();
-    let spec = object::child_mut(object::map_of(pod), "spec");
+    let spec = object::child_mut(object::ensure_map(pod), "spec");
     for (list, container_noun) in CONTAINERS {
         let containers = spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
         for container in containers.filter_map(Value::as_object_mut) {

@@ -96,7 +96,7 @@ impl MatchCriteria {
         }
         let served = review.pipeline.resources();
         let is_equivalent = |other: &Resource| {
-            other.stored_as() == resource.stored_as()
+            other.storage_resource() == resource.storage_resource()
                 && (subresource.is_empty() || other.subresource(subresource).is_some())
         };
         let find_listed = |rule: &&Rule| {
@@ -107,7 +107,7 @@ impl MatchCriteria {
 
     /// Applies the object selector to the old and new labels. A Scale has no labels.
     fn selects_object(&self, review: AdmissionRequest<'_>, object: &Value) -> bool {
-        if self.objects.is_everything() {
+        if self.objects.matches_all() {
             return true;
         }
         if review.is_scale() {
@@ -121,10 +121,10 @@ impl MatchCriteria {
     /// Applies the namespace selector. A Namespace matches by its own labels; other cluster-scoped objects always
     /// match.
     fn selects_namespace(&self, review: AdmissionRequest<'_>, object: &Value) -> bool {
-        if self.namespaces.is_everything() {
+        if self.namespaces.matches_all() {
             return true;
         }
-        if *review.resource.stored_as() == resources::NAMESPACES {
+        if *review.resource.storage_resource() == resources::NAMESPACES {
             let namespace = match review.old {
                 Some(old) if review.operation == Operation::Delete => old,
                 _ => object,

@@ -28,7 +28,7 @@ impl ValidatingPlugin for NetworkPolicyLimits {
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            if *review.resource.stored_as() == resources::NETWORK_POLICIES
+            if *review.resource.storage_resource() == resources::NETWORK_POLICIES
                 && review.operation != Operation::Delete
             {
                 warn(&review, Policy::parse(object));
@@ -55,7 +55,7 @@ fn warn(review: &AdmissionRequest<'_>, written: Policy) {
     policies.sort_by(|one, other| one.name.cmp(&other.name));
     for omission in find_omissions(&policies, [&pod]).concat().iter().take(WARNINGS_MAX) {
         let policy = &omission.policy;
-        review.warnings.say(format!(
+        review.warnings.add(format!(
             "NetworkPolicy {policy} will not be fully applied: {omission}. {LIMIT_REMEDY}"
         ));
     }

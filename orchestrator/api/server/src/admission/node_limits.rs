@@ -50,10 +50,12 @@ impl ValidatingPlugin for NodeLimits {
             if review.operation == Operation::Delete {
                 return Ok(());
             }
-            check_size(review.resource.stored_as(), review.old, object).map_err(|error| {
-                let detail = format!("node {node:?} {error}");
-                Status::forbidden(&review.resource.names, object::name(object), &detail)
-            })?;
+            check_size(review.resource.storage_resource(), review.old, object).map_err(
+                |error| {
+                    let detail = format!("node {node:?} {error}");
+                    Status::forbidden(&review.resource.names, object::name(object), &detail)
+                },
+            )?;
             let creates_event = review.creates(&resources::EVENTS);
             self.spend(node, creates_event, review.now.monotonic).map_err(|wait| {
                 Status::retry_after(

@@ -73,7 +73,7 @@ impl ValidatingPlugin for NodeRestriction {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let Some(node) = review.user.as_node() else { return Ok(()) };
-            let resource = review.resource.stored_as();
+            let resource = review.resource.storage_resource();
             let checked = if *resource == resources::PODS {
                 check_pod(node, review, object)
             } else if *resource == resources::NODES {

@@ -27,7 +27,7 @@ impl MutatingPlugin for PausedNamespaces {
 /// Adds a scheduling gate to a new pod in a paused namespace. Rejects a pod with a `nodeName`, which would bypass the
 /// scheduler. Administrators are exempt.
 fn add_gate(review: AdmissionRequest<'_>, pod: &mut Value) -> Result<(), Status> {
-    if !review.creates(&resources::PODS) || review.user.is_in(MASTERS) {
+    if !review.creates(&resources::PODS) || review.user.is_in_group(MASTERS) {
         return Ok(());
     }
     let namespace = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());

@@ -69,7 +69,7 @@ impl ValidatingPlugin for PodCertificates {
         request: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            if *review.resource.stored_as() != resources::POD_CERTIFICATE_REQUESTS {
+            if *review.resource.storage_resource() != resources::POD_CERTIFICATE_REQUESTS {
                 return Ok(());
             }
             let checked = match review.operation {

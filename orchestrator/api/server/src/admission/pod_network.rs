@@ -34,7 +34,7 @@ impl ValidatingPlugin for PodNetworkAdmission {
         network: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            if *review.resource.stored_as() != resources::POD_NETWORKS {
+            if *review.resource.storage_resource() != resources::POD_NETWORKS {
                 return Ok(());
             }
             let Some(pods) = review.pipeline.config().pods else { return Ok(()) };

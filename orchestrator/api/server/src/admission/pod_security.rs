@@ -69,7 +69,7 @@ impl PodSecurity {
         if review.operation == Operation::Delete {
             return Ok(());
         }
-        let resource = review.resource.stored_as();
+        let resource = review.resource.storage_resource();
         if *resource == resources::PODS {
             if EXEMPT_SUBRESOURCES.contains(&review.subresource)
                 || !is_significant_update(review.old, object)
@@ -105,7 +105,7 @@ impl PodSecurity {
         let record = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
         let labels = record.map(|record| labels_of(record)).unwrap_or_default();
         let (policy, _) = Policy::read(&labels, self.default_level);
-        let pod = Pod::of(pod);
+        let pod = Pod::from_object(pod);
         let find = |standard: Standard| checks::find(&pod, standard);
         if is_pod && let Some(violations) = find(policy.enforce) {
             let detail = WriteRejection::PodSecurity {
@@ -128,7 +128,7 @@ impl PodSecurity {
             }
         }
         if let Some(violations) = find(policy.warn) {
-            review.warnings.say(format!(
+            review.warnings.add(format!(
                 "would violate PodSecurity \"{}\": {}",
                 policy.warn,
                 violations.in_detail()
@@ -167,7 +167,7 @@ impl PodSecurity {
 fn warn_of_pods(review: AdmissionRequest<'_>, namespace: &str, standard: Standard) {
     let mut pods_by_violations = BTreeMap::<String, Vec<String>>::new();
     for pod in pods_of(review.state, namespace) {
-        let pod = Pod::of(&pod);
+        let pod = Pod::from_object(&pod);
         if let Some(violations) = checks::find(&pod, standard) {
             pods_by_violations
                 .entry(violations.in_short())
@@ -178,7 +178,7 @@ fn warn_of_pods(review: AdmissionRequest<'_>, namespace: &str, standard: Standar
     if pods_by_violations.is_empty() {
         return;
     }
-    review.warnings.say(format!(
+    review.warnings.add(format!(
         "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""
     ));
     let mut lines: Vec<String> = pods_by_violations
@@ -193,7 +193,7 @@ fn warn_of_pods(review: AdmissionRequest<'_>, namespace: &str, standard: Standar
         })
         .collect();
     lines.sort();
-    lines.into_iter().for_each(|line| review.warnings.say(line));
+    lines.into_iter().for_each(|line| review.warnings.add(line));
 }
 
 fn pods_of(state: &View, namespace: &str) -> Vec<Value> {
@@ -233,7 +233,7 @@ fn is_significant_update(old: Option<&Value>, new: &Value) -> bool {
         let text = |container: &Value, field: &str| {
             object::str_at(container, &[field]).unwrap_or_default().to_owned()
         };
-        Pod::of(pod)
+        Pod::from_object(pod)
             .containers()
             .map(|container| (text(container, "name"), text(container, "image")))
             .collect()

@@ -265,7 +265,7 @@ impl<'a> PolicyEvaluation<'a> {
         if self.evaluation.expressions.is_empty() {
             return Ok(Vec::new());
         }
-        let runner = &self.review.pipeline.outside().expressions;
+        let runner = &self.review.pipeline.external().expressions;
         Ok(runner.evaluate_with(&self.evaluation, &self.review).await?)
     }
 }

@@ -70,7 +70,7 @@ impl ValidatingPlugin for Priority {
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let is_class = *review.resource.stored_as() == resources::PRIORITY_CLASSES;
+            let is_class = *review.resource.storage_resource() == resources::PRIORITY_CLASSES;
             let is_default = object::bool_at(object, &["globalDefault"]);
             if !is_class || !is_default || review.operation == Operation::Delete {
                 return Ok(());

@@ -38,7 +38,7 @@ impl ValidatingPlugin for NoEscalation {
 
 impl NoEscalation {
     fn check(&self, review: AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
-        let resource = review.resource.stored_as();
+        let resource = review.resource.storage_resource();
         if *resource == resources::PEOPLE && review.operation != Operation::Delete {
             return self.check_groups(review, object);
         }
@@ -79,7 +79,7 @@ impl NoEscalation {
     fn check_role(&self, review: AdmissionRequest<'_>, role: &Value) -> Result<(), Status> {
         // A create request is authorized without an object name.
         let name = review.old.map_or("", object::name);
-        if self.is_allowed(review, "escalate", review.resource.stored_as(), name) {
+        if self.is_allowed(review, "escalate", review.resource.storage_resource(), name) {
             return Ok(());
         }
         let rules: Option<Vec<PolicyRule>> = serde_json::from_value(role["rules"].clone())

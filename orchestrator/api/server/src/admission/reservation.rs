@@ -26,7 +26,7 @@ impl MutatingPlugin for Reservations {
 /// Rejects the creation of an object that a restore has reserved, and keeps a new pod that needs one from being
 /// scheduled.
 fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Status> {
-    let resource = review.resource.stored_as();
+    let resource = review.resource.storage_resource();
     if let Some(old) = review.old {
         if *resource == resources::NAMESPACES {
             keep_reservations(old, object);

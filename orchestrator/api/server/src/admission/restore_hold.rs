@@ -26,7 +26,7 @@ impl MutatingPlugin for RestoreHold {
         review: AdmissionRequest<'a>,
         object: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        let resource = review.resource.stored_as();
+        let resource = review.resource.storage_resource();
         let is_cluster_held = || {
             let key = ObjectKey::new(resources::NAMESPACES, "", namespace::SYSTEM).storage_key();
             let stored = review

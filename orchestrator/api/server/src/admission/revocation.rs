@@ -57,7 +57,7 @@ impl MutatingPlugin for Revocations {
             machine["spec"]["identityKey"] = key.into();
         }
         if let Some(old) = review.old
-            && *review.resource.stored_as() == resources::MACHINES
+            && *review.resource.storage_resource() == resources::MACHINES
         {
             // The annotation records permanently that the machine once had a voting setting.
             let is_unset = old["spec"]["voting"].is_string() && machine["spec"]["voting"].is_null();
@@ -75,7 +75,7 @@ impl ValidatingPlugin for Revocations {
         review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        let result = match review.resource.stored_as() {
+        let result = match review.resource.storage_resource() {
             _ if !review.subresource.is_empty() => Ok(()),
             resource if *resource == resources::MACHINES => check_machine(review, object),
             resource if *resource == resources::JOIN_TOKENS => check_token(review, object),

@@ -54,7 +54,7 @@ impl MutatingPlugin for ServiceAccounts {
             let automount =
                 |object| object::at(object, &["automountServiceAccountToken"]).as_bool();
             let should_mount = automount(&pod["spec"]).or(automount(&account)).unwrap_or(true);
-            let spec = object::child_mut(object::map_of(pod), "spec");
+            let spec = object::child_mut(object::ensure_map(pod), "spec");
             if should_mount && tokens::are_enabled(review.state) {
                 mount_token_volume(spec);
             }
@@ -73,7 +73,7 @@ fn default_account_name(pod: &mut Value) -> String {
     // `serviceAccount` is the deprecated alias.
     let name = named("serviceAccountName").or_else(|| named("serviceAccount"));
     let name = name.unwrap_or(DEFAULT).to_owned();
-    let spec = object::child_mut(object::map_of(pod), "spec");
+    let spec = object::child_mut(object::ensure_map(pod), "spec");
     for field in ["serviceAccountName", "serviceAccount"] {
         spec.insert(field.to_owned(), json!(name));
     }
@@ -99,7 +99,7 @@ fn mount_token_volume(spec: &mut Map<String, Value>) {
                 continue;
             }
             let mount = json!({"name": name, "readOnly": true, "mountPath": MOUNT_PATH});
-            push(object::map_of(container), "volumeMounts", mount);
+            push(object::ensure_map(container), "volumeMounts", mount);
             is_mounted = true;
         }
     }

@@ -23,10 +23,10 @@ impl MutatingPlugin for StorageClassAdmission {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             if review.creates(&resources::PERSISTENT_VOLUME_CLAIMS)
-                && !storage::names_class(claim)
+                && !storage::specifies_class(claim)
                 && let Some(class) = default_class(review.state)
             {
-                let spec = object::child_mut(object::map_of(claim), "spec");
+                let spec = object::child_mut(object::ensure_map(claim), "spec");
                 spec.insert("storageClassName".to_owned(), json!(object::name(&class)));
             }
             Ok(())
@@ -41,7 +41,7 @@ impl ValidatingPlugin for StorageClassAdmission {
         claim: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let grows = *review.resource.stored_as() == resources::PERSISTENT_VOLUME_CLAIMS
+            let grows = *review.resource.storage_resource() == resources::PERSISTENT_VOLUME_CLAIMS
                 && review
                     .old
                     .is_some_and(|old| storage::requested(claim) > storage::requested(old));

@@ -24,10 +24,10 @@ impl ValidatingPlugin for SystemEvents {
         Box::pin(async move {
             let is_reserved =
                 |event: &Value| event["reason"].as_str().and_then(reserved_prefix).is_some();
-            let writes_reserved = *review.resource.stored_as() == resources::EVENTS
+            let writes_reserved = *review.resource.storage_resource() == resources::EVENTS
                 && review.operation != Operation::Delete
                 && (is_reserved(event) || review.old.is_some_and(is_reserved));
-            if !writes_reserved || review.user.is_cluster() || review.user.is_in(MASTERS) {
+            if !writes_reserved || review.user.is_cluster() || review.user.is_in_group(MASTERS) {
                 return Ok(());
             }
             let message = "reason: this reason is reserved for the cluster's components";

@@ -23,7 +23,7 @@ impl MutatingPlugin for TrashSettings {
         request: AdmissionRequest<'a>,
         object: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        let is_system = *request.resource.stored_as() == resources::NAMESPACES
+        let is_system = *request.resource.storage_resource() == resources::NAMESPACES
             && request.name == namespace::SYSTEM;
         let result = match request.old {
             Some(old) if is_system && object.is_object() => protect(&request, old, object),
@@ -44,7 +44,7 @@ fn protect(request: &AdmissionRequest<'_>, old: &Value, new: &mut Value) -> Resu
         object::set_annotation(new, RETENTION, old_retention);
         request
             .warnings
-            .say(format!("the annotation {RETENTION} was kept; the value off turns the trash off"));
+            .add(format!("the annotation {RETENTION} was kept; the value off turns the trash off"));
     }
     let was_protected = object::label(old, EVICTION) == Some("off");
     match object::label(new, EVICTION) {
@@ -52,7 +52,7 @@ fn protect(request: &AdmissionRequest<'_>, old: &Value, new: &mut Value) -> Resu
             object::set_label(new, EVICTION, Some("off"));
             request
                 .warnings
-                .say(format!("the label {EVICTION} was kept; the value on restores the default"));
+                .add(format!("the label {EVICTION} was kept; the value on restores the default"));
         }
         None | Some("on" | "off") => {}
         Some(_) => return refuse(&format!("the label {EVICTION} must be on or off")),
@@ -60,7 +60,7 @@ fn protect(request: &AdmissionRequest<'_>, old: &Value, new: &mut Value) -> Resu
     let is_shorter = object::annotation(new, RETENTION).and_then(parse_retention)
         < old_retention.and_then(parse_retention);
     let is_weaker = is_shorter || (was_protected && object::label(new, EVICTION) == Some("on"));
-    if is_weaker && !request.user.is_in(MASTERS) {
+    if is_weaker && !request.user.is_in_group(MASTERS) {
         return refuse(&format!("only {MASTERS} may shorten {RETENTION} or turn {EVICTION} on"));
     }
     Ok(())

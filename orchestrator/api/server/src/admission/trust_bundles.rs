@@ -35,7 +35,7 @@ impl ValidatingPlugin for TrustBundles {
             let text =
                 |bundle| object::str_at(bundle, &["spec", "trustBundle"]).unwrap_or_default();
             // Unchanged bundles are not revalidated, since a later release may be stricter.
-            if *review.resource.stored_as() != resources::CLUSTER_TRUST_BUNDLES
+            if *review.resource.storage_resource() != resources::CLUSTER_TRUST_BUNDLES
                 || review.operation == Operation::Delete
                 || review.old.map(text) == Some(text(bundle))
             {

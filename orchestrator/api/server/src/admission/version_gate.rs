@@ -57,7 +57,7 @@ impl VersionGate {
             return Ok(());
         }
         let table = Table::built_in();
-        let kind = &review.resource.definition.forms[0].kind;
+        let kind = &review.resource.definition.versions[0].kind;
         // Only the strict requirements also apply to the cluster's own components.
         let requirements = match review.user.is_cluster() {
             true => table.strict_requirements(kind, object, review.old),
@@ -67,7 +67,7 @@ impl VersionGate {
         if TEMPLATED.iter().any(|resource| review.creates(resource))
             && object::controller_of(object).is_some()
         {
-            review.warnings.say(message);
+            review.warnings.add(message);
             return Ok(());
         }
         Err(rejection(&review.resource.names, object::name(object), &message))
@@ -97,7 +97,10 @@ fn read_versions(records: &[Arc<Record>]) -> Vec<(String, MachineVersion)> {
     records
         .iter()
         .filter_map(|record| {
-            Some((ObjectKey::parse(&record.key)?.name, MachineVersion::of(&record.value)?))
+            Some((
+                ObjectKey::parse(&record.key)?.name,
+                MachineVersion::from_machine(&record.value)?,
+            ))
         })
         .collect()
 }

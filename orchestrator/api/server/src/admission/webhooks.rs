@@ -136,10 +136,10 @@ impl Webhook {
     fn read(configuration_key: &str, config: &Value, mutates: bool) -> Self {
         let name = config["name"].as_str().unwrap_or_default().to_owned();
         let seconds = config["timeoutSeconds"].as_u64().unwrap_or(10);
-        let mut callee = WebhookTarget::of(&config["clientConfig"]);
+        let mut callee = WebhookTarget::from_client_config(&config["clientConfig"]);
         // As in Kubernetes, the webhook learns its timeout from a query parameter.
         let (ServerLocation::Service { path: location, .. } | ServerLocation::Url(location)) =
-            &mut callee.place;
+            &mut callee.location;
         *location = format!("{location}?timeout={seconds}s");
         let mut versions = object::list_at(config, &["admissionReviewVersions"]).iter();
         let version = versions
@@ -235,7 +235,7 @@ impl Webhook {
             Err(_) if self.fails_open => WebhookResult::FailedOpen,
             Err(_) => WebhookResult::FailedClosed,
         };
-        let metrics = &review.pipeline.outside().webhook_calls;
+        let metrics = &review.pipeline.external().webhook_calls;
         metrics.note(name, self.mutates, review.operation, result, latency);
         match called {
             Ok(Verdict { warnings, annotations, outcome }) => {
@@ -243,7 +243,7 @@ impl Webhook {
                     review.annotate(&key, &value);
                 }
                 for warning in warnings {
-                    review.warnings.say(warning);
+                    review.warnings.add(warning);
                 }
                 outcome
             }
@@ -277,7 +277,8 @@ impl Webhook {
         let body = AdmissionReview { kind: "AdmissionReview", api_version: &api_version, request };
         let body = serde_json::to_vec(&body).map_err(WebhookError::Encoding)?;
         let limits = CallLimits { time: self.time, response_bytes_max: RESPONSE_BYTES_MAX };
-        let response = review.pipeline.outside().callbacks.post(&self.callee, body.into(), limits);
+        let response =
+            review.pipeline.external().webhook_client.post(&self.callee, body.into(), limits);
         let response =
             response.await.map_err(|source| WebhookError::Call { url: self.url(), source })?;
         let expected = ExpectedResponse {
@@ -290,7 +291,7 @@ impl Webhook {
     }
 
     fn url(&self) -> String {
-        match &self.callee.place {
+        match &self.callee.location {
             ServerLocation::Url(url) => url.clone(),
             ServerLocation::Service { namespace, name, port, path } => {
                 format!("https://{name}.{namespace}.svc:{port}{path}")
@@ -329,7 +330,8 @@ impl ValidatingPlugin for WebhookConditions {
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let is_configuration = [MUTATING, VALIDATING].contains(review.resource.stored_as());
+            let is_configuration =
+                [MUTATING, VALIDATING].contains(review.resource.storage_resource());
             if !is_configuration || review.operation == Operation::Delete {
                 return Ok(());
             }
@@ -340,7 +342,7 @@ impl ValidatingPlugin for WebhookConditions {
                 return Ok(());
             }
             let texts: Vec<String> = new.iter().map(|(_, text)| text.clone()).collect();
-            let checked = review.pipeline.outside().expressions.check_typed(
+            let checked = review.pipeline.external().expressions.check_typed(
                 &texts,
                 &CONDITION_VARIABLES,
                 &["bool"],

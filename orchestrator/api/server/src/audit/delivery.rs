@@ -118,8 +118,10 @@ impl Auditor {
         let lines = batch.to_vec();
         let written = match sink {
             Sink::Webhook(target) => {
-                let callbacks = &self.environment.callbacks;
-                return match callbacks.post(target, wrap_in_event_list(batch), WEBHOOK_LIMITS).await
+                let webhook_client = &self.environment.webhook_client;
+                return match webhook_client
+                    .post(target, wrap_in_event_list(batch), WEBHOOK_LIMITS)
+                    .await
                 {
                     // `TooLarge` concerns the body of a successful response, which is not needed.
                     Ok(_) | Err(CallError::TooLarge(_)) => Ok(()),

@@ -99,7 +99,7 @@ impl Rule {
             && is_empty_or_any(&self.verbs, |verb| *verb == request_info.verb)
             && is_empty_or_any(&self.users, |name| user.is_some_and(|user| user.name == *name))
             && is_empty_or_any(&self.user_groups, |group| {
-                user.is_some_and(|user| user.is_in(group))
+                user.is_some_and(|user| user.is_in_group(group))
             })
     }
 }

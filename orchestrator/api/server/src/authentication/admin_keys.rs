@@ -66,7 +66,7 @@ pub enum AdminKeyError {
 impl Administrators {
     /// Loads the admin keys from a store view.
     #[must_use]
-    pub fn of(state: &View) -> Self {
+    pub fn load(state: &View) -> Self {
         state.get(KEY).map(|record| Self::read(&record.value)).unwrap_or_default()
     }
 
@@ -81,7 +81,7 @@ impl Administrators {
 
     /// Loads the admin keys in order to replace their record, which must not lose revocations.
     pub fn load_for_update(state: &View) -> Result<Self, AdminKeyError> {
-        let keys = Self::of(state);
+        let keys = Self::load(state);
         if keys.is_unreadable { Err(AdminKeyError::Unreadable) } else { Ok(keys) }
     }
 
@@ -280,7 +280,7 @@ mod tests {
             let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
             futures::executor::block_on(store.transact(transaction)).expect("committed");
             let state = store.local();
-            let keys = Administrators::of(&state);
+            let keys = Administrators::load(&state);
             assert!(!keys.include(&configured, &configured), "{record}");
             assert_eq!(keys.list_valid(&configured, &state), BTreeSet::new(), "{record}");
             assert_eq!(Administrators::load_for_update(&state), Err(AdminKeyError::Unreadable));

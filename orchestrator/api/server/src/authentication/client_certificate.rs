@@ -48,7 +48,7 @@ pub struct AdminKey(pub Vec<u8>);
 impl AdminKey {
     /// Returns the public key of a certificate.
     #[must_use]
-    pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
         Some(Self(certificate.public_key().raw.to_vec()))
     }
@@ -64,7 +64,7 @@ impl AdminKey {
     /// Whether the certificate's public key is this admin key.
     #[must_use]
     pub fn is_of(&self, certificate: &CertificateDer<'_>) -> bool {
-        Self::of(certificate).as_ref() == Some(self)
+        Self::from_certificate(certificate).as_ref() == Some(self)
     }
 }
 
@@ -206,8 +206,8 @@ impl ClientCertVerifier for ClientVerifier {
             Trust::Fixed(ca_verifier) => Arc::clone(ca_verifier),
             Trust::Stored(store) => {
                 let state = store.local();
-                let is_admin_key = |key| Administrators::of(&state).include(&key, &self.admin);
-                if AdminKey::of(end_entity).is_some_and(is_admin_key) {
+                let is_admin_key = |key| Administrators::load(&state).include(&key, &self.admin);
+                if AdminKey::from_certificate(end_entity).is_some_and(is_admin_key) {
                     return Ok(ClientCertVerified::assertion());
                 }
                 let roots =

@@ -71,7 +71,7 @@ pub(crate) fn issue(keys: &Keys, user: &User, exp: i64) -> Result<String, KeyErr
 pub(crate) fn verify(keys: &Keys, text: &str, now: i64) -> Option<User> {
     let SessionToken { user, groups, uid, exp } = keys.verify_as(TOKEN_TYPE, text)?;
     let extra = BTreeMap::from([(EXPIRY_EXTRA.to_owned(), vec![exp.to_string()])]);
-    (now < exp).then(|| User { uid, extra, ..User::of(user, groups) })
+    (now < exp).then(|| User { uid, extra, ..User::with_groups(user, groups) })
 }
 
 /// Returns the expiry of the user's session, or `None` if the user has another kind of credential.

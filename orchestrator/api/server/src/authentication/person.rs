@@ -22,11 +22,11 @@ pub const PEOPLE: &str = "podium:people";
 /// Returns false if the user's Person object was deleted, or if the user is an admin whose session began before a key
 /// revocation. Returns true for all other users.
 #[must_use]
-pub fn is_on_record(user: &User, state: &View) -> bool {
+pub fn is_still_valid(user: &User, state: &View) -> bool {
     if has_admin_session(user) {
-        return user.uid == Administrators::of(state).revocation_epoch();
+        return user.uid == Administrators::load(state).revocation_epoch();
     }
-    !user.is_in(PEOPLE) || find_person(user, state).is_some()
+    !user.is_in_group(PEOPLE) || find_person(user, state).is_some()
 }
 
 fn find_person(user: &User, state: &View) -> Option<Value> {
@@ -40,11 +40,11 @@ fn find_person(user: &User, state: &View) -> Option<Value> {
 /// Adds the groups that the user's Person lists now. Other users are unchanged.
 pub(crate) fn add_groups<'a>(user: &'a User, store: &dyn StoreHandle) -> Cow<'a, User> {
     let mut user = Cow::Borrowed(user);
-    if user.is_in(PEOPLE)
+    if user.is_in_group(PEOPLE)
         && let Some(record) = find_person(&user, &store.local())
     {
         for group in person::groups(&record) {
-            if !user.is_in(group) {
+            if !user.is_in_group(group) {
                 user.to_mut().groups.push(group.to_owned());
             }
         }
@@ -57,16 +57,16 @@ pub(crate) fn record_of(user: &User) -> Option<String> {
     if has_admin_session(user) {
         return Some(admin_keys::KEY.to_owned());
     }
-    user.is_in(PEOPLE).then(|| storage_key(&user.name))
+    user.is_in_group(PEOPLE).then(|| storage_key(&user.name))
 }
 
 /// Returns the identity for a new dashboard session. An admin session is not tied to one key, so any key revocation
 /// invalidates it.
 pub(crate) fn for_dashboard_session(user: &User, state: &View) -> User {
     let mut user = user.clone();
-    if user.is_in(MASTERS) {
-        user.uid = Administrators::of(state).revocation_epoch();
-    } else if user.is_in(PEOPLE) {
+    if user.is_in_group(MASTERS) {
+        user.uid = Administrators::load(state).revocation_epoch();
+    } else if user.is_in_group(PEOPLE) {
         // A group in the token would outlive the membership.
         user.groups.retain(|group| group == PEOPLE || group == AUTHENTICATED);
     }
@@ -74,7 +74,7 @@ pub(crate) fn for_dashboard_session(user: &User, state: &View) -> User {
 }
 
 fn has_admin_session(user: &User) -> bool {
-    user.is_in(MASTERS) && dashboard_session::expiry(user).is_some()
+    user.is_in_group(MASTERS) && dashboard_session::expiry(user).is_some()
 }
 
 /// Returns the store key of a Person.
@@ -104,7 +104,7 @@ mod tests {
         futures::executor::block_on(store.transact(transaction)).expect("committed");
         let is_known = |name: &str, uid: Option<&str>, group: &str| {
             let user = User::authenticated(name, [group.to_owned()]);
-            is_on_record(&User { uid: uid.map(str::to_owned), ..user }, &store.local())
+            is_still_valid(&User { uid: uid.map(str::to_owned), ..user }, &store.local())
         };
         assert!(is_known("anna", Some("1"), PEOPLE));
         for (name, uid) in [

@@ -68,7 +68,7 @@ impl RevocationWatcher {
         let Some(leaf) = chain.and_then(<[_]>::first) else {
             let signer = self
                 .token_keys
-                .of(&self.store.local())
+                .keys(&self.store.local())
                 .and_then(|keys| keys.ids().into_iter().next());
             return Some((User::anonymous(), ConnectionCredential::Tokens(signer)));
         };
@@ -80,8 +80,8 @@ impl RevocationWatcher {
             }
             user
         };
-        let key = AdminKey::of(leaf)?;
-        let administrators = Administrators::of(&self.store.local());
+        let key = AdminKey::from_certificate(leaf)?;
+        let administrators = Administrators::load(&self.store.local());
         if administrators.include(&key, &self.configured) {
             return Some((add_credential_id(User::admin()), ConnectionCredential::Key(key)));
         }
@@ -110,14 +110,14 @@ impl RevocationWatcher {
         let state = self.store.local();
         match credential {
             ConnectionCredential::Key(key) => {
-                Administrators::of(&state).include(key, &self.configured)
+                Administrators::load(&state).include(key, &self.configured)
             }
             ConnectionCredential::Certificate(leaf) => {
                 client_certificate::is_signed_by_trusted_ca(leaf, &state)
             }
             ConnectionCredential::Tokens(None) => true,
             ConnectionCredential::Tokens(Some(signer)) => {
-                self.token_keys.of(&state).is_none_or(|keys| keys.ids().contains(signer))
+                self.token_keys.keys(&state).is_none_or(|keys| keys.ids().contains(signer))
             }
         }
     }

@@ -67,7 +67,7 @@ impl fmt::Debug for KeyRing {
 
 impl KeyRing {
     /// Returns the keys, or `None` if the cluster has none yet.
-    pub(crate) fn of(&self, state: &View) -> Option<Arc<Keys>> {
+    pub(crate) fn keys(&self, state: &View) -> Option<Arc<Keys>> {
         let record = state.get(KEY)?;
         let mut cached = self.0.lock_unpoisoned();
         if let Some((revision, keys)) = &*cached

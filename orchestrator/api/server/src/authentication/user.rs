@@ -52,12 +52,12 @@ impl User {
     ) -> Self {
         let mut groups: Vec<String> = groups.into_iter().collect();
         groups.push(AUTHENTICATED.to_owned());
-        Self::of(name, groups)
+        Self::with_groups(name, groups)
     }
 
     /// Creates a user with exactly these groups.
     #[must_use]
-    pub fn of(name: impl Into<String>, groups: Vec<String>) -> Self {
+    pub fn with_groups(name: impl Into<String>, groups: Vec<String>) -> Self {
         Self { name: name.into(), groups, uid: None, extra: BTreeMap::new(), address: None }
     }
 
@@ -84,12 +84,12 @@ impl User {
     /// Creates the anonymous user.
     #[must_use]
     pub fn anonymous() -> Self {
-        Self::of(ANONYMOUS, vec![UNAUTHENTICATED.to_owned()])
+        Self::with_groups(ANONYMOUS, vec![UNAUTHENTICATED.to_owned()])
     }
 
     /// Returns true if the user is in the group.
     #[must_use]
-    pub fn is_in(&self, group: &str) -> bool {
+    pub fn is_in_group(&self, group: &str) -> bool {
         self.groups.iter().any(|member_of| member_of == group)
     }
 
@@ -97,19 +97,19 @@ impl User {
     #[must_use]
     pub fn as_node(&self) -> Option<&str> {
         let name = self.name.strip_prefix(NODE_PREFIX)?;
-        (self.is_in(NODES) && !self.is_in(INTERNAL)).then_some(name)
+        (self.is_in_group(NODES) && !self.is_in_group(INTERNAL)).then_some(name)
     }
 
     /// Returns true if the user is part of the cluster itself: an in-process component or a node.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
-        self.is_in(INTERNAL) || self.as_node().is_some()
+        self.is_in_group(INTERNAL) || self.as_node().is_some()
     }
 
     /// Returns true if the user is unauthenticated.
     #[must_use]
     pub fn is_anonymous(&self) -> bool {
-        self.is_in(UNAUTHENTICATED)
+        self.is_in_group(UNAUTHENTICATED)
     }
 }
 

@@ -102,7 +102,7 @@ pub(super) fn authorize(
     let allow_if = |allowed: bool| if allowed { Ok(()) } else { Err(Denial::NoRule) };
     // Console logs and the proxy subresource are for users only.
     let is_object_or_status = matches!(request.subresource, "" | "status");
-    let resource = request.resource.stored_as();
+    let resource = request.resource.storage_resource();
     if [resources::NODES, resources::MACHINES].contains(resource) {
         return match is_update && request.name != node {
             true => Err(Denial::OtherNode(node.to_owned())),
@@ -230,7 +230,11 @@ fn allow_if_bound_to_node(
     request: NodeRequest<'_>,
     state: &View,
 ) -> Result<(), Denial> {
-    let key = ObjectKey::new(request.resource.stored_as().clone(), request.namespace, request.name);
+    let key = ObjectKey::new(
+        request.resource.storage_resource().clone(),
+        request.namespace,
+        request.name,
+    );
     allow_own(node, &key, state)
 }
 
@@ -291,7 +295,8 @@ fn is_referenced(node: &str, request: NodeRequest<'_>, state: &View) -> bool {
     let prefix = ObjectKey::prefix(&resources::PODS, Some(request.namespace));
     state.range(&prefix).filter(|record| is_on(node, &record.value)).any(|record| {
         let Ok(pod) = serde_json::from_slice::<Value>(&record.value) else { return false };
-        References::of(&pod["spec"]).include(request.resource.stored_as(), request.name)
+        References::from_pod_spec(&pod["spec"])
+            .include(request.resource.storage_resource(), request.name)
     })
 }
 

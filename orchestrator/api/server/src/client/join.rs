@@ -157,7 +157,7 @@ impl JoinRequest {
         set_spec(machine, "identityKey", self.identity().into());
         let newcomer = machine.pointer("/spec/newcomer");
         if newcomer.is_some_and(|newcomer| newcomer["approved"] != true) {
-            object::child_mut(object::map_of(machine), "spec").remove("newcomer");
+            object::child_mut(object::ensure_map(machine), "spec").remove("newcomer");
             if self.may_vote && machine.pointer("/spec/voting").is_none() {
                 set_spec(machine, "voting", json!(VoterEligibility::Allowed));
             }
@@ -214,7 +214,7 @@ fn range(node: &Value) -> Option<String> {
 }
 
 fn set_spec(machine: &mut Value, field: &str, value: Value) {
-    object::child_mut(object::map_of(machine), "spec").insert(field.to_owned(), value);
+    object::child_mut(object::ensure_map(machine), "spec").insert(field.to_owned(), value);
 }
 
 fn update(key: &ObjectKey, object: Value) -> Step {

@@ -73,7 +73,7 @@ impl Server {
 
     /// Handles or rejects browser-specific requests. Returns `None` if the API should handle the request.
     fn intercept(&self, request: &Request<Incoming>, caller: Requester<'_>) -> Option<Reply> {
-        if let Some(file) = dashboard::answer(request) {
+        if let Some(file) = dashboard::serve(request) {
             return Some(file);
         }
         let refusal = if caller.is_certified && is_cross_site(request) {

@@ -31,8 +31,9 @@ impl Server {
             return Err(Status::not_found(&path.resource.names, &path.name));
         }
         let unavailable = || Status::service_unavailable("this server does not issue certificates");
-        let certifier = self.certifier.get().ok_or_else(unavailable)?;
-        let certificate = certifier.certify_person(&path.name, object::uid(&person), &request)?;
+        let client_cert_signer = self.client_cert_signer.get().ok_or_else(unavailable)?;
+        let certificate =
+            client_cert_signer.certify_person(&path.name, object::uid(&person), &request)?;
         Ok(response::text(201, certificate))
     }
 }

@@ -36,7 +36,7 @@ impl Server {
             Err(error) => json!({"type": "Healthy", "status": "False", "error": error.to_string()}),
         };
         let describe = |name: &str| json!({"apiVersion": "v1", "kind": "ComponentStatus", "metadata": {"name": name}, "conditions": [condition]});
-        let serve = |object| ServedObject::made(Arc::clone(&path.resource), object);
+        let serve = |object| ServedObject::from_value(Arc::clone(&path.resource), object);
         if !is_list {
             if !COMPONENTS.contains(&path.name.as_str()) {
                 return Err(Status::not_found(&path.resource.names, &path.name));

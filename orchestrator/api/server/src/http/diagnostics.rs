@@ -42,12 +42,12 @@ impl Server {
         let target = path.target();
         let view = self.view(context, &target)?;
         if !path.name.is_empty() {
-            let diagnose = self.pipeline.trouble(context.user, &target).await?;
+            let diagnose = self.pipeline.diagnose_one(context.user, &target).await?;
             let trouble = run_blocking(diagnose).await?;
             return Ok(view.object(200, Some(&path.resource), &trouble));
         }
         let diagnose =
-            self.pipeline.troubles(context.user, &target, &list_options(context)?).await?;
+            self.pipeline.list_troubles(context.user, &target, &list_options(context)?).await?;
         let listing = run_blocking(diagnose).await?;
         let omitted = listing.remaining.map(|omitted| {
             format!("the list is truncated: {omitted} more Trouble objects are not shown")

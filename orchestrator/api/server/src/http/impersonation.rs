@@ -75,7 +75,7 @@ fn parse_headers(headers: &HeaderMap) -> Result<Option<User>, Status> {
     let groups = read_values(GROUP);
     let uid = read_values(UID).into_iter().next().filter(|uid| !uid.is_empty());
     match read_values(NAME).into_iter().next().filter(|name| !name.is_empty()) {
-        Some(name) => Ok(Some(User { uid, extra, ..User::of(name, groups) })),
+        Some(name) => Ok(Some(User { uid, extra, ..User::with_groups(name, groups) })),
         None if groups.is_empty() && uid.is_none() && extra.is_empty() => Ok(None),
         None => Err(Status::bad_request(
             "groups, a uid or extra fields were requested without impersonating a user",
@@ -101,7 +101,7 @@ fn add_implied_groups(mut user: User) -> User {
         user.groups = vec![SERVICE_ACCOUNTS.to_owned(), namespace_group];
     }
     let implied = if user.name == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
-    if !user.is_in(UNAUTHENTICATED) && !user.is_in(implied) {
+    if !user.is_in_group(UNAUTHENTICATED) && !user.is_in_group(implied) {
         user.groups.push(implied.to_owned());
     }
     user
@@ -146,7 +146,7 @@ mod tests {
     fn implied_groups_are_added() {
         let groups = |name: &str, groups: &[&str]| {
             let groups = groups.iter().map(|group| (*group).to_owned()).collect();
-            add_implied_groups(User::of(name, groups)).groups.join(" ")
+            add_implied_groups(User::with_groups(name, groups)).groups.join(" ")
         };
         assert_eq!(
             groups("system:serviceaccount:n:a", &[]),

@@ -49,7 +49,7 @@ fn reads_much(context: &RequestContext<'_>, path: &ResourcePath, store: &dyn Sto
         return false;
     }
     let namespace = Some(target.namespace).filter(|name| !name.is_empty());
-    let prefix = ObjectKey::prefix(path.resource.stored_as(), namespace);
+    let prefix = ObjectKey::prefix(path.resource.storage_resource(), namespace);
     let mut total_bytes = 0;
     store.local().range(&prefix).any(|record| {
         total_bytes += record.value.len();

@@ -66,7 +66,7 @@ pub(super) struct FlowController {
 
 /// The allocator of API Priority and Fairness seats, shared by all requests.
 struct SeatAllocator {
-    seating: SeatLimits,
+    seat_limits: SeatLimits,
     origin: Instant,
     locked: Mutex<AllocatorState>,
     counts: Counts,
@@ -97,8 +97,8 @@ struct Seat {
 }
 
 impl FlowController {
-    pub(super) fn new(seating: SeatLimits) -> Self {
-        let dispatcher = Dispatcher::new(seating.seats, seating.min_hold);
+    pub(super) fn new(seat_limits: SeatLimits) -> Self {
+        let dispatcher = Dispatcher::new(seat_limits.seats, seat_limits.min_hold);
         let state = Mutex::new(AllocatorState {
             dispatcher,
             policy: None,
@@ -111,7 +111,7 @@ impl FlowController {
             prefixes: kinds.map(|kind| ObjectKey::prefix(&kind, None)),
             flows: RandomState::new(),
             allocator: Arc::new(SeatAllocator {
-                seating,
+                seat_limits,
                 origin: Instant::now(),
                 locked: state,
                 counts: Counts::new(),
@@ -156,16 +156,16 @@ impl FlowController {
         if schema.is_exempt {
             return Classification { uids, seat: None };
         }
-        let ticket = self.allocator.update(|seats, now| {
+        let request_id = self.allocator.update(|seats, now| {
             seats.configure(&policy, now);
             seats.last_ticket = seats.last_ticket.saturating_add(1);
             RequestId(seats.last_ticket)
         });
         let flow = self.flows.hash_one((name, schema.distinguisher(digest)));
         // The width is the number of seats that the request occupies.
-        let max_width = (self.allocator.seating.seats / 2).saturating_add(1);
+        let max_width = (self.allocator.seat_limits.seats / 2).saturating_add(1);
         let width = work_estimate::width(context, route, digest.verb, state, max_width);
-        let claim = SeatRequest { ticket, level: Arc::clone(level), flow, width };
+        let claim = SeatRequest { request_id, level: Arc::clone(level), flow, width };
         Classification { uids, seat: Some(Seat { allocator: Arc::clone(&self.allocator), claim }) }
     }
 }
@@ -185,7 +185,7 @@ impl SeatAllocator {
         let mut locked = self.locked.lock_unpoisoned();
         let result = action(&mut locked, self.origin.elapsed());
         let AllocatorState { dispatcher, wakers, .. } = &mut *locked;
-        dispatcher.take_dispatched().for_each(|ticket| drop(wakers.remove(&ticket)));
+        dispatcher.take_dispatched().for_each(|request_id| drop(wakers.remove(&request_id)));
         result
     }
 }
@@ -201,7 +201,7 @@ impl Classification {
         let counts = &seat.allocator.counts;
         let arrived = Instant::now();
         let (reason, explanation) =
-            match timeout(seat.allocator.seating.wait, seat.acquire(true)).await {
+            match timeout(seat.allocator.seat_limits.wait, seat.acquire(true)).await {
                 Ok(true) => {
                     counts.began(level, arrived.elapsed());
                     return Ok(());
@@ -220,7 +220,10 @@ impl Classification {
 
     /// Runs the request's future, which must hold its seats whenever it is polled. The dispatcher may take them away
     /// while the future is suspended, so they are reacquired before the next poll.
-    pub(super) async fn work<Work: Future>(&self, mut work: Pin<&mut Work>) -> Work::Output {
+    pub(super) async fn run_with_seats<Work: Future>(
+        &self,
+        mut work: Pin<&mut Work>,
+    ) -> Work::Output {
         let Some(seat) = &self.seat else { return work.await };
         loop {
             let step =
@@ -230,14 +233,15 @@ impl Classification {
             }
             // Suspend until the inner future wakes this task.
             futures::pending!();
-            if !seat.allocator.update(|seats, _| seats.dispatcher.is_seated(seat.claim.ticket)) {
+            if !seat.allocator.update(|seats, _| seats.dispatcher.is_seated(seat.claim.request_id))
+            {
                 seat.acquire(false).await;
             }
         }
     }
 
     /// Adds the flow control headers to a response, and keeps its body under flow control while it is being produced.
-    pub(super) fn end(self, mut reply: Reply) -> Reply {
+    pub(super) fn attach_to_response(self, mut reply: Reply) -> Reply {
         for (name, uid) in [SCHEMA_HEADER, LEVEL_HEADER].into_iter().zip(self.uids) {
             if let Some(uid) = uid {
                 reply.headers_mut().insert(name, uid);
@@ -269,12 +273,12 @@ impl Seat {
                 return (outcome, None);
             }
             let (waker, wakeup) = oneshot::channel();
-            seats.wakers.insert(self.claim.ticket, waker);
+            seats.wakers.insert(self.claim.request_id, waker);
             (outcome, Some(wakeup))
         });
         if let Some(mut wakeup) = wakeup {
             // Suspended requests lose their seats after `min_hold`, but only when the dispatcher runs.
-            while timeout(self.allocator.seating.min_hold, &mut wakeup).await.is_err() {
+            while timeout(self.allocator.seat_limits.min_hold, &mut wakeup).await.is_err() {
                 self.allocator.update(|seats, now| seats.dispatcher.dispatch(now));
             }
         }
@@ -287,16 +291,17 @@ impl Seat {
     }
 
     fn run_as_working<T>(&self, work: impl FnOnce() -> T) -> T {
-        self.allocator.update(|seats, _| seats.dispatcher.work(self.claim.ticket, true));
+        self.allocator.update(|seats, _| seats.dispatcher.set_working(self.claim.request_id, true));
         let done = work();
-        self.allocator.update(|seats, _| seats.dispatcher.work(self.claim.ticket, false));
+        self.allocator
+            .update(|seats, _| seats.dispatcher.set_working(self.claim.request_id, false));
         done
     }
 
     fn leave(&self) {
         self.allocator.update(|seats, now| {
-            seats.wakers.remove(&self.claim.ticket);
-            seats.dispatcher.leave(self.claim.ticket, now);
+            seats.wakers.remove(&self.claim.request_id);
+            seats.dispatcher.leave(self.claim.request_id, now);
         });
     }
 }

@@ -82,7 +82,7 @@ pub(super) fn begin<Content>(
 
 impl RequestTimer {
     /// Attaches the measurement to the response until its body completes.
-    pub(super) fn end(mut self, reply: Reply) -> Reply {
+    pub(super) fn attach_to_response(mut self, reply: Reply) -> Reply {
         self.code = reply.status().as_u16();
         if reply.body().size_hint().exact().is_some() {
             return reply;
@@ -101,7 +101,7 @@ impl Drop for RequestTimer {
     fn drop(&mut self) {
         let time = self.began.elapsed();
         let code = self.code;
-        self.meter.counts.end(std::mem::take(&mut self.labels), code, time);
+        self.meter.counts.record_completed(std::mem::take(&mut self.labels), code, time);
         if let Some((spans, span)) = self.meter.spans.get().zip(self.span.take()) {
             spans.add(Span { time, code, ..*span });
         }

@@ -129,7 +129,7 @@ impl Server {
         target: &Target<'_>,
     ) -> Result<View, Status> {
         // Review results have no Table form.
-        let question = target.resource.definition.question;
+        let question = target.resource.definition.review_kind;
         let table = question.is_none_or(ReviewKind::is_computed_on_read);
         // A watch over a WebSocket sends text messages.
         let is_binary = !websocket::is_requested(context.headers);
@@ -261,7 +261,7 @@ impl Server {
         let encoding = negotiate::encoding(context.headers);
         if !target.name.is_empty() {
             let deleted = self.pipeline.delete(context.user, target, options).await?;
-            let mut reply = response::value(200, encoding, &deleted.answer(&target.resource));
+            let mut reply = response::value(200, encoding, &deleted.response(&target.resource));
             response::warn(&mut reply, &deleted.warnings);
             return Ok(reply);
         }
@@ -272,7 +272,8 @@ impl Server {
         let deleted =
             self.pipeline.delete_collection(context.user, target, &selection, options).await?;
         let revision = deleted.iter().map(|item| item.revision).max().unwrap_or_default();
-        let items: Vec<_> = deleted.iter().map(|item| item.shown(&target.resource)).collect();
+        let items: Vec<_> =
+            deleted.iter().map(|item| item.served_object(&target.resource)).collect();
         let list = json!({
             "kind": target.resource.kind.list_name(), "apiVersion": target.resource.kind.api_version(),
             "metadata": {"resourceVersion": revision.to_string()}, "items": items,

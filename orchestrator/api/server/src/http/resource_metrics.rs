@@ -100,7 +100,7 @@ impl Server {
             (machines.usage(&name, StatsDetail::Load).await, indexes)
         };
         let mut responses = stream::iter(indexes).map(query).buffer_unordered(CONCURRENCY);
-        let build_metrics = if are_pods { pod_metrics::of } else { node_metrics::of };
+        let build_metrics = if are_pods { pod_metrics::build } else { node_metrics::build };
         let mut metrics_by_index = BTreeMap::<usize, Value>::new();
         let mut failures = Vec::new();
         while let Some((response, indexes)) = responses.next().await {
@@ -119,7 +119,7 @@ impl Server {
         }
         listing.items = metrics_by_index
             .into_values()
-            .map(|metrics| ServedObject::made(Arc::clone(&path.resource), metrics))
+            .map(|metrics| ServedObject::from_value(Arc::clone(&path.resource), metrics))
             .collect();
         Ok(failures)
     }

@@ -125,16 +125,16 @@ impl ResourcePath {
 
     /// Returns true for node and pod metrics.
     pub(super) fn is_measured(&self) -> bool {
-        self.resource.definition.question == Some(ReviewKind::Usage)
+        self.resource.definition.review_kind == Some(ReviewKind::Usage)
     }
 
     /// Returns true for the Trouble (diagnosis) resource.
     pub(super) fn is_trouble(&self) -> bool {
-        self.resource.definition.question == Some(ReviewKind::Trouble)
+        self.resource.definition.review_kind == Some(ReviewKind::Trouble)
     }
 
     pub(super) fn is_component_status(&self) -> bool {
-        self.resource.definition.question == Some(ReviewKind::Components)
+        self.resource.definition.review_kind == Some(ReviewKind::Components)
     }
 
     /// Returns true for the subresource that issues a certificate for a Person (a Podium user object).
@@ -156,7 +156,7 @@ impl Route {
         if path.is_component_status() {
             return &*COMPONENT_STATUSES;
         }
-        if *path.resource.stored_as() == resources::ENDPOINTS {
+        if *path.resource.storage_resource() == resources::ENDPOINTS {
             return &*ENDPOINTS;
         }
         path.resource.definition.custom.as_ref().map_or(&[], |version| version.warning.as_slice())

@@ -170,8 +170,8 @@ impl NodeScope {
             return false;
         }
         let pod: Value = crate::stored::parse(record);
-        let mut names = References::of(&pod["spec"]).keys(object::namespace(&pod));
-        names.extend(node_scope::pvcs::of(&pod).iter().map(ObjectKey::storage_key));
+        let mut names = References::from_pod_spec(&pod["spec"]).keys(object::namespace(&pod));
+        names.extend(node_scope::pvcs::list_keys(&pod).iter().map(ObjectKey::storage_key));
         let intern =
             |name: String| self.watched_keys.get(&*name).cloned().unwrap_or_else(|| name.into());
         let names = names.into_iter().map(intern).collect();

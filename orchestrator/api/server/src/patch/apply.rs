@@ -53,7 +53,7 @@ pub fn apply(
     managers: &Managers,
     request: &ApplyRequest<'_>,
 ) -> Result<(Value, Managers), Vec<Conflict>> {
-    let kind = &definition.forms[0].kind;
+    let kind = &definition.versions[0].kind;
     let placeholder =
         managers.is_empty().then(|| build_placeholder_managers(definition, live, &request.author));
     let managers = placeholder.as_ref().unwrap_or(managers);
@@ -87,7 +87,7 @@ pub fn owner_of_new(
     author: &FieldManager<'_>,
     configuration: &Value,
 ) -> Managers {
-    let entry = Entry::new(author, true, fields_of(&definition.forms[0].kind, configuration));
+    let entry = Entry::new(author, true, fields_of(&definition.versions[0].kind, configuration));
     Managers(vec![entry].into_iter().filter(|entry| !entry.fields.is_empty()).collect())
 }
 
@@ -97,7 +97,7 @@ fn build_placeholder_managers(
     live: &Value,
     author: &FieldManager<'_>,
 ) -> Managers {
-    let kind = &definition.forms[0].kind;
+    let kind = &definition.versions[0].kind;
     let has_status_subresource = definition.has_status();
     let field_sets =
         serialize_field_sets(kind, has_status_subresource, ManagerOperation::Written, live)

@@ -83,7 +83,7 @@ pub(crate) fn update_in_place(
 /// subresource.
 #[must_use]
 pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers {
-    let kind = &definition.forms[0].kind;
+    let kind = &definition.versions[0].kind;
     let has_status_subresource = definition.has_status();
     let entries = object::at(object, &["metadata", "managedFields"]);
     if !is_compact(entries) {
@@ -118,7 +118,7 @@ pub(crate) fn to_stored(
     managers: &Managers,
     object: &Value,
 ) -> Option<Value> {
-    let kind = &definition.forms[0].kind;
+    let kind = &definition.versions[0].kind;
     let has_status_subresource = definition.has_status();
     let full_form = || managers.to_json(kind.api_version());
     let is_unshared =
@@ -171,7 +171,7 @@ pub(crate) fn stored_for_new(
     requested: &Value,
     object: &Value,
 ) -> Option<Value> {
-    let kind = &definition.forms[0].kind;
+    let kind = &definition.versions[0].kind;
     let has_status_subresource = definition.has_status();
     let main_fields = |object: &Value| {
         serialize_field_sets(kind, has_status_subresource, ManagerOperation::Written, object)

@@ -93,7 +93,7 @@ pub struct Warnings(Mutex<Vec<String>>);
 
 impl Warnings {
     /// Adds a warning.
-    pub fn say(&self, warning: String) {
+    pub fn add(&self, warning: String) {
         self.0.lock_unpoisoned().push(warning);
     }
 
@@ -113,7 +113,7 @@ impl AdmissionRequest<'_> {
     /// Returns true if the request creates an object of this resource.
     #[must_use]
     pub fn creates(&self, resource: &GroupResource) -> bool {
-        self.is_creation() && self.resource.stored_as() == resource
+        self.is_creation() && self.resource.storage_resource() == resource
     }
 
     /// Returns true if the request creates an object.

@@ -52,7 +52,7 @@ pub(super) fn allocate(
     view: &View,
     random: u128,
 ) -> Result<(), Status> {
-    let stored_as = resource.stored_as();
+    let stored_as = resource.storage_resource();
     let causes = if *stored_as == resources::NODES {
         let cause =
             config.pods.and_then(|pods| pod_cidrs::assign(object, pods, view, random).err());

@@ -109,8 +109,9 @@ impl Pipeline {
         let mut requested = configuration.clone();
         normalize(user, target, &mut requested.object)?;
         // An empty list, unlike a missing one, keeps the create verb from computing the managers again.
-        let entries =
-            managers.to_json(definition.forms[0].kind.api_version()).unwrap_or_else(|| json!([]));
+        let entries = managers
+            .to_json(definition.versions[0].kind.api_version())
+            .unwrap_or_else(|| json!([]));
         managed_fields::set(&mut requested.object, Some(entries));
         self.create_decoded(user, target, requested, options).await.map(WriteResult::from)
     }
@@ -181,7 +182,7 @@ fn schema_violation(target: &Target<'_>, kind: &Kind, detail: &str) -> Status {
 
 /// Restricts an applied configuration to the target subresource, as a full object in storage version.
 fn restrict_to_subresource(target: &Target<'_>, configuration: &Value) -> Value {
-    let kind = &target.resource.definition.forms[0].kind;
+    let kind = &target.resource.definition.versions[0].kind;
     let is_status = target.subresource_name() == "status";
     let mut restricted = match (target.action(), target.resource.conversion()) {
         (Some(Action::Scale), _) => {
@@ -190,7 +191,7 @@ fn restrict_to_subresource(target: &Target<'_>, configuration: &Value) -> Value 
         (_, Some(conversion)) => (conversion.to_storage)(configuration),
         (_, None) => configuration.clone(),
     };
-    let map = object::map_of(&mut restricted);
+    let map = object::ensure_map(&mut restricted);
     if is_status {
         map.retain(|field, _| matches!(field.as_str(), "metadata" | "status"));
     } else if target.resource.definition.has_status() {

@@ -172,7 +172,7 @@ impl Pipeline {
         for (annotation, text) in annotations.as_object().into_iter().flatten() {
             object::set_annotation(&mut pod, annotation, text.as_str());
         }
-        object::child_mut(object::map_of(&mut pod), "spec")
+        object::child_mut(object::ensure_map(&mut pod), "spec")
             .insert("nodeName".to_owned(), json!(node));
         set_scheduled(&mut pod, &self.now().time());
         if overwrites {
@@ -187,7 +187,7 @@ impl Pipeline {
 
 /// Makes the condition `PodScheduled` true.
 fn set_scheduled(pod: &mut Value, now: &str) {
-    let status = object::child_mut(object::map_of(pod), "status");
+    let status = object::child_mut(object::ensure_map(pod), "status");
     status.remove("nominatedNodeName");
     let conditions = status.entry("conditions").or_insert_with(|| json!([]));
     let scheduled = json!({

@@ -25,7 +25,9 @@ impl Pipeline {
         (old, new): (&Value, &Value),
     ) -> Result<(), Status> {
         let resource = &target.resource;
-        if *resource.stored_as() != resources::RESOURCE_CLAIMS || target.subresource.is_none() {
+        if *resource.storage_resource() != resources::RESOURCE_CLAIMS
+            || target.subresource.is_none()
+        {
             return Ok(());
         }
         let old = &old["status"];

@@ -135,7 +135,7 @@ impl<'a> Allocator<'a> {
             return Vec::new();
         };
         if spec["type"] == "ExternalName" {
-            object::map_of(spec).retain(|field, _| !field.starts_with("ipFamil"));
+            object::ensure_map(spec).retain(|field, _| !field.starts_with("ipFamil"));
             return Vec::new();
         }
         let is_dual_stack = self.view.get(ip_families::CLAIM).is_some();

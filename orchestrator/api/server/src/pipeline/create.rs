@@ -68,7 +68,7 @@ impl From<ServedWrite> for WriteResult {
 impl WriteResult {
     pub(crate) fn into_served(self, target: &Target<'_>) -> ServedWrite {
         ServedWrite {
-            object: ServedObject::made(Arc::clone(&target.resource), self.object),
+            object: ServedObject::from_value(Arc::clone(&target.resource), self.object),
             revision: self.revision,
             warnings: self.warnings,
         }
@@ -101,7 +101,7 @@ impl Pipeline {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         // `question` is set for review APIs, such as TokenReview, which store nothing.
-        let result = match (target.resource.definition.question, target.action()) {
+        let result = match (target.resource.definition.review_kind, target.action()) {
             (Some(review_kind), _) => {
                 self.create_review(user, target, review_kind, input, options).await
             }
@@ -186,7 +186,7 @@ impl Pipeline {
                 continue;
             };
             warnings.extend(admission_warnings);
-            if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
+            if *target.resource.storage_resource() == resources::RESOURCE_QUOTAS {
                 // A new quota has no usage yet. If counting fails, the next write in the namespace does it.
                 let _ = self.count_quotas(target.namespace).await;
             }
@@ -410,12 +410,12 @@ impl Pipeline {
         let mut object = requested.clone();
         let namespace = self.find_active_namespace(target, object::name(&object), view)?;
         self.generate_name_if_missing(&mut object);
-        if *resource.stored_as() == resources::NAMESPACES {
+        if *resource.storage_resource() == resources::NAMESPACES {
             // The name label needs the generated name.
             resource.rules().set_defaults(&mut object);
         }
         if let Some(warning) = metadata::dedupe_owners(&mut object) {
-            warnings.say(warning);
+            warnings.add(warning);
         }
         let review = AdmissionRequest {
             user,
@@ -452,7 +452,7 @@ impl Pipeline {
             warnings.attach(Status::invalid(&resource.kind, object::name(&object), &causes))
         };
         for warning in validator.validate(&object).map_err(invalid)? {
-            warnings.say(warning);
+            warnings.add(warning);
         }
         self.authorize_signer(user, target, None, &object).await?;
         self.admit(AdmissionRequest { name: object::name(&object), ..review }, &object).await?;
@@ -489,11 +489,12 @@ impl Pipeline {
         }
         object::set_resource_version(&mut object, None);
         for warning in warnings {
-            write.warnings.say(warning);
+            write.warnings.add(warning);
         }
         let key: Arc<str> = target.key_of(object::name(&object)).into();
         // An earlier object of the same batch may have taken the name, or an address or port that this one was given.
-        let allocation_keys = allocation::list_allocation_keys(resource.stored_as(), &object);
+        let allocation_keys =
+            allocation::list_allocation_keys(resource.storage_resource(), &object);
         let is_taken_in_batch = write.value(&key).is_some()
             || allocation_keys.iter().any(|key| write.value(key).is_some());
         if view.get(&key).is_some() || is_taken_in_batch {
@@ -510,7 +511,7 @@ impl Pipeline {
             write.guard_unchanged(namespace);
         }
         write.put(key.clone(), encoded);
-        self.update_allocations(resource.stored_as(), &key, creation, view, write);
+        self.update_allocations(resource.storage_resource(), &key, creation, view, write);
         Ok(object)
     }
 
@@ -535,7 +536,8 @@ impl Pipeline {
         let definition = &target.resource.definition;
         // Other built-in statuses are recomputed, and some have their own authorization.
         let is_kept = definition.custom.is_some()
-            || [resources::JOBS, resources::STATEFUL_SETS].contains(target.resource.stored_as());
+            || [resources::JOBS, resources::STATEFUL_SETS]
+                .contains(target.resource.storage_resource());
         if !is_kept || requested["status"].is_null() {
             return Ok(());
         }
@@ -627,7 +629,7 @@ pub(super) fn normalize(
 /// ReplicaSet must match the stored template.
 pub(super) fn set_defaults(user: &User, resource: &Resource, object: &mut Value, stored: &Value) {
     if !user.is_cluster() {
-        schema::omit_empty(&resource.definition.forms[0].kind.schema, object, stored);
+        schema::omit_empty(&resource.definition.versions[0].kind.schema, object, stored);
     }
     resource.rules().set_defaults(object);
 }

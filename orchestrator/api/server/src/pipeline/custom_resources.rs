@@ -27,9 +27,10 @@ impl Pipeline {
     /// 404 if the CRD no longer exists.
     pub(crate) fn converter(&self, into: &Arc<Resource>) -> Result<Converter, Status> {
         let resources = self.resources();
-        let kind = resources.custom(into.stored_as()).ok_or_else(Status::no_such_resource)?;
-        let callbacks = Arc::clone(&self.outside.callbacks);
-        Ok(Converter { kind: Arc::clone(kind), into: Arc::clone(into), callbacks })
+        let kind =
+            resources.custom(into.storage_resource()).ok_or_else(Status::no_such_resource)?;
+        let webhook_client = Arc::clone(&self.external.webhook_client);
+        Ok(Converter { kind: Arc::clone(kind), into: Arc::clone(into), webhook_client })
     }
 
     /// Returns a record's object in the version that the request works with.
@@ -74,7 +75,7 @@ impl Pipeline {
         if resource.definition.custom.is_none() {
             return Ok(canonical::encode(object));
         }
-        let crd = view.get(&definition_key(resource.stored_as()));
+        let crd = view.get(&definition_key(resource.storage_resource()));
         write.guard_unchanged(crd.ok_or_else(Status::no_such_resource)?);
         let mut converter = self.converter(resource)?;
         let kind = &converter.kind;
@@ -98,15 +99,15 @@ impl Pipeline {
 
     /// Accepts a CRD's non-conflicting names as part of its write, so that the CRD is usable from the next request.
     pub(super) fn accept_crd_names(&self, target: &Target<'_>, object: &mut Value) {
-        if *target.resource.stored_as() != CUSTOM_RESOURCE_DEFINITIONS
+        if *target.resource.storage_resource() != CUSTOM_RESOURCE_DEFINITIONS
             || target.subresource.is_some()
         {
             return;
         }
         let resources = self.resources();
-        let other_crds = resources.custom_kinds().map(|kind| &kind.outline);
+        let other_crds = resources.custom_kinds().map(|kind| &kind.summary);
         let computed = CrdSummary::read(object).compute_status(other_crds, &self.now().time());
-        let status = object::child_mut(object::map_of(object), "status");
+        let status = object::child_mut(object::ensure_map(object), "status");
         status.insert("acceptedNames".to_owned(), json!(computed.accepted_names));
         status.insert("conditions".to_owned(), computed.conditions.into());
     }
@@ -119,7 +120,7 @@ pub(super) fn check_crd_removal(
     object: &Value,
 ) -> Result<(), Status> {
     let has_finalizer = object::finalizers(object).any(|finalizer| finalizer == FINALIZER);
-    let is_crd = *target.resource.stored_as() == CUSTOM_RESOURCE_DEFINITIONS;
+    let is_crd = *target.resource.storage_resource() == CUSTOM_RESOURCE_DEFINITIONS;
     if !is_crd || has_finalizer || object::deletion_timestamp(object).is_none() {
         return Ok(());
     }

@@ -58,7 +58,7 @@ pub(crate) fn decode(
 
 /// Sets `apiVersion` and `kind`.
 pub(crate) fn set_header(kind: &Kind, object: &mut Value) {
-    let map = podium_types::object::map_of(object);
+    let map = podium_types::object::ensure_map(object);
     map.insert("apiVersion".to_owned(), kind.api_version().into());
     map.insert("kind".to_owned(), (&*kind.name).into());
 }

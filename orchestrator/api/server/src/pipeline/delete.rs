@@ -48,7 +48,7 @@ pub struct DeleteResult {
     /// The object's final state, or its current state with a deletionTimestamp.
     pub object: Value,
     /// Whether the object was removed from the store.
-    pub gone: bool,
+    pub is_removed: bool,
     /// The revision of the change, or of the object if nothing changed.
     pub revision: u64,
     pub warnings: Vec<String>,
@@ -57,19 +57,19 @@ pub struct DeleteResult {
 impl DeleteResult {
     /// Returns the response: a Status if the object was removed, except for kinds that always return the object.
     #[must_use]
-    pub fn answer(&self, resource: &Arc<Resource>) -> Value {
-        if self.gone && !resource.definition.returns_deleted {
+    pub fn response(&self, resource: &Arc<Resource>) -> Value {
+        if self.is_removed && !resource.definition.returns_deleted {
             let name = object::name(&self.object);
             let uid = object::uid(&self.object);
             return status::success(&resource.names, name, uid);
         }
-        self.shown(resource)
+        self.served_object(resource)
     }
 
     /// The object as clients see it.
     #[must_use]
-    pub fn shown(&self, resource: &Arc<Resource>) -> Value {
-        let served = ServedObject::made(Arc::clone(resource), self.object.clone());
+    pub fn served_object(&self, resource: &Arc<Resource>) -> Value {
+        let served = ServedObject::from_value(Arc::clone(resource), self.object.clone());
         let json = served.json();
         let completed = podium_types::schema::add_zero_values(&resource.kind.schema, &json);
         // This JSON was just serialized, so it parses.
@@ -197,7 +197,7 @@ impl Pipeline {
             object::set_resource_version(&mut stored, None);
             let to_result = |stored, revision, gone| {
                 let object = self.build_result(target, stored, Some(revision), Vec::new()).object;
-                DeleteResult { object, gone, revision, warnings }
+                DeleteResult { object, is_removed: gone, revision, warnings }
             };
 
             let mut write = PendingWrite::default();
@@ -227,7 +227,7 @@ impl Pipeline {
                 Step::Remove => {
                     write.delete(record.key.clone());
                     let change = ObjectChange { old: Some(&stored), new: None };
-                    let stored_as = resource.stored_as();
+                    let stored_as = resource.storage_resource();
                     self.update_allocations(stored_as, &record.key, change, &view, &mut write);
                     self.charge_quotas(target, &view, change, &mut write).await?;
                     if resource.definition.deletion == Deletion::Grace {
@@ -329,7 +329,7 @@ impl Pipeline {
 impl DeleteOptions {
     /// Returns the warning about these options, which applies whatever the outcome of the request.
     pub(crate) fn warning(&self, resource: &Resource) -> Option<String> {
-        let is_job = *resource.stored_as() == podium_types::kind::resources::JOBS;
+        let is_job = *resource.storage_resource() == podium_types::kind::resources::JOBS;
         (is_job && self.propagation.is_none()).then(|| ORPHANED_PODS.to_owned())
     }
 
@@ -400,7 +400,7 @@ fn plan_deletion(
     let orphans_by_default = resource.definition.deletion == Deletion::Orphaning
         && object::finalizers(stored).all(|finalizer| finalizer != FOREGROUND);
     // As in Kubernetes, the garbage collector's finalizers do not apply to Events.
-    if *resource.stored_as() != podium_types::kind::resources::EVENTS {
+    if *resource.storage_resource() != podium_types::kind::resources::EVENTS {
         set_propagation_finalizer(
             &mut object,
             options.propagation.or(orphans_by_default.then_some(Propagation::Orphan)),
@@ -434,7 +434,7 @@ fn plan_deletion(
         None => {
             advance_generation(&mut object);
             if resource.definition.deletion == Deletion::Namespace {
-                object::child_mut(object::map_of(&mut object), "status")
+                object::child_mut(object::ensure_map(&mut object), "status")
                     .insert("phase".to_owned(), json!("Terminating"));
             }
             set_deletion_deadline(&mut object, now, grace);

@@ -43,7 +43,7 @@ struct DiagnosisInputs {
     view: View,
     leaderless: Option<Leaderless>,
     conflicts: Vec<PeerConflict>,
-    sees_all: bool,
+    has_cluster_access: bool,
     now: Timestamp,
     store_is_full: bool,
     store_percent: u64,
@@ -90,7 +90,7 @@ impl ClusterState for DiagnosisInputs {
 
     fn find_custom_resource(&self, kind: &str) -> Option<GroupResource> {
         let resource = self.resources.all().find(|resource| resource.kind.name == kind)?;
-        Some(resource.stored_as().clone())
+        Some(resource.storage_resource().clone())
     }
 
     fn admit_pod(&self, candidate: &PodCandidate<'_>) -> Admission {
@@ -121,7 +121,7 @@ impl ClusterState for DiagnosisInputs {
 
 impl Pipeline {
     /// Diagnoses the object that the target's name identifies.
-    pub(crate) async fn trouble(
+    pub(crate) async fn diagnose_one(
         &self,
         user: &User,
         target: &Target<'_>,
@@ -134,7 +134,7 @@ impl Pipeline {
         let namespace = target.namespace.to_owned();
         let name = target.name.to_owned();
         Ok(Box::new(move || match inputs.context().at(&namespace, &name) {
-            Ok(trouble) => Ok(ServedObject::made(resource, inputs.to_object(trouble))),
+            Ok(trouble) => Ok(ServedObject::from_value(resource, inputs.to_object(trouble))),
             Err(LookupError::NotFound) => Err(Status::not_found(&resource.names, &name)),
             Err(LookupError::Hidden) => {
                 let detail = "cluster-level troubles require permission to list the troubles of all namespaces";
@@ -144,7 +144,7 @@ impl Pipeline {
     }
 
     /// Lists problems in a single page. `remaining` counts the omitted ones.
-    pub(crate) async fn troubles(
+    pub(crate) async fn list_troubles(
         &self,
         user: &User,
         target: &Target<'_>,
@@ -165,7 +165,7 @@ impl Pipeline {
                 objects.filter(|trouble| labels.matches(trouble) && fields.matches(trouble));
             Ok(Listing {
                 items: selected
-                    .map(|trouble| ServedObject::made(Arc::clone(&resource), trouble))
+                    .map(|trouble| ServedObject::from_value(Arc::clone(&resource), trouble))
                     .collect(),
                 revision: inputs.view.revision().0,
                 continue_token: None,
@@ -214,7 +214,7 @@ impl Pipeline {
         };
         Ok(DiagnosisInputs {
             leaderless,
-            sees_all: cluster_wide_decision == Decision::Allow,
+            has_cluster_access: cluster_wide_decision == Decision::Allow,
             may_read_pods: pod_decision == Decision::Allow,
             ..self.gather_inputs(view)
         })
@@ -229,7 +229,9 @@ impl Pipeline {
     /// Lists the problems of one namespace, as `podium why` shows them to a user who may see no other. Blocks.
     #[must_use]
     pub fn diagnose_namespace(&self, view: View, namespace: &str) -> TroubleReport {
-        DiagnosisInputs { sees_all: false, ..self.gather_inputs(view) }.context().survey(namespace)
+        DiagnosisInputs { has_cluster_access: false, ..self.gather_inputs(view) }
+            .context()
+            .survey(namespace)
     }
 
     /// Runs the gateway's route builder, and returns the status updates and Events that the leader would write.
@@ -269,7 +271,7 @@ impl Pipeline {
         DiagnosisInputs {
             leaderless: self.leaderless(),
             conflicts: self.leaders.iter().flat_map(|leaders| leaders.list_conflicts()).collect(),
-            sees_all: true,
+            has_cluster_access: true,
             now: self.now().wall,
             store_is_full: !self.is_within_quota(),
             store_percent: Self::measure_live_bytes(&view)
@@ -300,7 +302,7 @@ impl DiagnosisInputs {
         DiagnosisContext {
             state: self,
             now: self.now,
-            sees_all: self.sees_all,
+            has_cluster_access: self.has_cluster_access,
             leaderless: self.leaderless.as_ref().map(|period| (period.since, &*period.why)),
             store_is_full: self.store_is_full,
             store_percent: self.store_percent,

@@ -149,7 +149,7 @@ fn use_disruption(
         return Err(Status::too_many_requests(REFUSED).cause("DisruptionBudget", &detail, ""));
     }
     let remaining = read_status("disruptionsAllowed").saturating_sub(1);
-    let status = object::child_mut(object::map_of(&mut budget), "status");
+    let status = object::child_mut(object::ensure_map(&mut budget), "status");
     let disrupted = object::child_mut(status, "disruptedPods");
     if disrupted.len() >= UNCONFIRMED_MAX {
         let detail =

@@ -273,7 +273,7 @@ fn count_token_use(record: &Record, write: &mut PendingWrite) {
     let mut token = parse(record);
     if join_token::uses_left(&token).is_some() {
         let status = json!({"used": join_token::used(&token).saturating_add(1)});
-        object::map_of(&mut token).insert("status".to_owned(), status);
+        object::ensure_map(&mut token).insert("status".to_owned(), status);
         write.put(record.key.clone(), canonical::encode(&token));
     }
 }
@@ -382,7 +382,7 @@ fn identity(machine: &Value) -> Option<&str> {
 }
 
 fn spec(object: &mut Value) -> &mut serde_json::Map<String, Value> {
-    object::child_mut(object::map_of(object), "spec")
+    object::child_mut(object::ensure_map(object), "spec")
 }
 
 fn token_key(name: &str) -> Arc<str> {

@@ -19,7 +19,7 @@ impl Pipeline {
         served: ServedObject,
     ) -> ServedObject {
         let Some(heartbeats) = &self.heartbeats else { return served };
-        if *resource.stored_as() != resources::LEASES {
+        if *resource.storage_resource() != resources::LEASES {
             return served;
         }
         let mut lease = served.value();
@@ -30,6 +30,6 @@ impl Pipeline {
         if let Some(spec) = lease.get_mut("spec").and_then(Value::as_object_mut) {
             spec.insert("renewTime".to_owned(), format!("{last_heartbeat:.6}").into());
         }
-        ServedObject::made(Arc::clone(resource), lease)
+        ServedObject::from_value(Arc::clone(resource), lease)
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn take(object: &mut Value) -> Option<Value> {
 /// Sets the expanded `managedFields` of `stored` on `served`, the object as clients see it.
 pub(super) fn expand(definition: &ResourceDefinition, stored: &Value, served: &mut Value) {
     let managers = compact_managers::managers_of(definition, stored);
-    set(served, managers.to_json(definition.forms[0].kind.api_version()));
+    set(served, managers.to_json(definition.versions[0].kind.api_version()));
 }
 
 /// Restores the stored `managedFields` if only their timestamps changed. This happens when an applied value is dropped
@@ -73,7 +73,7 @@ pub(super) fn keep_times_if_unchanged(object: &mut Value, stored: &Value) {
     let entries_without_times = |object: &Value| {
         let mut entries = object::list_at(object, &["metadata", FIELD]).to_vec();
         for entry in &mut entries {
-            object::map_of(entry).remove("time");
+            object::ensure_map(entry).remove("time");
         }
         entries.sort_by_cached_key(Value::to_string);
         entries
@@ -118,7 +118,7 @@ impl Pipeline {
             let managers = compact_managers::managers_of(definition, object);
             return Owners::Parsed(managers).write_to(definition, object);
         }
-        let kind = &definition.forms[0].kind;
+        let kind = &definition.versions[0].kind;
         let Some(mut managers) = Managers::read(kind.api_version(), client_entries)
             .filter(|managers| !managers.is_empty())
         else {
@@ -194,8 +194,8 @@ impl Pipeline {
         if client_entries.as_ref().is_some_and(is_reset) {
             return Owners::Serialized(None);
         }
-        let kind = &definition.forms[0].kind;
-        let is_restore = user.is_in(MASTERS)
+        let kind = &definition.versions[0].kind;
+        let is_restore = user.is_in_group(MASTERS)
             && object::annotation(stored, RESTORED_FROM)
                 != object::annotation(object, RESTORED_FROM);
         let client_managers = client_entries.and_then(|client_entries| {

@@ -29,7 +29,7 @@ pub(super) fn check(
                 ));
             }
         }
-    } else if !target.resource.definition.counts_generations && object::generation(object) < 0 {
+    } else if !target.resource.definition.has_generation && object::generation(object) < 0 {
         causes.push(invalid(
             "metadata.generation",
             &metadata["generation"],
@@ -41,7 +41,7 @@ pub(super) fn check(
     for (index, entry) in object::list_at(metadata, &["managedFields"]).iter().enumerate() {
         // Entries of other API versions are dropped.
         let is_kept =
-            entry["apiVersion"] == *target.resource.definition.forms[0].kind.api_version();
+            entry["apiVersion"] == *target.resource.definition.versions[0].kind.api_version();
         for (field, limit) in [("manager", 128), ("subresource", 256)] {
             if are_entries_changed
                 && is_kept

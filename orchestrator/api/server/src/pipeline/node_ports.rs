@@ -72,7 +72,7 @@ fn assign_health_port(
     let Some(node_port) = list_candidates(random).find(|port| is_free(*port)) else {
         return Some(invalid(&field, &Value::Null, FULL));
     };
-    object::map_of(spec).insert(HEALTH_PORT.to_owned(), json!(node_port));
+    object::ensure_map(spec).insert(HEALTH_PORT.to_owned(), json!(node_port));
     None
 }
 
@@ -117,7 +117,7 @@ fn assign_service_ports(
         };
         taken.insert(node_port);
         node_port_by_service_port.insert(read_service_port(port), node_port);
-        object::map_of(port).insert("nodePort".to_owned(), json!(node_port));
+        object::ensure_map(port).insert("nodePort".to_owned(), json!(node_port));
     }
     causes
 }

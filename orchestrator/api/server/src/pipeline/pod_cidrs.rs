@@ -119,7 +119,7 @@ pub(super) fn assign(
         } else {
             current
         };
-        let spec = object::child_mut(object::map_of(node), "spec");
+        let spec = object::child_mut(object::ensure_map(node), "spec");
         spec.insert("podCIDR".to_owned(), ranges[0].clone());
         spec.insert("podCIDRs".to_owned(), ranges.into());
         return Ok(());

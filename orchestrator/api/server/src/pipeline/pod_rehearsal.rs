@@ -99,7 +99,7 @@ fn copy_pod(running: &Value, candidate: &Value) -> Value {
         object::set_metadata(&mut pod, field, running["metadata"].get(field).cloned());
     }
     for field in ["nodeName", "ephemeralContainers"] {
-        object::map_of(&mut pod["spec"]).remove(field);
+        object::ensure_map(&mut pod["spec"]).remove(field);
     }
     pod
 }

@@ -62,8 +62,8 @@ impl Selection {
     }
 
     /// Returns true if there are no selectors.
-    pub(super) fn is_everything(&self) -> bool {
-        self.labels.is_everything() && self.fields.is_empty()
+    pub(super) fn matches_all(&self) -> bool {
+        self.labels.matches_all() && self.fields.is_empty()
     }
 
     /// Matches a record that is already in the served version.
@@ -79,7 +79,7 @@ impl Selection {
 
     /// Matches a record against the selectors. Unless `check_fields` is set, the only field that counts is the name.
     fn evaluate(&self, record: &Arc<Record>, check_fields: bool) -> bool {
-        if self.is_everything() {
+        if self.matches_all() {
             return true;
         }
         // Fast path: single-object watches are common, and most events are for other objects.
@@ -88,7 +88,7 @@ impl Selection {
             return false;
         }
         // Valid labels and node names have no JSON escapes, so they are compared as stored, without parsing the object.
-        if !self.labels.is_everything() {
+        if !self.labels.matches_all() {
             let labels = splice::labels(&record.value).unwrap_or_default();
             let read_label =
                 |key: &str| canonical::pick(labels, [key])[0].map(|value| value.trim_matches('"'));
@@ -99,7 +99,7 @@ impl Selection {
         if !check_fields || self.fields.is_empty() {
             return true;
         }
-        if *self.resource.stored_as() == resources::PODS
+        if *self.resource.storage_resource() == resources::PODS
             && let Some(node) = self.fields.exact("spec.nodeName")
             && memchr::memmem::find(&record.value, node.as_bytes()).is_none()
         {
@@ -117,7 +117,7 @@ impl Selection {
         } else {
             Some(namespace)
         };
-        ObjectKey::prefix(self.resource.stored_as(), namespace)
+        ObjectKey::prefix(self.resource.storage_resource(), namespace)
     }
 
     /// Returns the store key if the selection can match only one object.
@@ -158,7 +158,7 @@ impl Pipeline {
                     Some(record.mod_revision.0),
                 );
                 let scale = scale::read_scale(&target.resource.definition, &object)?;
-                Ok(ServedObject::made(Arc::clone(&target.resource), scale))
+                Ok(ServedObject::from_value(Arc::clone(&target.resource), scale))
             }
             Some(_) => Err(Status::method_not_allowed(&target.names(), "get")),
         }
@@ -351,7 +351,7 @@ fn read_page(
             Some(ContinueToken { revision: Some(view.revision().0), after }.print());
         // As in Kubernetes, there is no count with selectors. One remaining record was consumed above.
         page.remaining =
-            selection.is_everything().then(|| (matching.count() as u64).saturating_add(1));
+            selection.matches_all().then(|| (matching.count() as u64).saturating_add(1));
     }
     page
 }

@@ -80,7 +80,7 @@ impl Pipeline {
         ObjectChange { old, new }: ObjectChange<'_>,
         write: &mut PendingWrite,
     ) -> Result<(), Status> {
-        let resource = target.resource.stored_as();
+        let resource = target.resource.storage_resource();
         if !target.resource.namespaced() {
             return Ok(());
         }
@@ -220,7 +220,7 @@ impl Pipeline {
         if !limits.is_null() {
             status["hard"] = limits.clone();
         }
-        object::map_of(quota).insert("status".to_owned(), status);
+        object::ensure_map(quota).insert("status".to_owned(), status);
     }
 }
 
@@ -232,7 +232,7 @@ pub(super) fn keep_status(new: &mut Value, old: &Value, is_status: bool) {
     if is_status && limits.is_object() && status.is_object() {
         status["hard"] = limits;
     }
-    object::map_of(new).insert("status".to_owned(), status);
+    object::ensure_map(new).insert("status".to_owned(), status);
 }
 
 fn is_counted(quota: &Value) -> bool {

@@ -76,7 +76,7 @@ impl Pipeline {
                 rules
             }
         };
-        object::map_of(&mut object).insert("status".to_owned(), status);
+        object::ensure_map(&mut object).insert("status".to_owned(), status);
         Ok(WriteResult { object, revision: 0, warnings })
     }
 
@@ -130,7 +130,8 @@ impl Pipeline {
         let names =
             GroupResource { group: group.to_owned().into(), resource: name.to_owned().into() };
         let kind = Kind::new(group.to_owned(), "", "", Schema::custom(String::new(), Value::Null));
-        Resource::all_of(&Arc::new(ResourceDefinition::of(names, kind, DefaultRules))).remove(0)
+        Resource::all_of(&Arc::new(ResourceDefinition::from_kind(names, kind, DefaultRules)))
+            .remove(0)
     }
 }
 
@@ -160,7 +161,7 @@ fn subject_of(spec: &Value) -> User {
     User {
         uid: object::str_at(spec, &["uid"]).filter(|uid| !uid.is_empty()).map(str::to_owned),
         extra: extra.map(|(key, values)| (key.clone(), texts(values))).collect(),
-        ..User::of(name, groups)
+        ..User::with_groups(name, groups)
     }
 }
 

@@ -64,7 +64,8 @@ fn set_replicas(definition: &ResourceDefinition, object: &mut Value, replicas: V
         paths.set_replicas(object, replicas);
         crd::prune(definition, object);
     } else {
-        object::child_mut(object::map_of(object), "spec").insert("replicas".to_owned(), replicas);
+        object::child_mut(object::ensure_map(object), "spec")
+            .insert("replicas".to_owned(), replicas);
     }
 }
 

@@ -22,7 +22,7 @@ enum Form {
     /// A stored record and the resourceVersion to report.
     Stored(Arc<Record>, Revision),
     /// An object built in memory.
-    Made(Arc<Value>),
+    InMemory(Arc<Value>),
 }
 
 impl ServedObject {
@@ -40,8 +40,8 @@ impl ServedObject {
 
     /// Wraps an in-memory object that is already in the requested API version.
     #[must_use]
-    pub fn made(resource: Arc<Resource>, object: Value) -> Self {
-        Self { resource, form: Form::Made(Arc::new(object)) }
+    pub fn from_value(resource: Arc<Resource>, object: Value) -> Self {
+        Self { resource, form: Form::InMemory(Arc::new(object)) }
     }
 
     #[must_use]
@@ -53,15 +53,15 @@ impl ServedObject {
     pub(crate) fn stored(&self) -> Option<(&Arc<Record>, Revision)> {
         match &self.form {
             Form::Stored(record, revision) => Some((record, *revision)),
-            Form::Made(_) => None,
+            Form::InMemory(_) => None,
         }
     }
 
     /// Returns the Status that a write returned instead of an object.
     pub(crate) fn as_status(&self) -> Option<&Value> {
         match &self.form {
-            Form::Made(value) if value["kind"] == "Status" => Some(value),
-            Form::Made(_) | Form::Stored(..) => None,
+            Form::InMemory(value) if value["kind"] == "Status" => Some(value),
+            Form::InMemory(_) | Form::Stored(..) => None,
         }
     }
 
@@ -70,7 +70,7 @@ impl ServedObject {
     pub fn stored_bytes(&self) -> usize {
         match &self.form {
             Form::Stored(record, _) => record.value.len(),
-            Form::Made(_) => 0,
+            Form::InMemory(_) => 0,
         }
     }
 
@@ -79,7 +79,7 @@ impl ServedObject {
     #[must_use]
     pub fn value(&self) -> Value {
         match &self.form {
-            Form::Made(value) => Value::clone(value),
+            Form::InMemory(value) => Value::clone(value),
             Form::Stored(record, revision) => {
                 let mut stored = parse(record);
                 object::set_resource_version(&mut stored, Some(revision.0));
@@ -111,7 +111,7 @@ impl ServedObject {
             return bytes.into();
         }
         let text = match &self.form {
-            Form::Made(value) => canonical::encode_value(value),
+            Form::InMemory(value) => canonical::encode_value(value),
             Form::Stored(..) => canonical::encode_value(&self.value()),
         };
         splice::served(&text, None, &self.resource).unwrap_or(text).into()

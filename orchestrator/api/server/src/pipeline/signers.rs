@@ -45,7 +45,7 @@ fn signer_verb(
     stored: Option<&Value>,
     new: &Value,
 ) -> Option<(&'static str, &'static str)> {
-    let resource = target.resource.stored_as();
+    let resource = target.resource.storage_resource();
     if *resource == resources::CLUSTER_TRUST_BUNDLES {
         // Controllers without signer permissions manage owners and finalizers. Labels are protected because they select
         // the bundle for pods.

@@ -63,7 +63,7 @@ pub(super) fn limit(
         _ if *resource == resources::LEASES && is_from_cluster => None,
         Growth::New if is_workload => Some(quota),
         Growth::By(..=SMALL_BYTES) if is_from_cluster => with_reserve(4),
-        Growth::By(..=SMALL_BYTES) if user.is_in(MASTERS) => with_reserve(3),
+        Growth::By(..=SMALL_BYTES) if user.is_in_group(MASTERS) => with_reserve(3),
         _ if is_from_cluster && reports_health => with_reserve(3),
         _ if is_from_cluster && !is_workload => with_reserve(2),
         Growth::By(0) => with_reserve(2),

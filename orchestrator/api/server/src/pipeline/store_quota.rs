@@ -59,5 +59,5 @@ fn voter_memory_bytes(stored: &[u8]) -> Option<u64> {
     let text = std::str::from_utf8(stored).ok().filter(|text| text.contains(VOTER_LABEL))?;
     let node: Value = serde_json::from_str(text).ok()?;
     object::label(&node, VOTER_LABEL)?;
-    u64::try_from(quantity::of(&node["status"]["capacity"]["memory"])?.value()).ok()
+    u64::try_from(quantity::from_value(&node["status"]["capacity"]["memory"])?.value()).ok()
 }

@@ -63,11 +63,11 @@ impl Pipeline {
         growth: Growth,
     ) -> Result<Option<u64>, Status> {
         let quota = self.store_quota();
-        let limit = store_capacity::limit(quota, user, target.resource.stored_as(), growth);
+        let limit = store_capacity::limit(quota, user, target.resource.storage_resource(), growth);
         // Only writes whose size users control have a limit in this range. The others are not subject to the share.
         let user_limits = quota..=quota.saturating_add(quota / 16);
         let Some(store_limit) = limit else { return Ok(None) };
-        if !user_limits.contains(&store_limit) || user.is_in(MASTERS) {
+        if !user_limits.contains(&store_limit) || user.is_in_group(MASTERS) {
             return Ok(limit);
         }
         let share_limit = store_limit.saturating_sub(quota / 8);

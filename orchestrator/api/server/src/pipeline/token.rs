@@ -93,7 +93,7 @@ impl Pipeline {
         let expiry = Timestamp::from_second(claims.iat).unwrap_or_default();
         let expiry = expiry.saturating_add(SignedDuration::from_secs(seconds)).unwrap_or(expiry);
         let status = json!({"token": token, "expirationTimestamp": time::print_time(expiry)});
-        object::map_of(&mut request).insert("status".to_owned(), status);
+        object::ensure_map(&mut request).insert("status".to_owned(), status);
         Ok(WriteResult { object: request, revision: 0, warnings })
     }
 
@@ -110,7 +110,7 @@ impl Pipeline {
             object::set_metadata(request, field, Some(expected.into()));
         }
         object::set_metadata(request, "creationTimestamp", Some(json!(self.now().time())));
-        let spec = object::child_mut(object::map_of(request), "spec");
+        let spec = object::child_mut(object::ensure_map(request), "spec");
         if spec.get("audiences").and_then(Value::as_array).is_none_or(Vec::is_empty) {
             spec.insert("audiences".to_owned(), json!([self.config.issuer]));
         }
@@ -163,7 +163,7 @@ impl Pipeline {
     /// Returns the token-signing keys from local state.
     #[must_use]
     pub fn token_keys(&self) -> Option<Arc<Keys>> {
-        self.keys.of(&self.store.local())
+        self.keys.keys(&self.store.local())
     }
 
     /// Validates a token's claims against local state.

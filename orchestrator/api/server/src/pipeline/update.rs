@@ -72,7 +72,8 @@ impl Pipeline {
         input: Input,
         options: &WriteOptions,
     ) -> Result<(WriteResult, bool), Status> {
-        if target.subresource.is_some() || !CREATED_ON_UPDATE.contains(target.resource.stored_as())
+        if target.subresource.is_some()
+            || !CREATED_ON_UPDATE.contains(target.resource.storage_resource())
         {
             return Ok((self.update(user, target, input, options).await?, false));
         }
@@ -222,7 +223,7 @@ impl Pipeline {
                 admitted.map_err(|status| status.with_warnings(&warnings))?;
             warnings.extend(admission_warnings);
             self.authorize_claim_status(user, verb, target, (&stored, &updated)).await?;
-            if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
+            if *target.resource.storage_resource() == resources::RESOURCE_QUOTAS {
                 let is_status_update = strategy_subresource(target) == Some("status");
                 resource_quota::keep_status(&mut updated, &stored, is_status_update);
             }
@@ -266,7 +267,7 @@ impl Pipeline {
             // The last operation gets the revision that the commit returns, which is the object's resourceVersion.
             write.order_last(&record.key);
             if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
-                if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
+                if *target.resource.storage_resource() == resources::RESOURCE_QUOTAS {
                     // A changed spec clears the usage. If counting fails, the next write in the namespace does it.
                     let _ = self.count_quotas(target.namespace).await;
                 }
@@ -333,7 +334,7 @@ impl Pipeline {
         if target.subresource.is_none() && !user.is_cluster() {
             metadata::check(target, &object, Some(stored))?;
             if let Some(warning) = metadata::dedupe_owners(&mut object) {
-                warnings.say(warning);
+                warnings.add(warning);
             }
         }
         let client_managed_fields = managed_fields::take(&mut object);
@@ -387,7 +388,7 @@ impl Pipeline {
         let invalid =
             |causes: Vec<_>| warnings.attach(Status::invalid(&resource.kind, target.name, &causes));
         for warning in validator.validate(&object).map_err(invalid)? {
-            warnings.say(warning);
+            warnings.add(warning);
         }
         self.admit(review, &object).await?;
         owners.write_to(&resource.definition, &mut object);
@@ -409,7 +410,7 @@ impl Pipeline {
         view: &View,
         write: &mut PendingWrite,
     ) {
-        let stored_as = target.resource.stored_as();
+        let stored_as = target.resource.storage_resource();
         let key = record.key.clone();
         if planted_bugs::active(Bug::UpdateIgnoresResourceVersion) {
             write.guard(Guard::Exists(key.clone()));
@@ -473,7 +474,7 @@ fn to_storage_object(target: &Target<'_>, object: Value, stored: &Value) -> Valu
         let finalizers = object::at(&object, &["spec", "finalizers"]);
         let finalizers =
             if finalizers.is_null() { Value::Array(Vec::new()) } else { finalizers.clone() };
-        object::child_mut(object::map_of(&mut namespace), "spec")
+        object::child_mut(object::ensure_map(&mut namespace), "spec")
             .insert("finalizers".to_owned(), finalizers);
         return namespace;
     }
@@ -492,7 +493,7 @@ fn apply_patch(
 ) -> Result<UpdatedObject, Status> {
     // Strict validation must not blame the client for fields that a newer release has stored.
     let is_strict = validation == FieldValidation::Strict;
-    let pruned = if is_strict && schema::UnknownFields::of(&kind.schema).occur_in(served) {
+    let pruned = if is_strict && schema::UnknownFields::new(&kind.schema).occur_in(served) {
         schema::check(kind, served.clone(), FieldValidation::Ignore).ok()
     } else {
         None

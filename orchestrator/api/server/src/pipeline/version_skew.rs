@@ -28,11 +28,12 @@ impl Skew {
     /// recorded release for every field.
     pub(super) fn detect(user: &User, target: &Target<'_>, state: &View) -> Self {
         let Some(node) = user.as_node() else { return Self::None };
-        if target.resource.stored_as().group != resources::MACHINES.group {
+        if target.resource.storage_resource().group != resources::MACHINES.group {
             return Self::None;
         }
         let machine = state.get(&ObjectKey::new(resources::MACHINES, "", node).storage_key());
-        let Some(version) = machine.and_then(|record| MachineVersion::of(&record.value)) else {
+        let Some(version) = machine.and_then(|record| MachineVersion::from_machine(&record.value))
+        else {
             return Self::None;
         };
         if version.reported < Version::current() {
@@ -53,7 +54,7 @@ impl Skew {
         stored: &Value,
         requested: impl FnOnce() -> Option<Value>,
     ) {
-        let unknown = UnknownFields::of(&target.resource.definition.forms[0].kind.schema);
+        let unknown = UnknownFields::new(&target.resource.definition.versions[0].kind.schema);
         match self {
             Self::None => unknown.preserve(object, stored),
             Self::Older(version) => {

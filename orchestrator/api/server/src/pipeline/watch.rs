@@ -213,7 +213,7 @@ impl Watcher {
         });
         WatchEvent {
             kind: WatchKind::Bookmark,
-            object: ServedObject::made(Arc::clone(resource), object),
+            object: ServedObject::from_value(Arc::clone(resource), object),
         }
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct RequestId(pub(crate) u64);
 /// A request for API Priority and Fairness seats (units of concurrency).
 #[derive(Debug, Clone)]
 pub(crate) struct SeatRequest {
-    pub(crate) ticket: RequestId,
+    pub(crate) request_id: RequestId,
     pub(crate) level: Arc<str>,
     /// Hash of the request's flow.
     pub(crate) flow: u64,
@@ -100,10 +100,10 @@ impl Dispatcher {
     fn divide(&mut self, levels: &BTreeMap<Arc<str>, LevelConfig>, now: Duration) {
         self.levels.retain(|name, _| levels.contains_key(name));
         self.seated.retain(|_, request| levels.contains_key(&request.level));
-        self.waiting.retain(|ticket, (level, _)| {
+        self.waiting.retain(|request_id, (level, _)| {
             let stays = levels.contains_key(level);
             if !stays {
-                self.dispatched.push(*ticket);
+                self.dispatched.push(*request_id);
             }
             stays
         });
@@ -125,24 +125,24 @@ impl Dispatcher {
         now: Duration,
     ) -> DispatchResult {
         let Some(level) = self.levels.get_mut(&claim.level) else { return DispatchResult::Seated };
-        let position = level.push(claim.ticket, claim.flow, claim.width);
-        self.waiting.insert(claim.ticket, (Arc::clone(&claim.level), position));
+        let position = level.push(claim.request_id, claim.flow, claim.width);
+        self.waiting.insert(claim.request_id, (Arc::clone(&claim.level), position));
         self.dispatch(now);
-        if !self.waiting.contains_key(&claim.ticket) {
+        if !self.waiting.contains_key(&claim.request_id) {
             return DispatchResult::Seated;
         }
         if is_new && self.levels.get(&claim.level).is_some_and(|level| level.is_overfull(position))
         {
-            self.leave(claim.ticket, now);
+            self.leave(claim.request_id, now);
             return DispatchResult::Refused;
         }
         DispatchResult::Waiting
     }
 
     /// Releases a request's seats or removes it from its queue.
-    pub(crate) fn leave(&mut self, ticket: RequestId, now: Duration) {
-        self.release(ticket, now);
-        if let Some((level, position)) = self.waiting.remove(&ticket)
+    pub(crate) fn leave(&mut self, request_id: RequestId, now: Duration) {
+        self.release(request_id, now);
+        if let Some((level, position)) = self.waiting.remove(&request_id)
             && let Some(level) = self.levels.get_mut(&level)
         {
             level.withdraw(position);
@@ -151,14 +151,14 @@ impl Dispatcher {
     }
 
     /// Records whether a thread is running the request.
-    pub(crate) fn work(&mut self, ticket: RequestId, is_working: bool) {
-        if let Some(request) = self.seated.get_mut(&ticket) {
+    pub(crate) fn set_working(&mut self, request_id: RequestId, is_working: bool) {
+        if let Some(request) = self.seated.get_mut(&request_id) {
             request.is_working = is_working;
         }
     }
 
-    pub(crate) fn is_seated(&self, ticket: RequestId) -> bool {
-        self.seated.contains_key(&ticket)
+    pub(crate) fn is_seated(&self, request_id: RequestId) -> bool {
+        self.seated.contains_key(&request_id)
     }
 
     /// Returns the number of queued requests.
@@ -196,10 +196,10 @@ impl Dispatcher {
             .seated
             .iter()
             .filter(|(_, request)| is_idle(request))
-            .map(|(ticket, _)| *ticket)
+            .map(|(request_id, _)| *request_id)
             .collect();
         if !idle.is_empty() {
-            idle.into_iter().for_each(|ticket| self.release(ticket, now));
+            idle.into_iter().for_each(|request_id| self.release(request_id, now));
             self.fill(now);
         }
     }
@@ -207,16 +207,16 @@ impl Dispatcher {
     /// Seats queued requests until no other fits.
     fn fill(&mut self, now: Duration) {
         while let Some((level, position)) =
-            self.next().and_then(|ticket| self.waiting.remove(&ticket))
+            self.next().and_then(|request_id| self.waiting.remove(&request_id))
         {
             if let Some(level) = self.levels.get_mut(&level) {
                 level.seat(position);
             }
             self.seated.insert(
-                position.ticket,
+                position.request_id,
                 ExecutingRequest { level, position, since: now, is_working: false },
             );
-            self.dispatched.push(position.ticket);
+            self.dispatched.push(position.request_id);
         }
     }
 
@@ -225,19 +225,19 @@ impl Dispatcher {
         if self.waiting.is_empty() {
             return None;
         }
-        let lent: u64 = self.levels.values().map(PriorityLevel::lends).sum();
+        let lent: u64 = self.levels.values().map(PriorityLevel::lendable_seats).sum();
         let borrowed: u64 = self.levels.values().map(PriorityLevel::borrowed).sum();
         let candidates =
             self.levels.values().filter(|level| level.waiting > 0).filter_map(|level| {
                 let offered = lent.saturating_sub(borrowed.saturating_sub(level.borrowed()));
                 let load = level.used.saturating_mul(1000).checked_div(level.nominal)?;
-                Some((load, level.next(level.capacity(offered))?.ticket))
+                Some((load, level.next(level.capacity(offered))?.request_id))
             });
-        candidates.min().map(|(_, ticket)| ticket)
+        candidates.min().map(|(_, request_id)| request_id)
     }
 
-    fn release(&mut self, ticket: RequestId, now: Duration) {
-        let Some(ExecutingRequest { level, position, since, .. }) = self.seated.remove(&ticket)
+    fn release(&mut self, request_id: RequestId, now: Duration) {
+        let Some(ExecutingRequest { level, position, since, .. }) = self.seated.remove(&request_id)
         else {
             return;
         };

@@ -42,7 +42,7 @@ pub(crate) struct Schema {
 pub(crate) struct RequestDigest<'a> {
     pub(crate) user: &'a User,
     pub(crate) verb: &'a str,
-    pub(crate) about: RequestTarget<'a>,
+    pub(crate) target: RequestTarget<'a>,
 }
 
 /// The target of a request.
@@ -105,8 +105,8 @@ fn parse_level_config(spec: &Value) -> LevelConfig {
         lendable_percent: number(&["lendablePercent"]).unwrap_or_default(),
         borrowing_percent: number(&["borrowingLimitPercent"]),
         queues: queuing("queues").unwrap_or(1),
-        hand: queuing("handSize").unwrap_or(1),
-        length: queuing("queueLengthLimit").unwrap_or_default(),
+        hand_size: queuing("handSize").unwrap_or(1),
+        queue_length_limit: queuing("queueLengthLimit").unwrap_or_default(),
     }
 }
 
@@ -133,7 +133,7 @@ impl Schema {
     /// Returns the request's flow distinguisher.
     pub(crate) fn distinguisher<'a>(&self, request: RequestDigest<'a>) -> &'a str {
         let method = self.spec.distinguisher_method.as_ref().map(|method| method.type_.as_str());
-        match (method, request.about) {
+        match (method, request.target) {
             (Some("ByUser"), _) => &request.user.name,
             (Some("ByNamespace"), RequestTarget::Objects { namespace, .. }) => namespace,
             _ => "",
@@ -159,7 +159,7 @@ impl RequestDigest<'_> {
             || subject
                 .group
                 .as_ref()
-                .is_some_and(|group| group.name == "*" || user.is_in(&group.name))
+                .is_some_and(|group| group.name == "*" || user.is_in_group(&group.name))
         {
             return true;
         }
@@ -172,7 +172,7 @@ impl RequestDigest<'_> {
 
     /// Whether the rule covers the request's namespace, verb, API group and resource.
     fn matches_resource_rule(&self, rule: &ResourcePolicyRule) -> bool {
-        let RequestTarget::Objects { group, resource, part, namespace } = self.about else {
+        let RequestTarget::Objects { group, resource, part, namespace } = self.target else {
             return false;
         };
         let matches_resource = |pattern: &String| {
@@ -189,7 +189,7 @@ impl RequestDigest<'_> {
     }
 
     fn matches_path_rule(&self, rule: &NonResourcePolicyRule) -> bool {
-        let RequestTarget::Path(path) = self.about else { return false };
+        let RequestTarget::Path(path) = self.target else { return false };
         let covers = |url: &String| {
             let prefix = url.trim_end_matches('*').trim_end_matches('/');
             url == "*"
@@ -265,9 +265,9 @@ mod tests {
             (&bob, "get", RequestTarget::Path("/openapi/v3"), "paths", ""),
             (&bob, "get", RequestTarget::Path("/version"), "paths", ""),
             (&bob, "get", RequestTarget::Path("/versions"), "global-default", "bob"),
-            (&User::of("lone", Vec::new()), "get", status, "catch-all", "lone"),
+            (&User::with_groups("lone", Vec::new()), "get", status, "catch-all", "lone"),
         ] {
-            let request = RequestDigest { user, verb, about };
+            let request = RequestDigest { user, verb, target: about };
             let found = policy.classify(request).expect("a schema");
             assert_eq!((&*found.name, found.distinguisher(request)), (name, flow), "{request:?}");
         }
@@ -278,7 +278,7 @@ mod tests {
         let policy = Policy::read(&[]);
         let is_exempt = |user: User| {
             let request =
-                RequestDigest { user: &user, verb: "get", about: RequestTarget::Path("/api") };
+                RequestDigest { user: &user, verb: "get", target: RequestTarget::Path("/api") };
             policy.classify(request).map(|schema| schema.is_exempt)
         };
         assert_eq!([User::admin(), account("a", "b")].map(is_exempt), [Some(true), Some(false)]);

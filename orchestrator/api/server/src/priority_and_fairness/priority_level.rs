@@ -22,8 +22,8 @@ pub(super) struct LevelConfig {
     /// The level's borrowing limit, as a percentage of its nominal seats. `None` means no limit.
     pub(super) borrowing_percent: Option<u64>,
     pub(super) queues: u64,
-    pub(super) hand: u64,
-    pub(super) length: u64,
+    pub(super) hand_size: u64,
+    pub(super) queue_length_limit: u64,
 }
 
 #[derive(Debug, Default)]
@@ -52,14 +52,14 @@ struct Queue {
 /// A request's queue and seat count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QueuePosition {
-    pub(super) ticket: RequestId,
+    pub(super) request_id: RequestId,
     pub(super) queue: u64,
     pub(super) width: u64,
 }
 
 impl PriorityLevel {
     /// Returns the number of seats that the level can lend now.
-    pub(super) fn lends(&self) -> u64 {
+    pub(super) fn lendable_seats(&self) -> u64 {
         let lendable = percent(self.nominal, self.config.lendable_percent);
         if self.waiting > 0 { 0 } else { lendable.min(self.nominal.saturating_sub(self.used)) }
     }
@@ -77,8 +77,8 @@ impl PriorityLevel {
 
     /// Adds a request to its flow's shortest queue. A request gets at most just over half of the level's seats, so that
     /// two of the widest requests never run together and one always leaves seats free.
-    pub(super) fn push(&mut self, ticket: RequestId, flow: u64, width: u64) -> QueuePosition {
-        let hand = deal(flow, self.config.queues, self.config.hand);
+    pub(super) fn push(&mut self, request_id: RequestId, flow: u64, width: u64) -> QueuePosition {
+        let hand = deal_hand(flow, self.config.queues, self.config.hand_size);
         let index =
             hand.into_iter().min_by_key(|index| self.measure_load(*index)).unwrap_or_default();
         let width = width.clamp(1, (self.nominal / 2).saturating_add(1));
@@ -86,9 +86,9 @@ impl PriorityLevel {
         if queue.waiting.is_empty() {
             queue.served = queue.served.max(self.clock);
         }
-        queue.waiting.insert(ticket, width);
+        queue.waiting.insert(request_id, width);
         self.waiting += 1;
-        QueuePosition { ticket, queue: index, width }
+        QueuePosition { request_id, queue: index, width }
     }
 
     /// Returns a queue's length and, to break ties, the service that it has received.
@@ -102,7 +102,7 @@ impl PriorityLevel {
     /// Returns true if the request's queue exceeds its length limit.
     pub(super) fn is_overfull(&self, position: QueuePosition) -> bool {
         let queue = self.queues.get(&position.queue);
-        queue.is_some_and(|queue| queue.waiting.len() as u64 > self.config.length)
+        queue.is_some_and(|queue| queue.waiting.len() as u64 > self.config.queue_length_limit)
     }
 
     /// Returns the next request to dispatch, if it fits in `capacity` seats. A request's width is the number of seats
@@ -127,22 +127,22 @@ impl PriorityLevel {
     /// Returns the queue head with the earliest virtual finish time.
     fn find_earliest(&self, accepts_width: impl Fn(u64) -> bool) -> Option<QueuePosition> {
         let heads = self.queues.iter().filter_map(|(index, queue)| {
-            let (&ticket, &width) = queue.waiting.first_key_value()?;
-            let position = QueuePosition { ticket, queue: *index, width };
+            let (&request_id, &width) = queue.waiting.first_key_value()?;
+            let position = QueuePosition { request_id, queue: *index, width };
             accepts_width(width).then_some((
                 queue.served.saturating_add(width.saturating_mul(GUESS_MICROS)),
                 position,
             ))
         });
         heads
-            .min_by_key(|(finish_time, position)| (*finish_time, position.ticket))
+            .min_by_key(|(finish_time, position)| (*finish_time, position.request_id))
             .map(|(_, position)| position)
     }
 
     /// Removes a request from its queue and gives it its seats.
     pub(super) fn seat(&mut self, position: QueuePosition) {
         let Some(queue) = self.queues.get_mut(&position.queue) else { return };
-        queue.waiting.remove(&position.ticket);
+        queue.waiting.remove(&position.request_id);
         queue.seated += 1;
         self.clock = self.clock.max(queue.served);
         queue.served = queue.served.saturating_add(position.width.saturating_mul(GUESS_MICROS));
@@ -155,7 +155,7 @@ impl PriorityLevel {
     /// Removes a queued request.
     pub(super) fn withdraw(&mut self, position: QueuePosition) {
         let Some(queue) = self.queues.get_mut(&position.queue) else { return };
-        queue.waiting.remove(&position.ticket);
+        queue.waiting.remove(&position.request_id);
         self.waiting -= 1;
         self.drop_idle_queues();
     }
@@ -197,7 +197,7 @@ fn percent(seats: u64, percent: u64) -> u64 {
     clippy::arithmetic_side_effects,
     reason = "`remaining` is at least 1, and a card is below `queues`"
 )]
-pub(super) fn deal(mut flow: u64, queues: u64, hand: u64) -> Vec<u64> {
+pub(super) fn deal_hand(mut flow: u64, queues: u64, hand: u64) -> Vec<u64> {
     let mut dealt = Vec::new();
     for remaining in (1..=queues).rev().take(hand as usize) {
         let mut card = flow % remaining;

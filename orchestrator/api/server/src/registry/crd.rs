@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 pub struct RegisteredCrd {
     pub(super) record: Arc<Record>,
     /// The CRD's names and status, without its schemas.
-    pub outline: CrdSummary,
+    pub summary: CrdSummary,
     /// Whether the CRD is terminating.
     pub is_terminating: bool,
     /// Hash of the parts of the CRD from which `versions` is built.
@@ -30,18 +30,18 @@ impl RegisteredCrd {
         let is_terminating = object::deletion_timestamp(&definition).is_some();
         let mut registered = Self {
             record: Arc::clone(record),
-            outline,
+            summary: outline,
             is_terminating,
             digest: [0; 32],
             versions: Vec::new(),
         };
         // A later version of Podium may have the kind built in.
-        if !registered.outline.is_established()
-            || kinds::stored(&registered.outline.resource()).is_some()
+        if !registered.summary.is_established()
+            || kinds::stored(&registered.summary.resource()).is_some()
         {
             return registered;
         }
-        definition["spec"]["names"] = json!(registered.outline.status.accepted_names);
+        definition["spec"]["names"] = json!(registered.summary.status.accepted_names);
         let digest = Sha256::new_with_prefix(object::uid(&definition));
         // The digest of the UID and the spec identifies the definition.
         registered.digest =

@@ -11,7 +11,7 @@ use podium_types::{
 };
 use serde_json::Value;
 
-use super::make;
+use super::execute_step;
 use crate::authentication::User;
 use crate::pipeline::Pipeline;
 use crate::status::Status;
@@ -25,13 +25,13 @@ const NAME_BYTES: usize = 200;
 ///
 /// # Errors
 /// Those of [`make`].
-pub async fn make_reported(
+pub async fn execute_and_report(
     pipeline: &Pipeline,
     user: &User,
     component: &'static str,
     step: Step,
 ) -> Result<u64, Status> {
-    let result = make(pipeline, user, step.clone()).await;
+    let result = execute_step(pipeline, user, step.clone()).await;
     report_result(pipeline, component, &step, &result).await;
     result
 }
@@ -62,7 +62,8 @@ pub async fn report_result(
         }
     };
     for step in steps {
-        if let Err(status) = make(pipeline, &User::system("controller:events"), step).await {
+        if let Err(status) = execute_step(pipeline, &User::system("controller:events"), step).await
+        {
             tracing::debug!(message = status.message, "cannot report a refused write");
         }
     }

@@ -4,9 +4,9 @@
 //!  target ── endpoints ──► pooled or new connection ── TLS ──► one request ──► size-limited response
 //! ```
 //!
-//! Connections to a pod go through the pod's node ([`PodStreams::reach`]). This works from every API server, and limits
-//! targets to pods in the Service's namespace regardless of EndpointSlice contents. A redirect is an error unless the
-//! call asks to follow it.
+//! Connections to a pod go through the pod's node ([`PodStreams::connect_to_pod_ip`]). This works from every API
+//! server, and limits targets to pods in the Service's namespace regardless of EndpointSlice contents. A redirect is an
+//! error unless the call asks to follow it.
 //!
 //! A URL is reached through the HTTP proxy in the machine config (`machine.proxy`). If that fails, the client connects
 //! directly, so that an internal webhook or OIDC provider that is missing from the proxy's `except` list cannot lock
@@ -131,7 +131,7 @@ impl HttpsClient {
         for _ in 0..=REDIRECTS_MAX {
             match self.exchange_once(&callee, call, response_bytes_max).await? {
                 Reply::Body(body) => return Ok(body),
-                Reply::Redirect(url) => callee.to_mut().place = ServerLocation::Url(url.into()),
+                Reply::Redirect(url) => callee.to_mut().location = ServerLocation::Url(url.into()),
             }
         }
         Err(unreachable(format!("stopped after {REDIRECTS_MAX} redirects")))
@@ -159,9 +159,9 @@ impl HttpsClient {
         call: &WebhookRequest,
         response_bytes_max: usize,
     ) -> Result<Reply, CallError> {
-        let address = Address::from_location(&callee.place)?;
+        let address = Address::from_location(&callee.location)?;
         let _call_permit = self.calls.acquire(&address.authority).await;
-        let destinations = self.routes(&callee.place, &address)?;
+        let destinations = self.routes(&callee.location, &address)?;
         let pool_key = ConnectionPool::key(&address, callee, &call.tls_options);
         let mut reused = None;
         if let Some(mut connection) = self.pool.take(&pool_key, &destinations) {
@@ -185,7 +185,7 @@ impl HttpsClient {
             && response.status().is_redirection()
             && let Some(location) =
                 response.headers().get(LOCATION).and_then(|value| value.to_str().ok())
-            && let Some(url) = join_url(&callee.place, location)
+            && let Some(url) = join_url(&callee.location, location)
         {
             return Ok(Reply::Redirect(url));
         }
@@ -244,14 +244,14 @@ impl HttpsClient {
         host: &str,
         is_counted: bool,
     ) -> Result<OpenConnection, CallError> {
-        let (connection, permit) = self.reach(&destination, is_counted).await?;
+        let (connection, permit) = self.connect_tcp(&destination, is_counted).await?;
         let connection = tls::secure(connector, host, connection).await?;
         Ok(OpenConnection { destination, connection, permit })
     }
 
     /// Opens a plain connection to an endpoint. If `is_counted` is set, one to a pod comes with its slot of the
     /// per-node limit.
-    async fn reach(
+    async fn connect_tcp(
         &self,
         destination: &Destination,
         is_counted: bool,
@@ -274,7 +274,7 @@ impl HttpsClient {
                 let node = str_at(&pod, &["spec", "nodeName"]).unwrap_or_default();
                 let permit = if is_counted { self.connections.acquire(node).await } else { None };
                 let _dial_permit = self.dials.acquire(node).await;
-                let reached = streams.reach(&pod, *port).await;
+                let reached = streams.connect_to_pod_ip(&pod, *port).await;
                 Ok((reached.map_err(unreachable)?, permit))
             }
         }
@@ -309,8 +309,8 @@ impl WebhookClient for HttpsClient {
         tls_options: &'a TlsOptions,
         time: Duration,
     ) -> BoxFuture<'a, Result<Connection, CallError>> {
-        let resolved = Address::from_location(&callee.place)
-            .and_then(|address| Ok((self.routes(&callee.place, &address)?, address)));
+        let resolved = Address::from_location(&callee.location)
+            .and_then(|address| Ok((self.routes(&callee.location, &address)?, address)));
         let (destinations, address) = match resolved {
             Ok(resolved) => resolved,
             Err(error) => return Box::pin(ready(Err(error))),

@@ -49,7 +49,10 @@ fn cloud_controllers_may_update_only_nodes_and_services() {
             let name = format!("system:serviceaccount:kube-system:{account}");
             let user = User::authenticated(name, []);
             let step = Step::Patch { key: key.clone(), subresource, patch: patch.clone() };
-            step_executor::make(&world.pipeline, &user, step).await.map(drop).map_err(|it| it.code)
+            step_executor::execute_step(&world.pipeline, &user, step)
+                .await
+                .map(drop)
+                .map_err(|it| it.code)
         };
         let node = ObjectKey::new(resources::NODES, "", "n1");
         let known = json!({"spec": {"providerID": "example:///i-1", "taints": null}});

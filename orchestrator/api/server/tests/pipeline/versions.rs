@@ -104,7 +104,7 @@ fn stored_workload_with_a_new_field_keeps_working_when_a_machine_runs_an_older_r
         }
 
         let step = Step::Create { resource: resources::PODS, object: with_strict_groups(pod("a")) };
-        step_executor::make(&world.pipeline, &User::system("controller:replicaset"), step)
+        step_executor::execute_step(&world.pipeline, &User::system("controller:replicaset"), step)
             .await
             .expect("created");
         let mut owned = with_strict_groups(pod("b"));
@@ -123,7 +123,8 @@ fn provisioner_cannot_set_min_in_sync_copies_while_a_machine_runs_an_older_relea
         let object = json!({"metadata": {"name": "v", "annotations": {MIN_IN_SYNC: "2"}}, "spec": {"replicas": 2}});
         let step = Step::Create { resource: resources::REPLICATED_VOLUMES, object };
         let (_, _, message) = error_of(
-            step_executor::make(&world.pipeline, &User::system("controller:disks"), step).await,
+            step_executor::execute_step(&world.pipeline, &User::system("controller:disks"), step)
+                .await,
         );
         assert!(message.contains("min-in-sync-copies] requires Podium 0.2.0"), "{message}");
     });
@@ -168,7 +169,9 @@ async fn volume_of_a_newer_release(version: &str) -> (Fixture, ObjectKey) {
 
 /// Performs an API write as node `n1`, and returns the volume's fields that this server does not know.
 async fn unknown_fields_after(world: &Fixture, key: &ObjectKey, step: Step) -> Value {
-    step_executor::make(&world.pipeline, &User::node("n1", None), step).await.expect("written");
+    step_executor::execute_step(&world.pipeline, &User::node("n1", None), step)
+        .await
+        .expect("written");
     let status = &world.get(key).await.expect("stored")["status"];
     json!([status["later"], status["copies"][0]["later"], status["copies"][1]["lag"]["later"]])
 }

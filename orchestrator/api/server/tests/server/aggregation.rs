@@ -109,7 +109,7 @@ impl Fixture {
             "group": group, "version": version, "groupPriorityMinimum": 2000, "versionPriority": 200,
             "service": {"namespace": "default", "name": "api"}, "caBundle": STANDARD.encode(&self.other.0.authority),
         });
-        object::map_of(&mut spec).append(object::map_of(&mut more));
+        object::ensure_map(&mut spec).append(object::ensure_map(&mut more));
         let metadata = json!({"name": name, "labels": {"of": "test"}});
         self.server.create(API_SERVICES, &json!({"metadata": metadata, "spec": spec})).await;
     }

@@ -83,10 +83,10 @@ async fn audit_event_records_user_request_and_outcome() {
         server.call("POST", &path, &headers, r#"{"metadata": {"name": "a"}}"#).await;
     let mut events = audited.events(2).await;
     for event in &mut events {
-        let extra = object::map_of(&mut event["user"]).remove("extra").expect("extras");
+        let extra = object::ensure_map(&mut event["user"]).remove("extra").expect("extras");
         assert!(extra.to_string().contains("X509SHA256="), "{extra}");
         for time in ["requestReceivedTimestamp", "stageTimestamp"] {
-            let time = object::map_of(event).remove(time).expect("a time");
+            let time = object::ensure_map(event).remove(time).expect("a time");
             assert!(podium_types::time::time_of(&time).is_some(), "{time}");
         }
     }

@@ -65,7 +65,7 @@ fn versions(stored: &str) -> Value {
 
 async fn prepared() -> (TestServer, Arc<Converter>) {
     let converter = Arc::new(Converter { asked: AtomicUsize::new(0), tamper: Mutex::new(|_| {}) });
-    let with = |pipeline: podium_api::Pipeline| pipeline.with_callbacks(converter.clone());
+    let with = |pipeline: podium_api::Pipeline| pipeline.with_webhook_client(converter.clone());
     let server = TestServer::start_with(Limits::default(), Arc::new(NoPodStreams), with).await;
     let mut definition = gadget();
     let webhook =

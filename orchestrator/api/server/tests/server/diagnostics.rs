@@ -114,7 +114,8 @@ impl WebhookClient for DenyingWebhook {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn webhooks_see_the_next_pod_only_of_a_workload_that_is_asked_about() {
     let webhook = Arc::new(DenyingWebhook::default());
-    let with_webhook = |pipeline: podium_api::Pipeline| pipeline.with_callbacks(webhook.clone());
+    let with_webhook =
+        |pipeline: podium_api::Pipeline| pipeline.with_webhook_client(webhook.clone());
     let server =
         TestServer::start_with(Limits::default(), Arc::new(NoPodStreams), with_webhook).await;
     let labels = json!({"app": "db"});

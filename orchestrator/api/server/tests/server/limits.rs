@@ -57,7 +57,7 @@ async fn partial_anonymous_bodies_use_no_memory_and_block_nobody() {
             let (code, _, _) = server.get("/api/v1/namespaces", &[]).await;
             assert_eq!(code, 200);
             served += 1;
-            most_bytes = most_bytes.max(server.server.strangers_memory_bytes());
+            most_bytes = most_bytes.max(server.server.unauthenticated_memory_bytes());
         }
     };
     let answers = tokio::select! {

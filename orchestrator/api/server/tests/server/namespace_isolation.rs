@@ -174,8 +174,8 @@ async fn discover(caller: &mut Caller<'_>) -> Vec<DiscoveredResource> {
 async fn plant(server: &TestServer, namespace: &str, secret: &str) {
     let resources = server.pipeline.resources();
     let stored =
-        resources.all().filter(|it| it.is_stored_form() && it.definition.question.is_none());
-    let operations = stored.filter(|it| *it.stored_as() != namespaces()).map(|resource| {
+        resources.all().filter(|it| it.is_stored_form() && it.definition.review_kind.is_none());
+    let operations = stored.filter(|it| *it.storage_resource() != namespaces()).map(|resource| {
         let place = if resource.namespaced() { namespace } else { "" };
         let object = json!({
             "apiVersion": resource.kind.api_version(), "kind": resource.kind.name,
@@ -184,7 +184,8 @@ async fn plant(server: &TestServer, namespace: &str, secret: &str) {
                 "creationTimestamp": "2026-01-01T00:00:00Z", "annotations": {"note": secret},
             },
         });
-        let key = ObjectKey::new(resource.stored_as().clone(), place, "canary").storage_key();
+        let key =
+            ObjectKey::new(resource.storage_resource().clone(), place, "canary").storage_key();
         Operation::Put { key: key.into(), value: canonical::encode(&object).into() }
     });
     let (id, operations) = (TransactionId(u128::from(secret.len() as u64)), operations.collect());

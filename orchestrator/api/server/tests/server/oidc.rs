@@ -59,7 +59,7 @@ impl Key {
     fn token(&self, others: Value) -> String {
         let expires = jiff::Timestamp::now().as_second() + 24 * 3600;
         let mut claims = json!({"iss": ISSUER, "aud": "podium", "exp": expires, "sub": "anna", "groups": ["team"]});
-        object::map_of(&mut claims).extend(others.as_object().expect("claims").clone());
+        object::ensure_map(&mut claims).extend(others.as_object().expect("claims").clone());
         let part = |value: Value| URL_SAFE_NO_PAD.encode(value.to_string());
         let signed = format!("{}.{}", part(json!({"alg": "ES256", "kid": self.0})), part(claims));
         let signature = self.1.sign(&SystemRandom::new(), signed.as_bytes()).expect("signed");
@@ -97,7 +97,7 @@ impl Fixture {
                 Arc::new(SystemIds),
                 old.config().clone(),
             )
-            .with_callbacks(old.outside().callbacks.clone())
+            .with_webhook_client(old.external().webhook_client.clone())
         };
         let server =
             TestServer::start_with(Limits::default(), Arc::new(NoPodStreams), change).await;

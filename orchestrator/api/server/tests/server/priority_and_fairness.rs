@@ -48,13 +48,13 @@ impl Authorizer for BlockingAuthorizer {
 }
 
 /// Starts a server with `maps` ConfigMaps of 16 KiB.
-async fn with(seating: SeatLimits, maps: usize) -> (TestServer, Arc<BlockingAuthorizer>) {
+async fn with(seat_limits: SeatLimits, maps: usize) -> (TestServer, Arc<BlockingAuthorizer>) {
     let door = Arc::new(BlockingAuthorizer {
         listers: Mutex::default(),
         held: Semaphore::new(0),
         knocks: AtomicUsize::new(0),
     });
-    let limits = Limits { seating, ..Limits::default() };
+    let limits = Limits { seat_limits, ..Limits::default() };
     let open = |pipeline: podium_api::Pipeline| pipeline.with_authorizer(door.clone());
     let server = TestServer::start_with(limits, Arc::new(NoPodStreams), open).await;
     let map = |name: usize| json!({"metadata": {"name": name.to_string()}, "data": {"a": "x".repeat(16 * 1024)}});
@@ -68,7 +68,7 @@ async fn with(seating: SeatLimits, maps: usize) -> (TestServer, Arc<BlockingAuth
 
 /// Disables seat reclaiming and queue timeouts, so that a slow test machine does not trigger them.
 fn timeless() -> SeatLimits {
-    SeatLimits { min_hold: NEVER, wait: NEVER, ..Limits::default().seating }
+    SeatLimits { min_hold: NEVER, wait: NEVER, ..Limits::default().seat_limits }
 }
 
 /// One user's connection.
@@ -148,7 +148,7 @@ async fn one_clients_lists_run_one_at_a_time_and_do_not_starve_other_clients() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_lists_in_a_loop_does_not_slow_another() {
     const CONNECTIONS: usize = 32;
-    let (server, _) = with(SeatLimits { wait: NEVER, ..Limits::default().seating }, 200).await;
+    let (server, _) = with(SeatLimits { wait: NEVER, ..Limits::default().seat_limits }, 200).await;
     let (lists, mut crowd) = (Arc::new(AtomicUsize::new(0)), tokio::task::JoinSet::new());
     let mut clients = Vec::new();
     for _ in 0..CONNECTIONS {
@@ -207,7 +207,7 @@ async fn unread_responses_and_watches_hold_no_seats() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocked_writes_yield_their_seats_and_resume() {
     let (server, door) =
-        with(SeatLimits { seats: 1, wait: NEVER, ..Limits::default().seating }, 0).await;
+        with(SeatLimits { seats: 1, wait: NEVER, ..Limits::default().seat_limits }, 0).await;
     let held = Client::of(&server, "held").await;
     let write = |_| held.clone().ask("POST", CONFIG_MAPS, r#"{"metadata": {"generateName": "c"}}"#);
     let writes: Vec<_> = (0..20).map(write).map(tokio::spawn).collect();
@@ -251,7 +251,7 @@ async fn full_queue_or_queue_timeout_returns_429_with_retry_after_and_the_priori
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_thousand_watches_of_one_client_all_get_events() {
-    let (server, _) = with(Limits::default().seating, 0).await;
+    let (server, _) = with(Limits::default().seat_limits, 0).await;
     let path = format!("{CONFIG_MAPS}?watch=1&resourceVersion=1");
     let mut watches = Vec::new();
     while watches.len() < 10_000 {

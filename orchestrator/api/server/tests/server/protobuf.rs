@@ -19,7 +19,7 @@ async fn get(server: &TestServer, path: &str, media_type: &str) -> Bytes {
 
 /// Returns the contents of each occurrence of a field.
 fn field(message: &[u8], number: u32) -> Vec<&[u8]> {
-    let fields = Fields::of(message).filter_map(|field| match field.expect("a valid message") {
+    let fields = Fields::new(message).filter_map(|field| match field.expect("a valid message") {
         (found, WireValue::Bytes(bytes)) if found == number => Some(bytes),
         _ => None,
     });
@@ -103,7 +103,7 @@ async fn errors_discovery_and_kinds_without_protobuf_use_json() {
 /// An informer lists again only if it can read the 410 that ends its watch.
 #[test]
 fn status_of_an_expired_watch_has_a_protobuf_encoding() {
-    let (kind, status) = (Kind::machinery("Status"), Status::too_old(1, 2).to_json());
+    let (kind, status) = (Kind::meta("Status"), Status::too_old(1, 2).to_json());
     let message = write_protobuf(&kind, status.to_string().as_bytes()).expect("a message");
     let body = [protobuf_envelope("v1", "Status", message.len()), message].concat();
     assert_eq!(read_protobuf(&kind, &body), Ok(status));
@@ -126,7 +126,7 @@ async fn metadata_is_served_without_the_other_fields() {
     };
     let object = read(&format!("{CONFIG_MAPS}/a"), "PartialObjectMetadata").await;
     assert_eq!(field(field(&object, 1)[0], 1), [b"a"]);
-    assert_eq!(Fields::of(&object).count(), 1);
+    assert_eq!(Fields::new(&object).count(), 1);
     let list = read(CONFIG_MAPS, "PartialObjectMetadataList").await;
     assert_eq!(field(&list, 2), [&object]);
     server.stop().await;

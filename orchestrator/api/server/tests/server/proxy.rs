@@ -28,7 +28,11 @@ impl PodStreams for FakeBackends {
         FakePodStreams.logs(pod, options)
     }
 
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+    fn connect_to_pod_ip<'a>(
+        &'a self,
+        pod: &'a Value,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
         let name = podium_types::object::name(pod).to_owned();
         Box::pin(async move {
             let (ours, theirs) = tokio::io::duplex(1024);

@@ -99,7 +99,7 @@ async fn storage_statuses_support_patch_and_update() {
         ),
     ] {
         let untimed = |mut object: Value| {
-            object::map_of(&mut object["status"]).remove("lastPhaseTransitionTime");
+            object::ensure_map(&mut object["status"]).remove("lastPhaseTransitionTime");
             object["status"].take()
         };
         let (collection, [patched, mut updated]) = (format!("{group}/{resource}"), changes);
@@ -115,7 +115,7 @@ async fn storage_statuses_support_patch_and_update() {
         let (_, _, text) = server.call("PUT", &path, &[], &object.to_string()).await;
         // An omitted phase gets its default.
         if let Some(phase) = first.get("phase") {
-            object::map_of(&mut updated).entry("phase").or_insert_with(|| phase.clone());
+            object::ensure_map(&mut updated).entry("phase").or_insert_with(|| phase.clone());
         }
         assert_eq!(untimed(parsed(&text)), updated, "{text}");
     }

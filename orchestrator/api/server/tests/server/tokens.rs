@@ -169,7 +169,7 @@ async fn invalid_tokens_keep_anonymous_limits() {
             assert_eq!(answer.status(), 401);
             // A request holds its memory until its response is sent.
             let freed = async {
-                while server.server.strangers_memory_bytes() > 0 {
+                while server.server.unauthenticated_memory_bytes() > 0 {
                     tokio::task::yield_now().await;
                 }
             };

@@ -19,7 +19,11 @@ const CALL_LIMITS: CallLimits = CallLimits { time: DEADLINE, response_bytes_max:
 pub(super) struct LocalPods;
 
 impl PodStreams for LocalPods {
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+    fn connect_to_pod_ip<'a>(
+        &'a self,
+        pod: &'a Value,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
             if object::name(pod) == "dead" {
                 std::future::pending::<()>().await;
@@ -56,7 +60,8 @@ pub(super) async fn serve(server: &TestServer, hook: &Webhook, name: &str, pods:
 }
 
 async fn post(server: &TestServer, callee: &WebhookTarget) -> Result<Value, String> {
-    let answer = server.pipeline.outside().callbacks.post(callee, "7".into(), CALL_LIMITS).await;
+    let answer =
+        server.pipeline.external().webhook_client.post(callee, "7".into(), CALL_LIMITS).await;
     answer.map(|body| serde_json::from_slice(&body).expect("JSON")).map_err(|it| it.to_string())
 }
 
@@ -67,7 +72,7 @@ fn assert_fails(answer: Result<Value, String>, why: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_is_verified_by_name_and_ca_bundle() {
     let (server, hook) = (server().await, Webhook::start(Value::clone).await);
-    let callee = WebhookTarget::of(&hook.client_config());
+    let callee = WebhookTarget::from_client_config(&hook.client_config());
     assert_eq!(post(&server, &callee).await, Ok(json!(7)));
     let stranger = Webhook::start(Value::clone).await.authority.clone().into_bytes();
     for (authorities, why) in
@@ -76,12 +81,12 @@ async fn server_is_verified_by_name_and_ca_bundle() {
         assert_fails(post(&server, &WebhookTarget { authorities, ..callee.clone() }).await, why);
     }
     let place = ServerLocation::Url(format!("https://localhost:{}", hook.port));
-    let misnamed = WebhookTarget { place, ..callee.clone() };
+    let misnamed = WebhookTarget { location: place, ..callee.clone() };
     assert_fails(post(&server, &misnamed).await, "not valid for name");
     assert_eq!(hook.calls(), 1);
     let careless = TlsOptions { insecure_skip_verify: true, ..TlsOptions::default() };
-    let callbacks = &server.pipeline.outside().callbacks;
-    assert!(callbacks.connect(&misnamed, &careless, DEADLINE).await.is_ok());
+    let webhook_client = &server.pipeline.external().webhook_client;
+    assert!(webhook_client.connect(&misnamed, &careless, DEADLINE).await.is_ok());
 
     for (last_year, expected) in [(4000, None), (2001, Some("Expired"))] {
         let (mut params, key) = (Webhook::names(), rcgen::KeyPair::generate().expect("a key"));
@@ -89,7 +94,7 @@ async fn server_is_verified_by_name_and_ca_bundle() {
         params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
         let own = params.self_signed(&key).expect("a certificate");
         let hook = Webhook::with_certificate(&own, &key, own.pem(), Value::clone).await;
-        let answer = post(&server, &WebhookTarget::of(&hook.client_config())).await;
+        let answer = post(&server, &WebhookTarget::from_client_config(&hook.client_config())).await;
         match expected {
             None => assert_eq!(answer, Ok(json!(7)), "it is its own authority"),
             Some(why) => assert_fails(answer, why),
@@ -101,7 +106,7 @@ async fn server_is_verified_by_name_and_ca_bundle() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_are_reused_and_closed_ones_replaced() {
     let (server, hook) = (server().await, Webhook::start(Value::clone).await);
-    let callee = WebhookTarget::of(&hook.client_config());
+    let callee = WebhookTarget::from_client_config(&hook.client_config());
     for _ in 0..5 {
         assert_eq!(post(&server, &callee).await, Ok(json!(7)));
     }
@@ -121,14 +126,16 @@ async fn response_has_time_and_size_limits_and_no_redirects() {
         _ => WebhookReply::Raw(307, ""),
     });
     let (server, hook) = (server().await, hook.await);
-    let (callee, short) = (WebhookTarget::of(&hook.client_config()), Duration::from_millis(100));
+    let (callee, short) =
+        (WebhookTarget::from_client_config(&hook.client_config()), Duration::from_millis(100));
     for (body, time, error) in [
         ("\"hang\"", short, CallError::TooSlow(short)),
         ("\"flood\"", DEADLINE, CallError::TooLarge(CALL_LIMITS.response_bytes_max)),
         ("\"move\"", DEADLINE, CallError::Refused(307)),
     ] {
-        let callbacks = &server.pipeline.outside().callbacks;
-        let answer = callbacks.post(&callee, body.into(), CallLimits { time, ..CALL_LIMITS }).await;
+        let webhook_client = &server.pipeline.external().webhook_client;
+        let answer =
+            webhook_client.post(&callee, body.into(), CallLimits { time, ..CALL_LIMITS }).await;
         assert_eq!(answer, Err(error));
     }
     server.stop().await;
@@ -138,12 +145,14 @@ async fn response_has_time_and_size_limits_and_no_redirects() {
 async fn service_call_uses_a_responsive_ready_pod() {
     let (server, hook) =
         (TestServer::start(Arc::new(LocalPods)).await, Webhook::start(Value::clone).await);
-    let callee = WebhookTarget::of(&serve(&server, &hook, "hook", &["dead", "alive"]).await);
+    let callee =
+        WebhookTarget::from_client_config(&serve(&server, &hook, "hook", &["dead", "alive"]).await);
     for _ in 0..2 {
         assert_eq!(post(&server, &callee).await, Ok(json!(7)));
         hook.hang_up();
     }
-    let other = WebhookTarget::of(&serve(&server, &hook, "other", &["third"]).await);
+    let other =
+        WebhookTarget::from_client_config(&serve(&server, &hook, "other", &["third"]).await);
     assert_fails(post(&server, &other).await, "not valid for name");
 
     assert_eq!(post(&server, &callee).await, Ok(json!(7)));
@@ -169,11 +178,11 @@ async fn redirects_are_followed_on_request_and_only_to_https() {
     ] {
         let target = format!("{scheme}://127.0.0.1:{}/keys", keys.port);
         let moved = Webhook::start(move |_: &Value| WebhookReply::Redirect(target.clone())).await;
-        let mut callee = WebhookTarget::of(&moved.client_config());
+        let mut callee = WebhookTarget::from_client_config(&moved.client_config());
         callee.authorities.extend(keys.authority.bytes());
         let call = WebhookRequest { follow_redirects, ..WebhookRequest::default() };
-        let callbacks = &server.pipeline.outside().callbacks;
-        assert_eq!(callbacks.send(&callee, call, CALL_LIMITS).await, expected);
+        let webhook_client = &server.pipeline.external().webhook_client;
+        assert_eq!(webhook_client.send(&callee, call, CALL_LIMITS).await, expected);
     }
     server.stop().await;
 }
@@ -193,7 +202,7 @@ async fn url_uses_the_proxy_and_falls_back_to_direct() {
     let (address, target) =
         (listener.local_addr().expect("bound"), format!("{HOST}:{}", direct.port));
     let place = ServerLocation::Url(format!("https://{target}/"));
-    let callee = WebhookTarget { place, authorities: own.cert.pem().into() };
+    let callee = WebhookTarget { location: place, authorities: own.cert.pem().into() };
     let upstream = ("127.0.0.1", proxied.port);
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {

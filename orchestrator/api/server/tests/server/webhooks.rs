@@ -170,7 +170,8 @@ async fn webhooks_are_not_called_for_webhook_configurations_or_cluster_critical_
         .await
         .expect("it leads");
     let call = async |step| {
-        podium_api::step_executor::make(pipeline, &podium_api::User::system("node:n"), step).await
+        podium_api::step_executor::execute_step(pipeline, &podium_api::User::system("node:n"), step)
+            .await
     };
     let object = json!({"metadata": {"name": "n"}});
     call(Step::Create { resource: resources::NODES, object }).await.expect("a node registers");

@@ -76,7 +76,7 @@ impl TestServer {
         let https = HttpsClient::new(Arc::clone(&store));
         https.set_pod_dialer(Arc::clone(&streams));
         let pipeline = Pipeline::new(store, clock, ids, Config::default())
-            .with_callbacks(Arc::new(https))
+            .with_webhook_client(Arc::new(https))
             .with_expressions(Arc::new(crate::cel::pool(podium_cel::Limits::default())));
         bootstrap::ensure(&pipeline, &[[192, 0, 2, 1].into()], 6443).await.expect("first objects");
 
@@ -92,7 +92,7 @@ impl TestServer {
         let thread = OpenPath {
             path: THREAD,
             parameter: "",
-            answer: Box::new(|_| std::thread::current().name().map(Value::from)),
+            handler: Box::new(|_| std::thread::current().name().map(Value::from)),
         };
         let server = Server::with_limits(pipeline.clone(), streams, Some(thread), limits);
         let served =

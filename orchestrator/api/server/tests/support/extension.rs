@@ -221,7 +221,11 @@ fn with(mut answer: Response<Body>, lines: &[(&'static str, &str)]) -> Response<
 }
 
 impl PodStreams for ExtensionServer {
-    fn reach<'a>(&'a self, _: &'a Value, _: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+    fn connect_to_pod_ip<'a>(
+        &'a self,
+        _: &'a Value,
+        _: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
         let (ours, theirs) = tokio::io::duplex(16 * 1024);
         tokio::spawn(self.clone().serve(theirs));
         let (reader, writer) = tokio::io::split(ours);

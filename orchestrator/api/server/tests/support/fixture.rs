@@ -128,7 +128,7 @@ impl Fixture {
     pub async fn delete(&self, key: &ObjectKey, options: &DeleteOptions) -> Result<Value, Status> {
         let target = self.pipeline.target(key)?;
         let deleted = self.pipeline.delete(&self.admin, &target, options).await?;
-        Ok(deleted.answer(&target.resource))
+        Ok(deleted.response(&target.resource))
     }
 
     /// Lists objects, and returns their names together with the full result.

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::Scale;
 use super::columns::Columns;
-use crate::object::{self, at, map_of};
+use crate::object::{self, at, ensure_map};
 use crate::resource::Rules;
 use crate::schema::Schema;
 use crate::schema::structural::{HEAD, check_bounds};
@@ -41,7 +41,7 @@ impl Rules for CustomResourceRules {
 
     /// Resets the initial status to the schema's default, if any.
     fn prepare_create(&self, object: &mut Value) {
-        if self.has_status && map_of(object).remove("status").is_some() {
+        if self.has_status && ensure_map(object).remove("status").is_some() {
             self.set_defaults(object);
         }
     }

@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::object::map_of;
+use crate::object::ensure_map;
 use crate::validation::{Path, Report, text};
 
 /// The dotted field paths in `subresources.scale`.
@@ -37,7 +37,7 @@ impl Scale {
     /// Sets the object's desired replica count.
     pub fn set_replicas(&self, object: &mut Value, replicas: Value) {
         let names = self.spec_replicas_path.split('.').skip(1);
-        *names.fold(object, |parent, name| map_of(parent).entry(name).or_insert(Value::Null)) =
+        *names.fold(object, |parent, name| ensure_map(parent).entry(name).or_insert(Value::Null)) =
             replicas;
     }
 

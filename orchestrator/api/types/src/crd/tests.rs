@@ -43,7 +43,7 @@ fn widget(spec: Value) -> Value {
 
 /// Prunes an object and applies its defaults.
 fn read(definition: &ResourceDefinition, object: Value) -> Value {
-    let kind = &definition.forms[0].kind;
+    let kind = &definition.versions[0].kind;
     let mut object = check(kind, object, FieldValidation::Ignore).expect("an object").object;
     definition.rules.set_defaults(&mut object);
     object
@@ -69,7 +69,7 @@ fn unknown_fields_are_pruned_and_reported() {
         "inner": {"kind": "K", "apiVersion": "v1", "metadata": {"name": "i", "x": 1}, "x": 1}
     }}"#;
     let decoded =
-        decode(&widgets.forms[0].kind, body.as_bytes(), FieldValidation::Warn).expect("JSON");
+        decode(&widgets.versions[0].kind, body.as_bytes(), FieldValidation::Warn).expect("JSON");
     let expected = widget(json!({
         "list": [{"a": 1}], "map": {"k": {"a": 0.5}}, "time": "2026-01-01T01:00:00.50+01:00",
         "open": {"y": [{"z": null}], "shut": {}},
@@ -158,8 +158,9 @@ fn preserved_unknown_fields_have_field_managers() {
             "inner": {"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true},
         }}),
     );
-    let parts =
-        |path: &[&str]| Cursor::root(&widgets.forms[0].kind.schema).walk(path).map(Cursor::parts);
+    let parts = |path: &[&str]| {
+        Cursor::root(&widgets.versions[0].kind.schema).walk(path).map(Cursor::parts)
+    };
     assert_eq!(parts(&["spec", "other"]), Some(Granularity::Any));
     assert_eq!(parts(&["spec", "sets"]), Some(Granularity::Entries));
     assert_eq!(parts(&["spec", "sets", "a"]), Some(Granularity::Values));

@@ -31,7 +31,7 @@ pub fn may_be_related(resource: &GroupResource) -> bool {
 
 /// The keys of a pod's PVCs.
 #[must_use]
-pub fn of(pod: &Value) -> Vec<ObjectKey> {
+pub fn list_keys(pod: &Value) -> Vec<ObjectKey> {
     let namespace = object::namespace(pod);
     let key = |name| ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, namespace, name);
     storage::claims_of(pod).into_iter().map(key).collect()

@@ -14,7 +14,7 @@ impl fmt::Display for Quantity {
         }
         match self.format {
             // Binary quantities that are below 1024 or have a fraction are printed as decimal.
-            Format::BinarySi if self.is_whole() && self.nanos.abs() >= 1024 * NANO => {
+            Format::BinarySi if self.is_integer() && self.nanos.abs() >= 1024 * NANO => {
                 let (number, steps) = reduce(self.nanos / NANO, 1024, BINARY.len() - 1);
                 write!(f, "{number}{}", BINARY[steps])
             }

@@ -108,8 +108,8 @@ fn fully_populated_objects_round_trip_through_typed_views() {
     survives::<authentication::v1::TokenRequest>(&request);
     survives::<core::v1::Binding>(&Kind::built_in("", "v1", "Binding"));
     survives::<policy::v1::Eviction>(&Kind::built_in("policy", "v1", "Eviction"));
-    survives::<meta::v1::Status>(&Kind::machinery("Status"));
-    survives::<meta::v1::DeleteOptions>(&Kind::machinery("DeleteOptions"));
+    survives::<meta::v1::Status>(&Kind::meta("Status"));
+    survives::<meta::v1::DeleteOptions>(&Kind::meta("DeleteOptions"));
 }
 
 /// The result of merging two values of a list field.

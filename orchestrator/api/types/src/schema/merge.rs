@@ -47,7 +47,7 @@ const METADATA: [MergeMarker; 2] =
 /// Looks up the patch strategy of a type's field.
 pub(crate) fn merge_of(ty: &str, field: &str) -> Option<Merge> {
     let stored = kinds::served().iter().filter(|resource| resource.is_stored_form());
-    let stored = stored.flat_map(|resource| resource.definition.merge_marks);
+    let stored = stored.flat_map(|resource| resource.definition.merge_markers);
     let mut marks = METADATA.iter().chain(stored);
     marks.find(|(owner, name, _)| *owner == ty && *name == field).map(|(.., merge)| *merge)
 }

@@ -117,7 +117,7 @@ impl<'a> Envelope<'a> {
     fn read(body: &'a [u8]) -> Result<Self, ProtobufError> {
         let body = body.strip_prefix(MAGIC).ok_or(ProtobufError::Magic)?;
         let mut envelope = Self::default();
-        for field in Fields::of(body) {
+        for field in Fields::new(body) {
             match field? {
                 (1, WireValue::Bytes(type_meta)) => {
                     envelope.api_version = read_string(find_part(type_meta, 1)?)?;
@@ -178,7 +178,7 @@ impl<'t> Reader<'t> {
         message: &[u8],
         object: &mut Map<String, Value>,
     ) -> Result<(), ProtobufError> {
-        for field in Fields::of(message) {
+        for field in Fields::new(message) {
             let (number, raw) = field?;
             match (find_field(ty, number_path, number), raw) {
                 (FieldLookup::Field(field), raw) => {
@@ -290,7 +290,7 @@ impl<'t> Reader<'t> {
             // A nested list is a named type in Go, and a wrapper message in protobuf.
             (FieldType::List(shape), WireValue::Bytes(message)) => {
                 let mut items = Vec::new();
-                for field in Fields::of(message) {
+                for field in Fields::new(message) {
                     items.push(self.read_value(shape, field?.1)?);
                 }
                 Value::Array(items)
@@ -362,7 +362,7 @@ pub(super) fn is_zero(value: &Value) -> bool {
 /// Finds a field by number in a small message.
 fn find_part(message: &[u8], number: u32) -> Result<Option<WireValue<'_>>, Truncated> {
     let mut last = None;
-    for field in Fields::of(message) {
+    for field in Fields::new(message) {
         let (field_number, raw) = field?;
         if field_number == number {
             last = Some(raw);

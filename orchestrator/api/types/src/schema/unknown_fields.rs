@@ -30,7 +30,7 @@ pub struct UnknownFields<'a> {
 
 impl<'a> UnknownFields<'a> {
     #[must_use]
-    pub fn of(schema: &'a Schema) -> Self {
+    pub fn new(schema: &'a Schema) -> Self {
         Self { schema, additional: &[] }
     }
 
@@ -146,7 +146,7 @@ mod tests {
     use crate::resource::of;
 
     fn preserved(mut object: Value, stored: &Value) -> Value {
-        UnknownFields::of(&of("Machine").kind.schema).preserve(&mut object, stored);
+        UnknownFields::new(&of("Machine").kind.schema).preserve(&mut object, stored);
         object
     }
 

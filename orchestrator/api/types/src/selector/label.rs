@@ -175,7 +175,7 @@ impl LabelSelector {
 
     /// Whether every object is selected.
     #[must_use]
-    pub fn is_everything(&self) -> bool {
+    pub fn matches_all(&self) -> bool {
         !self.nothing && self.requirements.is_empty()
     }
 

@@ -33,7 +33,7 @@ impl Report {
         key: Option<&str>,
     ) {
         let mut seen = BTreeSet::new();
-        self.each(path, object, field, |report, path, item| {
+        self.check_each(path, object, field, |report, path, item| {
             let (path, value) = key.map_or((*path, item), |key| (path.child(key), &item[key]));
             if !seen.insert(value.to_string()) {
                 report.duplicate(&path, value.clone());
@@ -44,7 +44,7 @@ impl Report {
     /// Validates the field `conditions` as a list of `meta/v1` Conditions.
     pub(crate) fn standard_conditions(&mut self, path: &Path<'_>, object: &Value) {
         self.unique(path, object, "conditions", Some("type"));
-        self.each(path, object, "conditions", |report, path, condition| {
+        self.check_each(path, object, "conditions", |report, path, condition| {
             report.syntax(&path.child("type"), &condition["type"], names::qualified_name);
             let status = text(condition, "status").into();
             report.one_of(&path.child("status"), &status, &["False", "True", "Unknown"]);

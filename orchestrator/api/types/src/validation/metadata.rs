@@ -192,11 +192,11 @@ pub(super) fn validate_finalizer_domains(
     definition: &ResourceDefinition,
     object: &Value,
 ) {
-    let kind = &definition.forms[0].kind;
+    let kind = &definition.versions[0].kind;
     if STRICT_FINALIZER_GROUPS.contains(&kind.group.trim_end_matches(".k8s.io"))
         && kind.name != "Event"
     {
-        report.each(
+        report.check_each(
             &Path::Root.child("metadata"),
             &object["metadata"],
             "finalizers",

@@ -48,7 +48,7 @@ fn stored_causes(
 ) -> Vec<Cause> {
     let (_, mut causes) = check(definition, subresource, old, Some(old)).into_parts();
     // The schema of a custom resource is ratcheted by value, as in Kubernetes.
-    if !definition.forms[0].kind.schema.is_custom() {
+    if !definition.versions[0].kind.schema.is_custom() {
         // Checking the object as a new one leaves out the rules that forbid an update as such.
         let mut report = check(definition, None, old, None);
         if subresource == Some("status") {

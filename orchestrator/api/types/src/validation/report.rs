@@ -107,7 +107,7 @@ impl Report {
     }
 
     /// Checks each item of a list field of `object`, which is at `path`.
-    pub(crate) fn each<'v>(
+    pub(crate) fn check_each<'v>(
         &mut self,
         path: &Path<'_>,
         object: &'v Value,
@@ -207,19 +207,24 @@ impl Report {
     }
 
     /// Rejects a Kubernetes feature that Podium does not implement yet.
-    pub(crate) fn not_yet(&mut self, path: &Path<'_>) {
+    pub(crate) fn reject_unimplemented(&mut self, path: &Path<'_>) {
         self.forbidden(path, "not supported by Podium yet");
     }
 
     /// Rejects an unsupported field of `object`, unless it is absent or empty.
-    pub(crate) fn not_yet_if_set(&mut self, path: &Path<'_>, object: &Value, field: &str) {
+    pub(crate) fn reject_unimplemented_if_set(
+        &mut self,
+        path: &Path<'_>,
+        object: &Value,
+        field: &str,
+    ) {
         let is_empty = match &object[field] {
             Value::Array(list) => list.is_empty(),
             Value::Object(map) => map.is_empty(),
             value => value.is_null() || value == "",
         };
         if !is_empty {
-            self.not_yet(&path.child(field));
+            self.reject_unimplemented(&path.child(field));
         }
     }
 

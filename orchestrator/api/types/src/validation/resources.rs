@@ -60,11 +60,11 @@ pub(crate) fn validate_container_name(report: &mut Report, path: &Path<'_>, name
 
 /// Validates a quantity of the resource `name`.
 pub(crate) fn validate_amount(report: &mut Report, path: &Path<'_>, name: &str, amount: &Value) {
-    let Some(amount) = quantity::of(amount) else { return };
+    let Some(amount) = quantity::from_value(amount) else { return };
     if amount.is_negative() {
         report.invalid(path, amount.to_string(), "must be greater than or equal to 0");
     }
-    if !amount.is_whole() && (OBJECT_COUNTS.contains(&name) || is_extended(name)) {
+    if !amount.is_integer() && (OBJECT_COUNTS.contains(&name) || is_extended(name)) {
         report.invalid(path, amount.to_string(), "must be an integer");
     }
 }
@@ -80,7 +80,7 @@ pub(crate) fn warn_of_fractional_bytes(
     for name in ["memory", "ephemeral-storage", "storage"] {
         for list in lists {
             if let Some(amount) =
-                quantity::of(&object[*list][name]).filter(|amount| !amount.is_whole())
+                quantity::from_value(&object[*list][name]).filter(|amount| !amount.is_integer())
             {
                 let detail =
                     format!(r#"fractional byte value "{amount}" is invalid, must be an integer"#);

@@ -123,7 +123,8 @@ fn machine_version_accounts_for_rollbacks_and_test_images() {
         (ordered(false), Some("0.2.0")),
         (ordered(true), Some("0.2.0, may roll back to 0.1.0")),
     ] {
-        let found = MachineVersion::of(machine.to_string().as_bytes()).map(|it| it.to_string());
+        let found =
+            MachineVersion::from_machine(machine.to_string().as_bytes()).map(|it| it.to_string());
         assert_eq!(found.as_deref(), expected, "{machine}");
     }
 }
@@ -136,7 +137,7 @@ fn status_field_is_cleared_only_by_a_node_that_knows_it() {
         let newer = table.fields_after(Version::parse(version).expect("a version"));
         let mut object = json!({"status": {"copies": [{"id": 1, "bytes": 7}]}});
         let schema = &of("ReplicatedVolume").kind.schema;
-        UnknownFields::of(schema).including(&newer).preserve(&mut object, &stored);
+        UnknownFields::new(schema).including(&newer).preserve(&mut object, &stored);
         assert_eq!(object["status"]["copies"][0]["wanted"], expected);
     }
 }

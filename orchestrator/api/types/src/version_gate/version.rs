@@ -71,7 +71,7 @@ impl MachineVersion {
     /// Reads the versions from a stored Machine without decoding all of it. `None` if it reports no release; such a
     /// machine never blocks a version requirement.
     #[must_use]
-    pub fn of(machine: &[u8]) -> Option<Self> {
+    pub fn from_machine(machine: &[u8]) -> Option<Self> {
         fn fields<'a, const N: usize>(object: &'a str, names: [&str; N]) -> [&'a str; N] {
             pick(object, names).map(Option::unwrap_or_default)
         }

@@ -162,7 +162,7 @@ impl<'a> ObjectRewriter<'a> {
             object::set_metadata(&mut pod, "deletionGracePeriodSeconds", Some(json!(1)));
         }
         remove_fields(&mut pod["spec"], &["nodeName", "ephemeralContainers"]);
-        let status = object::child_mut(object::map_of(&mut pod), "status");
+        let status = object::child_mut(object::ensure_map(&mut pod), "status");
         status.retain(|field, _| field == "qosClass");
         status.insert("phase".to_owned(), json!("Pending"));
         Ok(vec![pod])
@@ -299,7 +299,7 @@ fn read_field<T: DeserializeOwned + Default>(
 }
 
 fn remove_fields(object: &mut Value, fields: &[&str]) {
-    object::map_of(object).retain(|field, _| !fields.contains(&field.as_str()));
+    object::ensure_map(object).retain(|field, _| !fields.contains(&field.as_str()));
 }
 
 #[cfg(test)]

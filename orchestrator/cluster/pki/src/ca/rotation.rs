@@ -207,7 +207,8 @@ impl RotationController {
         let token_keys = self.pipeline.token_keys().map(|keys| keys.ids()).unwrap_or_default();
         let published = PublishedKeys { authority_pem: bundle(&roots), token_keys };
         let Some(step) = published.step(view) else { return true };
-        let result = step_executor::make(&self.pipeline, &User::system("authority"), step).await;
+        let result =
+            step_executor::execute_step(&self.pipeline, &User::system("authority"), step).await;
         if let Err(status) = &result {
             tracing::debug!(
                 message = status.message,

@@ -132,7 +132,7 @@ impl RotationHandler {
             "authority": describe_roots(CLUSTER, view)?,
             "frontProxy": describe_roots(front_proxy::PURPOSE, view)?,
             "tokens": {"keys": keys},
-            "administrators": Administrators::of(view).list_valid(&self.configured, view),
+            "administrators": Administrators::load(view).list_valid(&self.configured, view),
             "expulsions": revocations::count_expulsions(view),
             "unreached": super::propagation::list_unreached(&*self.store, view),
         }))
@@ -160,7 +160,7 @@ fn rotate_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, S
         let root = RootCa::generate(purpose, Some(&roots.signer.key)).map_err(internal)?;
         match overlap {
             Some(overlap) => roots.announce(root, now, overlap).map_err(ring_full_status)?,
-            None => roots = Roots::alone(root, Some(now)),
+            None => roots = Roots::with_single_key(root, Some(now)),
         }
         writes.push((purpose.key, serde_json::to_vec(&roots).map_err(Status::internal)?));
     }
@@ -177,7 +177,7 @@ fn rotate_token_key(view: &View, now: i64, is_immediate: bool) -> Result<Writes,
     let mut keys = StoredKey::ring(&record.value).map_err(Status::internal)?;
     let key = StoredKey::generate().map_err(Status::internal)?;
     if is_immediate {
-        keys = RotationRing::alone(key, Some(now));
+        keys = RotationRing::with_single_key(key, Some(now));
     } else {
         keys.announce(key, now, TOKEN_OVERLAP_SECONDS).map_err(ring_full_status)?;
     }

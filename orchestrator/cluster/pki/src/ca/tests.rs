@@ -180,9 +180,12 @@ impl Voter {
     }
 
     async fn make(&self, resource: GroupResource, object: Value) {
-        let made =
-            step_executor::make(&self.pipeline, &User::admin(), Step::Create { resource, object })
-                .await;
+        let made = step_executor::execute_step(
+            &self.pipeline,
+            &User::admin(),
+            Step::Create { resource, object },
+        )
+        .await;
         made.unwrap_or_else(|status| panic!("{}", status.message));
     }
 
@@ -243,7 +246,7 @@ async fn ca_rotation_survives_failover_and_keeps_clients_until_drop() {
         voter.authority.reload(&**voter.pipeline.store());
         let patch = json!({"data": {"ca.crt": voter.authority.pem()}});
         let step = Step::Patch { key, subresource: None, patch };
-        assert!(step_executor::make(&voter.pipeline, &User::admin(), step).await.is_ok());
+        assert!(step_executor::execute_step(&voter.pipeline, &User::admin(), step).await.is_ok());
     };
     tell_pods().await;
     voter.lead(1).await;

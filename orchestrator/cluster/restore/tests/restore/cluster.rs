@@ -204,7 +204,7 @@ impl Cluster {
     }
 
     fn call(&self, step: Step) {
-        finish(step_executor::make(&self.pipeline, &User::system("controller:test"), step))
+        finish(step_executor::execute_step(&self.pipeline, &User::system("controller:test"), step))
             .unwrap();
     }
 

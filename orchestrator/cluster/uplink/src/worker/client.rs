@@ -148,7 +148,7 @@ impl Client for RemoteClient {
         })
     }
 
-    fn lenders<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<String>> {
+    fn list_image_peers<'a>(&'a self, image: &'a str) -> BoxFuture<'a, Vec<String>> {
         Box::pin(async move {
             // Use a separate session, because an older voter closes it on this request.
             let Ok(mut session) = self.dial.dial().await else { return Vec::new() };

@@ -234,7 +234,7 @@ async fn apply_write(pipeline: &Pipeline, user: &User, call: WorkerRequest) -> R
             step_executor::update(pipeline, user, &key.into(), subresource, Input::Json(object))
                 .await
         }
-        call => step_executor::make(pipeline, user, call.step()?).await,
+        call => step_executor::execute_step(pipeline, user, call.step()?).await,
     }
 }
 

@@ -93,7 +93,7 @@ impl Cache {
     /// Fails the current reconcile if an object that `is_needed` selects could not be cached because of a panic.
     pub(super) fn require_cached(&self, is_needed: impl Fn(&ObjectKey) -> bool) {
         if let Some((_, panic)) = self.undecodable.iter().find(|(key, _)| is_needed(key))
-            && panic_containment::is_inside()
+            && panic_containment::is_contained()
         {
             Panic::clone(panic).resume();
         }

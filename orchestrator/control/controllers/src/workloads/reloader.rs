@@ -80,7 +80,7 @@ fn plan(cache: &Cache, workload: &Object) -> Option<Plan> {
     let mut current_hashes = BTreeMap::new();
     // The revision and name of the changed object that was written last.
     let mut latest_change = None;
-    for (resource, name) in References::of(&spec).each() {
+    for (resource, name) in References::from_pod_spec(&spec).iter() {
         let qualified_name = format!("{resource}/{name}");
         let used = cache.object(&ObjectKey::new(resource, &workload.key.namespace, name));
         let Some(hash) =

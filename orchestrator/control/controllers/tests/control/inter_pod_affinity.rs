@@ -37,7 +37,7 @@ fn anti_affinity_of_running_pod_applies_only_to_namespaces_it_selects() {
         (json!({"namespaceSelector": {}}), ""),
     ] {
         let (mut cluster, mut term, mut reach) = (cluster(1), term("a", HOST), reach);
-        object::map_of(&mut term).append(object::map_of(&mut reach));
+        object::ensure_map(&mut term).append(object::ensure_map(&mut reach));
         cluster.put(objects::namespace("other"));
         let hermit = objects::within("other", objects::pod("hermit", "h", 100));
         cluster.make_with(hermit, json!({"affinity": {"podAntiAffinity": {REQUIRED: [term]}}}));

@@ -108,7 +108,7 @@ impl Api {
     pub fn make(&mut self, user: &User, step: Step) -> CallResult {
         let result = match step {
             Step::Bind { pods } => bound(&self.bind(user, &pods)),
-            step => result_of(block_on(step_executor::make(&self.pipeline, user, step))),
+            step => result_of(block_on(step_executor::execute_step(&self.pipeline, user, step))),
         };
         self.drain_watch();
         result
@@ -116,14 +116,14 @@ impl Api {
 
     /// Makes a call that must be rejected, and returns the message.
     pub fn rejection(&self, step: Step) -> String {
-        block_on(step_executor::make(&self.pipeline, &User::admin(), step))
+        block_on(step_executor::execute_step(&self.pipeline, &User::admin(), step))
             .expect_err("a rejection")
             .message
     }
 
     /// Makes fire-and-forget calls.
     pub fn report(&mut self, user: &User, steps: Vec<Step>) {
-        let made = block_on(step_executor::make_all(&self.pipeline, user, steps));
+        let made = block_on(step_executor::execute_all(&self.pipeline, user, steps));
         made.into_iter().for_each(|made| drop(result_of(made)));
         self.drain_watch();
     }

@@ -30,13 +30,13 @@ impl CelEngine for CompilesAll {
         NoCelEngine.evaluate(evaluation)
     }
 
-    fn judge<'a>(
+    fn validate_rules<'a>(
         &'a self,
         schema: &'a Arc<Value>,
         object: &'a Value,
         old: Option<&'a Value>,
     ) -> Results<'a, Cause> {
-        NoCelEngine.judge(schema, object, old)
+        NoCelEngine.validate_rules(schema, object, old)
     }
 }
 

@@ -9,7 +9,7 @@ pub fn key_of(value: &Value) -> ObjectKey {
     let text = |field: &str| value[field].as_str().unwrap_or_default();
     let (group, version) = text("apiVersion").rsplit_once('/').unwrap_or(("", text("apiVersion")));
     let kind = kinds::of_kind(group, version, text("kind"));
-    let resource = kind.expect("a kind that is stored").stored_as().clone();
+    let resource = kind.expect("a kind that is stored").storage_resource().clone();
     object::key_of(resource, value)
 }
 
@@ -99,7 +99,7 @@ pub fn replica_set(name: &str, replicas: i32) -> Value {
 pub fn workload(kind: &str, name: &str) -> Value {
     let mut workload = deployment(name, 1, "image:1");
     workload["kind"] = json!(kind);
-    object::map_of(&mut workload["spec"]).remove("replicas");
+    object::ensure_map(&mut workload["spec"]).remove("replicas");
     workload
 }
 

@@ -11,7 +11,7 @@ use super::objects::{self, pod_key};
 impl Cluster {
     /// Creates an object with additional spec fields, without running the controllers.
     pub fn make_with(&mut self, mut object: Value, mut spec: Value) -> ObjectKey {
-        object::map_of(&mut object["spec"]).append(object::map_of(&mut spec));
+        object::ensure_map(&mut object["spec"]).append(object::ensure_map(&mut spec));
         let key = objects::key_of(&object);
         self.put(object);
         key

@@ -21,7 +21,7 @@ impl WebhookClient for Extenders {
         body: Bytes,
         _: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        let ServerLocation::Service { path, .. } = &callee.place else { panic!("{callee:?}") };
+        let ServerLocation::Service { path, .. } = &callee.location else { panic!("{callee:?}") };
         let sent: Value = serde_json::from_slice(&body).expect("JSON");
         let answer = match path.as_str() {
             "/x/hangs" => return Box::pin(pending()),
@@ -78,7 +78,7 @@ async fn scheduling_result(pipeline: &Pipeline, name: &str, extenders: Value) ->
 fn extenders_filter_prioritize_and_bind_while_another_hangs() {
     let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
     let called = Arc::new(Extenders::default());
-    let users = pipeline(&store).with_callbacks(called.clone());
+    let users = pipeline(&store).with_webhook_client(called.clone());
     let sent = |path: &str| {
         let calls = called.0.lock().expect("no panic");
         calls.iter().rfind(|call| call.0 == path).expect("it was called").1.clone()

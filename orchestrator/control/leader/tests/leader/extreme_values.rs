@@ -161,11 +161,12 @@ fn subjects(cluster: &Cluster, scenario: &Scenario) -> Vec<Handle> {
     let resources = cluster.pipeline.resources();
     let derived = scenario.derived.iter().filter_map(|kind| {
         let resource = resources.all().find(|it| it.kind.name == *kind).expect("a served kind");
-        cluster.list(resource.stored_as()).pop()
+        cluster.list(resource.storage_resource()).pop()
     });
     let versions = |object: Value| {
         let Handle { resource, name } = cluster.handle(&object);
-        let same = resources.all().filter(move |it| it.stored_as() == resource.stored_as());
+        let same =
+            resources.all().filter(move |it| it.storage_resource() == resource.storage_resource());
         same.map(move |it| Handle { resource: Arc::clone(it), name: name.clone() })
     };
     scenario.subjects.iter().cloned().chain(derived).flat_map(versions).collect()

@@ -57,7 +57,7 @@ fn other_deployments_roll_out_while_one_is_quarantined() {
 
         let key = ObjectKey::new(resources::DEPLOYMENTS, "default", "bad");
         let fix = Step::Patch { key, subresource: None, patch: deployment("bad", "web") };
-        step_executor::make(&users, &User::admin(), fix).await.expect("patched");
+        step_executor::execute_step(&users, &User::admin(), fix).await.expect("patched");
         put_under(&store, "/registry/core/pods/default/bad-", 2).await;
         put_under(&store, EVENTS, 2).await;
         assert!(has_event(RESUMED));

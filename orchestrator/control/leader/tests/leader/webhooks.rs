@@ -76,7 +76,7 @@ fn hung_webhook_blocks_only_its_own_pods() {
     let (clock, ids) = (NoTimeoutEnv(SystemClock::default().now()), SequentialIds::default());
     let users =
         Pipeline::new(Arc::clone(&store), Arc::new(clock), Arc::new(ids), Config::default())
-            .with_callbacks(Arc::new(HangingWebhook { called, over: over.shared() }));
+            .with_webhook_client(Arc::new(HangingWebhook { called, over: over.shared() }));
     lead_during(&users, async {
         put_under(&store, "/registry/core/serviceaccounts/default/", 1).await;
         let quota = json!({"metadata": {"name": "q"}, "spec": {"hard": {"pods": "1000"}}});
@@ -133,10 +133,13 @@ fn taint_eviction_and_preemption_bypass_webhooks() {
         let evict = Step::Evict { pod, uid: other };
         for (controller, step) in [(TaintEviction.name(), delete), (Scheduler.name(), evict)] {
             let refused =
-                podium_api::step_executor::make(&pipeline, &User::admin(), step.clone()).await;
+                podium_api::step_executor::execute_step(&pipeline, &User::admin(), step.clone())
+                    .await;
             assert_eq!(refused.map_err(|status| status.code), Err(500));
             let user = User::system(&format!("controller:{controller}"));
-            podium_api::step_executor::make(&pipeline, &user, step).await.expect("nobody is asked");
+            podium_api::step_executor::execute_step(&pipeline, &user, step)
+                .await
+                .expect("nobody is asked");
         }
     });
 }
@@ -165,7 +168,8 @@ fn wildcard_webhook_blocks_users_but_not_the_clusters_own_records() {
                 (User::admin(), Some(500)),
                 (User::system("controller:test"), (!is_exempt).then_some(500)),
             ] {
-                let made = podium_api::step_executor::make(&pipeline, &user, step.clone()).await;
+                let made =
+                    podium_api::step_executor::execute_step(&pipeline, &user, step.clone()).await;
                 assert_eq!(made.err().map(|status| status.code), refusal, "{step:?}");
             }
         }
@@ -197,7 +201,7 @@ fn refused_write_of_a_standalone_controller_has_an_event_until_it_succeeds() {
             let patch = json!({"metadata": {"annotations": {"a": "b"}}});
             let step = Step::Patch { key: key.clone(), subresource, patch };
             let result =
-                podium_api::step_executor::make_reported(&pipeline, &user, "test", step).await;
+                podium_api::step_executor::execute_and_report(&pipeline, &user, "test", step).await;
             assert_eq!(result.is_ok(), events == 0);
             assert_eq!(
                 store.local().range("/registry/core/events/default/refused.a.").count(),

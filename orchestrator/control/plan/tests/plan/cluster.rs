@@ -61,7 +61,8 @@ impl Cluster {
     }
 
     pub(crate) fn call(&self, step: Step) {
-        block_on(step_executor::make(&self.0, &User::system("controller:test"), step)).unwrap();
+        block_on(step_executor::execute_step(&self.0, &User::system("controller:test"), step))
+            .unwrap();
     }
 
     /// Runs the controllers and starts pods until nothing is left to do.

@@ -303,7 +303,7 @@ fn apply_checks_permissions_and_hides_secret_values() {
     assert!(!json!(report).to_string().contains("hunter2"));
     let report = cluster
         .snapshot()
-        .plan(&User::of("viewer", Vec::new()), &apply(&[service("web")]))
+        .plan(&User::with_groups("viewer", Vec::new()), &apply(&[service("web")]))
         .unwrap();
     assert!(report.blockers[0].message.contains("User \"viewer\" cannot patch"), "{report:#?}");
 }

@@ -55,7 +55,7 @@ impl Objects {
             Step::Patch { key, patch, .. } => {
                 let present = self.all.get_mut(&key).expect("an object");
                 let fields = patch.as_object().cloned().into_iter().flatten();
-                object::map_of(present).extend(fields.filter(|(name, _)| name != "metadata"));
+                object::ensure_map(present).extend(fields.filter(|(name, _)| name != "metadata"));
             }
             Step::Delete { key, .. } => drop(self.all.remove(&key)),
             other => panic!("{other:?}"),

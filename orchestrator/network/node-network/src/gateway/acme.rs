@@ -219,7 +219,7 @@ impl AcmeController {
     }
 
     async fn write(&self, step: Step) -> Result<(), ApiError> {
-        step_executor::make(&self.pipeline, &User::system(USER), step).await?;
+        step_executor::execute_step(&self.pipeline, &User::system(USER), step).await?;
         Ok(())
     }
 

@@ -65,7 +65,7 @@ async fn write(
             }
         }
         let plan = Arc::clone(&plans.borrow_and_update());
-        let results = step_executor::make_all(&pipeline, &user, plan.steps.clone()).await;
+        let results = step_executor::execute_all(&pipeline, &user, plan.steps.clone()).await;
         for (step, result) in plan.steps.iter().zip(&results) {
             step_executor::report_result(&pipeline, "gateway", step, result).await;
         }

@@ -176,7 +176,7 @@ impl PolicyCache {
 fn policy(mut object: Value) -> Policy {
     let key = object::key_of(resources::NETWORK_POLICIES, &object);
     quarantine::attempt(super::COMPONENT, key, || Policy::parse(&object)).unwrap_or_else(|| {
-        let spec = object::child_mut(object::map_of(&mut object), "spec");
+        let spec = object::child_mut(object::ensure_map(&mut object), "spec");
         spec.retain(|field, _| field != "ingress" && field != "egress");
         Policy::parse(&object)
     })

@@ -10,7 +10,7 @@
 
 use jiff::Timestamp;
 use podium_plugin_api::Code;
-use podium_types::object::{at, child_mut, list_at, map_of, str_at};
+use podium_types::object::{at, child_mut, ensure_map, list_at, str_at};
 use podium_types::time::print_time;
 use podium_types::{Quantity, quantity, storage};
 use serde_json::{Value, json};
@@ -30,7 +30,7 @@ const RESIZE_CONDITIONS: [&str; 4] =
 /// Whether a volume needs node expansion. An external resizer signals this on the PVC. For a built-in driver, the sizes
 /// of the PVC and the PersistentVolume are compared.
 pub(super) fn is_due(claim: &Value, volume: &Value, is_built_in: bool) -> bool {
-    let size = quantity::of(at(claim, &["status", "capacity", "storage"]));
+    let size = quantity::from_value(at(claim, &["status", "capacity", "storage"]));
     if is_built_in && size.is_some_and(|size| size.value() < storage::capacity(volume).value()) {
         return true;
     }
@@ -57,7 +57,7 @@ pub(super) fn begin(claim: &Value) -> Value {
 /// Returns the PVC after its expansion to `size`.
 pub(super) fn finish(claim: &Value, size: &Value) -> Value {
     let mut finished = claim.clone();
-    let status = child_mut(map_of(&mut finished), "status");
+    let status = child_mut(ensure_map(&mut finished), "status");
     child_mut(status, "capacity").insert("storage".to_owned(), size.clone());
     status.remove("allocatedResourceStatuses");
     if let Some(Value::Array(conditions)) = status.get_mut("conditions") {
@@ -88,7 +88,8 @@ pub(super) fn fail(claim: &Value, size: &Value, error: &DriverError, now: Timest
             "lastTransitionTime": print_time(now),
             "message": format!("failed to expand pvc with {error}"),
         }));
-        child_mut(map_of(&mut failed), "status").insert("conditions".to_owned(), conditions.into());
+        child_mut(ensure_map(&mut failed), "status")
+            .insert("conditions".to_owned(), conditions.into());
     }
     failed
 }
@@ -111,7 +112,8 @@ fn has_condition(claim: &Value, kind: &str) -> bool {
 }
 
 fn is_same_size(first: &Value, second: &Value) -> bool {
-    quantity::of(first).map(Quantity::value) == quantity::of(second).map(Quantity::value)
+    quantity::from_value(first).map(Quantity::value)
+        == quantity::from_value(second).map(Quantity::value)
 }
 
 #[cfg(test)]

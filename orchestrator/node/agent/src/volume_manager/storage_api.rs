@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use podium_types::kind::resources;
-use podium_types::object::{self, child_mut, list_at, map_of};
+use podium_types::object::{self, child_mut, ensure_map, list_at};
 use podium_types::{GroupResource, ObjectKey, Step};
 use serde_json::{Value, json};
 use thiserror::Error;
@@ -88,7 +88,7 @@ pub(super) async fn set_in_use(
             if in_use {
                 names.push(json!(volume));
             }
-            child_mut(map_of(node), "status").insert("volumesInUse".to_owned(), names.into());
+            child_mut(ensure_map(node), "status").insert("volumesInUse".to_owned(), names.into());
         }
         Ok(())
     };
@@ -122,7 +122,7 @@ pub(super) async fn set_driver(
             if may_add && drivers.iter().all(|listed| listed["name"] != driver) {
                 drivers.extend(desired.clone());
             }
-            child_mut(map_of(csi_node), "spec").insert("drivers".to_owned(), drivers.into());
+            child_mut(ensure_map(csi_node), "spec").insert("drivers".to_owned(), drivers.into());
             Ok(())
         };
         edit(api, &key, None, &change).await?;

@@ -54,7 +54,7 @@ fn show(message: &[u8]) -> String {
         WireValue::Bytes(inner) => format!("{number}{{{}}}", show(inner)),
         WireValue::Number(value) | WireValue::Fixed(value) => format!("{number}={value}"),
     };
-    Fields::of(message).map(|found| one(found.expect("protobuf"))).collect::<Vec<_>>().join(" ")
+    Fields::new(message).map(|found| one(found.expect("protobuf"))).collect::<Vec<_>>().join(" ")
 }
 
 impl Driver {
@@ -82,7 +82,7 @@ impl Driver {
     ) -> hyper::Result<hyper::Response<impl Body<Data = Bytes, Error = Infallible>>> {
         let method = request.uri().path().to_owned();
         let message = request.collect().await?.to_bytes().split_off(5);
-        for found in Fields::of(&message).filter(|_| method.ends_with("/NodePublishVolume")) {
+        for found in Fields::new(&message).filter(|_| method.ends_with("/NodePublishVolume")) {
             if let Ok((4, WireValue::Bytes(target))) = found {
                 fs::create_dir_all(OsStr::from_bytes(target)).expect("the target");
             }

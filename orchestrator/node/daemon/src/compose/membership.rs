@@ -99,7 +99,7 @@ pub(super) async fn voter(
         podium_control_plane::pipeline(&store, Arc::clone(clock), pipeline_config(config)?)
             .with_expressions(Arc::new(expressions))
             .with_validator(Arc::new(crate::config_patches::PatchValidator))
-            .with_callbacks(https.clone())
+            .with_webhook_client(https.clone())
             .with_leaders(cluster.bootstrap.clone());
     let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();

@@ -51,7 +51,7 @@ fn validate(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Status
     let reject = |problem| Status::bad_request(format!("spec.patch: {problem}"));
     let patch = Patch::parse(&text).map_err(reject)?;
     if patch.has_secrets() && object["spec"]["patch"] == text {
-        request.warnings.say(
+        request.warnings.add(
             "spec.patch has a secret, which all readers of this object see; use spec.secretName"
                 .to_owned(),
         );
@@ -65,7 +65,7 @@ fn validate(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Status
     if let Some(ObjectKey { name, .. }) = last_patch
         && name.as_str() > podium_types::object::name(object)
     {
-        request.warnings.say(format!("patches apply in the order of their names, so {name} overrides this one where both set a field"));
+        request.warnings.add(format!("patches apply in the order of their names, so {name} overrides this one where both set a field"));
     }
     patch.check().map_err(reject)
 }

@@ -31,7 +31,7 @@ impl LabelsAndTaints {
         let original = node.clone();
         let previous_names =
             object::str_at(&original, &["metadata", "annotations", OWN]).unwrap_or_default();
-        let labels = object::map_of(&mut node["metadata"]["labels"]);
+        let labels = object::ensure_map(&mut node["metadata"]["labels"]);
         labels.retain(|name, _| !previous_names.split(',').any(|previous| previous == name));
         labels.extend(self.labels.iter().map(|(name, value)| (name.clone(), json!(value))));
         let names: Vec<&str> = self.labels.keys().map(String::as_str).collect();
@@ -49,7 +49,7 @@ impl LabelsAndTaints {
 
 /// Reconciles the OS and architecture labels, as the kubelet does. Returns whether the Node changed.
 pub(super) fn set_platform(node: &mut Value, architecture: &str) -> bool {
-    let labels = object::map_of(&mut node["metadata"]["labels"]);
+    let labels = object::ensure_map(&mut node["metadata"]["labels"]);
     let mut changed = false;
     for (name, value) in [("kubernetes.io/os", "linux"), ("kubernetes.io/arch", architecture)] {
         changed |= labels.insert(name.to_owned(), json!(value)).is_none_or(|old| old != value);

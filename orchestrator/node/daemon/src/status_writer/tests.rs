@@ -37,7 +37,7 @@ async fn repeated_node_event_increments_its_count() {
     let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "mine", "namespace": "default"},
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i"}]}});
     let create = podium_types::Step::Create { resource: resources::PODS, object: pod };
-    podium_api::step_executor::make(&pipeline, &podium_api::User::admin(), create)
+    podium_api::step_executor::execute_step(&pipeline, &podium_api::User::admin(), create)
         .await
         .expect("a pod");
     let desk = NodeService::start(pipeline, watch::Sender::default().subscribe(), authority);

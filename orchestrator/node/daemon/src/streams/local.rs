@@ -92,7 +92,11 @@ impl PodStreams for Streams {
         })
     }
 
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+    fn connect_to_pod_ip<'a>(
+        &'a self,
+        pod: &'a Value,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
             let reached = self.0.reach(object::namespace(pod), object::name(pod), port).await;
             reached.map(connection).map_err(|error| stream_status(&error))

@@ -123,11 +123,15 @@ impl PodStreams for PodStreamProxy {
         })
     }
 
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+    fn connect_to_pod_ip<'a>(
+        &'a self,
+        pod: &'a Value,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
             match self.remote_node(pod) {
                 Some(node) => remote::reach(self.open(node).await?, pod, port).await,
-                None => self.local.reach(pod, port).await,
+                None => self.local.connect_to_pod_ip(pod, port).await,
             }
         })
     }

@@ -49,7 +49,7 @@ where
             return relay_connection(stream, connection).await;
         }
         StreamRequest::Reach { pod, port } => {
-            let connection = streams.reach(&to_pod_object(&pod), port).await;
+            let connection = streams.connect_to_pod_ip(&to_pod_object(&pod), port).await;
             return relay_connection(stream, connection).await;
         }
         StreamRequest::MachineLog { machine: name, options } => {

@@ -29,8 +29,11 @@ pub(crate) fn find_error(body: &Value) -> Option<String> {
         "Service" => object::from_stored::<Service>(&json).err(),
         _ => None,
     };
-    let event =
-        ObjectEvent::shared(object::key_of(resource.stored_as().clone(), &stored), 1, json.into());
+    let event = ObjectEvent::shared(
+        object::key_of(resource.storage_resource().clone(), &stored),
+        1,
+        json.into(),
+    );
     let cached =
         Cache::new().apply(&event).and_then(|change| change.after).expect("a cached object");
     on_nodes.map(|error| error.to_string()).or(cached.decode_error.as_deref().map(str::to_owned))

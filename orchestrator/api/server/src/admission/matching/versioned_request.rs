@@ -137,7 +137,7 @@ impl VersionedRequest {
         let evaluation =
             Evaluation { bindings: self.bindings(), expressions, ..Evaluation::default() };
         let values =
-            review.pipeline.outside().expressions.evaluate_with(&evaluation, &review).await;
+            review.pipeline.external().expressions.evaluate_with(&evaluation, &review).await;
         all_met(&evaluation.expressions, values?)
     }
 
@@ -181,7 +181,7 @@ impl VersionedRequest {
             let converted = convert(review.pipeline, changed, &self.resource, &working).await;
             changed = converted.map_err(MutationError::Unconvertible)?;
             schema::omit_empty(
-                &review.resource.definition.forms[0].kind.schema,
+                &review.resource.definition.versions[0].kind.schema,
                 &mut changed,
                 object,
             );
@@ -270,7 +270,7 @@ async fn to_client_form(
         return Ok(converted);
     }
     // The managed fields may be in compact form.
-    let expanded = ServedObject::made(Arc::new(to.clone()), converted).json();
+    let expanded = ServedObject::from_value(Arc::new(to.clone()), converted).json();
     serde_json::from_slice(&expanded).map_err(Status::internal)
 }
 
@@ -290,7 +290,8 @@ fn build_request(review: AdmissionRequest<'_>, matched: &Resource, object: &Valu
         "operation": review.operation.as_str(), "userInfo": user_info(review.user),
         "dryRun": review.dry_run, "options": build_options(review),
     });
-    let is_namespace = *review.resource.stored_as() == podium_types::kind::resources::NAMESPACES;
+    let is_namespace =
+        *review.resource.storage_resource() == podium_types::kind::resources::NAMESPACES;
     for (field, text) in [
         ("name", review.name),
         ("namespace", if is_namespace { review.name } else { review.namespace }),
@@ -321,7 +322,7 @@ fn build_options(review: AdmissionRequest<'_>) -> Value {
         Options::Delete(options) => {
             let mut preconditions =
                 json!({"uid": options.uid, "resourceVersion": options.resource_version});
-            object::map_of(&mut preconditions).retain(|_, value| !value.is_null());
+            object::ensure_map(&mut preconditions).retain(|_, value| !value.is_null());
             json!({
                 "kind": "DeleteOptions", "gracePeriodSeconds": options.grace_period_seconds,
                 "propagationPolicy": options.propagation.map(|policy| format!("{policy:?}")),
@@ -331,6 +332,6 @@ fn build_options(review: AdmissionRequest<'_>) -> Value {
     };
     options["apiVersion"] = json!("meta.k8s.io/v1");
     options["dryRun"] = json!(review.dry_run.then_some(["All"]));
-    object::map_of(&mut options).retain(|_, value| !value.is_null());
+    object::ensure_map(&mut options).retain(|_, value| !value.is_null());
     options
 }

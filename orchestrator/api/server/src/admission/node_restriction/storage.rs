@@ -66,7 +66,7 @@ pub(super) fn driver_wants_token(pod: &Value, audience: &str, state: &View) -> b
     let get = lookup(state);
     let inline_sources =
         list_at(pod, &["spec", "volumes"]).iter().map(|volume| volume["csi"].clone());
-    let claimed_sources = pvcs::of(pod)
+    let claimed_sources = pvcs::list_keys(pod)
         .into_iter()
         .filter_map(|claim| Some(pvcs::volume_of(&get(&claim)?, &get)?["spec"]["csi"].clone()));
     let find_driver = |source: Value| {

@@ -9,7 +9,7 @@ use super::{baseline, restricted};
 /// A pod or pod template.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pod<'a> {
-    whole: &'a Value,
+    object: &'a Value,
     pub(super) spec: &'a Value,
 }
 
@@ -108,16 +108,16 @@ impl Violations {
 }
 
 impl<'a> Pod<'a> {
-    pub(super) fn of(whole: &'a Value) -> Self {
-        Self { whole, spec: object::at(whole, &["spec"]) }
+    pub(super) fn from_object(whole: &'a Value) -> Self {
+        Self { object: whole, spec: object::at(whole, &["spec"]) }
     }
 
     pub(super) fn name(&self) -> &'a str {
-        object::name(self.whole)
+        object::name(self.object)
     }
 
     pub(super) fn annotations(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        object::annotations(self.whole)
+        object::annotations(self.object)
     }
 
     /// Returns init, regular and ephemeral containers, in that order.

@@ -34,7 +34,9 @@ fn found(pod: &Value, level: &str, version: &str) -> String {
     ]);
     let (policy, causes) = Policy::read(&labels, Level::Privileged);
     assert_eq!(causes, []);
-    checks::find(&Pod::of(pod), policy.enforce).map(|it| it.in_detail()).unwrap_or_default()
+    checks::find(&Pod::from_object(pod), policy.enforce)
+        .map(|it| it.in_detail())
+        .unwrap_or_default()
 }
 
 #[test]

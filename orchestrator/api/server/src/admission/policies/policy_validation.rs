@@ -48,7 +48,7 @@ impl ValidatingPlugin for PolicyValidator {
         review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        let resource = review.resource.stored_as();
+        let resource = review.resource.storage_resource();
         let kinds = [MUTATING, VALIDATING]
             .into_iter()
             .find(|kinds| kinds.policies == *resource || kinds.bindings == *resource);
@@ -154,7 +154,7 @@ async fn compile_expressions(
     };
     let errors = review
         .pipeline
-        .outside()
+        .external()
         .expressions
         .check_typed(&expressions, &in_scope, result_types)
         .await;

@@ -52,7 +52,7 @@ impl Pipeline {
             }),
         };
         let results =
-            step_executor::make_all(self, &User::system("controller:policy-status"), vec![step])
+            step_executor::execute_all(self, &User::system("controller:policy-status"), vec![step])
                 .await;
         results.into_iter().try_for_each(|result| result.map(drop))
     }
@@ -68,7 +68,7 @@ impl Pipeline {
             let outline = resource.kind.schema.outline();
             let variables = json!({"object": outline, "oldObject": outline, "params": parameters});
             let errors =
-                self.outside().expressions.find_type_errors(&expressions, &variables).await?;
+                self.external().expressions.find_type_errors(&expressions, &variables).await?;
             for (message, error) in messages.iter_mut().zip(errors) {
                 if let Some(error) = error {
                     *message +=

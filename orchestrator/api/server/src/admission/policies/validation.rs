@@ -188,7 +188,7 @@ fn apply_actions(
         if has_action("Warn") {
             let line = message.replace(char::is_control, " ");
             let source = format!("{KIND} '{policy}' with binding '{binding}'");
-            review.warnings.say(format!("Validation failed for {source}: {line}"));
+            review.warnings.add(format!("Validation failed for {source}: {line}"));
         }
     }
     match violations.first() {

@@ -124,9 +124,9 @@ impl KeyCache {
         state.requested_at = Some(now);
         state.pending = Some(PendingFetch(completion.shared()));
         let cache = Arc::clone(self);
-        let callbacks = Arc::clone(&environment.callbacks);
+        let webhook_client = Arc::clone(&environment.webhook_client);
         runtime.spawn(async move {
-            let fetched = cache.source.fetch(&*callbacks).await;
+            let fetched = cache.source.fetch(&*webhook_client).await;
             cache.finish_refresh(fetched, now);
             drop(done);
         });
@@ -168,8 +168,8 @@ impl KeyCache {
 
 impl Source {
     /// Fetches the discovery document, and then the key set that it refers to.
-    async fn fetch(&self, callbacks: &dyn WebhookClient) -> Result<KeySet, FetchError> {
-        let document = self.get(callbacks, &self.discovery).await?;
+    async fn fetch(&self, webhook_client: &dyn WebhookClient) -> Result<KeySet, FetchError> {
+        let document = self.get(webhook_client, &self.discovery).await?;
         if document["issuer"] != self.issuer {
             return Err(FetchError::IssuerMismatch {
                 discovery: self.discovery.clone(),
@@ -180,15 +180,19 @@ impl Source {
         else {
             return Err(FetchError::NoJwksUri { discovery: self.discovery.clone() });
         };
-        let key_set = self.get(callbacks, url).await?;
+        let key_set = self.get(webhook_client, url).await?;
         KeySet::read(&key_set).ok_or_else(|| FetchError::NoKeys { url: url.to_owned() })
     }
 
-    async fn get(&self, callbacks: &dyn WebhookClient, url: &str) -> Result<Value, FetchError> {
+    async fn get(
+        &self,
+        webhook_client: &dyn WebhookClient,
+        url: &str,
+    ) -> Result<Value, FetchError> {
         let authorities = self.authorities.clone().into_bytes();
-        let target = WebhookTarget { place: ServerLocation::Url(url.to_owned()), authorities };
+        let target = WebhookTarget { location: ServerLocation::Url(url.to_owned()), authorities };
         let call = WebhookRequest { follow_redirects: true, ..WebhookRequest::default() };
-        let text = callbacks.send(&target, call, FETCH_LIMITS).await;
+        let text = webhook_client.send(&target, call, FETCH_LIMITS).await;
         let text = text.map_err(|source| FetchError::Request { url: url.to_owned(), source })?;
         serde_json::from_slice(&text)
             .map_err(|source| FetchError::Json { url: url.to_owned(), source })

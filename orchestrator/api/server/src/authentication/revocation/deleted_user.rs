@@ -1,6 +1,6 @@
 //! Disconnection of deleted users. Closes their connections, including all watches and exec sessions.
 //!
-//! [`person::is_on_record`] rejects a deleted user's new requests. This module terminates the long-running requests
+//! [`person::is_still_valid`] rejects a deleted user's new requests. This module terminates the long-running requests
 //! that began before the deletion.
 
 use std::sync::Arc;
@@ -37,12 +37,12 @@ pub(crate) fn combine(
 
 /// Completes when the user is no longer on record, or when the user's record at `key` cannot be watched.
 async fn wait_for_deletion(user: &User, key: &str, store: &dyn StoreHandle) {
-    if !person::is_on_record(user, &store.local()) {
+    if !person::is_still_valid(user, &store.local()) {
         tokio::time::sleep(UNKNOWN_USER_GRACE).await;
     }
     loop {
         let view = store.local();
-        if !person::is_on_record(user, &view) {
+        if !person::is_still_valid(user, &view) {
             return;
         }
         // If the record cannot be watched, the client must reconnect.

@@ -120,7 +120,7 @@ struct Header<'a> {
 impl Keys {
     /// Generates the store record for a key set with one new key. Fails only if the random number generator does.
     pub fn make() -> Result<Vec<u8>, KeyError> {
-        StoredKey::record(RotationRing::alone(StoredKey::generate()?, None))
+        StoredKey::record(RotationRing::with_single_key(StoredKey::generate()?, None))
     }
 
     /// Loads a stored record. Fails if it has no keys or an invalid one.

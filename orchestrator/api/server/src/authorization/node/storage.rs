@@ -12,7 +12,7 @@ use crate::stored_objects::lookup;
 
 /// Returns true if a storage rule allows the request.
 pub(super) fn allows(node: &str, verb: &str, request: NodeRequest<'_>, state: &View) -> bool {
-    let resource = request.resource.stored_as();
+    let resource = request.resource.storage_resource();
     let is_read = matches!((request.subresource, verb), ("", "get" | "list" | "watch"));
     if *resource == resources::CSI_NODES {
         // On create, the name is in the request body.
@@ -45,7 +45,10 @@ fn list_claims(node: &str, namespace: Option<&str>, state: &View) -> Vec<ObjectK
     // A substring check avoids parsing the many pods of other nodes.
     let texts = state.range(&prefix).filter_map(|record| std::str::from_utf8(&record.value).ok());
     let pods = texts.filter(|text| text.contains(&name)).map(serde_json::from_str::<Value>);
-    pods.flatten().filter(|pod| is_bound_to(pod, node)).flat_map(|pod| pvcs::of(&pod)).collect()
+    pods.flatten()
+        .filter(|pod| is_bound_to(pod, node))
+        .flat_map(|pod| pvcs::list_keys(&pod))
+        .collect()
 }
 
 #[cfg(test)]

@@ -100,7 +100,7 @@ fn complete(stored: &mut Value, default: &Value) -> bool {
         add(stored, "rules", missing.into_iter().map(|rule| json!(rule)).collect());
     } else {
         // An aggregated role's rules derive from its selectors.
-        let aggregation = object::child_mut(object::map_of(stored), "aggregationRule");
+        let aggregation = object::child_mut(object::ensure_map(stored), "aggregationRule");
         let mut merged = Value::Object(aggregation.clone());
         let selectors = object::list_at(default, &["aggregationRule", "clusterRoleSelectors"]);
         add_missing(&mut merged, "clusterRoleSelectors", selectors);
@@ -125,7 +125,7 @@ fn add(object: &mut Value, field: &str, more: Vec<Value>) {
     if more.is_empty() {
         return;
     }
-    let list = object::map_of(object).entry(field).or_insert(Value::Null);
+    let list = object::ensure_map(object).entry(field).or_insert(Value::Null);
     match list {
         Value::Array(list) => list.extend(more),
         _ => *list = more.into(),
@@ -534,7 +534,7 @@ fn authentication_reader() -> Value {
 /// Builds a binding to the role of the same name.
 fn binding(name: &str, subjects: Vec<Value>) -> Value {
     let mut binding = role(name, Vec::new());
-    object::map_of(&mut binding).remove("rules");
+    object::ensure_map(&mut binding).remove("rules");
     binding["kind"] = json!("ClusterRoleBinding");
     binding["roleRef"] = json!({"apiGroup": GROUP, "kind": "ClusterRole", "name": name});
     binding["subjects"] = subjects.into();

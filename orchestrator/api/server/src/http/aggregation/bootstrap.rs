@@ -47,7 +47,8 @@ impl Aggregator {
             steps.extend(plan_config_map(&view, &config_map, front));
             drop(view);
             let results =
-                step_executor::make_all(&self.pipeline, &User::system("aggregator"), steps).await;
+                step_executor::execute_all(&self.pipeline, &User::system("aggregator"), steps)
+                    .await;
             if let Some(status) = results.into_iter().find_map(Result::err) {
                 // In a new cluster the namespace may not be there yet.
                 tracing::debug!(

@@ -90,7 +90,8 @@ impl Aggregator {
                 self.wait_for_change(&key, revision).await;
                 continue;
             };
-            let ServerLocation::Service { namespace, name, port, .. } = &server.target.place else {
+            let ServerLocation::Service { namespace, name, port, .. } = &server.target.location
+            else {
                 return;
             };
             let service = ObjectKey::new(resources::SERVICES, namespace, name);
@@ -177,7 +178,7 @@ impl Aggregator {
 
     /// Executes an API write and returns whether it succeeded.
     async fn write(&self, step: Step) -> bool {
-        let result = step_executor::make_reported(
+        let result = step_executor::execute_and_report(
             &self.pipeline,
             &User::system("aggregator"),
             "aggregator",

@@ -56,7 +56,7 @@ impl Connections {
     }
 
     fn take(&self, user: &User, request_info: &RequestInfo) -> Result<QuotaPermit<String>, Status> {
-        let class = if user.is_in(MASTERS) {
+        let class = if user.is_in_group(MASTERS) {
             &self.administrators
         } else if request_info.object.is_none() {
             &self.discovery
@@ -145,7 +145,7 @@ impl Aggregator {
             )));
         }
         let tls_options = self.build_tls_options(server).map_err(exchange::unreachable)?;
-        let opened = self.pipeline.outside().callbacks.connect(
+        let opened = self.pipeline.external().webhook_client.connect(
             &server.target,
             &tls_options,
             CONNECT_TIMEOUT,
@@ -172,7 +172,7 @@ impl Aggregator {
         timeout: Duration,
     ) -> Result<T, BackendError> {
         let mut target = server.target.clone();
-        if let ServerLocation::Service { path: service_path, .. } = &mut target.place {
+        if let ServerLocation::Service { path: service_path, .. } = &mut target.location {
             path.clone_into(service_path);
         }
         let mut call = WebhookRequest {
@@ -182,7 +182,7 @@ impl Aggregator {
         identity::set_user(&mut call.headers, user)
             .map_err(|status| BackendError::Identity(status.message))?;
         let limits = CallLimits { time: timeout, response_bytes_max: RESPONSE_BYTES_MAX };
-        let body = self.pipeline.outside().callbacks.send(&target, call, limits).await?;
+        let body = self.pipeline.external().webhook_client.send(&target, call, limits).await?;
         if decoded_size::of_json(&body) > decoded_size::BYTES_MAX {
             return Err(BackendError::TooLarge);
         }

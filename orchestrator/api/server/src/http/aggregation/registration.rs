@@ -34,7 +34,7 @@ impl Registration {
             version: version.to_owned(),
             group_priority: i64_at(spec, &["groupPriorityMinimum"]).unwrap_or_default(),
             version_priority: i64_at(spec, &["versionPriority"]).unwrap_or_default(),
-            target: WebhookTarget::of(spec),
+            target: WebhookTarget::from_client_config(spec),
             insecure_skip_verify: bool_at(spec, &["insecureSkipTLSVerify"]),
             is_available: availability(&object)
                 .is_some_and(|condition| condition["status"] == "True"),

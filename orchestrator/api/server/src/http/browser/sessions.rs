@@ -39,7 +39,7 @@ impl Server {
         request: &Request<Incoming>,
         Requester { user, is_certified, .. }: Requester<'_>,
     ) -> Result<Reply, Status> {
-        if user.is_anonymous() || !person::is_on_record(user, &self.pipeline.store().local()) {
+        if user.is_anonymous() || !person::is_still_valid(user, &self.pipeline.store().local()) {
             return Err(Status::unauthorized());
         }
         if request.method() != Method::POST {

@@ -123,7 +123,7 @@ impl Clients {
             ),
             users: Class::new(limits.users, &sizing::API_CONNECTIONS, &sizing::API_REQUEST_BYTES),
             people: Class::new(
-                limits.people,
+                limits.named_users,
                 &sizing::API_CONNECTIONS,
                 &sizing::API_PERSON_REQUEST_BYTES,
             ),
@@ -142,7 +142,7 @@ impl Clients {
     }
 
     /// Admits or queues an unauthenticated connection.
-    pub(super) fn arrive(&self, address: IpAddr) -> PendingConnection {
+    pub(super) fn admit_unauthenticated(&self, address: IpAddr) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
         PendingConnection {
             address,
@@ -217,11 +217,11 @@ impl Clients {
         if dashboard_session::expiry(user).is_some() {
             // A dashboard link can leak, so it must not use administrators' slots.
             &self.people
-        } else if user.is_in(MASTERS) {
+        } else if user.is_in_group(MASTERS) {
             &self.administrators
         } else if user.as_node().is_some() {
             &self.nodes
-        } else if user.is_in(PEOPLE) {
+        } else if user.is_in_group(PEOPLE) {
             &self.people
         } else {
             &self.users
@@ -235,7 +235,7 @@ impl PendingConnection {
     }
 
     /// Completes when the connection is evicted.
-    pub(super) async fn displaced(&mut self) {
+    pub(super) async fn wait_for_eviction(&mut self) {
         // Eviction is signalled by dropping the sender.
         let _ = (&mut self.displaced).await;
     }
@@ -273,10 +273,12 @@ mod tests {
     #[test]
     fn nodes_and_admins_can_connect_when_other_connection_pools_are_full() {
         let clients = Clients::new(Limits::default());
-        let unauthenticated: Vec<_> = (0..=255).map(|host| clients.arrive(address(host))).collect();
+        let unauthenticated: Vec<_> =
+            (0..=255).map(|host| clients.admit_unauthenticated(address(host))).collect();
         let mut held = Vec::new();
         let mut enter = |user: User| {
-            let entered = clients.identify(clients.arrive(address(1)), user, &Arc::default());
+            let entered =
+                clients.identify(clients.admit_unauthenticated(address(1)), user, &Arc::default());
             held.extend(entered.map(|(client, slot, _)| (client.take(), slot)));
             held.len()
         };
@@ -311,8 +313,11 @@ mod tests {
     fn unauthenticated_clients_share_one_budget() {
         let clients = Clients::new(Limits::default());
         let client = |host| {
-            let entered =
-                clients.identify(clients.arrive(address(host)), User::anonymous(), &Arc::default());
+            let entered = clients.identify(
+                clients.admit_unauthenticated(address(host)),
+                User::anonymous(),
+                &Arc::default(),
+            );
             entered.expect("strangers are never refused").0
         };
         let greedy = client(1);

@@ -235,7 +235,7 @@ impl Authenticator {
         let pipeline = &server.pipeline;
         let keys = pipeline.token_keys()?;
         let user = dashboard_session::verify(&keys, text, pipeline.now().wall.as_second())?;
-        if !person::is_on_record(&user, &pipeline.store().local()) {
+        if !person::is_still_valid(&user, &pipeline.store().local()) {
             return Some(AuthenticationResult::Final(Err(Status::unauthorized())));
         }
         let client = Arc::new(server.clients.find_client(user)?);

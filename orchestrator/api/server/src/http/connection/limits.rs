@@ -53,14 +53,14 @@ pub struct Limits {
     pub users: ClientLimits,
     /// Limits for users created by `podium user add`. They have their own pool, so that they can still stop a pod that
     /// exhausts the `users` pool.
-    pub people: ClientLimits,
+    pub named_users: ClientLimits,
     pub nodes: ClientLimits,
     /// Limits for superusers, who need access even when all other pools are exhausted.
     pub administrators: ClientLimits,
     /// Memory for idle watches of all clients.
     pub watches_bytes: QuotaLimits,
     /// Request concurrency limits.
-    pub seating: SeatLimits,
+    pub seat_limits: SeatLimits,
     /// TLS handshake timeout, as in kube-apiserver. The handshakes of a burst progress together, so each takes as long
     /// as all.
     pub handshake: Duration,
@@ -136,7 +136,7 @@ impl Default for Limits {
                 memory_bytes: sizing::API_REQUEST_BYTES.quota(),
                 ..administrators
             },
-            people: ClientLimits {
+            named_users: ClientLimits {
                 connections,
                 memory_bytes: sizing::API_PERSON_REQUEST_BYTES.quota(),
                 ..administrators
@@ -148,7 +148,7 @@ impl Default for Limits {
             },
             administrators,
             watches_bytes: sizing::API_WATCH_BYTES.quota(),
-            seating: SeatLimits {
+            seat_limits: SeatLimits {
                 seats: sizing::API_SEATS.get() as u64,
                 min_hold: Duration::from_millis(50),
                 wait: Duration::from_secs(15),
@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn memory_limit_of_every_authenticated_client_class_fits_the_largest_body() {
-        let Limits { users, people, nodes, administrators, .. } = Limits::default();
+        let Limits { users, named_users: people, nodes, administrators, .. } = Limits::default();
         for class in [users, people, nodes, administrators] {
             assert!(class.memory_bytes.each >= BODY_BYTES * BODY_WEIGHT + REQUEST_BYTES);
         }
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn total_client_memory_fits_a_small_machine() {
-        let Limits { unauthenticated, users, people, nodes, administrators, .. } =
+        let Limits { unauthenticated, users, named_users: people, nodes, administrators, .. } =
             Limits::default();
         let all = [unauthenticated, users, people, nodes, administrators];
         let memory: usize = all.iter().map(|class| class.memory_bytes.all).sum();

@@ -89,7 +89,7 @@ struct Accepted {
     kubelet_node: Option<String>,
     user: User,
     credential: Arc<ConnectionCredential>,
-    arrival: PendingConnection,
+    pending: PendingConnection,
 }
 
 /// Builds the API server's TLS configuration: HTTP/2 and HTTP/1.1, with optional client certificates.
@@ -162,7 +162,7 @@ pub async fn serve(
         while connections.try_join_next().is_some() {}
         match accepted {
             Ok((stream, remote)) => {
-                let arrival = server.clients.arrive(remote.ip().to_canonical());
+                let arrival = server.clients.admit_unauthenticated(remote.ip().to_canonical());
                 connections.spawn(admit_and_serve(Arc::clone(&listener_state), stream, arrival));
             }
             Err(error) => handle_accept_error(&server.clients, &error, &mut last_logged).await,
@@ -250,7 +250,7 @@ async fn handshake(
     };
     let result = tokio::select! {
         result = timeout(server.clients.limits.handshake, accepting) => result,
-        () = arrival.displaced() => {
+        () = arrival.wait_for_eviction() => {
             tracing::debug!("evicted a connection during its TLS handshake");
             return None;
         }
@@ -260,7 +260,13 @@ async fn handshake(
         Ok(Ok((stream, kubelet_node))) => {
             let (_, session) = stream.get_ref();
             let (user, credential) = revocations.authenticate(session.peer_certificates())?;
-            Some(Accepted { stream, kubelet_node, user, credential: Arc::new(credential), arrival })
+            Some(Accepted {
+                stream,
+                kubelet_node,
+                user,
+                credential: Arc::new(credential),
+                pending: arrival,
+            })
         }
         Ok(Err(error)) => {
             tracing::debug!(%error, "a TLS handshake failed");
@@ -277,7 +283,7 @@ async fn handshake(
 /// loses its credential. `kubelet_node` is set if the client addresses that node's kubelet API, whose paths are mapped
 /// to the node proxy. `authenticated_sender` reports when a bearer token authenticates the connection.
 async fn serve_requests(
-    Accepted { stream, kubelet_node, user, credential, arrival }: Accepted,
+    Accepted { stream, kubelet_node, user, credential, pending: arrival }: Accepted,
     disconnect_signal: DisconnectSignal,
     server: &Arc<Server>,
     authenticated_sender: watch::Sender<bool>,
@@ -513,7 +519,7 @@ async fn answer(
             (audit_filter::audit_response(audit, reply, authenticator), memory)
         }
     };
-    (timer.end(reply), memory)
+    (timer.attach_to_response(reply), memory)
 }
 
 /// Turns a panic into a 500 response.

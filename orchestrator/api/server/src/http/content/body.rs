@@ -56,7 +56,7 @@ pub(in crate::http) fn options(headers: &HeaderMap, body: &Bytes) -> Result<Valu
     match media_type(headers).as_str() {
         "" | "application/json" => json(body),
         "application/yaml" | "application/x-yaml" => yaml(body),
-        PROTOBUF => protobuf(&Kind::machinery("DeleteOptions"), body),
+        PROTOBUF => protobuf(&Kind::meta("DeleteOptions"), body),
         _ => Err(Status::unsupported_media_type(OBJECTS)),
     }
 }
@@ -248,7 +248,7 @@ mod tests {
             let digits = [length | 0x80, length >> 7 | 0x80, length >> 14].map(|digit| digit as u8);
             let body =
                 [&b"k8s\0\x12"[..], &digits, &[0x2a, 0].repeat(length as usize / 2)].concat();
-            protobuf(&Kind::machinery("DeleteOptions"), &body.into())
+            protobuf(&Kind::meta("DeleteOptions"), &body.into())
         };
         assert!(options(20_000).is_ok());
         assert!(options(1_000_000).is_err_and(|it| it.message.contains("too many parts")));

@@ -90,7 +90,7 @@ fn list_metadata(listing: &Listing) -> Vec<u8> {
     if let Some(remaining) = listing.remaining {
         fields.number(4, remaining);
     }
-    Message::of(LIST_METADATA, &fields).into_bytes()
+    Message::nested(LIST_METADATA, &fields).into_bytes()
 }
 
 /// Appends a watch frame: a big-endian length, and a WatchEvent whose object has its own envelope.

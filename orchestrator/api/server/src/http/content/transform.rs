@@ -251,7 +251,7 @@ impl View {
     /// Appends the ERROR event that ends a watch.
     pub(in crate::http) fn push_error(&self, out: &mut Vec<u8>, status: &Status) {
         let json = status.to_json().to_string();
-        let kind = Kind::machinery("Status");
+        let kind = Kind::meta("Status");
         if self.form.encoding != Encoding::Protobuf {
             push_line(out, "ERROR", json.as_bytes());
         } else if let Ok(message) = protobuf::message(&kind, json.as_bytes()) {

@@ -18,7 +18,7 @@ use crate::status::Status;
 /// Handler for backup and restore requests.
 pub trait Backups: Send + Sync {
     /// Returns the path prefix and the name of the query parameter.
-    fn place(&self) -> (&'static str, &'static str);
+    fn route(&self) -> (&'static str, &'static str);
 
     /// Handles an administrator's request.
     fn answer<'a>(
@@ -34,7 +34,7 @@ pub struct BackupRequest<'a> {
     /// The path after the prefix.
     pub path: &'a str,
     /// The value of the handler's query parameter. Empty if it is absent.
-    pub about: &'a str,
+    pub parameter: &'a str,
     /// The request body. The first read sends `100 Continue` if the client expects it.
     pub body: ImageBody,
 }
@@ -54,12 +54,12 @@ impl Server {
         path: &'a str,
     ) -> Option<(&'a dyn Backups, &'a str)> {
         let backups = &**self.backups.get()?;
-        let (prefix, _) = backups.place();
+        let (prefix, _) = backups.route();
         Some((backups, path.strip_prefix(prefix)?))
     }
 
     /// Streams an administrator's request to the backup handler, and rejects all other users. The handler names the one
-    /// query parameter that it takes, and receives its value as `about`.
+    /// query parameter that it takes, and receives its value as `parameter`.
     pub(in crate::http) async fn handle_backups(
         &self,
         context: &RequestContext<'_>,
@@ -68,17 +68,18 @@ impl Server {
     ) -> Result<Reply, Status> {
         let user = context.user;
         let method: &Method = context.method;
-        if !user.is_in(MASTERS) {
+        if !user.is_in_group(MASTERS) {
             return Err(Status::forbidden_path(
                 &user.name,
                 &request_info::non_resource_verb(method),
                 context.path,
             ));
         }
-        let (_, parameter) = backups.place();
+        let (_, parameter) = backups.route();
         let about = context.query.get(parameter).unwrap_or_default();
-        let handle =
-            |body| backups.answer(BackupRequest { method: method.as_str(), path, about, body });
+        let handle = |body| {
+            backups.answer(BackupRequest { method: method.as_str(), path, parameter: about, body })
+        };
         Ok(match self.upload(context, incoming, handle).await? {
             BackupResponse::Document(value) => response::json(&value),
             BackupResponse::Stream(chunks) => response::byte_stream(chunks),

@@ -71,7 +71,7 @@ struct CompressedAsset {
 }
 
 /// Serves a dashboard asset or a redirect to it. Returns `None` for other requests.
-pub(in crate::http) fn answer<Body>(request: &Request<Body>) -> Option<Reply> {
+pub(in crate::http) fn serve<Body>(request: &Request<Body>) -> Option<Reply> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
     }

@@ -43,7 +43,7 @@ pub(in crate::http) fn root(resources: &Resources) -> Reply {
 }
 
 /// Serves a discovery document, with the groups of aggregated servers merged in, or 304 if the client has it.
-pub(in crate::http) fn answer(
+pub(in crate::http) fn serve(
     route: &Route,
     context: &RequestContext<'_>,
     remote: &AggregatedServers,
@@ -255,7 +255,7 @@ fn resource_list(served: &Resources, group: &str, version: &str) -> Value {
             entry[field] = json!(list);
         }
         if resource.has(Verb::Watch)
-            && let Some(stored) = served.stored(resource.stored_as())
+            && let Some(stored) = served.stored(resource.storage_resource())
         {
             entry["storageVersionHash"] = json!(hash_storage_version(&stored.kind));
         }

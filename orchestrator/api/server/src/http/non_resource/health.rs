@@ -26,7 +26,7 @@ pub fn version() -> Value {
 }
 
 /// Serves `/livez`, `/readyz`, `/healthz` and their individual checks.
-pub(in crate::http) fn answer(server: &Server, name: &str, query: &Query) -> Reply {
+pub(in crate::http) fn serve(server: &Server, name: &str, query: &Query) -> Reply {
     let mut parts = name.split('/');
     let endpoint = parts.next().unwrap_or_default();
     let checks = run_checks(server, endpoint == "livez");

@@ -47,7 +47,7 @@ impl Server {
             let state = pipeline.store().local();
             page.gauge("kubernetes_build_info", "Kubernetes version that this server reports.");
             page.count(&[("git_version", GIT_VERSION), ("major", "1"), ("minor", "37")], 1);
-            pipeline.outside().webhook_calls.write(&mut page);
+            pipeline.external().webhook_calls.write(&mut page);
             write_object_counts(&mut page, &pipeline, &state);
             write_store_metrics(&mut page, &pipeline);
             write_troubles(&mut page, &pipeline.diagnose(state.clone()));
@@ -60,11 +60,11 @@ impl Server {
         };
         let rest = spawn_blocking(|| contain(crate::panics::COMPONENT, write));
         let rest = rest.await.map_err(Status::internal)?.map_err(Status::internal)?;
-        Ok(self.meter.counts.pieces().chain([rest]).filter(|chunk| !chunk.is_empty()))
+        Ok(self.meter.counts.render_chunks().chain([rest]).filter(|chunk| !chunk.is_empty()))
     }
 }
 
-pub(in crate::http) async fn answer(server: &Server) -> Result<Reply, Status> {
+pub(in crate::http) async fn serve(server: &Server) -> Result<Reply, Status> {
     let chunks = server.own_metrics().await?.map(|chunk| Ok(Bytes::from(chunk)));
     Ok(mark_as_metrics(response::text_stream(stream::iter(chunks))))
 }
@@ -80,9 +80,10 @@ pub(in crate::http) fn mark_as_metrics(mut reply: Reply) -> Reply {
 fn write_object_counts(page: &mut Exposition, pipeline: &Pipeline, state: &View) {
     page.gauge("apiserver_storage_objects", "Number of stored objects.");
     let resources = pipeline.resources();
-    for resource in resources.all_stored().filter(|resource| resource.definition.question.is_none())
+    for resource in
+        resources.all_stored().filter(|resource| resource.definition.review_kind.is_none())
     {
-        let names = resource.stored_as();
+        let names = resource.storage_resource();
         let count = state.range(&ObjectKey::prefix(names, None)).count();
         page.count(&[("resource", &names.to_string())], count as u64);
     }

@@ -32,7 +32,7 @@ pub trait Recovery: Send + Sync {
 /// Handles an authorized quorum recovery request. GET reports the state of the quorum; POST recovers without the `lost`
 /// voters that the query names. With the parameter `machine`, that voter handles the request, because a load balancer
 /// avoids a diverged one.
-pub(in crate::http) async fn answer(
+pub(in crate::http) async fn serve(
     server: &Server,
     recovery: &dyn Recovery,
     context: &RequestContext<'_>,

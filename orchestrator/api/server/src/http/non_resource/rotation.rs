@@ -113,11 +113,11 @@ impl Server {
         let user = user_of(Some(std::slice::from_ref(leaf)), &AdminKey(Vec::new()));
         let is_same_user = user.name == context.user.name
             && user.uid == context.user.uid
-            && user.groups.iter().all(|group| context.user.is_in(group));
-        let is_person = is_same_user && user.is_in(PEOPLE);
-        match (self.certifier.get(), user.uid.as_deref(), decode_csr(context)?) {
-            (Some(certifier), Some(uid), Some(request)) if is_person => {
-                let renewed = certifier.certify_person(&user.name, uid, &request)?;
+            && user.groups.iter().all(|group| context.user.is_in_group(group));
+        let is_person = is_same_user && user.is_in_group(PEOPLE);
+        match (self.client_cert_signer.get(), user.uid.as_deref(), decode_csr(context)?) {
+            (Some(client_cert_signer), Some(uid), Some(request)) if is_person => {
+                let renewed = client_cert_signer.certify_person(&user.name, uid, &request)?;
                 // Check last: a request in flight while its CA is retired must not obtain a certificate from the new
                 // CA.
                 match is_signed_by_trusted_ca(leaf, &self.pipeline.store().local()) {

@@ -21,11 +21,11 @@ fn parse_id(path: &str) -> Option<&str> {
 }
 
 /// Lists, reads or purges trash entries for an administrator.
-pub(in crate::http) async fn answer(
+pub(in crate::http) async fn serve(
     pipeline: &Pipeline,
     context: &RequestContext<'_>,
 ) -> Result<Reply, Status> {
-    if !context.user.is_in(MASTERS) {
+    if !context.user.is_in_group(MASTERS) {
         let verb = request_info::non_resource_verb(context.method);
         return Err(Status::forbidden_path(&context.user.name, &verb, context.path));
     }

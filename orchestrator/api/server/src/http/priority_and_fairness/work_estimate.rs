@@ -35,7 +35,7 @@ pub(super) fn digest_request<'a>(
             namespace: &object.namespace,
         }
     });
-    Some(RequestDigest { user: context.user, verb: &request_info.verb, about })
+    Some(RequestDigest { user: context.user, verb: &request_info.verb, target: about })
 }
 
 /// Estimates the seats that a request needs from the amount of data that it scans, up to `max_seats`.
@@ -77,7 +77,7 @@ pub(super) fn width(
     let limit =
         query.number::<usize>("limit").ok().flatten().filter(|limit| *limit > 0 && is_paged);
     let namespace = Some(path.namespace.as_str()).filter(|name| !name.is_empty());
-    let prefix = ObjectKey::prefix(path.resource.stored_as(), namespace);
+    let prefix = ObjectKey::prefix(path.resource.storage_resource(), namespace);
     estimate_seats(state, &prefix, limit, max_seats)
 }
 

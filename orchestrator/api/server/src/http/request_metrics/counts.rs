@@ -87,7 +87,7 @@ impl Counts {
     }
 
     /// Records a completed request. Once the label sets are used up, new ones share a catch-all set.
-    pub(super) fn end(&self, mut class: RequestLabels, code: u16, time: Duration) {
+    pub(super) fn record_completed(&self, mut class: RequestLabels, code: u16, time: Duration) {
         let mut state = self.lock();
         state.in_flight[class.in_flight_index()] =
             state.in_flight[class.in_flight_index()].saturating_sub(1);
@@ -130,7 +130,7 @@ impl Counts {
     }
 
     /// Lazily renders the metrics of completed requests in chunks, since they may total megabytes.
-    pub(in crate::http) fn pieces(&self) -> impl Iterator<Item = String> + Send + use<> {
+    pub(in crate::http) fn render_chunks(&self) -> impl Iterator<Item = String> + Send + use<> {
         let snapshot: Arc<[(RequestLabels, RequestStats)]> =
             self.lock().classes.clone().into_iter().collect();
         once(TOTAL).chain(DURATIONS).flat_map(move |family| {
@@ -182,14 +182,14 @@ mod tests {
             let class =
                 RequestLabels { resource, is_built_in, verb: "GET", ..RequestLabels::default() };
             counts.begin(&class);
-            counts.end(class, code, Duration::ZERO);
+            counts.record_completed(class, code, Duration::ZERO);
         };
         for number in 0..2000 {
             count(format!("custom{number}"), false, 200);
             count(format!("forbidden{number}"), true, 403);
         }
         (200..1000).for_each(|code| count("pods".to_owned(), true, code));
-        let text: String = counts.pieces().collect();
+        let text: String = counts.render_chunks().collect();
         let totals: Vec<&str> = text.lines().filter(|it| it.starts_with(TOTAL)).collect();
         assert_eq!(counts.lock().classes.len(), CLASSES_MAX / 2 + 2);
         assert_eq!(totals.iter().filter(|it| it.contains("\"pods\"")).count(), CODES_MAX + 7);

@@ -44,7 +44,7 @@ impl Server {
         };
         options["apiVersion"] = json!("v1");
         let is_set = |value: &Value| !value.is_null() && value != "" && *value != json!([]);
-        object::map_of(&mut options).retain(|_, value| is_set(value));
+        object::ensure_map(&mut options).retain(|_, value| is_set(value));
         self.pipeline.admit_action(context.user, &path.target(), &mut options, None).await.map(drop)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  authorize ── target ──┬─► a pod ─────────────────────────┐
-//!                        ├─► a Service ── its endpoints ────┴─► [`exchange`] ── PodStreams::reach ──► the pod
+//!                        ├─► a Service ── its endpoints ────┴─► [`exchange`] ── PodStreams::connect_to_pod_ip ──► the pod
 //!                        └─► a node ── [`node`]
 //! ```
 //!

@@ -25,7 +25,7 @@ fn widget() -> ResourceDefinition {
     }}}});
     let schema = Schema::custom("org.example.v1.Widget".to_owned(), schema);
     let kind = Kind::new("example.org", "v1", "Widget", schema);
-    ResourceDefinition::of(GroupResource::new("example.org", "widgets"), kind, DefaultRules)
+    ResourceDefinition::from_kind(GroupResource::new("example.org", "widgets"), kind, DefaultRules)
 }
 
 fn with_spec(spec: Value) -> Value {
@@ -201,7 +201,7 @@ proptest! {
     #[test]
     fn apply_matches_the_reference_model(deeds in operations()) {
         let definition = widget();
-        let kind = definition.forms[0].kind.clone();
+        let kind = definition.versions[0].kind.clone();
         let (mut live, mut managers, mut model) = (with_spec(json!({})), Managers::default(), Model::default());
         for (second, deed) in deeds.iter().enumerate() {
             let time = format!("2026-11-21T10:00:{second:02}Z");

@@ -28,7 +28,7 @@ const EVICTING_CONTROLLERS: [&str; 2] =
 
 /// Whether the request bypasses admission webhooks and policies.
 pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
-    let resource = review.resource.stored_as();
+    let resource = review.resource.storage_resource();
     if resource.group == resources::VALIDATING_WEBHOOK_CONFIGURATIONS.group {
         return true;
     }

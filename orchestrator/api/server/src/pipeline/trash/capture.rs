@@ -33,7 +33,7 @@ impl Capture<'_> {
     /// Copies a deleted object to the trash, into the entry of the deletion that caused it or into a new one. Skips
     /// objects that cannot be restored, or that a controller recreates.
     pub(in crate::pipeline) fn keep_deleted(&self, write: &mut PendingWrite) {
-        let resource = self.target.resource.stored_as();
+        let resource = self.target.resource.storage_resource();
         // History is kept only as part of the deletion that takes it along.
         let is_history = trash::is_history(resource, self.stored);
         if !(is_history || trash::is_restorable(resource, self.stored))
@@ -115,7 +115,7 @@ impl Capture<'_> {
         entry: &str,
         write: &mut PendingWrite,
     ) -> Result<Arc<str>, Status> {
-        if !self.user.is_in(MASTERS) {
+        if !self.user.is_in_group(MASTERS) {
             return Err(
                 self.refuse(&format!("{} needs the group {MASTERS}", trash::ENTRY_PARAMETER))
             );
@@ -144,7 +144,7 @@ impl Capture<'_> {
     }
 
     fn is_claim(&self) -> bool {
-        *self.target.resource.stored_as() == resources::PERSISTENT_VOLUME_CLAIMS
+        *self.target.resource.storage_resource() == resources::PERSISTENT_VOLUME_CLAIMS
     }
 
     fn is_first_deletion(&self) -> bool {
@@ -205,7 +205,7 @@ impl Capture<'_> {
 fn find_cause(view: &View, target: &Target<'_>, stored: &Value) -> Option<String> {
     let containers = [
         ObjectKey::of_namespace(target.namespace).storage_key(),
-        definition_key(target.resource.stored_as()),
+        definition_key(target.resource.storage_resource()),
     ];
     let of_container = containers.iter().find_map(|key| {
         let record = view.get(key)?;

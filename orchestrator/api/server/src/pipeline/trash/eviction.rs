@@ -30,7 +30,7 @@ impl Pipeline {
             let retention = read_retention(&view).as_secs();
             let mut expired = Vec::new();
             for entry in entries {
-                match timers.judge(&view, &entry, retention, self.now()) {
+                match timers.check_expiry(&view, &entry, retention, self.now()) {
                     Verdict::Keep => {}
                     // After a conflict, the next sweep tries again.
                     Verdict::Update(header) => drop(self.write_header(&entry, &header).await?),

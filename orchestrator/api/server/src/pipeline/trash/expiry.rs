@@ -39,7 +39,7 @@ impl TrashTimers {
     /// Decides whether an entry has expired, or needs its header updated. `retention` is the current setting, in
     /// seconds. An entry without a volume expires by the wall clock. One with a volume expires when `kept`, the seconds
     /// that leaders have measured, reaches the longest retention since its deletion.
-    pub(super) fn judge(
+    pub(super) fn check_expiry(
         &mut self,
         view: &View,
         entry: &Entry<'_>,

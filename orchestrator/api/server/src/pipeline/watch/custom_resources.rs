@@ -32,7 +32,7 @@ impl CustomResourceWatch {
         let store = pipeline.store();
         let resource = selection.resource();
         let definition =
-            store.watch(&definition_key(resource.stored_as()), store.local().revision());
+            store.watch(&definition_key(resource.storage_resource()), store.local().revision());
         Ok(Self {
             pipeline: pipeline.clone(),
             definition: definition.map_err(|error| Status::from_store(&error))?,
@@ -65,7 +65,7 @@ impl CustomResourceWatch {
     pub(super) async fn collect_changes(&mut self, changes: &mut Changes) -> Result<bool, Status> {
         // An outdated schema would prune fields added since.
         let resources = self.pipeline.resources();
-        let crd = resources.custom(self.converter.into.stored_as());
+        let crd = resources.custom(self.converter.into.storage_resource());
         if crd.is_some_and(|kind| !kind.has(&self.converter.into)) {
             return Ok(false);
         }
@@ -132,7 +132,7 @@ fn records_to_convert<'a>(
     selection: &Selection,
     change: &'a mut Change,
 ) -> impl Iterator<Item = &'a mut Arc<Record>> + use<'a> {
-    let needs_before = change.after.is_none() || !selection.is_everything();
+    let needs_before = change.after.is_none() || !selection.matches_all();
     let before = if needs_before { change.before.as_mut() } else { None };
     before.into_iter().chain(&mut change.after)
 }

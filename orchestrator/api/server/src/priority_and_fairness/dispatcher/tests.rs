@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::priority_and_fairness::priority_level::deal;
+use crate::priority_and_fairness::priority_level::deal_hand;
 
 const MIN_HOLD: Duration = Duration::from_millis(50);
 const QUEUES: LevelConfig = LevelConfig {
@@ -13,8 +13,8 @@ const QUEUES: LevelConfig = LevelConfig {
     lendable_percent: 0,
     borrowing_percent: None,
     queues: 64,
-    hand: 1,
-    length: 1000,
+    hand_size: 1,
+    queue_length_limit: 1000,
 };
 
 /// A dispatcher with numbered levels. With a hand size of one, a flow's number is its queue index.
@@ -41,11 +41,11 @@ impl Scenario {
     }
 
     fn enter(&mut self, level: usize, flow: u64, width: u64) -> (RequestId, DispatchResult) {
-        let ticket = RequestId(self.claims.len() as u64);
-        let claim = SeatRequest { ticket, level: level.to_string().into(), flow, width };
+        let request_id = RequestId(self.claims.len() as u64);
+        let claim = SeatRequest { request_id, level: level.to_string().into(), flow, width };
         let entry = self.hall.enter(&claim, true, self.now);
         self.claims.push(claim);
-        (ticket, entry)
+        (request_id, entry)
     }
 
     /// Submits `count` requests for one seat each, and returns how many get their seat immediately.
@@ -55,10 +55,10 @@ impl Scenario {
 
     /// Completes the oldest running request after `micros(flow)` microseconds, and returns its flow.
     fn finish(&mut self, micros: impl Fn(u64) -> u64) -> u64 {
-        let ticket = *self.hall.seated.keys().next().expect("somebody sits");
-        let flow = self.claims[ticket.0 as usize].flow;
+        let request_id = *self.hall.seated.keys().next().expect("somebody sits");
+        let flow = self.claims[request_id.0 as usize].flow;
         self.now += Duration::from_micros(micros(flow));
-        self.hall.leave(ticket, self.now);
+        self.hall.leave(request_id, self.now);
         flow
     }
 }
@@ -73,7 +73,8 @@ fn new_flow_overtakes_another_flows_backlog() {
 
 #[test]
 fn full_queue_rejects_only_new_requests_of_its_flow() {
-    let mut story = Scenario::new(1, &[LevelConfig { hand: 2, length: 3, ..QUEUES }]);
+    let mut story =
+        Scenario::new(1, &[LevelConfig { hand_size: 2, queue_length_limit: 3, ..QUEUES }]);
     let entries: Vec<DispatchResult> = (0..8).map(|_| story.enter(0, 0, 1).1).collect();
     assert_eq!(
         entries,
@@ -113,7 +114,7 @@ fn levels_borrow_seats_without_delaying_the_lender() {
 fn idle_seats_are_reclaimed_for_queued_requests() {
     let mut story = Scenario::new(2, &[QUEUES]);
     let [working, idle, first, second] = [(); 4].map(|()| story.enter(0, 0, 1).0);
-    story.hall.work(working, true);
+    story.hall.set_working(working, true);
     story.hall.dispatch(MIN_HOLD / 2);
     assert!(story.hall.is_seated(idle));
     story.hall.dispatch(MIN_HOLD);
@@ -129,8 +130,8 @@ fn config() -> impl Strategy<Value = LevelConfig> {
             lendable_percent,
             borrowing_percent,
             queues,
-            hand: hand.min(queues),
-            length,
+            hand_size: hand.min(queues),
+            queue_length_limit: length,
         },
     )
 }
@@ -163,16 +164,16 @@ impl Scenario {
         match happening {
             Operation::Enter { level, flow, width } => drop(self.enter(*level, *flow, *width)),
             Operation::Leave(it) => {
-                claim(*it).into_iter().for_each(|it| self.hall.leave(it.ticket, self.now));
+                claim(*it).into_iter().for_each(|it| self.hall.leave(it.request_id, self.now));
             }
             Operation::GoOn(it) => {
                 let is_in = |it| self.hall.is_seated(it) || self.hall.waiting.contains_key(&it);
-                if let Some(claim) = claim(*it).filter(|it| !is_in(it.ticket)) {
+                if let Some(claim) = claim(*it).filter(|it| !is_in(it.request_id)) {
                     assert_ne!(self.hall.enter(&claim, false, self.now), DispatchResult::Refused);
                 }
             }
             Operation::Work(it) => {
-                claim(*it).into_iter().for_each(|it| self.hall.work(it.ticket, true));
+                claim(*it).into_iter().for_each(|it| self.hall.set_working(it.request_id, true));
             }
             Operation::Pass(millis) => {
                 self.now += Duration::from_millis(*millis);
@@ -209,7 +210,7 @@ proptest! {
 
     #[test]
     fn shuffle_sharding_deals_distinct_queues(flow: u64, queues in 1..200_u64, hand in 1..9_u64) {
-        let dealt: BTreeSet<u64> = deal(flow, queues, hand).into_iter().collect();
+        let dealt: BTreeSet<u64> = deal_hand(flow, queues, hand).into_iter().collect();
         prop_assert_eq!(dealt.len() as u64, hand.min(queues));
         prop_assert!(dealt.iter().all(|it| *it < queues));
     }

@@ -81,7 +81,7 @@ proptest! {
         let widgets = widgets(schema);
         let object = read(&widgets, widget(spec));
         prop_assume!(validation::create(&widgets, &object).is_empty());
-        let back = decode(&widgets.forms[0].kind, &canonical::encode(&object), FieldValidation::Strict);
+        let back = decode(&widgets.versions[0].kind, &canonical::encode(&object), FieldValidation::Strict);
         prop_assert_eq!(back.map(|it| it.object), Ok(object.clone()));
         // Ratcheting never lets a valid object become invalid.
         let new = read(&widgets, widget(other));

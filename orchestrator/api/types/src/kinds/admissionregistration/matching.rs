@@ -15,12 +15,12 @@ const CONDITIONS_MAX: usize = 64;
 
 /// Defaults the selectors, the `matchPolicy` and the given rule lists of a webhook or a `MatchResources`.
 pub(crate) fn set_defaults(matching: &mut Map<String, Value>, lists: &[&str]) {
-    defaults::absent(matching, "matchPolicy", "Equivalent");
-    defaults::absent(matching, "namespaceSelector", Map::new());
-    defaults::absent(matching, "objectSelector", Map::new());
+    defaults::set_default(matching, "matchPolicy", "Equivalent");
+    defaults::set_default(matching, "namespaceSelector", Map::new());
+    defaults::set_default(matching, "objectSelector", Map::new());
     for list in lists {
-        for rule in defaults::each(matching, list) {
-            defaults::absent(rule, "scope", "*");
+        for rule in defaults::list_items_mut(matching, list) {
+            defaults::set_default(rule, "scope", "*");
         }
     }
 }
@@ -63,7 +63,7 @@ fn validate_rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
     validate_resources(report, &path.child("resources"), items(rule, "resources"));
     report.one_of(&path.child("scope"), &rule["scope"], &["*", "Cluster", "Namespaced"]);
     report.unique(path, rule, "resourceNames", None);
-    report.each(path, rule, "resourceNames", |report, path, name| {
+    report.check_each(path, rule, "resourceNames", |report, path, name| {
         report.syntax(path, name, names::path_segment);
     });
 }
@@ -127,7 +127,7 @@ pub(crate) fn validate_conditions(report: &mut Report, path: &Path<'_>, owner: &
 pub(crate) fn set_client_defaults(owner: &mut Map<String, Value>) {
     let service = owner.get_mut("clientConfig").and_then(|config| config.get_mut("service"));
     if let Some(service) = service.and_then(Value::as_object_mut) {
-        defaults::absent(service, "port", 443);
+        defaults::set_default(service, "port", 443);
     }
 }
 

@@ -21,7 +21,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Policy { list: "mutations", column: "Mutations", validate_spec };
     let definition =
         cluster_scoped(ResourceDefinition::new(RESOURCE, "MutatingAdmissionPolicy", rules));
-    ResourceDefinition { merge_marks: MERGE, ..definition }
+    ResourceDefinition { merge_markers: MERGE, ..definition }
 }
 
 /// Validates the fields that only a mutating policy has.

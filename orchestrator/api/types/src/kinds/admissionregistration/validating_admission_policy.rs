@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::matching;
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, UNSET, integer, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, UNSET, age_cell, integer, name, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, defaults, names};
 
@@ -34,7 +34,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let rules = Policy { list: "validations", column: "Validations", validate_spec };
     ResourceDefinition {
         subresources: vec![Subresource::status()],
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..cluster_scoped(ResourceDefinition::new(RESOURCE, "ValidatingAdmissionPolicy", rules))
     }
 }
@@ -44,7 +44,7 @@ pub(super) fn cluster_scoped(mut definition: ResourceDefinition) -> ResourceDefi
     definition.names.categories = vec!["api-extensions".into()];
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         unconditional_update: false,
         ..definition
     }
@@ -66,7 +66,7 @@ impl Rules for Policy {
 
     fn set_defaults(&self, object: &mut Value) {
         let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) else { return };
-        defaults::absent(spec, "failurePolicy", "Fail");
+        defaults::set_default(spec, "failurePolicy", "Fail");
         if let Some(constraints) = spec.get_mut("matchConstraints").and_then(Value::as_object_mut) {
             matching::set_defaults(constraints, &RULES);
         }
@@ -106,7 +106,7 @@ impl Rules for Policy {
         let path = Path::Root.child("status");
         let status = &object["status"];
         report.standard_conditions(&path, status);
-        report.each(
+        report.check_each(
             &path.child("typeChecking"),
             &status["typeChecking"],
             "expressionWarnings",
@@ -129,7 +129,7 @@ impl Rules for Policy {
             kind => format!("{}/{}", text(kind, "apiVersion"), text(kind, "kind")),
         };
         let count = items(&object["spec"], self.list).len();
-        vec![name(object), count.into(), parameters.into(), since_creation(object, now)]
+        vec![name(object), count.into(), parameters.into(), age_cell(object, now)]
     }
 }
 

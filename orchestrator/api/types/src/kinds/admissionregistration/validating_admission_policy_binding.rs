@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::matching;
 use super::validating_admission_policy::{RULES, cluster_scoped};
 use crate::resource::{ResourceDefinition, Rules};
-use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, UNSET, age_cell, name, string};
 use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, LabelSelector, names};
@@ -60,7 +60,7 @@ impl Rules for Binding {
             (namespace, name) => format!("{namespace}/{name}"),
         };
         let policy = table::text(object, &["spec", "policyName"], "");
-        vec![name(object), policy, parameters.into(), since_creation(object, now)]
+        vec![name(object), policy, parameters.into(), age_cell(object, now)]
     }
 }
 

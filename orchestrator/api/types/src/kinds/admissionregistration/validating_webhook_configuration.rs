@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::matching;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, integer, name, since_creation};
+use crate::table::{AGE, Column, NAME, age_cell, integer, name};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, defaults, names, object};
 
@@ -44,9 +44,9 @@ impl Webhooks {
         definition.names.categories = vec!["api-extensions".into()];
         ResourceDefinition {
             scope: Scope::Cluster,
-            counts_generations: true,
+            has_generation: true,
             unconditional_update: false,
-            merge_marks,
+            merge_markers: merge_marks,
             ..definition
         }
     }
@@ -54,13 +54,13 @@ impl Webhooks {
 
 impl Rules for Webhooks {
     fn set_defaults(&self, object: &mut Value) {
-        for webhook in defaults::each(object::map_of(object), "webhooks") {
+        for webhook in defaults::list_items_mut(object::ensure_map(object), "webhooks") {
             matching::set_defaults(webhook, &["rules"]);
             matching::set_client_defaults(webhook);
-            defaults::absent(webhook, "failurePolicy", "Fail");
-            defaults::absent(webhook, "timeoutSeconds", 10);
+            defaults::set_default(webhook, "failurePolicy", "Fail");
+            defaults::set_default(webhook, "timeoutSeconds", 10);
             if self.mutate {
-                defaults::absent(webhook, "reinvocationPolicy", "Never");
+                defaults::set_default(webhook, "reinvocationPolicy", "Never");
             }
         }
     }
@@ -92,7 +92,7 @@ impl Rules for Webhooks {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![name(object), items(object, "webhooks").len().into(), since_creation(object, now)]
+        vec![name(object), items(object, "webhooks").len().into(), age_cell(object, now)]
     }
 }
 
@@ -159,7 +159,7 @@ mod tests {
             "name": "a.example.com", "clientConfig": {"url": "https://example.com/a"},
             "sideEffects": "None", "admissionReviewVersions": ["v2", "v1"],
         });
-        object::map_of(&mut webhook).extend(overrides.as_object().cloned().unwrap_or_default());
+        object::ensure_map(&mut webhook).extend(overrides.as_object().cloned().unwrap_or_default());
         let mut object = json!({"metadata": {"name": "c"}, "webhooks": [webhook]});
         let definition = definition();
         definition.rules.set_defaults(&mut object);

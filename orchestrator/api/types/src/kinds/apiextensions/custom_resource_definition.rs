@@ -10,7 +10,7 @@ mod validation;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::object::{child_mut, list_at, map_of};
+use crate::object::{child_mut, ensure_map, list_at};
 use crate::resource::{Deletion, ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{self, Column, NAME};
 use crate::validation::{Path, Report, text};
@@ -26,7 +26,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: vec![Subresource::status()],
         deletion: Deletion::Definition,
         unconditional_update: false,
-        counts_generations: true,
+        has_generation: true,
         ..ResourceDefinition::new(RESOURCE, "CustomResourceDefinition", CustomResourceDefinition)
     };
     definition.names.categories = vec!["api-extensions".into()];
@@ -37,7 +37,7 @@ struct CustomResourceDefinition;
 
 impl Rules for CustomResourceDefinition {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         if spec.get("preserveUnknownFields").is_some_and(|value| *value == false) {
             spec.remove("preserveUnknownFields");
         }
@@ -47,21 +47,21 @@ impl Rules for CustomResourceDefinition {
             defaults::text(names, "singular", &kind.to_lowercase());
             defaults::text(names, "listKind", &format!("{kind}List"));
         }
-        for version in defaults::each(spec, "versions") {
-            defaults::absent(version, "served", false);
-            defaults::absent(version, "storage", false);
+        for version in defaults::list_items_mut(spec, "versions") {
+            defaults::set_default(version, "served", false);
+            defaults::set_default(version, "storage", false);
         }
-        defaults::absent(spec, "conversion", json!({"strategy": "None"}));
+        defaults::set_default(spec, "conversion", json!({"strategy": "None"}));
         if let Some(Value::Object(service)) =
             object.pointer_mut("/spec/conversion/webhook/clientConfig/service")
         {
-            defaults::absent(service, "port", 443);
+            defaults::set_default(service, "port", 443);
         }
     }
 
     fn prepare_create(&self, object: &mut Value) {
         let status = json!({"acceptedNames": {"kind": "", "plural": ""}});
-        map_of(object).insert("status".to_owned(), status);
+        ensure_map(object).insert("status".to_owned(), status);
         record_stored_version(object);
     }
 
@@ -99,7 +99,7 @@ fn record_stored_version(object: &mut Value) {
     let mut stored = list_at(object, &["status", "storedVersions"]).to_vec();
     if !stored.contains(&name) {
         stored.push(name);
-        child_mut(map_of(object), "status").insert("storedVersions".to_owned(), stored.into());
+        child_mut(ensure_map(object), "status").insert("storedVersions".to_owned(), stored.into());
     }
 }
 

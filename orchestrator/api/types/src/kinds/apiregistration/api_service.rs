@@ -4,11 +4,11 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::defaults::absent;
-use crate::object::{at, bool_at, list_at, map_of};
+use crate::defaults::set_default;
+use crate::object::{at, bool_at, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, ObjectKey, kinds, names};
 
@@ -29,7 +29,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let mut definition = ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "APIService", ApiService)
     };
@@ -65,7 +65,7 @@ struct ApiService;
 impl Rules for ApiService {
     fn set_defaults(&self, object: &mut Value) {
         if let Some(Value::Object(service)) = object.pointer_mut("/spec/service") {
-            absent(service, "port", 443);
+            set_default(service, "port", 443);
         }
     }
 
@@ -77,7 +77,7 @@ impl Rules for ApiService {
                 "lastTransitionTime": at(object, &["metadata", "creationTimestamp"]),
             }]);
         }
-        map_of(object).insert("status".to_owned(), status);
+        ensure_map(object).insert("status".to_owned(), status);
     }
 
     fn name_errors(&self, name: &str) -> Vec<String> {
@@ -151,7 +151,7 @@ impl Rules for ApiService {
             Some((status @ "True", _) | (status, "")) => status.to_owned(),
             Some((status, reason)) => format!("{status} ({reason})"),
         };
-        vec![name(object), service.into(), available.into(), since_creation(object, now)]
+        vec![name(object), service.into(), available.into(), age_cell(object, now)]
     }
 }
 
@@ -193,7 +193,7 @@ mod tests {
             "group": group, "version": version, "groupPriorityMinimum": 100, "versionPriority": 1,
             "service": {"namespace": "a", "name": "b"},
         }});
-        map_of(&mut object["spec"]).extend(change.as_object().cloned().unwrap_or_default());
+        ensure_map(&mut object["spec"]).extend(change.as_object().cloned().unwrap_or_default());
         ApiService.set_defaults(&mut object);
         let causes = crate::validation::create(&definition(), &object);
         causes.into_iter().map(|cause| cause.field).collect()

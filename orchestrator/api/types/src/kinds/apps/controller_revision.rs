@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::object;
 use crate::resource::{ResourceDefinition, Rules};
-use crate::table::{AGE, Column, NAME, NONE, name, number, since_creation, string};
+use crate::table::{AGE, Column, NAME, NONE, age_cell, name, number, string};
 use crate::validation::{Path, Report};
 
 /// The API resource `controllerrevisions.apps`.
@@ -45,12 +45,7 @@ impl Rules for ControllerRevision {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let revision = number(object, &["revision"]);
-        vec![
-            name(object),
-            Value::from(format_controller(object)),
-            revision,
-            since_creation(object, now),
-        ]
+        vec![name(object), Value::from(format_controller(object)), revision, age_cell(object, now)]
     }
 }
 

@@ -4,15 +4,15 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::controller_revision::REVISION;
-use crate::defaults::{absent, text as text_or};
+use crate::defaults::{set_default, text as text_or};
 use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::kinds::core::pod;
 use crate::object::{annotation, set_annotation};
-use crate::object::{at, child_mut, map_of};
+use crate::object::{at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::schema::{Schema, without_zeros};
-use crate::table::{AGE, Column, NAME, integer, name, number, pairs, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, integer, name, number, pairs, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, workload};
 
@@ -36,9 +36,11 @@ const COUNTS: [(&str, &str, &str); 5] = [
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![Subresource::status()],
-        counts_generations: true,
-        merge_marks: MERGE,
-        ..ResourceDefinition::new(RESOURCE, "DaemonSet", DaemonSet).short(&["ds"]).in_all()
+        has_generation: true,
+        merge_markers: MERGE,
+        ..ResourceDefinition::new(RESOURCE, "DaemonSet", DaemonSet)
+            .short(&["ds"])
+            .with_all_category()
     }
 }
 
@@ -56,14 +58,14 @@ impl Rules for DaemonSet {
     fn set_defaults(&self, object: &mut Value) {
         let generation = read_template_generation(object);
         set_annotation(object, TEMPLATE_GENERATION, Some(&generation.to_string()));
-        let spec = child_mut(map_of(object), "spec");
-        absent(spec, "revisionHistoryLimit", 10);
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(spec, "revisionHistoryLimit", 10);
         let strategy = child_mut(spec, "updateStrategy");
         text_or(strategy, "type", "RollingUpdate");
         if strategy.get("type").is_some_and(|kind| kind == "RollingUpdate") {
             let rolling = child_mut(strategy, "rollingUpdate");
-            absent(rolling, "maxUnavailable", 1);
-            absent(rolling, "maxSurge", 0);
+            set_default(rolling, "maxUnavailable", 1);
+            set_default(rolling, "maxSurge", 0);
         }
         pod::set_template_defaults(child_mut(spec, "template"));
     }
@@ -73,7 +75,7 @@ impl Rules for DaemonSet {
             "currentNumberScheduled": 0, "desiredNumberScheduled": 0,
             "numberMisscheduled": 0, "numberReady": 0,
         });
-        map_of(object).insert("status".to_owned(), status);
+        ensure_map(object).insert("status".to_owned(), status);
     }
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {
@@ -131,7 +133,7 @@ impl Rules for DaemonSet {
         let nodes = pairs(at(object, &["spec", "template", "spec", "nodeSelector"]));
         let mut cells = vec![name(object)];
         cells.extend(COUNTS.map(|(_, field, _)| number(object, &["status", field])));
-        cells.extend([nodes.into(), since_creation(object, now)]);
+        cells.extend([nodes.into(), age_cell(object, now)]);
         cells.extend(workload::template_cells(object));
         cells
     }

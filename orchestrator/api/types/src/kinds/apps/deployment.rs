@@ -4,13 +4,13 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::defaults::{absent, text as text_or};
+use crate::defaults::{set_default, text as text_or};
 use crate::feature_annotations::{self, REBALANCE, ROLL_BACK, ROLL_BACK_MONITOR, ROLL_ON_CHANGE};
 use crate::kinds::core::pod;
-use crate::object::{at, child_mut, i64_at, map_of};
+use crate::object::{at, child_mut, ensure_map, i64_at};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by, retain};
-use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, number, string};
 use crate::validation::{Path, Report, text};
 use crate::workload;
 
@@ -23,9 +23,11 @@ const MERGE: &[MergeMarker] =
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: workload::subresources(),
-        counts_generations: true,
-        merge_marks: MERGE,
-        ..ResourceDefinition::new(RESOURCE, "Deployment", Deployment).short(&["deploy"]).in_all()
+        has_generation: true,
+        merge_markers: MERGE,
+        ..ResourceDefinition::new(RESOURCE, "Deployment", Deployment)
+            .short(&["deploy"])
+            .with_all_category()
     }
 }
 
@@ -33,22 +35,22 @@ struct Deployment;
 
 impl Rules for Deployment {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
-        absent(spec, "replicas", 1);
-        absent(spec, "revisionHistoryLimit", 10);
-        absent(spec, "progressDeadlineSeconds", 600);
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(spec, "replicas", 1);
+        set_default(spec, "revisionHistoryLimit", 10);
+        set_default(spec, "progressDeadlineSeconds", 600);
         let strategy = child_mut(spec, "strategy");
         text_or(strategy, "type", "RollingUpdate");
         if strategy.get("type").is_some_and(|kind| kind == "RollingUpdate") {
             let rolling = child_mut(strategy, "rollingUpdate");
-            absent(rolling, "maxUnavailable", "25%");
-            absent(rolling, "maxSurge", "25%");
+            set_default(rolling, "maxUnavailable", "25%");
+            set_default(rolling, "maxSurge", "25%");
         }
         pod::set_template_defaults(child_mut(spec, "template"));
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn changes_generation(&self, new: &Value, old: &Value) -> bool {
@@ -115,7 +117,7 @@ impl Rules for Deployment {
             )),
             number(object, &["status", "updatedReplicas"]),
             number(object, &["status", "availableReplicas"]),
-            since_creation(object, now),
+            age_cell(object, now),
         ];
         cells.extend(workload::template_cells(object));
         cells

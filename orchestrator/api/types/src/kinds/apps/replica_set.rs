@@ -4,12 +4,12 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::defaults::absent;
+use crate::defaults::set_default;
 use crate::kinds::core::pod;
-use crate::object::{child_mut, map_of};
+use crate::object::{child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, integer, name, number, since_creation};
+use crate::table::{AGE, Column, NAME, age_cell, integer, name, number};
 use crate::validation::Report;
 use crate::workload;
 
@@ -21,9 +21,11 @@ const MERGE: &[MergeMarker] = &[("ReplicaSetStatus", "conditions", by("type"))];
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: workload::subresources(),
-        counts_generations: true,
-        merge_marks: MERGE,
-        ..ResourceDefinition::new(RESOURCE, "ReplicaSet", ReplicaSet).short(&["rs"]).in_all()
+        has_generation: true,
+        merge_markers: MERGE,
+        ..ResourceDefinition::new(RESOURCE, "ReplicaSet", ReplicaSet)
+            .short(&["rs"])
+            .with_all_category()
     }
 }
 
@@ -31,13 +33,13 @@ pub(in crate::kinds) struct ReplicaSet;
 
 impl Rules for ReplicaSet {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
-        absent(spec, "replicas", 1);
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(spec, "replicas", 1);
         pod::set_template_defaults(child_mut(spec, "template"));
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"replicas": 0}));
+        ensure_map(object).insert("status".to_owned(), json!({"replicas": 0}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -70,7 +72,7 @@ impl Rules for ReplicaSet {
             number(object, &["spec", "replicas"]),
             number(object, &["status", "replicas"]),
             number(object, &["status", "readyReplicas"]),
-            since_creation(object, now),
+            age_cell(object, now),
         ];
         cells.extend(workload::template_cells(object));
         cells

@@ -4,13 +4,13 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::controller_revision::REVISION;
-use crate::defaults::{absent, each, text as text_or};
+use crate::defaults::{list_items_mut, set_default, text as text_or};
 use crate::feature_annotations::{self, ROLL_ON_CHANGE};
 use crate::kinds::core::{persistent_volume_claim as claim, pod};
-use crate::object::{self, at, child_mut, map_of};
+use crate::object::{self, at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, name, number, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, number, string};
 use crate::validation::{Path, Report, items, metadata, resources, text};
 use crate::{GroupResource, names, workload};
 
@@ -30,9 +30,11 @@ const RETENTION_FIELDS: [&str; 2] = ["whenDeleted", "whenScaled"];
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: workload::subresources(),
-        counts_generations: true,
-        merge_marks: MERGE,
-        ..ResourceDefinition::new(RESOURCE, "StatefulSet", StatefulSet).short(&["sts"]).in_all()
+        has_generation: true,
+        merge_markers: MERGE,
+        ..ResourceDefinition::new(RESOURCE, "StatefulSet", StatefulSet)
+            .short(&["sts"])
+            .with_all_category()
     }
 }
 
@@ -40,10 +42,10 @@ struct StatefulSet;
 
 impl Rules for StatefulSet {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
-        absent(spec, "replicas", 1);
-        absent(spec, "revisionHistoryLimit", 10);
-        absent(spec, "serviceName", "");
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(spec, "replicas", 1);
+        set_default(spec, "revisionHistoryLimit", 10);
+        set_default(spec, "serviceName", "");
         text_or(spec, "podManagementPolicy", "OrderedReady");
         for field in RETENTION_FIELDS {
             text_or(child_mut(spec, RETENTION), field, "Retain");
@@ -51,14 +53,14 @@ impl Rules for StatefulSet {
         let strategy = child_mut(spec, "updateStrategy");
         if strategy.get("type").is_none_or(|kind| kind == "") {
             strategy.insert("type".to_owned(), json!("RollingUpdate"));
-            absent(strategy, "rollingUpdate", json!({}));
+            set_default(strategy, "rollingUpdate", json!({}));
         }
         if let Some(rolling) = strategy.get_mut("rollingUpdate").and_then(Value::as_object_mut) {
-            absent(rolling, "partition", 0);
-            absent(rolling, "maxUnavailable", 1);
+            set_default(rolling, "partition", 0);
+            set_default(rolling, "maxUnavailable", 1);
         }
         pod::set_template_defaults(child_mut(spec, "template"));
-        for template in each(spec, CLAIMS) {
+        for template in list_items_mut(spec, CLAIMS) {
             template.insert("apiVersion".to_owned(), json!("v1"));
             template.insert("kind".to_owned(), json!("PersistentVolumeClaim"));
             template.insert("status".to_owned(), json!({"phase": "Pending"}));
@@ -67,7 +69,8 @@ impl Rules for StatefulSet {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"replicas": 0, "availableReplicas": 0}));
+        ensure_map(object)
+            .insert("status".to_owned(), json!({"replicas": 0, "availableReplicas": 0}));
     }
 
     fn name_errors(&self, name: &str) -> Vec<String> {
@@ -134,7 +137,7 @@ impl Rules for StatefulSet {
         let [containers, images, _] = workload::template_cells(object);
         let ready = number(object, &["status", "readyReplicas"]);
         let ready = format!("{ready}/{}", number(object, &["spec", "replicas"]));
-        vec![name(object), ready.into(), since_creation(object, now), containers, images]
+        vec![name(object), ready.into(), age_cell(object, now), containers, images]
     }
 }
 
@@ -201,7 +204,7 @@ fn add_claim_volumes(spec: &Value) -> Value {
             declared.filter(|volume| claim_names().all(|name| volume["name"] != name)).cloned();
         let claimed = claim_names()
             .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
-        let pod = child_mut(child_mut(map_of(&mut extended), "template"), "spec");
+        let pod = child_mut(child_mut(ensure_map(&mut extended), "template"), "spec");
         pod.insert("volumes".to_owned(), declared.chain(claimed).collect());
     }
     extended

@@ -8,5 +8,5 @@ pub const RESOURCE: GroupResource =
     GroupResource::new("authentication.k8s.io", "selfsubjectreviews");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition::question(RESOURCE, "SelfSubjectReview", ReviewKind::Identity)
+    ResourceDefinition::review(RESOURCE, "SelfSubjectReview", ReviewKind::Identity)
 }

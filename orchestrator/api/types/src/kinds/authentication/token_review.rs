@@ -7,5 +7,5 @@ use crate::resource::{ResourceDefinition, ReviewKind};
 pub const RESOURCE: GroupResource = GroupResource::new("authentication.k8s.io", "tokenreviews");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition::question(RESOURCE, "TokenReview", ReviewKind::Token)
+    ResourceDefinition::review(RESOURCE, "TokenReview", ReviewKind::Token)
 }

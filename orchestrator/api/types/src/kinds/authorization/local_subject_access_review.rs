@@ -10,6 +10,6 @@ pub const RESOURCE: GroupResource =
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Namespaced,
-        ..ResourceDefinition::question(RESOURCE, "LocalSubjectAccessReview", ReviewKind::AccessOf)
+        ..ResourceDefinition::review(RESOURCE, "LocalSubjectAccessReview", ReviewKind::AccessOf)
     }
 }

@@ -8,5 +8,5 @@ pub const RESOURCE: GroupResource =
     GroupResource::new("authorization.k8s.io", "selfsubjectaccessreviews");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition::question(RESOURCE, "SelfSubjectAccessReview", ReviewKind::Access)
+    ResourceDefinition::review(RESOURCE, "SelfSubjectAccessReview", ReviewKind::Access)
 }

@@ -8,5 +8,5 @@ pub const RESOURCE: GroupResource =
     GroupResource::new("authorization.k8s.io", "selfsubjectrulesreviews");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition::question(RESOURCE, "SelfSubjectRulesReview", ReviewKind::Rules)
+    ResourceDefinition::review(RESOURCE, "SelfSubjectRulesReview", ReviewKind::Rules)
 }

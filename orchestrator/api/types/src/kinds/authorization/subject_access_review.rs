@@ -8,5 +8,5 @@ pub const RESOURCE: GroupResource =
     GroupResource::new("authorization.k8s.io", "subjectaccessreviews");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition::question(RESOURCE, "SubjectAccessReview", ReviewKind::AccessOf)
+    ResourceDefinition::review(RESOURCE, "SubjectAccessReview", ReviewKind::AccessOf)
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::defaults::absent;
-use crate::object::{child_mut, list_at, map_of};
+use crate::defaults::set_default;
+use crate::object::{child_mut, ensure_map, list_at};
 use crate::resource::{Conversion, ResourceDefinition, Rules, ServedVersion, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, UNKNOWN, name, number, or_none};
-use crate::table::{since_creation, string};
+use crate::table::{age_cell, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, Kind};
 
@@ -26,12 +26,14 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let kind = |version| Kind::built_in("autoscaling", version, "HorizontalPodAutoscaler");
     let mut definition = ResourceDefinition {
         subresources: vec![Subresource::status()],
-        counts_generations: true,
-        merge_marks: MERGE,
-        ..ResourceDefinition::of(RESOURCE, kind("v2"), Autoscaler).short(&["hpa"]).in_all()
+        has_generation: true,
+        merge_markers: MERGE,
+        ..ResourceDefinition::from_kind(RESOURCE, kind("v2"), Autoscaler)
+            .short(&["hpa"])
+            .with_all_category()
     };
     let conversion = Some(Conversion { from_storage: v1::from_v2, to_storage: v1::to_v2 });
-    definition.forms.push(ServedVersion {
+    definition.versions.push(ServedVersion {
         kind: Arc::new(kind("v1")),
         conversion,
         fields: Vec::new(),
@@ -50,8 +52,8 @@ struct Autoscaler;
 impl Rules for Autoscaler {
     fn set_defaults(&self, object: &mut Value) {
         let has_metrics = !list_at(object, &["spec", "metrics"]).is_empty();
-        let spec = child_mut(map_of(object), "spec");
-        absent(spec, "minReplicas", 1);
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(spec, "minReplicas", 1);
         if !has_metrics {
             spec.insert("metrics".to_owned(), json!([cpu_at(&json!(80))]));
         }
@@ -59,16 +61,16 @@ impl Rules for Autoscaler {
         let policy =
             |unit: &str, value: i32| json!({"type": unit, "value": value, "periodSeconds": 15});
         let up = child_mut(behavior, "scaleUp");
-        absent(up, "stabilizationWindowSeconds", 0);
-        absent(up, "selectPolicy", "Max");
-        absent(up, "policies", json!([policy("Pods", 4), policy("Percent", 100)]));
+        set_default(up, "stabilizationWindowSeconds", 0);
+        set_default(up, "selectPolicy", "Max");
+        set_default(up, "policies", json!([policy("Pods", 4), policy("Percent", 100)]));
         let down = child_mut(behavior, "scaleDown");
-        absent(down, "selectPolicy", "Max");
-        absent(down, "policies", json!([policy("Percent", 100)]));
+        set_default(down, "selectPolicy", "Max");
+        set_default(down, "policies", json!([policy("Percent", 100)]));
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"desiredReplicas": 0}));
+        ensure_map(object).insert("status".to_owned(), json!({"desiredReplicas": 0}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
@@ -106,7 +108,7 @@ impl Rules for Autoscaler {
             number(object, &["spec", "minReplicas"]).to_string().into(),
             number(object, &["spec", "maxReplicas"]),
             number(object, &["status", "currentReplicas"]),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

@@ -6,11 +6,11 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::job::{self, Job};
-use crate::defaults::{absent, text as text_or};
+use crate::defaults::{set_default, text as text_or};
 use crate::kinds::core::pod;
-use crate::object::{at, bool_at, child_mut, list_at, map_of};
+use crate::object::{at, bool_at, child_mut, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
-use crate::table::{self, AGE, Column, NAME, NONE, integer, since, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, NONE, age_cell, integer, since, string};
 use crate::time::time_of;
 use crate::validation::{Path, Report, metadata, text};
 use crate::{GroupResource, names, workload};
@@ -27,8 +27,8 @@ const LONGEST_NAME: usize = 52;
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![Subresource::status()],
-        counts_generations: true,
-        ..ResourceDefinition::new(RESOURCE, "CronJob", CronJob).short(&["cj"]).in_all()
+        has_generation: true,
+        ..ResourceDefinition::new(RESOURCE, "CronJob", CronJob).short(&["cj"]).with_all_category()
     }
 }
 
@@ -36,17 +36,17 @@ struct CronJob;
 
 impl Rules for CronJob {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         text_or(spec, "concurrencyPolicy", "Allow");
-        absent(spec, "suspend", false);
-        absent(spec, "successfulJobsHistoryLimit", 3);
-        absent(spec, "failedJobsHistoryLimit", 1);
+        set_default(spec, "suspend", false);
+        set_default(spec, "successfulJobsHistoryLimit", 3);
+        set_default(spec, "failedJobsHistoryLimit", 1);
         let job = child_mut(child_mut(spec, "jobTemplate"), "spec");
         pod::set_template_defaults(child_mut(job, "template"));
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn name_errors(&self, name: &str) -> Vec<String> {
@@ -102,7 +102,7 @@ impl Rules for CronJob {
             json!(if bool_at(object, &["spec", "suspend"]) { "True" } else { "False" }),
             json!(list_at(object, &["status", "active"]).len()),
             last_run.map_or(json!(NONE), |last_run| json!(since(Some(last_run), now))),
-            since_creation(object, now),
+            age_cell(object, now),
         ];
         let template = workload::template_cells(at(object, &["spec", "jobTemplate"]));
         cells.into_iter().chain(template).collect()

@@ -7,13 +7,13 @@ mod validation;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::defaults::{absent, each, text as text_or};
+use crate::defaults::{list_items_mut, set_default, text as text_or};
 use crate::kinds::core::pod;
-use crate::object::{self, at, bool_at, child_mut, i64_at, map_of};
+use crate::object::{self, at, bool_at, child_mut, ensure_map, i64_at};
 use crate::resource::{Deletion, ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
-use crate::table::{AGE, Column, NAME, condition, name, number, since, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, condition, name, number, since, string};
 use crate::time::time_of;
 use crate::validation::Report;
 use crate::{GroupResource, workload};
@@ -37,9 +37,9 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![Subresource::status()],
         deletion: Deletion::Orphaning,
-        counts_generations: true,
-        merge_marks: MERGE,
-        ..ResourceDefinition::new(RESOURCE, "Job", Job).in_all().selectable(fields)
+        has_generation: true,
+        merge_markers: MERGE,
+        ..ResourceDefinition::new(RESOURCE, "Job", Job).with_all_category().selectable(fields)
     }
 }
 
@@ -47,23 +47,25 @@ pub(super) struct Job;
 
 impl Rules for Job {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         if !spec.contains_key("parallelism") {
-            absent(spec, "completions", 1);
+            set_default(spec, "completions", 1);
         }
-        absent(spec, "parallelism", 1);
+        set_default(spec, "parallelism", 1);
         let backoff_limit = if spec.contains_key("backoffLimitPerIndex") { i32::MAX } else { 6 };
-        absent(spec, "backoffLimit", backoff_limit);
-        absent(spec, "completionMode", "NonIndexed");
-        absent(spec, "suspend", false);
-        absent(spec, "manualSelector", false);
+        set_default(spec, "backoffLimit", backoff_limit);
+        set_default(spec, "completionMode", "NonIndexed");
+        set_default(spec, "suspend", false);
+        set_default(spec, "manualSelector", false);
         if let Some(policy) = spec.get_mut("podFailurePolicy").and_then(Value::as_object_mut) {
-            for pattern in each(policy, "rules").flat_map(|rule| each(rule, "onPodConditions")) {
+            for pattern in list_items_mut(policy, "rules")
+                .flat_map(|rule| list_items_mut(rule, "onPodConditions"))
+            {
                 text_or(pattern, "status", "True");
             }
-            absent(spec, "podReplacementPolicy", "Failed");
+            set_default(spec, "podReplacementPolicy", "Failed");
         }
-        absent(spec, "podReplacementPolicy", "TerminatingOrFailed");
+        set_default(spec, "podReplacementPolicy", "TerminatingOrFailed");
         pod::set_template_defaults(child_mut(spec, "template"));
         workload::inherit_labels(object);
     }
@@ -71,18 +73,18 @@ impl Rules for Job {
     /// Resets the status and, unless the selector is manual, generates the selector and the pod labels from the Job's
     /// UID and name.
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
         if bool_at(object, &["spec", "manualSelector"]) {
             return;
         }
         let name = object::name(object).to_owned();
         let uid = object::uid(object).to_owned();
-        let spec = child_mut(map_of(object), "spec");
-        absent(child_mut(child_mut(spec, "selector"), "matchLabels"), UID, &*uid);
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(child_mut(child_mut(spec, "selector"), "matchLabels"), UID, &*uid);
         let labels = child_mut(child_mut(child_mut(spec, "template"), "metadata"), "labels");
         for (label, value) in [("controller-uid", &uid), ("job-name", &name)] {
-            absent(labels, label, &**value);
-            absent(labels, &format!("batch.kubernetes.io/{label}"), &**value);
+            set_default(labels, label, &**value);
+            set_default(labels, &format!("batch.kubernetes.io/{label}"), &**value);
         }
         // A name that is not a valid label value is reported for the template alone.
         if crate::names::label_value(&name).is_empty() {
@@ -129,7 +131,7 @@ impl Rules for Job {
                 (None, Some(workers @ 2..)) => format!("{succeeded}/1 of {workers}"),
                 (None, _) => format!("{succeeded}/1"),
             };
-        let age = since_creation(job, now);
+        let age = age_cell(job, now);
         let cells = [name(job), state(job).into(), completions.into(), duration.into(), age];
         cells.into_iter().chain(workload::template_cells(job)).collect()
     }

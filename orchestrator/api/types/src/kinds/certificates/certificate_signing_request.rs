@@ -15,11 +15,11 @@ use serde_json::{Value, json};
 
 use crate::GroupResource;
 use crate::names::path_segment;
-use crate::object::{at, child_mut, i64_at, list_at, map_of, metadata_mut, str_at};
+use crate::object::{at, child_mut, ensure_map, i64_at, list_at, metadata_mut, str_at};
 use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, Verb};
 use crate::selector::Field;
 use crate::strategy::keep;
-use crate::table::{AGE, Column, NAME, NONE, age, condition, name, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, NONE, age, age_cell, condition, name, string, text};
 use crate::validation::{Path, Report, items, signer};
 
 /// The API resource `certificatesigningrequests.certificates.k8s.io`.
@@ -81,11 +81,11 @@ struct CertificateSigningRequest;
 impl Rules for CertificateSigningRequest {
     /// Clears the status, so that a request cannot be created already approved.
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {
-        keep(map_of(new), old, "spec");
+        keep(ensure_map(new), old, "spec");
     }
 
     /// Limits an update to the client's part. An approver writes only conditions and annotations, and a signer cannot
@@ -100,7 +100,7 @@ impl Rules for CertificateSigningRequest {
         } else {
             merge_signer_conditions(submitted, list_at(old, &["status", "conditions"]))
         };
-        let status = child_mut(map_of(new), "status");
+        let status = child_mut(ensure_map(new), "status");
         status.remove("conditions");
         if !conditions.is_empty() {
             status.insert("conditions".to_owned(), conditions.into());
@@ -186,7 +186,7 @@ impl Rules for CertificateSigningRequest {
         let lifetime = seconds.map(|seconds| age(Duration::from_secs(seconds)));
         vec![
             name(object),
-            since_creation(object, now),
+            age_cell(object, now),
             text(object, &["spec", "signerName"], NONE),
             text(object, &["spec", "username"], ""),
             lifetime.unwrap_or_else(|| NONE.to_owned()).into(),

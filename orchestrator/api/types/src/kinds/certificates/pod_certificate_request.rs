@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::certificate_signing_request::{DENIED, FAILED};
-use crate::object::{child_mut, list_at, map_of};
+use crate::object::{child_mut, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
@@ -49,7 +49,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let fields = ["spec.signerName", "spec.podName", "spec.nodeName"].map(Field::path);
     ResourceDefinition {
         subresources: vec![Subresource::status()],
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "PodCertificateRequest", PodCertificateRequest)
             .selectable(fields.to_vec())
     }
@@ -111,12 +111,16 @@ struct PodCertificateRequest;
 
 impl Rules for PodCertificateRequest {
     fn set_defaults(&self, object: &mut Value) {
-        defaults::absent(child_mut(map_of(object), "spec"), "maxExpirationSeconds", SECONDS_DAY);
+        defaults::set_default(
+            child_mut(ensure_map(object), "spec"),
+            "maxExpirationSeconds",
+            SECONDS_DAY,
+        );
     }
 
     /// Clears the status, so that a request cannot be created already issued.
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {

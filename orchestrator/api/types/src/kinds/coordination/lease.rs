@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::object::{at, i64_at};
 use crate::resource::{ResourceDefinition, Rules};
-use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, age_cell, name, string, text};
 use crate::validation::{Path, Report};
 
 /// The API resource `leases.coordination.k8s.io`.
@@ -55,10 +55,6 @@ impl Rules for Lease {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![
-            name(object),
-            text(object, &["spec", "holderIdentity"], ""),
-            since_creation(object, now),
-        ]
+        vec![name(object), text(object, &["spec", "holderIdentity"], ""), age_cell(object, now)]
     }
 }

@@ -17,8 +17,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         verbs: &[Verb::Get, Verb::List],
-        merge_marks: MERGE,
-        question: Some(ReviewKind::Components),
+        merge_markers: MERGE,
+        review_kind: Some(ReviewKind::Components),
         ..ResourceDefinition::new(RESOURCE, "ComponentStatus", ComponentStatus)
     }
     .short(&["cs"])

@@ -7,7 +7,7 @@ use crate::GroupResource;
 use crate::names;
 use crate::object::{at, bool_at};
 use crate::resource::{ResourceDefinition, Rules};
-use crate::table::{AGE, Column, NAME, count, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, count, name, string};
 use crate::validation::{Path, Report, entries};
 
 /// The API resource `configmaps`.
@@ -54,7 +54,7 @@ impl Rules for ConfigMap {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![name(object), count(object, &["data", "binaryData"]), since_creation(object, now)]
+        vec![name(object), count(object, &["data", "binaryData"]), age_cell(object, now)]
     }
 }
 

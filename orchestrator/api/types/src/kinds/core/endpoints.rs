@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::defaults::{each, text as text_or};
-use crate::object::{i64_at, list_at, map_of};
+use crate::defaults::{list_items_mut, text as text_or};
+use crate::object::{ensure_map, i64_at, list_at};
 use crate::resource::{ResourceDefinition, Rules};
-use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, or_none, string};
 use crate::validation::{Path, Report, ip, items, text};
 use crate::{GroupResource, names};
 
@@ -27,8 +27,8 @@ struct Endpoints;
 
 impl Rules for Endpoints {
     fn set_defaults(&self, object: &mut Value) {
-        for subset in each(map_of(object), "subsets") {
-            each(subset, "ports").for_each(|port| text_or(port, "protocol", "TCP"));
+        for subset in list_items_mut(ensure_map(object), "subsets") {
+            list_items_mut(subset, "ports").for_each(|port| text_or(port, "protocol", "TCP"));
         }
     }
 
@@ -58,7 +58,7 @@ impl Rules for Endpoints {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![name(object), Value::from(format_ready(object)), since_creation(object, now)]
+        vec![name(object), Value::from(format_ready(object)), age_cell(object, now)]
     }
 }
 

@@ -34,7 +34,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         ResourceDefinition::new(RESOURCE, "Event", Event).short(&["ev"]).selectable(core_fields);
     let mut events_group_fields = object_fields("regarding");
     events_group_fields.extend(["reason", "reportingController", "type"].map(Field::path));
-    definition.forms.push(ServedVersion {
+    definition.versions.push(ServedVersion {
         kind: Arc::new(Kind::built_in("events.k8s.io", "v1", "Event")),
         conversion: Some(Conversion { from_storage: from_core, to_storage: to_core }),
         fields: events_group_fields,
@@ -132,11 +132,16 @@ fn validate_events_group(report: &mut Report, event: &Value, old: Option<&Value>
     const DEPRECATED: [&str; 4] = ["firstTimestamp", "lastTimestamp", "count", "source"];
     let path = Path::Root;
     let series = &event["series"];
-    report.each(&path.child("metadata"), &event["metadata"], "finalizers", |report, path, name| {
-        if old.is_none_or(|old| !items(&old["metadata"], "finalizers").contains(name)) {
-            metadata::validate_finalizer_domain(report, path, name);
-        }
-    });
+    report.check_each(
+        &path.child("metadata"),
+        &event["metadata"],
+        "finalizers",
+        |report, path, name| {
+            if old.is_none_or(|old| !items(&old["metadata"], "finalizers").contains(name)) {
+                metadata::validate_finalizer_domain(report, path, name);
+            }
+        },
+    );
     if !series.is_null() && old.is_none_or(|old| old["series"] != *series) {
         if series["count"].as_i64() < Some(2) {
             report.invalid(&path.child("series.count"), "", "should be at least 2");
@@ -239,7 +244,7 @@ pub fn to_core(event: &Value) -> Value {
         RENAMED.iter().find(|(_, renamed)| *renamed == name).map(|(core, _)| *core)
     });
     if derive_event_time(&core).is_some_and(|time| core["eventTime"] == time) {
-        crate::object::map_of(&mut core).remove("eventTime");
+        crate::object::ensure_map(&mut core).remove("eventTime");
     }
     core
 }

@@ -4,9 +4,9 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use crate::GroupResource;
-use crate::defaults::{each, round_quantities};
+use crate::defaults::{list_items_mut, round_quantities};
 use crate::names;
-use crate::object::{child_mut, list_at, map_of, str_at};
+use crate::object::{child_mut, ensure_map, list_at, str_at};
 use crate::quantity::Quantity;
 use crate::requirements::{HUGE_PAGES, amounts};
 use crate::resource::{ResourceDefinition, Rules};
@@ -32,7 +32,7 @@ impl Rules for LimitRange {
     /// For containers, the default limit falls back to max, and the default request to the default limit or else to
     /// min.
     fn set_defaults(&self, object: &mut Value) {
-        for limit in each(child_mut(map_of(object), "spec"), "limits") {
+        for limit in list_items_mut(child_mut(ensure_map(object), "spec"), "limits") {
             round_quantities(limit, &LISTS);
             if limit.get("type").is_some_and(|limit_type| limit_type == "Container") {
                 fill(limit, "default", "max");

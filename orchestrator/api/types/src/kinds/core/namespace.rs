@@ -9,12 +9,12 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::defaults::text as text_or;
 use crate::names;
-use crate::object::{self, at, child_mut, map_of};
+use crate::object::{self, at, child_mut, ensure_map};
 use crate::resource::{Action, Deletion, ResourceDefinition, Rules, Scope, Subresource, Verb};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
 use crate::strategy::keep;
-use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, age_cell, name, string, text};
 use crate::time::PERIOD_SYNTAX;
 use crate::trash;
 use crate::validation::{Path, Report, items, metadata};
@@ -103,7 +103,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         verbs: VERBS,
         subresources: vec![finalize, Subresource::status()],
         deletion: Deletion::Namespace,
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "Namespace", Namespace)
             .short(&["ns"])
             .selectable(vec![Field::path("status.phase")])
@@ -118,17 +118,17 @@ impl Rules for Namespace {
         if !name.is_empty() {
             object::set_label(object, "kubernetes.io/metadata.name", Some(&name));
         }
-        text_or(child_mut(map_of(object), "status"), "phase", "Active");
+        text_or(child_mut(ensure_map(object), "status"), "phase", "Active");
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"phase": "Active"}));
+        ensure_map(object).insert("status".to_owned(), json!({"phase": "Active"}));
         keep_finalizer(object);
     }
 
     /// Keeps the stored `spec.finalizers`, which only the `finalize` subresource may change.
     fn prepare_update(&self, new: &mut Value, old: &Value) {
-        keep(map_of(new), old, "spec");
+        keep(ensure_map(new), old, "spec");
         keep_finalizer(new);
     }
 
@@ -182,7 +182,7 @@ impl Rules for Namespace {
     fn validate_subresource(&self, report: &mut Report, part: &str, object: &Value, _: &Value) {
         let report = report.ratcheted();
         if part == "finalize" {
-            return report.each(
+            return report.check_each(
                 &Path::Root.child("spec"),
                 &object["spec"],
                 "finalizers",
@@ -207,19 +207,19 @@ impl Rules for Namespace {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![name(object), text(object, &["status", "phase"], ""), since_creation(object, now)]
+        vec![name(object), text(object, &["status", "phase"], ""), age_cell(object, now)]
     }
 }
 
 /// Adds the finalizer `kubernetes` to a namespace that is not being deleted.
 fn keep_finalizer(object: &mut Value) {
-    let spec = child_mut(map_of(object), "spec");
+    let spec = child_mut(ensure_map(object), "spec");
     let has_finalizer = spec
         .get("finalizers")
         .and_then(Value::as_array)
         .is_some_and(|list| list.iter().any(|name| name == "kubernetes"));
     if !has_finalizer && object::deletion_timestamp(object).is_none() {
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         match spec.get_mut("finalizers") {
             Some(Value::Array(list)) => list.push("kubernetes".into()),
             _ => {

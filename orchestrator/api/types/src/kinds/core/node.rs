@@ -6,15 +6,15 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::GroupResource;
-use crate::defaults::{absent, round_quantities};
+use crate::defaults::{round_quantities, set_default};
 use crate::names;
-use crate::object::{self, at, bool_at, child_mut, list_at, map_of, str_at};
+use crate::object::{self, at, bool_at, child_mut, ensure_map, list_at, str_at};
 use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, SET, by};
 use crate::selector::Field;
 use crate::strategy::keep;
 use crate::table::{
-    AGE, Column, NAME, UNKNOWN, condition, name, or_none, since_creation, string, text as text_cell,
+    AGE, Column, NAME, UNKNOWN, age_cell, condition, name, or_none, string, text as text_cell,
 };
 use crate::validation::{Path, Report, entries, ip, items, range, resources, text};
 
@@ -36,7 +36,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::proxy(Action::NodeProxy), Subresource::status()],
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "Node", Node)
             .short(&["no"])
             .selectable(vec![Field::flag("spec.unschedulable")])
@@ -65,7 +65,7 @@ impl Rules for Node {
         }
         let capacity = object.get("status").and_then(|status| status.get("capacity")).cloned();
         if let Some(capacity) = capacity {
-            absent(child_mut(map_of(object), "status"), "allocatable", capacity);
+            set_default(child_mut(ensure_map(object), "status"), "allocatable", capacity);
         }
     }
 
@@ -74,7 +74,7 @@ impl Rules for Node {
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         for [field, other] in [["podCIDR", "podCIDRs"], ["podCIDRs", "podCIDR"]] {
             if new["spec"][field].is_null() && !new["spec"][other].is_null() {
-                keep(map_of(&mut new["spec"]), &old["spec"], field);
+                keep(ensure_map(&mut new["spec"]), &old["spec"], field);
             }
         }
     }
@@ -105,7 +105,7 @@ impl Rules for Node {
     fn validate_status(&self, report: &mut Report, object: &Value) {
         validate_capacity(report.ratcheted(), &object["status"]);
         let mut addresses = BTreeSet::new();
-        report.ratcheted().each(
+        report.ratcheted().check_each(
             &Path::Root.child("status"),
             &object["status"],
             "addresses",
@@ -214,7 +214,7 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
         name(object),
         Value::from(status),
         Value::from(format_roles(object)),
-        since_creation(object, now),
+        age_cell(object, now),
         text_cell(object, &["status", "nodeInfo", "kubeletVersion"], ""),
         Value::from(find_address(object, "InternalIP")),
         Value::from(find_address(object, "ExternalIP")),
@@ -246,7 +246,7 @@ fn find_address(node: &Value, kind: &str) -> String {
 fn sync_pod_cidrs(spec: &mut serde_json::Map<String, Value>) {
     let first = spec.get("podCIDR").or_else(|| spec.get("podCIDRs")?.get(0));
     if let Some(first) = first.filter(|cidr| *cidr != "").cloned() {
-        absent(spec, "podCIDR", first.clone());
+        set_default(spec, "podCIDR", first.clone());
         // As in Kubernetes, `podCIDR` takes precedence.
         if spec.get("podCIDRs").and_then(|ranges| ranges.get(0)) != Some(&first) {
             spec.insert("podCIDRs".to_owned(), vec![first].into());

@@ -7,11 +7,11 @@ use super::persistent_volume_claim::{
     phase, short_modes, validate_shared, validate_size, warn_of_class_annotation,
 };
 use super::pod::{validate_host_path, validate_node_selector, warn_of_node_terms};
-use crate::defaults::{absent, round_quantities, text as text_or};
-use crate::object::{self, child_mut, map_of};
+use crate::defaults::{round_quantities, set_default, text as text_or};
+use crate::object::{self, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::storage::{self, VOLUME_PROTECTION};
-use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, UNSET, age_cell, name, string};
 use crate::validation::{Path, Report, entries, items, text};
 use crate::{GroupResource, names};
 
@@ -55,14 +55,14 @@ struct Volume;
 
 impl Rules for Volume {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         text_or(spec, POLICY, "Retain");
-        absent(spec, "volumeMode", "Filesystem");
+        set_default(spec, "volumeMode", "Filesystem");
         round_quantities(spec, &["capacity"]);
         if let Some(Value::Object(directory)) = spec.get_mut("hostPath") {
-            absent(directory, "type", "");
+            set_default(directory, "type", "");
         }
-        text_or(child_mut(map_of(object), "status"), "phase", "Pending");
+        text_or(child_mut(ensure_map(object), "status"), "phase", "Pending");
     }
 
     fn prepare_create(&self, object: &mut Value) {
@@ -70,7 +70,7 @@ impl Rules for Volume {
         if let Some(now) = object["metadata"].get("creationTimestamp") {
             status["lastPhaseTransitionTime"] = now.clone();
         }
-        map_of(object).insert("status".to_owned(), status);
+        ensure_map(object).insert("status".to_owned(), status);
         object::add_finalizer(object, VOLUME_PROTECTION);
     }
 
@@ -149,7 +149,7 @@ impl Rules for Volume {
             storage::class_of(object).into(),
             table::text(object, &["spec", "volumeAttributesClassName"], UNSET),
             table::text(object, &["status", "reason"], ""),
-            since_creation(object, now),
+            age_cell(object, now),
             table::text(object, &["spec", "volumeMode"], UNSET),
         ]
     }
@@ -193,7 +193,7 @@ fn validate_source(report: &mut Report, path: &Path<'_>, spec: &Value) {
         if SOURCES.contains(&other.as_str()) {
             report.forbidden(&path.child(other), "may not specify more than 1 volume type");
         } else {
-            report.not_yet(&path.child(other));
+            report.reject_unimplemented(&path.child(other));
         }
     }
     let source_path = path.child(kind);

@@ -3,12 +3,12 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use crate::defaults::{absent, text as text_or};
-use crate::object::{self, at, child_mut, map_of};
+use crate::defaults::{set_default, text as text_or};
+use crate::object::{self, at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::storage::{self, ACCESS_MODES, CLAIM_PROTECTION, CLASS_BETA};
-use crate::table::{self, AGE, Column, NAME, UNSET, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, UNSET, age_cell, name, string};
 use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, entries, items, resources, text};
 use crate::{GroupResource, names, quantity};
@@ -30,7 +30,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![Subresource::status()],
         returns_deleted: true,
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "PersistentVolumeClaim", Claim).short(&["pvc"])
     }
 }
@@ -39,10 +39,10 @@ struct Claim;
 
 impl Rules for Claim {
     fn set_defaults(&self, object: &mut Value) {
-        let status = child_mut(map_of(object), "status");
+        let status = child_mut(ensure_map(object), "status");
         text_or(status, "phase", "Pending");
         crate::defaults::round_quantities(status, &["capacity"]);
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         spec_defaults(spec);
     }
 
@@ -51,7 +51,7 @@ impl Rules for Claim {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"phase": "Pending"}));
+        ensure_map(object).insert("status".to_owned(), json!({"phase": "Pending"}));
         object::add_finalizer(object, CLAIM_PROTECTION);
         sync_data_sources(object);
     }
@@ -116,7 +116,7 @@ impl Rules for Claim {
             short_modes(&object["status"]),
             storage::class_of(object).into(),
             table::text(object, &["spec", ATTRIBUTES], UNSET),
-            since_creation(object, now),
+            age_cell(object, now),
             table::text(object, &["spec", "volumeMode"], UNSET),
         ]
     }
@@ -124,7 +124,7 @@ impl Rules for Claim {
 
 /// Defaults the spec of a PVC or a PVC template.
 pub(crate) fn spec_defaults(spec: &mut Map<String, Value>) {
-    absent(spec, "volumeMode", "Filesystem");
+    set_default(spec, "volumeMode", "Filesystem");
     if let Some(Value::Object(resources)) = spec.get_mut("resources") {
         crate::defaults::round_quantities(resources, &["limits", "requests"]);
     }
@@ -186,7 +186,7 @@ pub(super) fn warn_of_class_annotation(report: &mut Report, object: &Value) {
 
 /// Requires a positive storage quantity.
 pub(super) fn validate_size(report: &mut Report, path: &Path<'_>, amount: &Value) {
-    match quantity::of(amount) {
+    match quantity::from_value(amount) {
         None => report.required(path, ""),
         Some(size) if size.is_negative() || size.is_zero() => {
             report.invalid(path, amount.clone(), "must be greater than zero");
@@ -197,7 +197,7 @@ pub(super) fn validate_size(report: &mut Report, path: &Path<'_>, amount: &Value
 
 /// Rejects a negative quantity, if one is set.
 pub(crate) fn require_not_negative(report: &mut Report, path: &Path<'_>, amount: &Value) {
-    if quantity::of(amount).is_some_and(crate::Quantity::is_negative) {
+    if quantity::from_value(amount).is_some_and(crate::Quantity::is_negative) {
         report.invalid(path, amount.clone(), "must be greater than or equal to 0");
     }
 }
@@ -217,7 +217,7 @@ fn validate_data_source(report: &mut Report, path: &Path<'_>, source: &Value) {
         report.invalid(path, source["kind"].clone(), detail);
     }
     if !text(source, "namespace").is_empty() {
-        report.not_yet(&path.child("namespace"));
+        report.reject_unimplemented(&path.child("namespace"));
     }
 }
 
@@ -228,7 +228,7 @@ fn validate_update(report: &mut Report, new: &Value, old: &Value) {
     let is_bound = old["status"]["phase"] == "Bound";
     let immutable_part = |claim: &Value| {
         let mut spec = claim["spec"].clone();
-        let fields = map_of(&mut spec);
+        let fields = ensure_map(&mut spec);
         if text(&old["spec"], "volumeName").is_empty() {
             fields.remove("volumeName");
         }
@@ -246,7 +246,7 @@ fn validate_update(report: &mut Report, new: &Value, old: &Value) {
         report.forbidden(&path, detail);
     }
     // After a failed expansion, the request may be lowered as long as it stays above the actual capacity.
-    let capacity = quantity::of(at(old, &["status", "capacity", "storage"]));
+    let capacity = quantity::from_value(at(old, &["status", "capacity", "storage"]));
     let requested = storage::requested(new);
     let is_too_small = capacity
         .map_or(is_bound || requested <= quantity::Quantity::ZERO, |capacity| {
@@ -288,12 +288,12 @@ pub(super) fn short_modes(holder: &Value) -> Value {
 
 /// Keeps `dataSource` and `dataSourceRef` equal, for clients that read only one.
 fn sync_data_sources(claim: &mut Value) {
-    let spec = child_mut(map_of(claim), "spec");
+    let spec = child_mut(ensure_map(claim), "spec");
     let source = spec.get("dataSource").or_else(|| spec.get("dataSourceRef")).cloned();
     if let Some(source) =
         source.filter(|source| source.is_object() && source["namespace"].is_null())
     {
-        absent(spec, "dataSource", source.clone());
-        absent(spec, "dataSourceRef", source);
+        set_default(spec, "dataSource", source.clone());
+        set_default(spec, "dataSourceRef", source);
     }
 }

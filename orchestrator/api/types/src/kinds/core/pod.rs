@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::GroupResource;
 use crate::kind::Kind;
-use crate::object::{list_at, map_of};
+use crate::object::{ensure_map, list_at};
 use crate::qos;
 use crate::resource::{Action, Deletion, ResourceDefinition, Rules, Subresource, Verb};
 use crate::schema::{MergeMarker, by, retaining};
@@ -77,11 +77,11 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: subresources(),
         deletion: Deletion::Grace,
         returns_deleted: true,
-        counts_generations: true,
-        merge_marks: MERGE,
+        has_generation: true,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "Pod", Pod)
             .short(&["po"])
-            .in_all()
+            .with_all_category()
             .selectable(selectable_fields())
     }
 }
@@ -140,7 +140,8 @@ impl Rules for Pod {
 
     fn prepare_create(&self, object: &mut Value) {
         let class = qos::class_of(&object["spec"]).as_str();
-        map_of(object).insert("status".to_owned(), json!({"phase": "Pending", "qosClass": class}));
+        ensure_map(object)
+            .insert("status".to_owned(), json!({"phase": "Pending", "qosClass": class}));
         if !list_at(object, &["spec", "schedulingGates"]).is_empty() {
             object["status"]["conditions"] = json!([{
                 "type": "PodScheduled", "status": "False", "reason": "SchedulingGated",
@@ -156,7 +157,7 @@ impl Rules for Pod {
     fn prepare_update(&self, new: &mut Value, old: &Value) {
         for field in ["priority", "preemptionPolicy"] {
             if new["spec"][field].is_null() {
-                keep(map_of(&mut new["spec"]), &old["spec"], field);
+                keep(ensure_map(&mut new["spec"]), &old["spec"], field);
             }
         }
     }

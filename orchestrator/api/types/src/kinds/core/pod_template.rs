@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::kinds::core::pod;
-use crate::object::{at, child_mut, map_of};
+use crate::object::{at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::table::{Column, NAME, name, pairs, string};
 use crate::validation::{Path, Report};
@@ -16,7 +16,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "podtemplates");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
-        counts_generations: true,
+        has_generation: true,
         returns_deleted: true,
         ..ResourceDefinition::new(RESOURCE, "PodTemplate", PodTemplate)
     }
@@ -26,7 +26,7 @@ struct PodTemplate;
 
 impl Rules for PodTemplate {
     fn set_defaults(&self, object: &mut Value) {
-        let template = child_mut(map_of(object), "template");
+        let template = child_mut(ensure_map(object), "template");
         pod::set_template_defaults(template);
     }
 

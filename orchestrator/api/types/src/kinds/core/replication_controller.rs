@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::GroupResource;
 use crate::kinds::apps::replica_set::ReplicaSet;
-use crate::object::{at, child_mut, i64_at, map_of};
+use crate::object::{at, child_mut, ensure_map, i64_at};
 use crate::resource::{Deletion, ResourceDefinition, Rules};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
@@ -23,7 +23,7 @@ const MERGE: &[MergeMarker] = &[("ReplicationControllerStatus", "conditions", by
 pub fn as_replica_set(object: &Value) -> Value {
     let mut set = object.clone();
     let selector = json!({"matchLabels": at(object, &["spec", "selector"])});
-    child_mut(map_of(&mut set), "spec").insert("selector".to_owned(), selector);
+    child_mut(ensure_map(&mut set), "spec").insert("selector".to_owned(), selector);
     set["apiVersion"] = json!("apps/v1");
     set["kind"] = json!("ReplicaSet");
     set
@@ -36,11 +36,11 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: workload::subresources(),
         deletion: Deletion::Orphaning,
-        counts_generations: true,
-        merge_marks: MERGE,
+        has_generation: true,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "ReplicationController", ReplicationController)
             .short(&["rc"])
-            .in_all()
+            .with_all_category()
             .selectable(vec![Field::read_by("status.replicas", replicas)])
     }
 }

@@ -10,11 +10,11 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::defaults::round_quantities;
 use crate::names;
-use crate::object::{at, list_at, map_of};
+use crate::object::{at, ensure_map, list_at};
 use crate::quantity::Quantity;
 use crate::requirements::amounts;
 use crate::resource::{ResourceDefinition, Rules, Subresource};
-use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, entries, items, resources, text};
 
 /// The API resource `resourcequotas`.
@@ -53,7 +53,7 @@ impl Rules for ResourceQuota {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -95,7 +95,7 @@ impl Rules for ResourceQuota {
             });
             Value::from(entries.collect::<Vec<_>>().join(", "))
         };
-        vec![name(object), format_usage(false), format_usage(true), since_creation(object, now)]
+        vec![name(object), format_usage(false), format_usage(true), age_cell(object, now)]
     }
 }
 

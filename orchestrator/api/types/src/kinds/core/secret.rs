@@ -8,10 +8,10 @@ use super::config_map::{CONTENT_BYTES, decoded_bytes, validate_immutable};
 use crate::GroupResource;
 use crate::defaults::text as text_or;
 use crate::names;
-use crate::object::{annotation, child_mut, map_of};
+use crate::object::{annotation, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::selector::Field;
-use crate::table::{AGE, Column, NAME, count, name, since_creation, string, text as text_cell};
+use crate::table::{AGE, Column, NAME, age_cell, count, name, string, text as text_cell};
 use crate::validation::{Path, Report, entries, text};
 
 /// The API resource `secrets`.
@@ -26,7 +26,7 @@ struct Secret;
 impl Rules for Secret {
     /// Merges `stringData` into `data`, overriding equal keys.
     fn set_defaults(&self, object: &mut Value) {
-        let secret = map_of(object);
+        let secret = ensure_map(object);
         text_or(secret, "type", "Opaque");
         if let Some(Value::Object(strings)) = secret.remove("stringData") {
             if strings.is_empty() {
@@ -89,7 +89,7 @@ impl Rules for Secret {
             name(object),
             text_cell(object, &["type"], ""),
             count(object, &["data"]),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

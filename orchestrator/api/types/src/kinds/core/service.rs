@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::GroupResource;
 use crate::names;
-use crate::object::map_of;
+use crate::object::ensure_map;
 use crate::resource::{Action, ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
 use crate::selector::Field;
@@ -32,10 +32,10 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![Subresource::proxy(Action::ServiceProxy), Subresource::status()],
         returns_deleted: true,
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "Service", Service)
             .short(&["svc"])
-            .in_all()
+            .with_all_category()
             .selectable(vec![Field::path("spec.clusterIP"), Field::path("spec.type")])
     }
 }
@@ -49,7 +49,7 @@ impl Rules for Service {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"loadBalancer": {}}));
+        ensure_map(object).insert("status".to_owned(), json!({"loadBalancer": {}}));
     }
 
     fn prepare_update(&self, new: &mut Value, old: &Value) {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::GroupResource;
-use crate::defaults::each;
+use crate::defaults::list_items_mut;
 use crate::kind::Kind;
-use crate::object::{annotation, map_of};
+use crate::object::{annotation, ensure_map};
 use crate::resource::{Action, ResourceDefinition, Rules, Subresource, Verb};
 use crate::schema::{MergeMarker, by};
 use crate::validation::{Path, Report};
@@ -31,7 +31,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![token],
         returns_deleted: true,
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "ServiceAccount", ServiceAccount).short(&["sa"])
     }
 }
@@ -41,7 +41,7 @@ struct ServiceAccount;
 impl Rules for ServiceAccount {
     /// Reduces each Secret reference to its name, the only field that has a meaning.
     fn set_defaults(&self, object: &mut Value) {
-        each(map_of(object), "secrets")
+        list_items_mut(ensure_map(object), "secrets")
             .for_each(|secret| secret.retain(|field, _| field == "name"));
     }
 

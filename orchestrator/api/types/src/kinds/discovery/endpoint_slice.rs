@@ -6,13 +6,11 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::defaults::{absent, each};
+use crate::defaults::{list_items_mut, set_default};
 use crate::names;
-use crate::object::{at, i64_at, list_at, map_of};
+use crate::object::{at, ensure_map, i64_at, list_at};
 use crate::resource::{ResourceDefinition, Rules};
-use crate::table::{
-    AGE, Column, NAME, NONE, UNSET, name, since_creation, string, text as text_cell,
-};
+use crate::table::{AGE, Column, NAME, NONE, UNSET, age_cell, name, string, text as text_cell};
 use crate::validation::{Path, Report, items, text};
 
 /// The API resource `endpointslices.discovery.k8s.io`.
@@ -27,7 +25,7 @@ const SHOWN: usize = 3;
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
-        counts_generations: true,
+        has_generation: true,
         ..ResourceDefinition::new(RESOURCE, "EndpointSlice", EndpointSlice)
     }
 }
@@ -37,12 +35,12 @@ struct EndpointSlice;
 impl Rules for EndpointSlice {
     fn set_defaults(&self, object: &mut Value) {
         // The field is not writable in v1.
-        for endpoint in each(map_of(object), "endpoints") {
+        for endpoint in list_items_mut(ensure_map(object), "endpoints") {
             endpoint.remove("deprecatedTopology");
         }
-        for port in each(map_of(object), "ports") {
-            absent(port, "name", json!(""));
-            absent(port, "protocol", "TCP");
+        for port in list_items_mut(ensure_map(object), "ports") {
+            set_default(port, "name", json!(""));
+            set_default(port, "protocol", "TCP");
         }
     }
 
@@ -121,7 +119,7 @@ fn validate_hints(report: &mut Report, path: &Path<'_>, hints: &Value) {
         let rule = if list == "forNodes" { names::dns_subdomain } else { names::label_value };
         report.max_items(path, hints, list, HINTS);
         report.unique(path, hints, list, Some("name"));
-        report.each(path, hints, list, |report, path, hint| {
+        report.check_each(path, hints, list, |report, path, hint| {
             report.syntax(&path.child("name"), &hint["name"], rule);
         });
     }
@@ -202,7 +200,7 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
         text_cell(object, &["addressType"], NONE),
         Value::from(format_truncated(&ports)),
         Value::from(format_truncated(&addresses)),
-        since_creation(object, now),
+        age_cell(object, now),
     ]
 }
 

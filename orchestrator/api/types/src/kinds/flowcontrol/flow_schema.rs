@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 
 use super::builtin::{self, EXEMPT};
 use crate::defaults::nonzero;
-use crate::object::{self, bool_at, child_mut, map_of};
+use crate::object::{self, bool_at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{self, AGE, Column, NAME, NONE, name, number, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, NONE, age_cell, name, number, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
@@ -28,8 +28,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
-        merge_marks: MERGE,
+        has_generation: true,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "FlowSchema", FlowSchema)
     }
 }
@@ -38,11 +38,11 @@ struct FlowSchema;
 
 impl Rules for FlowSchema {
     fn set_defaults(&self, object: &mut Value) {
-        nonzero(child_mut(map_of(object), "spec"), "matchingPrecedence", 1000);
+        nonzero(child_mut(ensure_map(object), "spec"), "matchingPrecedence", 1000);
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
@@ -102,7 +102,7 @@ impl Rules for FlowSchema {
             table::text(object, &["spec", "priorityLevelConfiguration", "name"], ""),
             number(object, &["spec", "matchingPrecedence"]),
             table::text(object, &["spec", "distinguisherMethod", "type"], NONE),
-            since_creation(object, now),
+            age_cell(object, now),
             Value::from(missing),
         ]
     }

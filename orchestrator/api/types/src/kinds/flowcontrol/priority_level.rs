@@ -6,11 +6,11 @@ use serde_json::{Value, json};
 
 use super::builtin::{self, CATCH_ALL, EXEMPT};
 use crate::GroupResource;
-use crate::defaults::{absent, nonzero};
-use crate::object::{self, map_of};
+use crate::defaults::{nonzero, set_default};
+use crate::object::{self, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{self, AGE, Column, NAME, NONE, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, NONE, age_cell, name, string};
 use crate::validation::{Path, Report, text};
 
 /// The API resource `prioritylevelconfigurations.flowcontrol.apiserver.k8s.io`.
@@ -29,8 +29,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
-        merge_marks: MERGE,
+        has_generation: true,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "PriorityLevelConfiguration", PriorityLevel)
     }
 }
@@ -45,8 +45,8 @@ impl Rules for PriorityLevel {
     fn set_defaults(&self, object: &mut Value) {
         for (part, shares) in [("/spec/limited", 30), ("/spec/exempt", 0)] {
             if let Some(part) = object.pointer_mut(part).and_then(Value::as_object_mut) {
-                absent(part, "nominalConcurrencyShares", shares);
-                absent(part, "lendablePercent", 0);
+                set_default(part, "nominalConcurrencyShares", shares);
+                set_default(part, "lendablePercent", 0);
             }
         }
         if let Some(queuing) = object.pointer_mut(QUEUING).and_then(Value::as_object_mut) {
@@ -57,7 +57,7 @@ impl Rules for PriorityLevel {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
@@ -129,7 +129,7 @@ impl Rules for PriorityLevel {
             cell(&format!("{QUEUING}/queues")),
             cell(&format!("{QUEUING}/handSize")),
             cell(&format!("{QUEUING}/queueLengthLimit")),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

@@ -14,13 +14,13 @@ pub const RESOURCE: GroupResource = GroupResource::new("metrics.k8s.io", "nodes"
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        ..ResourceDefinition::measured(RESOURCE, "NodeMetrics", NodeMetrics)
+        ..ResourceDefinition::metrics(RESOURCE, "NodeMetrics", NodeMetrics)
     }
 }
 
 /// Builds a Node's metrics, if it has run long enough to have any.
 #[must_use]
-pub fn of(node: &Value, summary: &Summary) -> Option<Value> {
+pub fn build(node: &Value, summary: &Summary) -> Option<Value> {
     let mut metrics = summary.node.load.head("NodeMetrics", node);
     metrics["usage"] = summary.node.load.usage()?;
     super::summary::annotate_disks(&mut metrics, [("state", &summary.node.fs)]);

@@ -13,12 +13,12 @@ use crate::table::Column;
 pub const RESOURCE: GroupResource = GroupResource::new("metrics.k8s.io", "pods");
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
-    ResourceDefinition::measured(RESOURCE, "PodMetrics", PodMetrics)
+    ResourceDefinition::metrics(RESOURCE, "PodMetrics", PodMetrics)
 }
 
 /// Builds a Pod's metrics, if it has run long enough to have any.
 #[must_use]
-pub fn of(pod: &Value, summary: &Summary) -> Option<Value> {
+pub fn build(pod: &Value, summary: &Summary) -> Option<Value> {
     let stats = summary.pods.iter().find(|stats| stats.pod_ref.uid == uid(pod))?;
     let mut metrics = stats.containers.first()?.load.head("PodMetrics", pod);
     let containers = stats.containers.iter();

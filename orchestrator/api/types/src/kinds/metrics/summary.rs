@@ -195,7 +195,7 @@ pub(super) fn cells(metrics: &Value, parts: &[Value]) -> Vec<Value> {
     let sum = |resource: &str, unit: fn(Quantity) -> i64| -> i64 {
         parts
             .iter()
-            .filter_map(|part| crate::quantity::of(&part["usage"][resource]))
+            .filter_map(|part| crate::quantity::from_value(&part["usage"][resource]))
             .map(unit)
             .fold(0, i64::saturating_add)
     };

@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::object::{self, list_at, map_of, str_at};
+use crate::object::{self, ensure_map, list_at, str_at};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
-use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, ip, items, text};
 use crate::{GroupResource, names};
 
@@ -25,7 +25,7 @@ const HOSTS_SHOWN: usize = 3;
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![Subresource::status()],
-        counts_generations: true,
+        has_generation: true,
         ..ResourceDefinition::new(RESOURCE, "Ingress", Ingress).short(&["ing"])
     }
 }
@@ -41,7 +41,7 @@ struct Ingress;
 
 impl Rules for Ingress {
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"loadBalancer": {}}));
+        ensure_map(object).insert("status".to_owned(), json!({"loadBalancer": {}}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -116,7 +116,7 @@ impl Rules for Ingress {
         let addresses = addresses.collect::<Vec<_>>().join(",");
         let ports = if items(&object["spec"], "tls").is_empty() { "80" } else { "80, 443" };
         let class = table::text(object, &["spec", "ingressClassName"], "<none>");
-        let age = since_creation(object, now);
+        let age = age_cell(object, now);
         vec![name(object), class, hosts.into(), addresses.into(), ports.into(), age]
     }
 }

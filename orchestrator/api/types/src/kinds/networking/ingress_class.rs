@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::defaults::absent;
+use crate::defaults::set_default;
 use crate::object::{self, str_at};
 use crate::resource::{ResourceDefinition, Rules, Scope};
-use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
 
@@ -21,13 +21,13 @@ const CONTROLLER_BYTES_MAX: usize = 250;
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         ..ResourceDefinition::new(RESOURCE, "IngressClass", IngressClass)
     }
 }
 
 /// Returns the newest of the classes that are marked as default.
-pub fn default_among<'a>(classes: impl IntoIterator<Item = &'a Value>) -> Option<&'a Value> {
+pub fn find_default<'a>(classes: impl IntoIterator<Item = &'a Value>) -> Option<&'a Value> {
     let is_default = |class: &&Value| object::annotation(class, DEFAULT_ANNOTATION) == Some("true");
     let age = |class: &&'a Value| {
         (std::cmp::Reverse(object::creation_timestamp(class)), object::name(class))
@@ -40,7 +40,7 @@ struct IngressClass;
 impl Rules for IngressClass {
     fn set_defaults(&self, object: &mut Value) {
         if let Some(Value::Object(parameters)) = object.pointer_mut("/spec/parameters") {
-            absent(parameters, "scope", "Cluster");
+            set_default(parameters, "scope", "Cluster");
         }
     }
 
@@ -85,7 +85,7 @@ impl Rules for IngressClass {
             _ => "<none>".to_owned(),
         };
         let controller = table::text(object, &["spec", "controller"], "");
-        vec![name(object), controller, parameters.into(), since_creation(object, now)]
+        vec![name(object), controller, parameters.into(), age_cell(object, now)]
     }
 }
 

@@ -8,9 +8,9 @@ use std::ops::RangeInclusive;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::object::{at, child_mut, map_of};
+use crate::object::{at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules};
-use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, or_none, string};
 use crate::validation::{Path, Report, ip, items, selector, text};
 use crate::{GroupResource, LabelSelector, names};
 
@@ -42,7 +42,7 @@ pub fn block(cidr: &str) -> Option<RangeInclusive<IpAddr>> {
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
-        counts_generations: true,
+        has_generation: true,
         ..ResourceDefinition::new(RESOURCE, "NetworkPolicy", NetworkPolicy).short(&["netpol"])
     }
 }
@@ -51,7 +51,7 @@ struct NetworkPolicy;
 
 impl Rules for NetworkPolicy {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         spec.entry("podSelector").or_insert_with(|| json!({}));
         let has =
             |list| spec.get(list).and_then(Value::as_array).is_some_and(|items| !items.is_empty());
@@ -63,7 +63,7 @@ impl Rules for NetworkPolicy {
         for (direction, _) in DIRECTIONS {
             let rules = spec.get_mut(direction).and_then(Value::as_array_mut).into_iter().flatten();
             for port in rules.filter_map(|rule| rule.get_mut("ports")?.as_array_mut()).flatten() {
-                map_of(port).entry("protocol").or_insert_with(|| "TCP".into());
+                ensure_map(port).entry("protocol").or_insert_with(|| "TCP".into());
             }
         }
     }
@@ -105,7 +105,7 @@ impl Rules for NetworkPolicy {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let pods = LabelSelector::from_object(at(object, &["spec", "podSelector"]));
         let pods = pods.map(|selector| selector.to_string()).unwrap_or_default();
-        vec![name(object), or_none(&pods).into(), since_creation(object, now)]
+        vec![name(object), or_none(&pods).into(), age_cell(object, now)]
     }
 }
 

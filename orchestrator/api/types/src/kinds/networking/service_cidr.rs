@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use crate::GroupResource;
 use crate::cidr::{AllocatableCidr, LONGEST_EMBEDDING_PREFIX};
-use crate::object::{self, list_at, map_of};
+use crate::object::{self, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, name, or_none, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, or_none, string};
 use crate::validation::{Path, Report};
 
 /// The API resource `servicecidrs.networking.k8s.io`.
@@ -34,7 +34,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "ServiceCIDR", ServiceCidr)
     }
 }
@@ -62,7 +62,7 @@ struct ServiceCidr;
 
 impl Rules for ServiceCidr {
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
         object::add_finalizer(object, FINALIZER);
     }
 
@@ -108,7 +108,7 @@ impl Rules for ServiceCidr {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let cidrs = list_at(object, &["spec", "cidrs"]).iter().filter_map(Value::as_str);
         let cidrs = or_none(&cidrs.collect::<Vec<_>>().join(","));
-        vec![name(object), Value::from(cidrs), since_creation(object, now)]
+        vec![name(object), Value::from(cidrs), age_cell(object, now)]
     }
 }
 

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::kinds::core::pod;
 use crate::resource::{ResourceDefinition, Rules, Scope};
-use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, age_cell, name, string, text};
 use crate::validation::selector::deprecated_node_label;
 use crate::validation::{Path, Report, entries, metadata, resources};
 use crate::{GroupResource, names};
@@ -59,6 +59,6 @@ impl Rules for RuntimeClass {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![name(object), text(object, &["handler"], ""), since_creation(object, now)]
+        vec![name(object), text(object, &["handler"], ""), age_cell(object, now)]
     }
 }

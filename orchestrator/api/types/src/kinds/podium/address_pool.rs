@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::defaults::absent;
-use crate::object::{at, child_mut, list_at, map_of};
+use crate::defaults::set_default;
+use crate::object::{at, child_mut, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
-use crate::table::{self, AGE, Column, NAME, integer, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, integer, name, string};
 use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, items, text};
 
@@ -129,7 +129,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "AddressPool", PoolRules)
     }
@@ -139,11 +139,11 @@ struct PoolRules;
 
 impl Rules for PoolRules {
     fn set_defaults(&self, object: &mut Value) {
-        absent(child_mut(map_of(object), "spec"), "announce", "Link");
+        set_default(child_mut(ensure_map(object), "spec"), "announce", "Link");
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
@@ -194,7 +194,7 @@ impl Rules for PoolRules {
             table::text(object, &["spec", "announce"], ""),
             table::number(object, &["status", "used"]),
             table::number(object, &["status", "size"]),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

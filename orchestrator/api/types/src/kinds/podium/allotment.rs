@@ -21,7 +21,7 @@ use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::object::{annotation, at, bool_at, i64_at};
 use crate::quantity::Quantity;
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
-use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, text};
 
 /// The API resource `allotments.podium.dev`.
@@ -167,7 +167,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "Allotment", AllotmentRules)
     }
@@ -226,7 +226,7 @@ impl Rules for AllotmentRules {
             table::text(object, &["spec", "nodeName"], ""),
             Quantity::from_bytes(bytes).to_string().into(),
             table::text(object, &["spec", "claim"], ""),
-            since_creation(object, now),
+            age_cell(object, now),
             table::text(object, &["status", "message"], ""),
         ]
     }

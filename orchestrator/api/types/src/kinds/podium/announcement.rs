@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::address_pool::{AnnounceMode, check_announcement};
-use crate::defaults::absent;
-use crate::object::{at, child_mut, list_at, map_of};
+use crate::defaults::set_default;
+use crate::object::{at, child_mut, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
-use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, or_none, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, ObjectKey};
 
@@ -76,7 +76,7 @@ pub struct AnnounceCapabilities {
 impl AnnounceCapabilities {
     /// Reads the capabilities from a Node's annotation.
     #[must_use]
-    pub fn of(node: &ObjectMeta) -> Option<Self> {
+    pub fn from_node(node: &ObjectMeta) -> Option<Self> {
         serde_json::from_str(node.annotations.as_ref()?.get(OFFER)?).ok()
     }
 }
@@ -106,7 +106,7 @@ struct AnnouncementRules;
 
 impl Rules for AnnouncementRules {
     fn set_defaults(&self, object: &mut Value) {
-        absent(child_mut(map_of(object), "spec"), "announce", "Link");
+        set_default(child_mut(ensure_map(object), "spec"), "announce", "Link");
     }
 
     fn name_errors(&self, name: &str) -> Vec<String> {
@@ -152,7 +152,7 @@ impl Rules for AnnouncementRules {
             table::text(object, &["spec", "pool"], ""),
             holder.into(),
             or_none(&nodes.collect::<Vec<_>>().join(",")).into(),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

@@ -10,10 +10,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::identity_provider::{check_ca_bundle, check_url};
-use crate::defaults::absent;
-use crate::object::{at, child_mut, list_at, map_of};
+use crate::defaults::set_default;
+use crate::object::{at, child_mut, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
-use crate::table::{AGE, Column, NAME, integer, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, integer, name, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
@@ -32,7 +32,7 @@ const FILES: [(&str, i64, i64); 2] = [("maxSize", 10, 1024), ("maxBackups", 4, 3
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "AuditLog", AuditLog)
     }
@@ -42,9 +42,9 @@ struct AuditLog;
 
 impl Rules for AuditLog {
     fn set_defaults(&self, object: &mut Value) {
-        if let Some(Value::Object(file)) = child_mut(map_of(object), "spec").get_mut("file") {
+        if let Some(Value::Object(file)) = child_mut(ensure_map(object), "spec").get_mut("file") {
             for (field, default, _) in FILES {
-                absent(file, field, default);
+                set_default(file, field, default);
             }
         }
     }
@@ -83,7 +83,7 @@ impl Rules for AuditLog {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let rules = list_at(object, &["spec", "policy", "rules"]).len();
         let sinks = sinks(at(object, &["spec"])).join(",");
-        vec![name(object), rules.into(), sinks.into(), since_creation(object, now)]
+        vec![name(object), rules.into(), sinks.into(), age_cell(object, now)]
     }
 }
 

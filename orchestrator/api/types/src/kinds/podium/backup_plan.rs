@@ -9,12 +9,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::telemetry_export::check_receiver;
-use crate::defaults::absent;
+use crate::defaults::set_default;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::kinds::batch::cron_job::{Schedule, ScheduleError};
-use crate::object::{at, child_mut, list_at, map_of};
+use crate::object::{at, child_mut, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
-use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names, quantity, time};
 
@@ -172,7 +172,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "BackupPlan", BackupPlanRules)
     }
@@ -182,13 +182,13 @@ struct BackupPlanRules;
 
 impl Rules for BackupPlanRules {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         for (field, default) in SCHEDULES {
-            absent(spec, field, default);
+            set_default(spec, field, default);
         }
-        absent(spec, "keep", 14);
+        set_default(spec, "keep", 14);
         if let Some(Value::Object(bucket)) = spec.get_mut("s3") {
-            absent(bucket, "region", "us-east-1");
+            set_default(bucket, "region", "us-east-1");
         }
     }
 
@@ -224,7 +224,7 @@ impl Rules for BackupPlanRules {
             }
         }
         if let Some(rate) =
-            quantity::of(&spec["rateLimit"]).filter(|rate| rate.value() < LEAST_RATE)
+            quantity::from_value(&spec["rateLimit"]).filter(|rate| rate.value() < LEAST_RATE)
         {
             report.invalid(
                 &path.child("rateLimit"),
@@ -265,7 +265,7 @@ impl Rules for BackupPlanRules {
             backed_up,
             rehearsed,
             workers,
-            since_creation(object, now),
+            age_cell(object, now),
             pruned,
             progress,
         ]

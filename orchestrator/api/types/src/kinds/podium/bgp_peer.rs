@@ -9,10 +9,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::defaults::absent;
-use crate::object::{at, child_mut, list_at, map_of};
+use crate::defaults::set_default;
+use crate::object::{at, child_mut, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
-use crate::table::{self, AGE, Column, NAME, integer, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, integer, name, string};
 use crate::validation::selector::validate_label_selector;
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names};
@@ -86,7 +86,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "BGPPeer", PeerRules)
     }
@@ -96,13 +96,13 @@ struct PeerRules;
 
 impl Rules for PeerRules {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
-        absent(spec, "port", PORT);
-        absent(spec, "holdSeconds", HOLD_SECONDS);
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(spec, "port", PORT);
+        set_default(spec, "holdSeconds", HOLD_SECONDS);
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
@@ -156,7 +156,7 @@ impl Rules for PeerRules {
             table::text(object, &["spec", "address"], ""),
             table::number(object, &["spec", "peerASN"]),
             format!("{established}/{}", sessions.len()).into(),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

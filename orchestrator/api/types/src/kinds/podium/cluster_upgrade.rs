@@ -16,11 +16,11 @@ use serde_json::Value;
 
 use super::os::{OsImage, OsRelease, version_numbers};
 use crate::GroupResource;
-use crate::defaults::absent;
-use crate::object::{annotation, at, child_mut, i64_at, list_at, map_of};
+use crate::defaults::set_default;
+use crate::object::{annotation, at, child_mut, ensure_map, i64_at, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, NONE, name, since_creation, string, text as text_cell};
+use crate::table::{AGE, Column, NAME, NONE, age_cell, name, string, text as text_cell};
 use crate::validation::{Path, Report, items, text};
 
 /// `clusterupgrades.podium.dev`
@@ -49,8 +49,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
-        merge_marks: MERGE,
+        has_generation: true,
+        merge_markers: MERGE,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "ClusterUpgrade", ClusterUpgradeRules)
     }
@@ -60,11 +60,11 @@ struct ClusterUpgradeRules;
 
 impl Rules for ClusterUpgradeRules {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
-        absent(spec, "apply", true);
-        absent(spec, "maxUnavailable", DEFAULT_MAX_UNAVAILABLE);
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(spec, "apply", true);
+        set_default(spec, "maxUnavailable", DEFAULT_MAX_UNAVAILABLE);
         if let Some(Value::Object(channel)) = spec.get_mut("channel") {
-            absent(channel, "waitHours", WAIT_HOURS);
+            set_default(channel, "waitHours", WAIT_HOURS);
         }
     }
 
@@ -114,7 +114,7 @@ impl Rules for ClusterUpgradeRules {
             text_cell(object, &["spec", "version"], NONE),
             Value::from(format!("{}/{}", count("updated"), count("machines"))),
             Value::from(first),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

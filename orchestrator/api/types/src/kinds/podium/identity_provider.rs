@@ -15,7 +15,7 @@ use crate::GroupResource;
 use crate::kinds::certificates::pem;
 use crate::object::at;
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
-use crate::table::{AGE, Column, NAME, NONE, name, since_creation, string, text as text_cell};
+use crate::table::{AGE, Column, NAME, NONE, age_cell, name, string, text as text_cell};
 use crate::validation::{Path, Report, items, text};
 
 /// The API resource `identityproviders.podium.dev`.
@@ -27,7 +27,7 @@ const RESERVED_PREFIXES: [&str; 2] = ["system:", "podium:"];
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "IdentityProvider", IdentityProvider)
     }
@@ -69,7 +69,7 @@ impl Rules for IdentityProvider {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let issuer = text_cell(object, &["spec", "issuer", "url"], NONE);
-        vec![name(object), issuer, since_creation(object, now)]
+        vec![name(object), issuer, age_cell(object, now)]
     }
 }
 
@@ -83,7 +83,7 @@ fn reject_unsupported(
     let before = report.count();
     for field in fields {
         if !text(object, field).is_empty() || !items(object, field).is_empty() {
-            report.not_yet(&path.child(field));
+            report.reject_unimplemented(&path.child(field));
         }
     }
     report.count() > before

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::object::{self, at, i64_at, str_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
-use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, age_cell, name, string, text};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names, time};
 
@@ -91,7 +91,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "JoinToken", JoinToken)
     }
@@ -101,7 +101,7 @@ struct JoinToken;
 
 impl Rules for JoinToken {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = object::child_mut(object::map_of(object), "spec");
+        let spec = object::child_mut(object::ensure_map(object), "spec");
         spec.entry("right").or_insert_with(|| WORKER.into());
     }
 
@@ -150,7 +150,7 @@ impl Rules for JoinToken {
             text(object, &["spec", "right"], WORKER),
             uses_left(object).map_or_else(|| "any".to_owned(), |left| left.to_string()).into(),
             text(object, &["spec", "expires"], "never"),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

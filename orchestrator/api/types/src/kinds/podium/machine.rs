@@ -19,7 +19,7 @@ use crate::object::{at, bool_at, i64_at, list_at, str_at};
 use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, SystemWrites, Verb};
 use crate::schema::{MergeMarker, by};
 use crate::table::{
-    AGE, Column, NAME, UNKNOWN, condition, name, or_none, since, since_creation, string,
+    AGE, Column, NAME, UNKNOWN, age_cell, condition, name, or_none, since, string,
     text as text_cell,
 };
 use crate::time;
@@ -65,8 +65,8 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: subresources(),
-        counts_generations: true,
-        merge_marks: MERGE,
+        has_generation: true,
+        merge_markers: MERGE,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "Machine", MachineRules)
     }
@@ -182,7 +182,7 @@ fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
         text_cell(object, &["status", "version"], UNKNOWN),
         Value::from(or_none(address.unwrap_or_default())),
         Value::from(since(booted_at, now)),
-        since_creation(object, now),
+        age_cell(object, now),
         Value::from(boot_time),
         text_cell(object, &["status", "kernel"], UNKNOWN),
     ]

@@ -9,7 +9,7 @@ use crate::GroupResource;
 use crate::object::{self, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::selector::LabelSelector;
-use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, text};
 
 /// The API resource `machineconfigpatches.podium.dev`.
@@ -112,7 +112,7 @@ impl Rules for PatchRules {
             name(object),
             names.into(),
             table::text(object, &["spec", "selector"], "<any>"),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::object::{self, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
-use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, text};
 
 /// The API resource `machineoperations.podium.dev`.
@@ -152,6 +152,6 @@ impl Rules for OperationRules {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let fields = [["spec", "action"], ["status", "phase"], ["status", "message"]];
         let [action, phase, message] = fields.map(|path| table::text(object, &path, ""));
-        vec![name(object), action, phase, message, since_creation(object, now)]
+        vec![name(object), action, phase, message, age_cell(object, now)]
     }
 }

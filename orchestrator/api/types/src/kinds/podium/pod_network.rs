@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::cidr::AllocatableCidr;
 use crate::object::str_at;
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
-use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, ObjectKey};
 
@@ -56,7 +56,7 @@ pub fn node_capacity(network: AllocatableCidr) -> usize {
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "PodNetwork", PodNetwork)
     }
@@ -99,6 +99,6 @@ impl Rules for PodNetwork {
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let text = str_at(object, &["spec", "cidr"]).unwrap_or_default();
         let room = format!("{} nodes", cidr(object).map_or(0, node_capacity));
-        vec![name(object), text.into(), room.into(), since_creation(object, now)]
+        vec![name(object), text.into(), room.into(), age_cell(object, now)]
     }
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::object::list_at;
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
-use crate::table::{AGE, Column, NAME, integer, name, since_creation};
+use crate::table::{AGE, Column, NAME, age_cell, integer, name};
 
 /// The API resource `podrosters.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "podrosters");
@@ -37,6 +37,6 @@ impl Rules for PodRoster {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let identities = list_at(object, &["identities"]).len();
-        vec![name(object), identities.into(), since_creation(object, now)]
+        vec![name(object), identities.into(), age_cell(object, now)]
     }
 }

@@ -33,7 +33,7 @@ use crate::k8s::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use crate::object::{annotation, list_at};
 use crate::quantity::Quantity;
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
-use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, string};
 use crate::time;
 use crate::validation::{Path, Report};
 
@@ -424,7 +424,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "ReplicatedVolume", ReplicatedVolumeRules)
     }
@@ -496,7 +496,7 @@ impl Rules for ReplicatedVolumeRules {
             volume.writer().map_or("<none>", |copy| copy.node_name.as_str()).into(),
             Quantity::from_bytes(bytes).to_string().into(),
             volume.spec.claim.as_str().into(),
-            since_creation(object, now),
+            age_cell(object, now),
             nodes.join(",").into(),
         ]
     }

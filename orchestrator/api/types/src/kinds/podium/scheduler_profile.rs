@@ -11,12 +11,12 @@ use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::defaults::{absent, each, text as text_or};
+use crate::defaults::{list_items_mut, set_default, text as text_or};
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::kinds::admissionregistration::matching::{set_client_defaults, validate_client_config};
-use crate::object::{child_mut, list_at, map_of};
+use crate::object::{child_mut, ensure_map, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
-use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, or_none, string};
 use crate::validation::{Path, Report, entries, items, text};
 use crate::{GroupResource, names};
 
@@ -131,7 +131,7 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "SchedulerProfile", ProfileRules)
     }
@@ -141,11 +141,11 @@ struct ProfileRules;
 
 impl Rules for ProfileRules {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
+        let spec = child_mut(ensure_map(object), "spec");
         text_or(spec, "strategy", LEAST_ALLOCATED);
-        for extender in each(spec, "extenders") {
+        for extender in list_items_mut(spec, "extenders") {
             set_client_defaults(extender);
-            absent(extender, "weight", 1);
+            set_default(extender, "weight", 1);
             text_or(extender, "httpTimeout", "5s");
         }
     }
@@ -184,7 +184,7 @@ impl Rules for ProfileRules {
             name(object),
             table::text(object, &["spec", "strategy"], ""),
             or_none(&extenders.collect::<Vec<_>>().join(",")).into(),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::object::{self, list_at};
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
-use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names};
 
@@ -34,7 +34,7 @@ pub fn nameservers(object: &Value) -> Vec<SocketAddr> {
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "StubDomain", StubDomain)
     }
@@ -88,7 +88,7 @@ impl Rules for StubDomain {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let servers = nameserver_entries(object).collect::<Vec<_>>().join(",");
-        vec![name(object), servers.into(), since_creation(object, now)]
+        vec![name(object), servers.into(), age_cell(object, now)]
     }
 }
 

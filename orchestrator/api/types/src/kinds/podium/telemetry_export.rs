@@ -10,10 +10,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::identity_provider::check_ca_bundle;
-use crate::defaults::absent;
-use crate::object::{at, child_mut, map_of};
+use crate::defaults::set_default;
+use crate::object::{at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
-use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
@@ -30,7 +30,7 @@ const OWN_HEADERS: [&str; 5] =
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "TelemetryExport", TelemetryExport)
     }
@@ -40,8 +40,8 @@ struct TelemetryExport;
 
 impl Rules for TelemetryExport {
     fn set_defaults(&self, object: &mut Value) {
-        if let Some(Value::Object(otlp)) = child_mut(map_of(object), "spec").get_mut("otlp") {
-            absent(otlp, "logs", true);
+        if let Some(Value::Object(otlp)) = child_mut(ensure_map(object), "spec").get_mut("otlp") {
+            set_default(otlp, "logs", true);
         }
     }
 
@@ -75,7 +75,7 @@ impl Rules for TelemetryExport {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let endpoint = |receiver| table::text(object, &["spec", receiver, "endpoint"], "<none>");
-        vec![name(object), endpoint("otlp"), endpoint("syslog"), since_creation(object, now)]
+        vec![name(object), endpoint("otlp"), endpoint("syslog"), age_cell(object, now)]
     }
 }
 

@@ -21,7 +21,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     let fields = ["severity", "reason", "about.kind", "about.name"];
     ResourceDefinition {
         verbs: &[Verb::Get, Verb::List],
-        question: Some(ReviewKind::Trouble),
+        review_kind: Some(ReviewKind::Trouble),
         system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "Trouble", Trouble)
     }

@@ -5,10 +5,10 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::int_or_string;
-use crate::object::{at, map_of};
+use crate::object::{at, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, integer, name, number, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, integer, name, number, string};
 use crate::validation::{Path, Report, selector};
 use crate::workload;
 
@@ -22,8 +22,8 @@ const COUNTS: [&str; 4] =
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![Subresource::status()],
-        counts_generations: true,
-        merge_marks: MERGE,
+        has_generation: true,
+        merge_markers: MERGE,
         unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "PodDisruptionBudget", PodDisruptionBudget)
             .short(&["pdb"])
@@ -39,7 +39,7 @@ impl Rules for PodDisruptionBudget {
 
     fn prepare_create(&self, object: &mut Value) {
         let none = COUNTS.map(|count| (count.to_owned(), Value::from(0)));
-        map_of(object).insert("status".to_owned(), Value::Object(none.into_iter().collect()));
+        ensure_map(object).insert("status".to_owned(), Value::Object(none.into_iter().collect()));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
@@ -97,7 +97,7 @@ impl Rules for PodDisruptionBudget {
             amount("minAvailable"),
             amount("maxUnavailable"),
             number(object, &["status", "disruptionsAllowed"]),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

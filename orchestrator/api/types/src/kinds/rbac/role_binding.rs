@@ -6,11 +6,11 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::GroupResource;
-use crate::defaults::{each, text as text_or};
+use crate::defaults::{list_items_mut, text as text_or};
 use crate::names;
-use crate::object::{child_mut, map_of};
+use crate::object::{child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules};
-use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, items, text};
 
 /// The API resource `rolebindings.rbac.authorization.k8s.io`.
@@ -36,9 +36,9 @@ impl Binding {
 
 impl Rules for Binding {
     fn set_defaults(&self, object: &mut Value) {
-        let object = map_of(object);
+        let object = ensure_map(object);
         text_or(child_mut(object, "roleRef"), "apiGroup", GROUP);
-        for subject in each(object, "subjects") {
+        for subject in list_items_mut(object, "subjects") {
             if subject.get("kind").is_some_and(|kind| kind == "User" || kind == "Group") {
                 text_or(subject, "apiGroup", GROUP);
             }
@@ -88,7 +88,7 @@ impl Rules for Binding {
         vec![
             name(object),
             json!(format!("{}/{}", text(role, "kind"), text(role, "name"))),
-            since_creation(object, now),
+            age_cell(object, now),
             json!(format_subjects(object, "User")),
             json!(format_subjects(object, "Group")),
             json!(format_subjects(object, "ServiceAccount")),

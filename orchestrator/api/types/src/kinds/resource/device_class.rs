@@ -18,7 +18,7 @@ const DATA_BYTES_MAX: usize = 10 << 10;
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         returns_deleted: true,
         ..ResourceDefinition::new(RESOURCE, "DeviceClass", DeviceClass)
     }
@@ -32,7 +32,7 @@ impl Rules for DeviceClass {
         let spec = &object["spec"];
         validate_selectors(report, &path, spec);
         report.max_items(&path, spec, "config", LIST_MAX);
-        report.each(&path, spec, "config", validate_configuration);
+        report.check_each(&path, spec, "config", validate_configuration);
         if let Some(name) = spec["extendedResourceName"].as_str() {
             let is_extended = name.contains('/')
                 && !name.contains("kubernetes.io/")
@@ -51,7 +51,7 @@ impl Rules for DeviceClass {
 /// Requires a CEL expression in each selector of a class or a request.
 pub(super) fn validate_selectors(report: &mut Report, path: &Path<'_>, owner: &Value) {
     report.max_items(path, owner, "selectors", LIST_MAX);
-    report.each(path, owner, "selectors", |report, path, selector| {
+    report.check_each(path, owner, "selectors", |report, path, selector| {
         let path = path.child("cel");
         let cel = &selector["cel"];
         if cel.is_null() {

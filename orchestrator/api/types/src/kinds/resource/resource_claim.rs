@@ -7,11 +7,11 @@ use serde_json::{Map, Value, json};
 
 use super::device_class::{LIST_MAX, validate_configuration, validate_selectors};
 use super::resource_slice::device::{TAINT_EFFECTS, validate_attribute_name};
-use crate::defaults::{each, nonzero, text as text_or};
-use crate::object::{child_mut, map_of};
+use crate::defaults::{list_items_mut, nonzero, text as text_or};
+use crate::object::{child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, name, since_creation, string};
+use crate::table::{AGE, Column, NAME, age_cell, name, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
@@ -24,7 +24,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         subresources: vec![Subresource::status()],
         returns_deleted: true,
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         ..ResourceDefinition::new(RESOURCE, "ResourceClaim", ResourceClaim)
     }
 }
@@ -33,17 +33,17 @@ struct ResourceClaim;
 
 impl Rules for ResourceClaim {
     fn set_defaults(&self, object: &mut Value) {
-        spec_defaults(child_mut(map_of(object), "spec"));
+        spec_defaults(child_mut(ensure_map(object), "spec"));
         if let Some(Value::Object(devices)) = object.pointer_mut("/status/allocation/devices") {
-            for result in each(devices, "results") {
-                each(result, "tolerations")
+            for result in list_items_mut(devices, "results") {
+                list_items_mut(result, "tolerations")
                     .for_each(|toleration| text_or(toleration, "operator", "Equal"));
             }
         }
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({}));
+        ensure_map(object).insert("status".to_owned(), json!({}));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -69,26 +69,26 @@ impl Rules for ResourceClaim {
             (_, []) => "allocated",
             _ => "allocated,reserved",
         };
-        vec![name(object), state.into(), since_creation(object, now)]
+        vec![name(object), state.into(), age_cell(object, now)]
     }
 }
 
 pub(super) fn spec_defaults(spec: &mut Map<String, Value>) {
     let set_request_defaults = |request: &mut Map<String, Value>| {
-        each(request, "tolerations")
+        list_items_mut(request, "tolerations")
             .for_each(|toleration| text_or(toleration, "operator", "Equal"));
         text_or(request, "allocationMode", "ExactCount");
         if request["allocationMode"] == "ExactCount" {
             nonzero(request, "count", 1);
         }
     };
-    for request in each(child_mut(spec, "devices"), "requests") {
+    for request in list_items_mut(child_mut(spec, "devices"), "requests") {
         request
             .get_mut("exactly")
             .and_then(Value::as_object_mut)
             .into_iter()
             .for_each(set_request_defaults);
-        each(request, "firstAvailable").for_each(set_request_defaults);
+        list_items_mut(request, "firstAvailable").for_each(set_request_defaults);
     }
 }
 
@@ -96,7 +96,7 @@ pub(super) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) 
     let path = path.child("devices");
     let devices = &spec["devices"];
     validate_names(report, &path, devices, "requests");
-    report.each(&path, devices, "requests", |report, path, request| {
+    report.check_each(&path, devices, "requests", |report, path, request| {
         if request.get("exactly").is_some() && request.get("firstAvailable").is_some() {
             report.invalid(path, Value::Null, "exactly one of exactly, firstAvailable must be set");
         } else {
@@ -107,15 +107,15 @@ pub(super) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) 
         }
         validate_names(report, path, request, "firstAvailable");
         report.max_items(path, request, "firstAvailable", 8);
-        report.each(path, request, "firstAvailable", validate_device_request);
+        report.check_each(path, request, "firstAvailable", validate_device_request);
     });
     for list in ["requests", "constraints", "config"] {
         report.max_items(&path, devices, list, LIST_MAX);
     }
-    report.each(&path, devices, "constraints", validate_constraint);
-    report.each(&path, devices, "config", validate_configuration);
+    report.check_each(&path, devices, "constraints", validate_constraint);
+    report.check_each(&path, devices, "config", validate_configuration);
     for list in ["constraints", "config"] {
-        report.each(&path, devices, list, |report, path, item| {
+        report.check_each(&path, devices, list, |report, path, item| {
             validate_request_references(report, path, item, spec);
         });
     }
@@ -141,7 +141,7 @@ fn validate_constraint(report: &mut Report, path: &Path<'_>, constraint: &Value)
 fn validate_request_references(report: &mut Report, path: &Path<'_>, owner: &Value, spec: &Value) {
     report.max_items(path, owner, "requests", LIST_MAX);
     report.unique(path, owner, "requests", None);
-    report.each(path, owner, "requests", |report, path, name| {
+    report.check_each(path, owner, "requests", |report, path, name| {
         validate_request_reference(report, path, name, spec);
     });
 }
@@ -192,15 +192,15 @@ fn validate_device_request(report: &mut Report, path: &Path<'_>, request: &Value
             "must not be specified when allocationMode is 'All'",
         );
     }
-    report.each(path, request, "tolerations", validate_toleration);
+    report.check_each(path, request, "tolerations", validate_toleration);
     validate_selectors(report, path, request);
-    report.not_yet_if_set(path, request, "derivedAttributes");
+    report.reject_unimplemented_if_set(path, request, "derivedAttributes");
 }
 
 /// Requires a unique name on each list item.
 pub(super) fn validate_names(report: &mut Report, path: &Path<'_>, owner: &Value, list: &str) {
     report.unique(path, owner, list, Some("name"));
-    report.each(path, owner, list, |report, path, item| {
+    report.check_each(path, owner, list, |report, path, item| {
         let check = if list == "sharedCounters" { Report::name } else { Report::syntax };
         check(report, &path.child("name"), &item["name"], names::dns_label);
     });

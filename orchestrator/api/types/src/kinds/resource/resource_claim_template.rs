@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::resource_claim::{spec_defaults, validate_spec};
 use crate::GroupResource;
-use crate::object::{child_mut, map_of};
+use crate::object::{child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules};
 use crate::validation::{Path, Report, metadata};
 
@@ -22,7 +22,7 @@ struct Template;
 
 impl Rules for Template {
     fn set_defaults(&self, object: &mut Value) {
-        spec_defaults(child_mut(child_mut(map_of(object), "spec"), "spec"));
+        spec_defaults(child_mut(child_mut(ensure_map(object), "spec"), "spec"));
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {

@@ -10,7 +10,7 @@ use super::resource_claim::validate_names;
 use crate::kinds::core::pod;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::selector::Field;
-use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, age_cell, name, string, text};
 use crate::validation::{Path, Report, items};
 use crate::{GroupResource, names};
 
@@ -24,7 +24,7 @@ const NODE_SELECTION_FIELDS: [&str; 4] =
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         returns_deleted: true,
         ..ResourceDefinition::new(RESOURCE, "ResourceSlice", ResourceSlice)
             .selectable(["spec.nodeName", "spec.driver"].map(Field::path).into())
@@ -51,8 +51,8 @@ impl Rules for ResourceSlice {
             validate_names(report, &path, spec, list);
             report.max_items(&path, spec, list, max);
         }
-        report.each(&path, spec, "sharedCounters", device::validate_counters);
-        report.each(&path, spec, "devices", |report, path, device| {
+        report.check_each(&path, spec, "sharedCounters", device::validate_counters);
+        report.check_each(&path, spec, "devices", |report, path, device| {
             let fields = &NODE_SELECTION_FIELDS[..3];
             if spec["perDeviceNodeSelection"] == true {
                 validate_node_selection(report, path, device, fields);
@@ -93,7 +93,7 @@ impl Rules for ResourceSlice {
             text(object, &["spec", "nodeName"], ""),
             text(object, &["spec", "driver"], ""),
             text(object, &["spec", "pool", "name"], ""),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

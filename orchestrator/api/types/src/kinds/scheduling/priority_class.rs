@@ -4,10 +4,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::GroupResource;
-use crate::defaults::absent;
-use crate::object::{self, bool_at, i64_at, map_of};
+use crate::defaults::set_default;
+use crate::object::{self, bool_at, ensure_map, i64_at};
 use crate::resource::{ResourceDefinition, Rules, Scope};
-use crate::table::{AGE, Column, NAME, integer, name, number, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, age_cell, integer, name, number, string, text};
 use crate::validation::{Path, Report};
 
 /// The API resource `priorityclasses.scheduling.k8s.io`.
@@ -22,7 +22,7 @@ const HIGHEST: i64 = 1_000_000_000;
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
-        counts_generations: true,
+        has_generation: true,
         ..ResourceDefinition::new(RESOURCE, "PriorityClass", PriorityClass).short(&["pc"])
     }
 }
@@ -31,7 +31,7 @@ struct PriorityClass;
 
 impl Rules for PriorityClass {
     fn set_defaults(&self, object: &mut Value) {
-        absent(map_of(object), "preemptionPolicy", "PreemptLowerPriority");
+        set_default(ensure_map(object), "preemptionPolicy", "PreemptLowerPriority");
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -80,7 +80,7 @@ impl Rules for PriorityClass {
             name(object),
             number(object, &["value"]),
             Value::from(bool_at(object, &["globalDefault"])),
-            since_creation(object, now),
+            age_cell(object, now),
             text(object, &["preemptionPolicy"], ""),
         ]
     }

@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::defaults::absent;
-use crate::object::{bool_at, child_mut, map_of};
+use crate::defaults::set_default;
+use crate::object::{bool_at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Scope};
-use crate::table::{AGE, Column, NAME, UNSET, name, or_none, since_creation, string};
+use crate::table::{AGE, Column, NAME, UNSET, age_cell, name, or_none, string};
 use crate::validation::token::validate_seconds;
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -20,7 +20,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         returns_deleted: true,
-        counts_generations: true,
+        has_generation: true,
         unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "CSIDriver", Driver)
     }
@@ -30,12 +30,12 @@ struct Driver;
 
 impl Rules for Driver {
     fn set_defaults(&self, object: &mut Value) {
-        let spec = child_mut(map_of(object), "spec");
-        absent(spec, "attachRequired", true);
+        let spec = child_mut(ensure_map(object), "spec");
+        set_default(spec, "attachRequired", true);
         for field in ["podInfoOnMount", "requiresRepublish", "seLinuxMount", "storageCapacity"] {
-            absent(spec, field, false);
+            set_default(spec, field, false);
         }
-        absent(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
+        set_default(spec, "fsGroupPolicy", "ReadWriteOnceWithFSType");
         if spec.get(MODES).and_then(Value::as_array).is_none_or(Vec::is_empty) {
             spec.insert(MODES.to_owned(), json!(["Persistent"]));
         }
@@ -124,7 +124,7 @@ impl Rules for Driver {
             if audiences.is_empty() { UNSET.into() } else { audiences.join(",").into() },
             flag("requiresRepublish"),
             or_none(&modes.join(",")).into(),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::object::{child_mut, map_of};
+use crate::object::{child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, integer, name, since_creation};
+use crate::table::{AGE, Column, NAME, age_cell, integer, name};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
 
@@ -23,7 +23,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         returns_deleted: true,
-        merge_marks: MERGE,
+        merge_markers: MERGE,
         unconditional_update: false,
         ..ResourceDefinition::new(RESOURCE, "CSINode", Drivers)
     }
@@ -33,11 +33,11 @@ struct Drivers;
 
 impl Rules for Drivers {
     fn set_defaults(&self, object: &mut Value) {
-        child_mut(map_of(object), "spec");
+        child_mut(ensure_map(object), "spec");
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).remove("status");
+        ensure_map(object).remove("status");
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -68,7 +68,7 @@ impl Rules for Drivers {
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
         let drivers = items(&object["spec"], "drivers").len();
-        vec![name(object), drivers.into(), since_creation(object, now)]
+        vec![name(object), drivers.into(), age_cell(object, now)]
     }
 }
 

@@ -35,7 +35,7 @@ impl Rules for Capacity {
         let path = root.child("nodeTopology");
         let topology = &object["nodeTopology"];
         validate_label_selector(report, &path, topology);
-        report.each(&path, topology, "matchExpressions", |report, path, expression| {
+        report.check_each(&path, topology, "matchExpressions", |report, path, expression| {
             warn_of_node_label(report, path, expression, "key");
         });
         for (key, _) in entries(topology, "matchLabels") {

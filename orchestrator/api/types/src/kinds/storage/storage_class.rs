@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::defaults::{absent, text as text_or};
-use crate::object::{self, bool_at, map_of};
+use crate::defaults::{set_default, text as text_or};
+use crate::object::{self, bool_at, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Scope};
-use crate::table::{self, AGE, Column, NAME, since_creation, string};
+use crate::table::{self, AGE, Column, NAME, age_cell, string};
 use crate::validation::selector::deprecated_node_label;
 use crate::validation::{Path, Report, entries, items};
 use crate::{GroupResource, names, storage};
@@ -30,8 +30,8 @@ struct StorageClass;
 
 impl Rules for StorageClass {
     fn set_defaults(&self, object: &mut Value) {
-        text_or(map_of(object), "reclaimPolicy", "Delete");
-        absent(map_of(object), "volumeBindingMode", "Immediate");
+        text_or(ensure_map(object), "reclaimPolicy", "Delete");
+        set_default(ensure_map(object), "volumeBindingMode", "Immediate");
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -75,7 +75,7 @@ impl Rules for StorageClass {
             table::text(object, &["reclaimPolicy"], ""),
             table::text(object, &["volumeBindingMode"], ""),
             bool_at(object, &["allowVolumeExpansion"]).into(),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

@@ -3,10 +3,10 @@
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::defaults::absent;
-use crate::object::{bool_at, child_mut, map_of};
+use crate::defaults::set_default;
+use crate::object::{bool_at, child_mut, ensure_map};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
-use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, age_cell, name, string, text};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names};
 
@@ -31,11 +31,11 @@ impl Rules for Attachment {
     }
 
     fn prepare_create(&self, object: &mut Value) {
-        map_of(object).insert("status".to_owned(), json!({"attached": false}));
+        ensure_map(object).insert("status".to_owned(), json!({"attached": false}));
     }
 
     fn prepare_subresource(&self, _: &str, new: &mut Value, _: &Value) {
-        absent(child_mut(map_of(new), "status"), "attached", false);
+        set_default(child_mut(ensure_map(new), "status"), "attached", false);
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
@@ -58,7 +58,7 @@ impl Rules for Attachment {
             let volume = &source["persistentVolumeName"];
             report.name(&path.child("persistentVolumeName"), volume, names::dns_subdomain);
         } else {
-            report.not_yet(&path.child("inlineVolumeSpec"));
+            report.reject_unimplemented(&path.child("inlineVolumeSpec"));
         }
     }
 
@@ -93,7 +93,7 @@ impl Rules for Attachment {
             text(object, &["spec", "source", "persistentVolumeName"], ""),
             text(object, &["spec", "nodeName"], ""),
             bool_at(object, &["status", "attached"]).into(),
-            since_creation(object, now),
+            age_cell(object, now),
         ]
     }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::storage_class;
 use crate::resource::{ResourceDefinition, Rules, Scope};
 use crate::storage::ATTRIBUTES_PROTECTION;
-use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
+use crate::table::{AGE, Column, NAME, age_cell, name, string, text};
 use crate::validation::{Path, Report, entries};
 use crate::{GroupResource, names, object};
 
@@ -48,6 +48,6 @@ impl Rules for AttributesClass {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
-        vec![name(object), text(object, &["driverName"], ""), since_creation(object, now)]
+        vec![name(object), text(object, &["driverName"], ""), age_cell(object, now)]
     }
 }

@@ -18,7 +18,7 @@ fn all() -> Vec<Kind> {
         Kind::built_in("autoscaling", "v1", "Scale"),
         Kind::built_in("", "v1", "Binding"),
         Kind::built_in("policy", "v1", "Eviction"),
-        Kind::machinery("DeleteOptions"),
+        Kind::meta("DeleteOptions"),
     ];
     let served = kinds::served().iter().map(|resource| (*resource.kind).clone());
     served.chain(travelling).filter(|kind| kind.schema.has_protobuf()).collect()

@@ -82,7 +82,7 @@ impl Model {
     }
 
     async fn call(&self, step: Step) -> bool {
-        step_executor::make(&self.server().pipeline, &User::admin(), step).await.is_ok()
+        step_executor::execute_step(&self.server().pipeline, &User::admin(), step).await.is_ok()
     }
 
     async fn patch_spec(&self, key: ObjectKey, spec: Value) -> bool {

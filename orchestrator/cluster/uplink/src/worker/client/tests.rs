@@ -318,7 +318,7 @@ async fn multiplexed_worker_gets_trimmed_objects_and_older_worker_gets_full_obje
         }
         following.abort();
     }
-    assert_eq!(RemoteClient::new(streams).lenders("web:1").await, ["n2"]);
+    assert_eq!(RemoteClient::new(streams).list_image_peers("web:1").await, ["n2"]);
 }
 
 /// A scripted voter that hands the test a response channel for each call.

@@ -228,7 +228,7 @@ fn publish_status(
     // A change of the conditions alone is no rewrite.
     let rewritten = if is_ingress_changed { last_publication.as_ref() } else { None };
     let publication =
-        desired.is_managed.then(|| Publication::after(rewritten, &desired.kept, now.wall));
+        desired.is_managed.then(|| Publication::next(rewritten, &desired.kept, now.wall));
     let is_contested = publication.as_ref().is_some_and(Publication::is_contested);
     if is_contested && let Some(delay) = last_publication.and_then(|last| last.backoff(now.wall)) {
         return Some(Plan::wait(delay));

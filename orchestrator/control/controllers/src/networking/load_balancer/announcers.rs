@@ -256,7 +256,7 @@ fn can_announce(cache: &Cache, pool: &AddressPool, address: IpAddr, node: &Node)
     !taint::is_dead(node)
         && labels.is_none_or(|labels| !labels.contains_key(EXCLUDED))
         && selects(&pool.spec.node_selector, labels)
-        && AnnounceCapabilities::of(&node.metadata).is_some_and(can_route)
+        && AnnounceCapabilities::from_node(&node.metadata).is_some_and(can_route)
 }
 
 /// Maps each node that has a serving endpoint of the Service to whether any of them is ready. Returns `None` unless the

@@ -66,7 +66,7 @@ fn measure_usage(cache: &Cache, pool: &AddressPool) -> AddressPoolStatus {
 
 fn sessions(cache: &Cache, peer: &str) -> BgpPeerStatus {
     let session = |name: &str, node: &Node| {
-        let failure = AnnounceCapabilities::of(&node.metadata)?.sessions.remove(peer)?;
+        let failure = AnnounceCapabilities::from_node(&node.metadata)?.sessions.remove(peer)?;
         let failure =
             taint::is_dead(node).then(|| "the node is unreachable".to_owned()).or(failure);
         let established = failure.is_none();

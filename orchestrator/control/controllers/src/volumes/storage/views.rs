@@ -261,7 +261,7 @@ impl Claim {
         Ok(Self {
             identity: head,
             properties: shape,
-            has_class_name: storage::names_class(object),
+            has_class_name: storage::specifies_class(object),
             selector: Deserialize::deserialize(at(object, &["spec", "selector"]))?,
             source: ["dataSourceRef", "dataSource"]
                 .iter()
@@ -278,7 +278,7 @@ impl Claim {
             completed: annotation(storage::BIND_COMPLETED).is_some(),
             phase: text(object, &["status", "phase"]).unwrap_or_default(),
             attributes_classes: attributes_classes.into_iter().flatten().collect(),
-            capacity: quantity::of(at(object, &["status", "capacity", "storage"]))
+            capacity: quantity::from_value(at(object, &["status", "capacity", "storage"]))
                 .unwrap_or_default(),
         })
     }

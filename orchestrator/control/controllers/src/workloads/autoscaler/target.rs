@@ -32,7 +32,7 @@ impl<'a> Workload<'a> {
             return Some(Self { object, replicas: fetched.replicas, scale });
         }
         let ObjectRef { group, kind, name } = named(&autoscaler.spec.scale_target_ref);
-        let resource = kinds::of_kind(&group, "v1", &kind)?.stored_as().clone();
+        let resource = kinds::of_kind(&group, "v1", &kind)?.storage_resource().clone();
         let namespace = autoscaler.metadata.namespace.as_ref()?;
         let object = cache.object(&ObjectKey::new(resource, namespace, name))?;
         Some(Self { object, replicas: object.view.replicas()?, scale })
@@ -55,7 +55,7 @@ impl<'a> Workload<'a> {
             Some(scale) => LabelSelector::parse(&scale.selector),
             None => LabelSelector::from_object(&json!(self.object.view.selector()?)),
         };
-        selector.ok().filter(|selector| !selector.is_everything())
+        selector.ok().filter(|selector| !selector.matches_all())
     }
 
     pub(super) fn pods<'w>(&self, cache: &'w Cache) -> impl Iterator<Item = &'w Pod>

@@ -3,7 +3,7 @@
 use podium_types::k8s::api::apps::v1::DaemonSet;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::apps::daemon_set::STARTING;
-use podium_types::object::{list_at, map_of};
+use podium_types::object::{ensure_map, list_at};
 use serde_json::{Value, json};
 
 use crate::machines::node_lifecycle::taint::{self, NO_EXECUTE, NO_SCHEDULE};
@@ -48,7 +48,7 @@ impl<'a> Placement<'a> {
             .map(|(key, effect)| json!({"key": key, "operator": "Exists", "effect": effect}));
         let tolerations = list_at(&template, &["spec", "tolerations"]).iter().cloned();
         template["spec"]["tolerations"] = tolerations.chain(default_tolerations).collect();
-        map_of(&mut template["spec"]).remove("nodeName");
+        ensure_map(&mut template["spec"]).remove("nodeName");
         let node_name =
             set.spec.template.spec.as_ref()?.node_name.as_ref().filter(|name| !name.is_empty());
         Some(Self { spec: Spec::of_template(&template)?, template, node_name })

@@ -289,7 +289,7 @@ fn is_copy(object: &Object) -> bool {
 
 fn config_maps(set: &PlannedReplicaSet) -> BTreeSet<String> {
     let template = set.before.as_ref().and_then(|set| set.spec.template.as_ref());
-    References::of(&json!(template.map(|template| &template.spec))).config_maps
+    References::from_pod_spec(&json!(template.map(|template| &template.spec))).config_maps
 }
 
 #[cfg(test)]

@@ -278,8 +278,11 @@ impl Cluster {
         mut body: Value,
     ) -> Result<bool, Status> {
         let (target, view) = (handle.target(subresource), self.snapshot().0);
-        let key =
-            ObjectKey::new(handle.resource.stored_as().clone(), target.namespace, target.name);
+        let key = ObjectKey::new(
+            handle.resource.storage_resource().clone(),
+            target.namespace,
+            target.name,
+        );
         let revision = view.get(&key.storage_key()).map(|record| record.mod_revision.0);
         object::set_resource_version(&mut body, revision);
         checked(self.pipeline.update(
@@ -371,7 +374,7 @@ impl Cluster {
         let look = podium_diagnostics::DiagnosisContext {
             state: &state,
             now,
-            sees_all: true,
+            has_cluster_access: true,
             leaderless: None,
             store_is_full: false,
             store_percent: 0,

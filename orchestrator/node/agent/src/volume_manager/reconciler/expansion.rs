@@ -48,7 +48,7 @@ impl VolumeReconciler {
             return Ok(());
         };
         let size = resize_status::target_size(&pending.claim, &pending.volume);
-        let bytes = quantity::of(size).and_then(|size| u64::try_from(size.value()).ok());
+        let bytes = quantity::from_value(size).and_then(|size| u64::try_from(size.value()).ok());
         volume.capacity_bytes = bytes.unwrap_or(volume.capacity_bytes);
         let target = user.target.clone();
         let expanded = self.run_on_thread(move || driver.expand(&volume, &target)).await;

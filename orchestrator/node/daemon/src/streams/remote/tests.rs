@@ -97,7 +97,11 @@ impl PodStreams for Echo {
     }
 
     /// Port 8080 is open on the pod IP but not on loopback.
-    fn reach<'a>(&'a self, pod: &'a Value, port: u16) -> BoxFuture<'a, Result<Connection, Status>> {
+    fn connect_to_pod_ip<'a>(
+        &'a self,
+        pod: &'a Value,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Connection, Status>> {
         self.connect(pod, if port == 8080 { 80 } else { port })
     }
 }

@@ -78,7 +78,7 @@ pub(super) async fn proxy_to_pod(
     route: ProxyRoute<'_>,
     mut request: Request<Incoming>,
 ) -> Result<Reply, Status> {
-    let reached = streams.reach(&endpoint.pod, endpoint.port).await;
+    let reached = streams.connect_to_pod_ip(&endpoint.pod, endpoint.port).await;
     let connection = reached.map_err(|status| unreachable(&status.message))?;
     let client_upgrade = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
     let request = build_backend_request(request, &route, client_upgrade.is_some())?;

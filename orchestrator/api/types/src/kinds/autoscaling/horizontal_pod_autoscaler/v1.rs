@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::cpu_at;
 use crate::k8s::api::autoscaling::v2::{HorizontalPodAutoscalerBehavior, MetricSpec};
-use crate::object::{annotation, child_mut, list_at, map_of, set_annotation};
+use crate::object::{annotation, child_mut, ensure_map, list_at, set_annotation};
 
 /// The annotation that carries the v2-only fields. It is never stored.
 pub(super) const REST: &str = "podium.dev/autoscaling-v2";
@@ -33,11 +33,11 @@ fn find_cpu_metric(metrics: &[Value], side: &str) -> Option<(usize, Value)> {
 /// Converts a stored HPA to v1. Fields that v1 lacks go into the annotation [`REST`].
 pub(super) fn from_v2(stored: &Value) -> Value {
     let mut object = stored.clone();
-    map_of(&mut object).insert("apiVersion".to_owned(), json!("autoscaling/v1"));
+    ensure_map(&mut object).insert("apiVersion".to_owned(), json!("autoscaling/v1"));
     let metrics = list_at(stored, &["spec", "metrics"]);
     let target = find_cpu_metric(metrics, "target");
     let has_other_metrics = metrics.len() > usize::from(target.is_some());
-    let spec = child_mut(map_of(&mut object), "spec");
+    let spec = child_mut(ensure_map(&mut object), "spec");
     spec.remove("metrics");
     spec.extend(target.map(|(_, percent)| (TARGET.to_owned(), percent)));
     let behavior = spec.remove("behavior");
@@ -58,13 +58,13 @@ pub(super) fn from_v2(stored: &Value) -> Value {
 /// rejects it.
 pub(super) fn to_v2(v1: &Value) -> Value {
     let mut object = v1.clone();
-    map_of(&mut object).insert("apiVersion".to_owned(), json!("autoscaling/v2"));
+    ensure_map(&mut object).insert("apiVersion".to_owned(), json!("autoscaling/v2"));
     let v2_fields =
         json!(annotation(v1, REST).and_then(|text| serde_json::from_str::<V2Fields>(text).ok()));
     if !v2_fields.is_null() {
         set_annotation(&mut object, REST, None);
     }
-    let spec = child_mut(map_of(&mut object), "spec");
+    let spec = child_mut(ensure_map(&mut object), "spec");
     let mut metrics = list_at(&v2_fields, &["metrics"]).to_vec();
     // The v1 target replaces the CPU metric, or else becomes the first metric.
     let cpu_range = find_cpu_metric(&metrics, "target").map_or(0..0, |(index, _)| index..index + 1);

@@ -155,7 +155,9 @@ fn validate_metric_target(report: &mut Report, path: &Path<'_>, target: &Value, 
 }
 
 fn require_positive_quantity(report: &mut Report, path: &Path<'_>, target: &Value, field: &str) {
-    if quantity::of(&target[field]).is_some_and(|amount| amount.is_zero() || amount.is_negative()) {
+    if quantity::from_value(&target[field])
+        .is_some_and(|amount| amount.is_zero() || amount.is_negative())
+    {
         report.invalid(&path.child(field), target[field].clone(), "must be positive");
     }
 }
@@ -164,7 +166,7 @@ fn require_positive_quantity(report: &mut Report, path: &Path<'_>, target: &Valu
 fn validate_scaling_rules(report: &mut Report, path: &Path<'_>, rules: &Value) {
     require_between(report, path, rules, "stabilizationWindowSeconds", [0, 3600]);
     report.one_of(&path.child("selectPolicy"), &rules["selectPolicy"], &["Disabled", "Max", "Min"]);
-    if quantity::of(&rules["tolerance"]).is_some_and(quantity::Quantity::is_negative) {
+    if quantity::from_value(&rules["tolerance"]).is_some_and(quantity::Quantity::is_negative) {
         let detail = "must be greater than or equal to 0";
         report.invalid(&path.child("tolerance"), rules["tolerance"].clone(), detail);
     }

@@ -73,7 +73,7 @@ fn validate_counts(report: &mut Report, job: &Value, old: &Value) {
     let uncounted = &job["status"]["uncountedTerminatedPods"];
     let mut uids = BTreeSet::new();
     for list in ["succeeded", "failed"] {
-        report.each(&path, uncounted, list, |report, path, uid| {
+        report.check_each(&path, uncounted, list, |report, path, uid| {
             if uid == "" {
                 report.invalid(path, "", "must not be empty");
             } else if !uids.insert(uid.as_str()) {

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Indexes, UID};
 use crate::kind::Kind;
-use crate::object::{self, at, bool_at, child_mut, i64_at, map_of};
+use crate::object::{self, at, bool_at, child_mut, ensure_map, i64_at};
 use crate::schema::without_zeros;
 use crate::selector::LabelSelector;
 use crate::validation::{Path, Report, items, text};
@@ -127,7 +127,7 @@ pub(crate) fn validate_spec(
         report.not_negative(&path.child(field), &spec[field]);
     }
     if !spec["scheduling"].is_null() {
-        report.not_yet(&path.child("scheduling"));
+        report.reject_unimplemented(&path.child("scheduling"));
     }
     validate_indexes(report, path, spec);
     let has_failure_policy = !spec["podFailurePolicy"].is_null();
@@ -361,13 +361,14 @@ pub(super) fn validate_update(report: &mut Report, new: &Value, old: &Value) {
 
 /// Removes the template fields that Job queue controllers change before they resume a Job.
 fn strip_scheduling_fields(template: &mut Value) {
-    map_of(template).remove("metadata");
-    let spec = child_mut(map_of(template), "spec");
+    ensure_map(template).remove("metadata");
+    let spec = child_mut(ensure_map(template), "spec");
     child_mut(spec, "affinity").remove("nodeAffinity");
     for field in ["nodeSelector", "tolerations", "schedulingGates"] {
         spec.remove(field);
     }
     for list in ["containers", "initContainers"] {
-        defaults::each(spec, list).for_each(|container| drop(container.remove("resources")));
+        defaults::list_items_mut(spec, list)
+            .for_each(|container| drop(container.remove("resources")));
     }
 }

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::object::{self, bool_at, i64_at, list_at, str_at};
-use crate::table::{NONE, condition, name, or_none, since, since_creation, text};
+use crate::table::{NONE, age_cell, condition, name, or_none, since, text};
 use crate::time;
 
 pub(super) fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
@@ -19,7 +19,7 @@ pub(super) fn cells(pod: &Value, now: Timestamp) -> Vec<Value> {
         Value::from(format!("{}/{}", summary.ready, summary.total)),
         Value::from(summary.status),
         Value::from(restarts),
-        since_creation(pod, now),
+        age_cell(pod, now),
         Value::from(or_none(address(pod))),
         text(pod, &["spec", "nodeName"], NONE),
         text(pod, &["status", "nominatedNodeName"], NONE),

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::defaults::{absent, each, nonzero, round_quantities, text};
-use crate::object::{child_mut, map_of};
+use crate::defaults::{list_items_mut, nonzero, round_quantities, set_default, text};
+use crate::object::{child_mut, ensure_map};
 
 use crate::requirements::RequirementKind;
 
@@ -14,9 +14,9 @@ const CONTAINER_LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralCo
 
 /// Applies the template defaults, plus those that apply only to actual pods.
 pub(super) fn set_pod_defaults(object: &mut Value) {
-    let spec = child_mut(map_of(object), "spec");
+    let spec = child_mut(ensure_map(object), "spec");
     set_spec_defaults(spec);
-    absent(spec, "enableServiceLinks", true);
+    set_default(spec, "enableServiceLinks", true);
     // Kubernetes keeps a negative grace period in a template, and makes it one second in a pod.
     if let Some(grace) = spec.get_mut("terminationGracePeriodSeconds")
         && grace.as_i64().is_some_and(i64::is_negative)
@@ -25,12 +25,12 @@ pub(super) fn set_pod_defaults(object: &mut Value) {
     }
     let host_network = spec.get("hostNetwork").and_then(Value::as_bool).unwrap_or_default();
     for list in ["initContainers", "containers"] {
-        for container in each(spec, list) {
+        for container in list_items_mut(spec, list) {
             if let Some(Value::Object(resources)) = container.get_mut("resources") {
                 default_requests_to_limits(resources);
             }
             if host_network {
-                for port in each(container, "ports") {
+                for port in list_items_mut(container, "ports") {
                     let number =
                         port.get("containerPort").and_then(Value::as_i64).unwrap_or_default();
                     nonzero(port, "hostPort", number);
@@ -38,10 +38,10 @@ pub(super) fn set_pod_defaults(object: &mut Value) {
             }
         }
     }
-    let status = child_mut(map_of(object), "status");
+    let status = child_mut(ensure_map(object), "status");
     text(status, "phase", "Pending");
     for list in ["initContainerStatuses", "containerStatuses"] {
-        for container in each(status, list) {
+        for container in list_items_mut(status, list) {
             round_quantities(container, &["allocatedResources"]);
             if let Some(Value::Object(resources)) = container.get_mut("resources") {
                 round_quantities(resources, &["limits", "requests"]);
@@ -60,7 +60,7 @@ fn default_pod_level_requests(spec: &mut Value) {
     }
     let sums = RequirementKind::Requests.of_containers(spec).into_iter();
     defaults.extend(sums.filter(|(name, _)| name == "cpu" || name == "memory"));
-    let requests = child_mut(map_of(&mut spec["resources"]), "requests");
+    let requests = child_mut(ensure_map(&mut spec["resources"]), "requests");
     for (name, amount) in defaults {
         requests.entry(name).or_insert_with(|| amount.to_string().into());
     }
@@ -75,15 +75,15 @@ fn set_spec_defaults(spec: &mut Map<String, Value>) {
     text(spec, "dnsPolicy", "ClusterFirst");
     text(spec, "restartPolicy", "Always");
     text(spec, "schedulerName", "default-scheduler");
-    absent(spec, "securityContext", json!({}));
-    absent(spec, "terminationGracePeriodSeconds", 30);
+    set_default(spec, "securityContext", json!({}));
+    set_default(spec, "terminationGracePeriodSeconds", 30);
     sync_service_account(spec);
     for list in CONTAINER_LISTS {
-        for item in each(spec, list) {
+        for item in list_items_mut(spec, list) {
             set_container_defaults(item);
         }
     }
-    for item in each(spec, "volumes") {
+    for item in list_items_mut(spec, "volumes") {
         set_volume_defaults(item);
     }
     if let Some(Value::Object(resources)) = spec.get_mut("resources") {
@@ -110,10 +110,10 @@ fn set_container_defaults(container: &mut Map<String, Value>) {
     text(container, "terminationMessagePath", "/dev/termination-log");
     text(container, "terminationMessagePolicy", "File");
     round_quantities(child_mut(container, "resources"), &["limits", "requests"]);
-    for port in each(container, "ports") {
+    for port in list_items_mut(container, "ports") {
         text(port, "protocol", "TCP");
     }
-    for variable in each(container, "env") {
+    for variable in list_items_mut(container, "env") {
         if let Some(Value::Object(source)) = variable.get_mut("valueFrom") {
             set_reference_defaults(source);
         }
@@ -155,7 +155,7 @@ fn set_probe_defaults(probe: &mut Map<String, Value>) {
     nonzero(probe, "failureThreshold", 3);
     set_http_get_defaults(probe);
     if let Some(Value::Object(grpc)) = probe.get_mut("grpc") {
-        absent(grpc, "service", "");
+        set_default(grpc, "service", "");
     }
 }
 
@@ -172,7 +172,7 @@ fn set_volume_defaults(volume: &mut Map<String, Value>) {
     }
     for source in ["secret", "configMap", "downwardAPI", "projected"] {
         if let Some(Value::Object(source)) = volume.get_mut(source) {
-            absent(source, "defaultMode", VOLUME_MODE);
+            set_default(source, "defaultMode", VOLUME_MODE);
         }
     }
     if let Some(Value::Object(image)) = volume.get_mut("image") {
@@ -181,7 +181,7 @@ fn set_volume_defaults(volume: &mut Map<String, Value>) {
         text(image, "pullPolicy", policy);
     }
     if let Some(Value::Object(path)) = volume.get_mut("hostPath") {
-        absent(path, "type", "");
+        set_default(path, "type", "");
     }
     let claim = volume
         .get_mut("ephemeral")
@@ -193,9 +193,9 @@ fn set_volume_defaults(volume: &mut Map<String, Value>) {
         set_downward_api_defaults(downward);
     }
     if let Some(Value::Object(projected)) = volume.get_mut("projected") {
-        for source in each(projected, "sources") {
+        for source in list_items_mut(projected, "sources") {
             if let Some(Value::Object(token)) = source.get_mut("serviceAccountToken") {
-                absent(token, "expirationSeconds", TOKEN_SECONDS);
+                set_default(token, "expirationSeconds", TOKEN_SECONDS);
             }
             if let Some(Value::Object(downward)) = source.get_mut("downwardAPI") {
                 set_downward_api_defaults(downward);
@@ -205,7 +205,7 @@ fn set_volume_defaults(volume: &mut Map<String, Value>) {
 }
 
 fn set_downward_api_defaults(downward: &mut Map<String, Value>) {
-    for item in each(downward, "items") {
+    for item in list_items_mut(downward, "items") {
         set_reference_defaults(item);
     }
 }
@@ -216,7 +216,7 @@ fn set_reference_defaults(source: &mut Map<String, Value>) {
         text(field, "apiVersion", "v1");
     }
     if let Some(Value::Object(resource)) = source.get_mut("resourceFieldRef") {
-        absent(resource, "divisor", "0");
+        set_default(resource, "divisor", "0");
     }
 }
 

@@ -3,23 +3,23 @@
 use serde_json::{Map, Value, json};
 
 use super::validation::{PREFERRED, REQUIRED};
-use crate::defaults::each;
-use crate::object::{child_mut, map_of};
+use crate::defaults::list_items_mut;
+use crate::object::{child_mut, ensure_map};
 
 /// For each key in `matchLabelKeys` and `mismatchLabelKeys`, adds the pod's own label value to the selector of the
 /// affinity term or topology spread constraint.
 pub(super) fn merge_into_selectors(pod: &mut Value) {
     let labels = pod["metadata"]["labels"].clone();
-    let spec = child_mut(map_of(pod), "spec");
-    each(spec, "topologySpreadConstraints").for_each(|term| merge(term, &labels));
+    let spec = child_mut(ensure_map(pod), "spec");
+    list_items_mut(spec, "topologySpreadConstraints").for_each(|term| merge(term, &labels));
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(Value::Object(terms)) =
             spec.get_mut("affinity").and_then(|affinity| affinity.get_mut(kind))
         else {
             continue;
         };
-        each(terms, REQUIRED).for_each(|term| merge(term, &labels));
-        each(terms, PREFERRED)
+        list_items_mut(terms, REQUIRED).for_each(|term| merge(term, &labels));
+        list_items_mut(terms, PREFERRED)
             .for_each(|weighted| merge(child_mut(weighted, "podAffinityTerm"), &labels));
     }
 }

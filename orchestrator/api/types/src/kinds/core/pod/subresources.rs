@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{EPHEMERAL_CONTAINERS, RESIZE};
 use crate::kind::Kind;
-use crate::object::{self, child_mut, map_of};
+use crate::object::{self, child_mut, ensure_map};
 use crate::schema::without_zeros;
 use crate::strategy::keep;
 use crate::validation::{items, text};
@@ -19,7 +19,7 @@ pub(super) fn prepare(part: &str, new: &mut Value, old: &Value) {
         return;
     }
     let mut changed = old.clone();
-    let spec = child_mut(map_of(&mut changed), "spec");
+    let spec = child_mut(ensure_map(&mut changed), "spec");
     if part == RESIZE {
         for list in ["containers", "initContainers"] {
             let submitted = items(&new["spec"], list);
@@ -59,7 +59,7 @@ fn resize_container(submitted: &Value, stored: &[Value]) -> Value {
         .unwrap_or(submitted)
         .clone();
     for field in ["resources", "resizePolicy"] {
-        keep(map_of(&mut container), submitted, field);
+        keep(ensure_map(&mut container), submitted, field);
     }
     container
 }
@@ -68,7 +68,7 @@ fn resize_container(submitted: &Value, stored: &[Value]) -> Value {
 /// other.
 fn complete_status(status: &mut Value, old: &Value) {
     if text(status, "qosClass").is_empty() {
-        keep(map_of(status), old, "qosClass");
+        keep(ensure_map(status), old, "qosClass");
     }
     match (text(status, "podIP"), text(&status["podIPs"][0], "ip")) {
         ("", "") => {}

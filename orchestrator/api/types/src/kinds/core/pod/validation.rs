@@ -39,16 +39,21 @@ pub(super) fn validate_pod(report: &mut Report, object: &Value) {
     restart_delay::validate(report, &root, object);
     annotations::validate(report.ratcheted(), &root.child("metadata"), object);
     // A template may leave these for an admission webhook to complete.
-    each_container(report, &root.child("spec"), &object["spec"], |report, path, container| {
-        let image = text(container, "image");
-        if image.trim() != image {
-            report.invalid(
-                &path.child("image"),
-                image,
-                "must not have leading or trailing whitespace",
-            );
-        }
-    });
+    check_each_container(
+        report,
+        &root.child("spec"),
+        &object["spec"],
+        |report, path, container| {
+            let image = text(container, "image");
+            if image.trim() != image {
+                report.invalid(
+                    &path.child("image"),
+                    image,
+                    "must not have leading or trailing whitespace",
+                );
+            }
+        },
+    );
     volume::validate_pod_volumes(report, object);
 }
 
@@ -67,14 +72,14 @@ pub(super) fn validate_create(report: &mut Report, object: &Value) {
 }
 
 /// Checks the init, regular and ephemeral containers of the pod spec at `path`.
-pub(super) fn each_container<'v>(
+pub(super) fn check_each_container<'v>(
     report: &mut Report,
     path: &Path<'_>,
     spec: &'v Value,
     mut check: impl FnMut(&mut Report, &Path<'_>, &'v Value),
 ) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
-        report.each(path, spec, list, &mut check);
+        report.check_each(path, spec, list, &mut check);
     }
 }
 
@@ -106,9 +111,9 @@ fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     scheduling::validate_affinity(report, &path.child("affinity"), &spec["affinity"]);
     scheduling::validate_topology_spread(report, &path.child("topologySpreadConstraints"), spec);
     scheduling::validate_gates(report.ratcheted(), path, spec);
-    report.each(path, spec, "hostAliases", |report, path, alias| {
+    report.check_each(path, spec, "hostAliases", |report, path, alias| {
         ip::parse(report, &path.child("ip"), text(alias, "ip"));
-        report.each(path, alias, "hostnames", |report, path, name| {
+        report.check_each(path, alias, "hostnames", |report, path, name| {
             report.syntax(path, name, names::dns_subdomain);
         });
     });
@@ -131,7 +136,7 @@ fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) {
     validate_namespaces(report, path, spec);
     security::validate_pod(report, &path.child("securityContext"), spec);
     for field in ["schedulingGroup", "evictionResponders"] {
-        report.not_yet_if_set(path, spec, field);
+        report.reject_unimplemented_if_set(path, spec, field);
     }
 }
 
@@ -233,7 +238,7 @@ fn validate_namespaces(report: &mut Report, path: &Path<'_>, spec: &Value) {
         let detail = "may not be set together with `hostPID`";
         report.invalid(&path.child("shareProcessNamespace"), true, detail);
     }
-    each_container(report.ratcheted(), path, spec, |report, path, container| {
+    check_each_container(report.ratcheted(), path, spec, |report, path, container| {
         if spec["hostUsers"] == false && !items(container, "volumeDevices").is_empty() {
             report.forbidden(&path.child("volumeDevices"), "when `hostUsers` is false");
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value;
 
 use super::validation::annotations::{APP_ARMOR, POD_SECCOMP, SECCOMP, profile_type};
-use super::validation::{PREFERRED, REQUIRED, each_container};
+use super::validation::{PREFERRED, REQUIRED, check_each_container};
 use crate::validation::resources::warn_of_fractional_bytes;
 use crate::validation::selector::{deprecated_node_label, warn_of_node_label};
 use crate::validation::{Path, Report, entries, ip, items, text};
@@ -25,10 +25,10 @@ pub(crate) fn warn_of_template(report: &mut Report, path: &Path<'_>, pod: &Value
     let path = path.child("spec");
     let spec = &pod["spec"];
     warn_of_placement(report, &path, spec);
-    report.each(&path, spec, "volumes", warn_of_volume);
+    report.check_each(&path, spec, "volumes", warn_of_volume);
     for (list, field) in [("hostAliases", "ip"), ("imagePullSecrets", "name")] {
         let mut values = BTreeSet::new();
-        report.each(&path, spec, list, |report, path, item| {
+        report.check_each(&path, spec, list, |report, path, item| {
             let path = path.child(field);
             let value = text(item, field);
             if !values.insert(value) {
@@ -42,7 +42,7 @@ pub(crate) fn warn_of_template(report: &mut Report, path: &Path<'_>, pod: &Value
         });
     }
     warn_of_fractional_bytes(report, &path, spec, &["overhead"]);
-    each_container(report, &path, spec, warn_of_container);
+    check_each_container(report, &path, spec, warn_of_container);
     warn_of_ports(report, &path, spec);
     if spec["terminationGracePeriodSeconds"].as_i64().is_some_and(i64::is_negative) {
         report.warn(
@@ -50,7 +50,7 @@ pub(crate) fn warn_of_template(report: &mut Report, path: &Path<'_>, pod: &Value
             "must be >= 0; negative values are invalid and will be treated as 1",
         );
     }
-    report.each(
+    report.check_each(
         &path.child("dnsConfig"),
         &spec["dnsConfig"],
         "nameservers",
@@ -85,7 +85,7 @@ fn warn_of_annotations(report: &mut Report, path: &Path<'_>, pod: &Value) {
     };
     warn_of_seccomp(report, POD_SECCOMP, &pod["spec"]);
     let inherited = pod["spec"]["securityContext"]["appArmorProfile"]["type"].as_str();
-    each_container(report, path, &pod["spec"], |report, _, container| {
+    check_each_container(report, path, &pod["spec"], |report, _, container| {
         let name = text(container, "name");
         warn_of_seccomp(report, &format!("{SECCOMP}{name}"), container);
         let key = format!("{APP_ARMOR}{name}");
@@ -99,8 +99,8 @@ fn warn_of_annotations(report: &mut Report, path: &Path<'_>, pod: &Value) {
 
 /// Warns about deprecated labels in a NodeSelector.
 pub(crate) fn warn_of_node_terms(report: &mut Report, path: &Path<'_>, selector: &Value) {
-    report.each(path, selector, "nodeSelectorTerms", |report, path, term| {
-        report.each(path, term, "matchExpressions", |report, path, expression| {
+    report.check_each(path, selector, "nodeSelectorTerms", |report, path, term| {
+        report.check_each(path, term, "matchExpressions", |report, path, expression| {
             warn_of_node_label(report, path, expression, "key");
         });
     });
@@ -113,27 +113,32 @@ fn warn_of_placement(report: &mut Report, path: &Path<'_>, spec: &Value) {
             report.warn(&path.child("nodeSelector").key(key), &notice);
         }
     }
-    report.each(path, spec, "topologySpreadConstraints", |report, path, constraint| {
+    report.check_each(path, spec, "topologySpreadConstraints", |report, path, constraint| {
         warn_of_node_label(report, path, constraint, "topologyKey");
         warn_of_null_selector(report, path, constraint);
     });
     let path = path.child("affinity");
     let affinity = &spec["affinity"];
     for kind in ["podAffinity", "podAntiAffinity"] {
-        report.each(&path.child(kind), &affinity[kind], REQUIRED, warn_of_null_selector);
-        report.each(&path.child(kind), &affinity[kind], PREFERRED, |report, path, weighted| {
-            warn_of_null_selector(
-                report,
-                &path.child("podAffinityTerm"),
-                &weighted["podAffinityTerm"],
-            );
-        });
+        report.check_each(&path.child(kind), &affinity[kind], REQUIRED, warn_of_null_selector);
+        report.check_each(
+            &path.child(kind),
+            &affinity[kind],
+            PREFERRED,
+            |report, path, weighted| {
+                warn_of_null_selector(
+                    report,
+                    &path.child("podAffinityTerm"),
+                    &weighted["podAffinityTerm"],
+                );
+            },
+        );
     }
     let path = path.child("nodeAffinity");
     let affinity = &affinity["nodeAffinity"];
     warn_of_node_terms(report, &path.child(REQUIRED), &affinity[REQUIRED]);
-    report.each(&path, affinity, PREFERRED, |report, path, term| {
-        report.each(
+    report.check_each(&path, affinity, PREFERRED, |report, path, term| {
+        report.check_each(
             &path.child("preference"),
             &term["preference"],
             "matchExpressions",
@@ -144,7 +149,7 @@ fn warn_of_placement(report: &mut Report, path: &Path<'_>, spec: &Value) {
 
 fn warn_of_preference(report: &mut Report, path: &Path<'_>, requirement: &Value) {
     warn_of_node_label(report, path, requirement, "key");
-    report.each(path, requirement, "values", |report, path, value| {
+    report.check_each(path, requirement, "values", |report, path, value| {
         let value = value.as_str().unwrap_or_default();
         for reason in names::label_value(value) {
             report.warn(path, &format!("{value} is invalid, {reason}"));
@@ -168,7 +173,7 @@ fn warn_of_container(report: &mut Report, path: &Path<'_>, container: &Value) {
         &["limits", "requests"],
     );
     let mut defined = BTreeSet::new();
-    report.each(path, container, "env", |report, path, variable| {
+    report.check_each(path, container, "env", |report, path, variable| {
         let name = text(variable, "name");
         let value = text(variable, "value");
         if defined.insert(name) {
@@ -187,8 +192,10 @@ fn warn_of_container(report: &mut Report, path: &Path<'_>, container: &Value) {
 /// `hostPort`.
 fn warn_of_ports(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let mut ports = Vec::new();
-    each_container(report, path, spec, |report, path, container| {
-        report.each(path, container, "ports", |_, path, port| ports.push((path.to_string(), port)));
+    check_each_container(report, path, spec, |report, path, container| {
+        report.check_each(path, container, "ports", |_, path, port| {
+            ports.push((path.to_string(), port));
+        });
     });
     let host_port = |port: &Value| port["hostPort"].as_i64().unwrap_or_default();
     let mut first_by_name = BTreeMap::new();

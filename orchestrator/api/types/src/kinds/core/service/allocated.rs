@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::object::{self, at, child_mut, map_of};
+use crate::object::{self, at, child_mut, ensure_map};
 use crate::strategy::keep;
 
 /// Copies the cluster IPs and node ports that an update omits from the stored Service, and drops unchanged ones that
@@ -12,7 +12,7 @@ pub(super) fn keep_allocated(new: &mut Value, old: &Value) {
         |object| object::str_at(object, &["spec", "type"]).unwrap_or_default().to_owned();
     let new_type = service_type(new);
     let old_type = service_type(old);
-    let spec = child_mut(map_of(new), "spec");
+    let spec = child_mut(ensure_map(new), "spec");
     let old_spec = at(old, &["spec"]);
     let is_empty = |value: Option<&Value>| {
         value.is_none_or(|value| value.is_null() || value == "" || value == &json!([]))
@@ -53,7 +53,7 @@ fn keep_node_ports(spec: &mut Map<String, Value>, old: &[Value]) {
         let allocated =
             old.iter().find(|old| is_same_port(port, old)).and_then(|old| old.get("nodePort"));
         if let (0, Some(number)) = (submitted, allocated) {
-            map_of(port).insert("nodePort".to_owned(), number.clone());
+            ensure_map(port).insert("nodePort".to_owned(), number.clone());
         }
     }
 }
@@ -62,7 +62,7 @@ fn drop_old_node_ports(spec: &mut Map<String, Value>, old: &[Value]) {
     for port in spec.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
         let number = port.get("nodePort");
         if old.iter().any(|old| old.get("nodePort") == number) {
-            map_of(port).remove("nodePort");
+            ensure_map(port).remove("nodePort");
         }
     }
 }

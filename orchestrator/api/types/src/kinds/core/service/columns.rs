@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::object::{at, i64_at, list_at, str_at};
-use crate::table::{name, or_none, pairs, since_creation, text};
+use crate::table::{age_cell, name, or_none, pairs, text};
 
 pub(super) fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
     let first = list_at(object, &["spec", "clusterIPs"]).first().and_then(Value::as_str);
@@ -15,7 +15,7 @@ pub(super) fn cells(object: &Value, now: Timestamp) -> Vec<Value> {
         Value::from(or_none(address)),
         Value::from(external_address(object)),
         Value::from(format_ports(object)),
-        since_creation(object, now),
+        age_cell(object, now),
         Value::from(pairs(at(object, &["spec", "selector"]))),
     ]
 }

@@ -2,18 +2,18 @@
 
 use serde_json::{Map, Value};
 
-use crate::defaults::{absent, each, text};
-use crate::object::{child_mut, map_of};
+use crate::defaults::{list_items_mut, set_default, text};
+use crate::object::{child_mut, ensure_map};
 
 /// The default timeout of `ClientIP` session affinity: three hours.
 const AFFINITY_SECONDS: i64 = 10_800;
 
 pub(super) fn set_defaults(object: &mut Value) {
-    let spec = child_mut(map_of(object), "spec");
+    let spec = child_mut(ensure_map(object), "spec");
     text(spec, "type", "ClusterIP");
     set_affinity_defaults(spec);
     let service_type = spec.get("type").and_then(Value::as_str).unwrap_or_default().to_owned();
-    for port in each(spec, "ports") {
+    for port in list_items_mut(spec, "ports") {
         text(port, "protocol", "TCP");
         let number = port.get("port").and_then(Value::as_i64).unwrap_or_default();
         if port.get("targetPort").is_none_or(|target| target == 0 || target == "") {
@@ -30,10 +30,10 @@ pub(super) fn set_defaults(object: &mut Value) {
         text(spec, "externalTrafficPolicy", "Cluster");
     }
     if is_load_balancer {
-        absent(spec, "allocateLoadBalancerNodePorts", true);
+        set_default(spec, "allocateLoadBalancerNodePorts", true);
     }
     if service_type != "ExternalName" {
-        absent(spec, "internalTrafficPolicy", "Cluster");
+        set_default(spec, "internalTrafficPolicy", "Cluster");
     }
 }
 
@@ -45,7 +45,7 @@ fn set_affinity_defaults(spec: &mut Map<String, Value>) {
         }
         Some("ClientIP") => {
             let config = child_mut(spec, "sessionAffinityConfig");
-            absent(child_mut(config, "clientIP"), "timeoutSeconds", AFFINITY_SECONDS);
+            set_default(child_mut(config, "clientIP"), "timeoutSeconds", AFFINITY_SECONDS);
         }
         _ => {}
     }

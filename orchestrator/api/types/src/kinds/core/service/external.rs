@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use serde_json::{Map, Value, json};
 
 use crate::names;
-use crate::object::{at, child_mut, i64_at, list_at, map_of};
+use crate::object::{at, child_mut, ensure_map, i64_at, list_at};
 use crate::validation::{Path, Report, ip, items, text};
 
 /// The legacy annotation form of `spec.loadBalancerSourceRanges`.
@@ -51,7 +51,7 @@ pub(super) fn drop_unused_fields(new: &mut Value, old: &Value) {
         ("allocateLoadBalancerNodePorts", is_balanced),
         ("loadBalancerClass", is_balanced),
     ];
-    let spec = child_mut(map_of(new), "spec");
+    let spec = child_mut(ensure_map(new), "spec");
     for (field, is_used) in fields {
         if !is_used && spec.get(field) == old_spec.get(field) {
             spec.remove(field);
@@ -61,7 +61,7 @@ pub(super) fn drop_unused_fields(new: &mut Value, old: &Value) {
         crate::strategy::keep(spec, old_spec, HEALTH_PORT);
     }
     if !is_balanced {
-        child_mut(map_of(new), "status").insert("loadBalancer".to_owned(), json!({}));
+        child_mut(ensure_map(new), "status").insert("loadBalancer".to_owned(), json!({}));
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn default_modes(object: &mut Value) {
     let points = points.into_iter().flatten().filter_map(Value::as_object_mut);
     let has_address = |point: &&mut Map<String, Value>| point.get("ip").is_some_and(|ip| ip != "");
     for point in points.filter(has_address) {
-        crate::defaults::absent(point, "ipMode", "VIP");
+        crate::defaults::set_default(point, "ipMode", "VIP");
     }
 }
 
@@ -205,7 +205,7 @@ mod tests {
             "spec": {"type": "LoadBalancer", "externalTrafficPolicy": "Local", HEALTH_PORT: 30_000, "allocateLoadBalancerNodePorts": true},
             "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
         let mut applied = old.clone();
-        map_of(&mut applied["spec"]).remove(HEALTH_PORT);
+        ensure_map(&mut applied["spec"]).remove(HEALTH_PORT);
         drop_unused_fields(&mut applied, &old);
         assert_eq!(applied, old);
         applied["spec"]["type"] = json!("ClusterIP");

@@ -45,7 +45,7 @@ impl Publication {
 
     /// Returns the record of writing `addresses` now, after the write `last`.
     #[must_use]
-    pub fn after(last: Option<&Self>, addresses: &[IpAddr], now: Timestamp) -> Self {
+    pub fn next(last: Option<&Self>, addresses: &[IpAddr], now: Timestamp) -> Self {
         let forgotten = add_seconds(now, -FORGET_SECONDS).as_second();
         let repeated = last.filter(|last| last.addresses == addresses && last.time >= forgotten);
         let rewrites = repeated.map_or(0, |last| last.rewrites.saturating_add(1));

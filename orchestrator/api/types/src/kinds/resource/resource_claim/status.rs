@@ -28,7 +28,7 @@ pub(super) fn validate(report: &mut Report, claim: &Value, old: &Value) {
     }
     report.max_items(&path, status, "reservedFor", 256);
     report.unique(&path, status, "reservedFor", Some("uid"));
-    report.each(&path, status, "reservedFor", |report, path, consumer| {
+    report.check_each(&path, status, "reservedFor", |report, path, consumer| {
         for field in ["resource", "name", "uid"] {
             report.name(&path.child(field), &consumer[field], |_| Vec::new());
         }
@@ -45,7 +45,7 @@ pub(super) fn validate(report: &mut Report, claim: &Value, old: &Value) {
     let allocated: BTreeSet<_> =
         items(&status["allocation"]["devices"], "results").iter().map(device_id).collect();
     let mut seen = BTreeSet::new();
-    report.each(&path, status, "devices", |report, path, device| {
+    report.check_each(&path, status, "devices", |report, path, device| {
         if !allocated.contains(&device_id(device)) {
             report.invalid(path, device_id(device), "must be an allocated device in the claim");
         }
@@ -78,13 +78,13 @@ fn validate_allocation(report: &mut Report, path: &Path<'_>, allocation: &Value,
     let path = path.child("devices");
     let devices = &allocation["devices"];
     report.max_items(&path, devices, "results", LIST_MAX);
-    report.each(&path, devices, "results", |report, path, result| {
+    report.check_each(&path, devices, "results", |report, path, result| {
         validate_request_reference(report, &path.child("request"), &result["request"], spec);
         validate_device_reference(report, path, result);
         validate_binding_conditions(report, path, result);
     });
     report.max_items(&path, devices, "config", 2 * LIST_MAX);
-    report.each(&path, devices, "config", |report, path, config| {
+    report.check_each(&path, devices, "config", |report, path, config| {
         report.required_one_of(
             &path.child("source"),
             &config["source"],
@@ -108,7 +108,7 @@ fn validate_device_status(report: &mut Report, path: &Path<'_>, device: &Value) 
     report.max_bytes(&path, network, "hardwareAddress", 128);
     report.max_items(&path, network, "ips", 16);
     report.unique(&path, network, "ips", None);
-    report.each(&path, network, "ips", |report, path, ip| {
+    report.check_each(&path, network, "ips", |report, path, ip| {
         if ip
             .as_str()
             .and_then(canonical_interface_address)

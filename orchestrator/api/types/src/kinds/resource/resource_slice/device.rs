@@ -35,14 +35,14 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, device: &Value) {
         }
     }
     report.max_items(path, device, "taints", 16);
-    report.each(path, device, "taints", |report, path, taint| {
+    report.check_each(path, device, "taints", |report, path, taint| {
         report.syntax(&path.child("key"), &taint["key"], names::qualified_name);
         report.syntax(&path.child("value"), &taint["value"], names::label_value);
         report.required_one_of(&path.child("effect"), &taint["effect"], &TAINT_EFFECTS);
     });
     report.max_items(path, device, "consumesCounters", 2);
     report.unique(path, device, "consumesCounters", Some("counterSet"));
-    report.each(path, device, "consumesCounters", |report, path, consumption| {
+    report.check_each(path, device, "consumesCounters", |report, path, consumption| {
         report.name(&path.child("counterSet"), &consumption["counterSet"], names::dns_label);
         validate_counters(report, path, consumption);
     });
@@ -120,10 +120,10 @@ fn validate_request_policy(report: &mut Report, path: &Path<'_>, policy: &Value,
         return;
     }
     report.exactly_one(path, policy, &["validValues", "validRange"]);
-    let Some(default) = quantity::of(&policy["default"]) else {
+    let Some(default) = quantity::from_value(&policy["default"]) else {
         return report.required(&path.child("default"), "");
     };
-    let capacity = quantity::of(capacity).unwrap_or_default();
+    let capacity = quantity::from_value(capacity).unwrap_or_default();
     if range.is_null() {
         validate_valid_values(report, path, policy, default, capacity);
     } else {
@@ -141,7 +141,7 @@ fn validate_valid_values(
 ) {
     report.max_items(path, policy, "validValues", 10);
     let values = items(policy, "validValues");
-    let amounts: Vec<_> = values.iter().filter_map(quantity::of).collect();
+    let amounts: Vec<_> = values.iter().filter_map(quantity::from_value).collect();
     let list = path.child("validValues");
     for (index, amount) in amounts.iter().enumerate() {
         if *amount > capacity {
@@ -165,7 +165,7 @@ fn validate_valid_range(
     default: quantity::Quantity,
     capacity: quantity::Quantity,
 ) {
-    let [min, max, step] = ["min", "max", "step"].map(|field| quantity::of(&range[field]));
+    let [min, max, step] = ["min", "max", "step"].map(|field| quantity::from_value(&range[field]));
     let Some(min) = min else { return report.required(&path.child("min"), "") };
     let fits_step = |step: quantity::Quantity| {
         let is_multiple = |amount: quantity::Quantity| {
@@ -200,7 +200,7 @@ pub(crate) fn validate_binding_conditions(report: &mut Report, path: &Path<'_>, 
     for (list, other) in [(success, failure), (failure, success)] {
         report.max_items(path, owner, list, MAX);
         report.unique(path, owner, list, None);
-        report.each(path, owner, list, |report, path, condition| {
+        report.check_each(path, owner, list, |report, path, condition| {
             report.syntax(path, condition, names::qualified_name);
             if list == failure
                 && items(owner, success).iter().take(MAX).any(|other| other == condition)

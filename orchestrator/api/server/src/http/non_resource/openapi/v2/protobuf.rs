@@ -18,10 +18,10 @@ pub(super) fn document(resources: &Resources) -> Vec<u8> {
     info_message.text(2, &info()["version"]);
     document.message(2, &info_message);
     each_path(resources, |path, item| {
-        document.message(8, &Message::of(2, &named(path, &path_item(item))));
+        document.message(8, &Message::nested(2, &named(path, &path_item(item))));
     });
     each_definition(resources.all().map(AsRef::as_ref), |name, definition| {
-        document.message(9, &Message::of(1, &named(name, &schema(definition))));
+        document.message(9, &Message::nested(1, &named(name, &schema(definition))));
     });
     document.into_bytes()
 }
@@ -117,7 +117,7 @@ fn schema(schema: &Value) -> Message {
                 types.text(1, value);
                 message.message(22, &types);
             }
-            "items" => message.message(23, &Message::of(1, &self::schema(value))),
+            "items" => message.message(23, &Message::nested(1, &self::schema(value))),
             "properties" => {
                 let mut properties = Message::default();
                 for (name, value) in value.as_object().into_iter().flatten() {
@@ -181,8 +181,8 @@ fn operation(operation: &Map<String, Value>) -> Message {
     for (code, response) in field("responses").as_object().into_iter().flatten() {
         let mut encoded = Message::default();
         encoded.text(1, &response["description"]);
-        encoded.message(2, &Message::of(1, &schema(&response["schema"])));
-        responses.message(1, &named(code, &Message::of(1, &encoded)));
+        encoded.message(2, &Message::nested(1, &schema(&response["schema"])));
+        responses.message(1, &named(code, &Message::nested(1, &encoded)));
     }
     message.message(9, &responses);
     message.extensions(13, operation);
@@ -200,7 +200,7 @@ fn parameters(message: &mut Message, field: u32, parameters: &Value) {
             fields.text(3, &parameter["in"]);
             fields.flag(4, &parameter["required"]);
             fields.message(5, &schema(&parameter["schema"]));
-            Message::of(1, &fields)
+            Message::nested(1, &fields)
         } else {
             fields.flag(1, &parameter["required"]);
             fields.text(2, &parameter["in"]);
@@ -210,9 +210,9 @@ fn parameters(message: &mut Message, field: u32, parameters: &Value) {
             let (variant, shift) = if location == Some("path") { (4, 0) } else { (3, 1) };
             fields.text(5 + shift, &parameter["type"]);
             fields.flag(19 + shift, &parameter["uniqueItems"]);
-            Message::of(2, &Message::of(variant, &fields))
+            Message::nested(2, &Message::nested(variant, &fields))
         };
-        message.message(field, &Message::of(1, &item));
+        message.message(field, &Message::nested(1, &item));
     }
 }
 

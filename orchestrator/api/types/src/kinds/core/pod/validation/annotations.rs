@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 
-use super::{each_container, validate_tolerations, volume};
+use super::{check_each_container, validate_tolerations, volume};
 use crate::object::{annotation, annotations};
 use crate::validation::{Path, Report, text};
 
@@ -55,7 +55,7 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, pod: &Value) {
         }
         let Some(name) = key.strip_prefix(APP_ARMOR) else { continue };
         let mut exists = false;
-        each_container(report, &path, &pod["spec"], |_, _, container| {
+        check_each_container(report, &path, &pod["spec"], |_, _, container| {
             exists |= container["name"] == name;
         });
         if !exists {
@@ -95,7 +95,7 @@ pub(super) fn validate_profiles_match(report: &mut Report, path: &Path<'_>, pod:
         };
     let spec = &pod["spec"];
     check_profile(report, path, POD_SECCOMP, spec, "seccompProfile");
-    each_container(report, path, spec, |report, path, container| {
+    check_each_container(report, path, spec, |report, path, container| {
         let name = text(container, "name");
         check_profile(report, path, &format!("{SECCOMP}{name}"), container, "seccompProfile");
         let inherits = container["securityContext"]["appArmorProfile"].is_null();

@@ -162,7 +162,9 @@ fn validate_ports(report: &mut Report, list: &Path<'_>, container: &Value, host_
 /// Validates a port's hostIP. The kernel cannot forward traffic from the IPv6 loopback address.
 fn validate_host_address(report: &mut Report, path: &Path<'_>, address: &str) {
     match address.parse::<std::net::IpAddr>() {
-        Ok(address) if address.is_loopback() && address.is_ipv6() => report.not_yet(path),
+        Ok(address) if address.is_loopback() && address.is_ipv6() => {
+            report.reject_unimplemented(path);
+        }
         Err(_) if !address.is_empty() => {
             report.invalid(path, address, "must be a valid IP address");
         }
@@ -209,7 +211,10 @@ fn validate_requirements(report: &mut Report, path: &Path<'_>, requirements: &Va
         validate_quantities(report, &path.child(list), &requirements[list]);
     }
     for (name, request) in entries(requirements, "requests") {
-        match (quantity::of(request), quantity::of(at(requirements, &["limits", name]))) {
+        match (
+            quantity::from_value(request),
+            quantity::from_value(at(requirements, &["limits", name])),
+        ) {
             (Some(request), Some(limit)) => {
                 check_request_within_limit(report, &path.child("requests"), name, request, limit);
             }

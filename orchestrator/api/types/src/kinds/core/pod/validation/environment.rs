@@ -57,7 +57,7 @@ fn validate_value_from(report: &mut Report, path: &Path<'_>, value: &str, source
     let set_fields: Vec<&str> =
         supported.into_iter().filter(|field| !source[*field].is_null()).collect();
     if !source["fileKeyRef"].is_null() {
-        report.not_yet(&path.child("fileKeyRef"));
+        report.reject_unimplemented(&path.child("fileKeyRef"));
         return;
     }
     if set_fields.is_empty() {
@@ -85,7 +85,7 @@ fn validate_value_from(report: &mut Report, path: &Path<'_>, value: &str, source
 /// Rejects a fieldRef in another API version than `v1`.
 pub(super) fn validate_api_version(report: &mut Report, path: &Path<'_>, source: &Value) {
     if source["apiVersion"] != "v1" {
-        report.ratcheted().not_yet_if_set(path, source, "apiVersion");
+        report.ratcheted().reject_unimplemented_if_set(path, source, "apiVersion");
     }
 }
 
@@ -124,7 +124,8 @@ pub(super) fn validate_resource_reference(report: &mut Report, path: &Path<'_>, 
     {
         report.required_one_of(&path.child("resource"), &source["resource"], &RESOURCES);
     }
-    let Some(divisor) = quantity::of(&source["divisor"]).filter(|divisor| !divisor.is_zero())
+    let Some(divisor) =
+        quantity::from_value(&source["divisor"]).filter(|divisor| !divisor.is_zero())
     else {
         return;
     };

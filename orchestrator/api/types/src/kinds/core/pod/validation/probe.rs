@@ -109,11 +109,11 @@ fn validate_handler(report: &mut Report, path: &Path<'_>, object: &Value, kinds:
             }
             "exec" => {}
             "httpGet" => validate_http_get(report, &path, handler),
-            "grpc" if handler["mode"] == "TLS" => report.not_yet(&path.child("mode")),
+            "grpc" if handler["mode"] == "TLS" => report.reject_unimplemented(&path.child("mode")),
             "grpc" => {
                 validate_port_or_name(report, &path.child("port"), &handler["port"]);
                 if handler["mode"] != "Plaintext" {
-                    report.ratcheted().not_yet_if_set(&path, handler, "mode");
+                    report.ratcheted().reject_unimplemented_if_set(&path, handler, "mode");
                 }
             }
             "sleep" => report.not_negative(&path, &handler["seconds"]),
@@ -132,7 +132,7 @@ fn validate_http_get(report: &mut Report, path: &Path<'_>, request: &Value) {
     validate_port_or_name(report, &path.child("port"), &request["port"]);
     report.one_of(&path.child("scheme"), &request["scheme"], &["HTTP", "HTTPS"]);
     if request["protocol"] != "HTTP1" {
-        report.ratcheted().not_yet_if_set(path, request, "protocol");
+        report.ratcheted().reject_unimplemented_if_set(path, request, "protocol");
     }
     for header in items(request, "httpHeaders") {
         report.syntax(&path.child("httpHeaders"), &header["name"], names::http_header);

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::each_container;
+use super::check_each_container;
 use crate::names;
 use crate::validation::{Path, Report, items, text};
 
 pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let mut declared = BTreeSet::new();
-    report.each(path, spec, "resourceClaims", |report, path, claim| {
+    report.check_each(path, spec, "resourceClaims", |report, path, claim| {
         report.name(&path.child("name"), &claim["name"], names::dns_label);
         if !declared.insert(text(claim, "name")) {
             report.duplicate(&path.child("name"), text(claim, "name"));
@@ -26,7 +26,7 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
         }
     });
     validate_references(report, path, spec, &declared);
-    each_container(report, path, spec, |report, path, container| {
+    check_each_container(report, path, spec, |report, path, container| {
         validate_references(report, path, container, &declared);
     });
 }
@@ -39,30 +39,35 @@ fn validate_references(
     declared: &BTreeSet<&str>,
 ) {
     let mut used = BTreeMap::<_, BTreeSet<_>>::new();
-    report.each(&path.child("resources"), &owner["resources"], "claims", |report, path, claim| {
-        let name = text(claim, "name");
-        let request = text(claim, "request");
-        if name.is_empty() {
-            return report.required(path, "");
-        }
-        if !request.is_empty() {
-            report.syntax(&path.child("request"), &claim["request"], names::dns_label);
-        }
-        // An empty request stands for all requests of the claim.
-        let requests = used.entry(name).or_default();
-        if !requests.insert(request) || (requests.len() > 1 && requests.contains("")) {
-            report.duplicate(path, name);
-        }
-        if !declared.contains(name) {
-            report.not_found(path, name);
-        }
-    });
+    report.check_each(
+        &path.child("resources"),
+        &owner["resources"],
+        "claims",
+        |report, path, claim| {
+            let name = text(claim, "name");
+            let request = text(claim, "request");
+            if name.is_empty() {
+                return report.required(path, "");
+            }
+            if !request.is_empty() {
+                report.syntax(&path.child("request"), &claim["request"], names::dns_label);
+            }
+            // An empty request stands for all requests of the claim.
+            let requests = used.entry(name).or_default();
+            if !requests.insert(request) || (requests.len() > 1 && requests.contains("")) {
+                report.duplicate(path, name);
+            }
+            if !declared.contains(name) {
+                report.not_found(path, name);
+            }
+        },
+    );
 }
 
 /// Validates the records of generated claims in the status at `path`.
 pub(super) fn validate_status(report: &mut Report, path: &Path<'_>, status: &Value, spec: &Value) {
     let mut seen_names = BTreeSet::new();
-    report.each(path, status, "resourceClaimStatuses", |report, path, claim| {
+    report.check_each(path, status, "resourceClaimStatuses", |report, path, claim| {
         let name = text(claim, "name");
         if !items(spec, "resourceClaims").iter().any(|declared| declared["name"] == name) {
             let detail = "must match the name of an entry in `spec.resourceClaims`";
@@ -88,7 +93,7 @@ pub(super) fn validate_status(report: &mut Report, path: &Path<'_>, status: &Val
         report.required(&path.child("requestMappings"), "");
     }
     let mut mapped = BTreeSet::new();
-    report.each(&path, extended, "requestMappings", |report, item_path, mapping| {
+    report.check_each(&path, extended, "requestMappings", |report, item_path, mapping| {
         let key @ [name, resource, _] =
             ["containerName", "resourceName", "requestName"].map(|field| text(mapping, field));
         let mut containers = items(spec, "containers").iter().chain(items(spec, "initContainers"));

@@ -59,10 +59,15 @@ pub(super) fn validate_affinity(report: &mut Report, path: &Path<'_>, affinity: 
     if !required.is_null() {
         validate_node_selector(report, &node.child(REQUIRED), required);
     }
-    report.ratcheted().each(&node, &affinity["nodeAffinity"], PREFERRED, |report, path, term| {
-        validate_weight(report, path, term);
-        validate_node_term(report, &path.child("preference"), &term["preference"]);
-    });
+    report.ratcheted().check_each(
+        &node,
+        &affinity["nodeAffinity"],
+        PREFERRED,
+        |report, path, term| {
+            validate_weight(report, path, term);
+            validate_node_term(report, &path.child("preference"), &term["preference"]);
+        },
+    );
     for kind in ["podAffinity", "podAntiAffinity"] {
         let path = path.child(kind);
         let term_count =
@@ -117,7 +122,7 @@ fn validate_label_keys(report: &mut Report, path: &Path<'_>, term: &Value) {
                 "must not be specified when labelSelector is not set",
             );
         } else {
-            report.each(path, term, field, |report, path, key| {
+            report.check_each(path, term, field, |report, path, key| {
                 report.syntax(path, key, names::qualified_name);
             });
         }
@@ -150,13 +155,13 @@ fn validate_label_keys(report: &mut Report, path: &Path<'_>, term: &Value) {
 /// Validates the scheduling gates and readiness gates.
 pub(super) fn validate_gates(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let mut seen_names = BTreeSet::new();
-    report.each(path, spec, "schedulingGates", |report, path, gate| {
+    report.check_each(path, spec, "schedulingGates", |report, path, gate| {
         report.syntax(path, &gate["name"], names::qualified_name);
         if !seen_names.insert(text(gate, "name")) {
             report.duplicate(path, text(gate, "name"));
         }
     });
-    report.each(path, spec, "readinessGates", |report, path, gate| {
+    report.check_each(path, spec, "readinessGates", |report, path, gate| {
         report.syntax(&path.child("conditionType"), &gate["conditionType"], names::qualified_name);
     });
 }
@@ -174,7 +179,7 @@ fn validate_node_name_requirement(report: &mut Report, path: &Path<'_>, requirem
         }
         _ => {}
     }
-    report.each(path, requirement, "values", |report, path, name| {
+    report.check_each(path, requirement, "values", |report, path, name| {
         report.syntax(path, name, names::dns_subdomain);
     });
 }
@@ -188,12 +193,12 @@ pub(crate) fn validate_node_selector(report: &mut Report, path: &Path<'_>, selec
     }
     for (index, term) in terms.iter().enumerate() {
         validate_node_term(report, &path.index(index), term);
-        report.ratcheted().each(
+        report.ratcheted().check_each(
             &path.index(index),
             term,
             "matchExpressions",
             |report, path, expression| {
-                report.each(path, expression, "values", |report, path, value| {
+                report.check_each(path, expression, "values", |report, path, value| {
                     report.syntax(path, value, names::label_value);
                 });
             },

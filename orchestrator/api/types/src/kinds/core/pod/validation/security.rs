@@ -18,7 +18,7 @@ pub(super) fn validate_pod(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let context = &spec["securityContext"];
     validate_shared(report, path, context);
     validate_id(report, &path.child("fsGroup"), &context["fsGroup"]);
-    report.each(path, context, "supplementalGroups", validate_id);
+    report.check_each(path, context, "supplementalGroups", validate_id);
     report.one_of(
         &path.child("fsGroupChangePolicy"),
         &context["fsGroupChangePolicy"],
@@ -31,7 +31,7 @@ pub(super) fn validate_pod(report: &mut Report, path: &Path<'_>, spec: &Value) {
         report.ratcheted().one_of(&path.child(field), &context[field], &values);
     }
     let mut seen_names = BTreeSet::new();
-    report.each(path, context, "sysctls", |report, path, sysctl| {
+    report.check_each(path, context, "sysctls", |report, path, sysctl| {
         let path = path.child("name");
         let name = text(sysctl, "name");
         report.name(&path, &sysctl["name"], names::sysctl);
@@ -75,7 +75,7 @@ pub(super) fn validate_container(report: &mut Report, path: &Path<'_>, context: 
         &["Default", "Unmasked"],
     );
     if text(context, "procMount") == "Unmasked" {
-        report.not_yet(&path.child("procMount"));
+        report.reject_unimplemented(&path.child("procMount"));
     }
 }
 
@@ -88,7 +88,7 @@ fn validate_shared(report: &mut Report, path: &Path<'_>, context: &Value) {
         let path = path.child(field);
         let profile = &context[field];
         if profile["type"] == "Localhost" {
-            report.not_yet(&path.child("type"));
+            report.reject_unimplemented(&path.child("type"));
         } else if !profile.is_null() {
             let report = if field == "appArmorProfile" { report.ratcheted() } else { &mut *report };
             report.required_one_of(
@@ -97,7 +97,7 @@ fn validate_shared(report: &mut Report, path: &Path<'_>, context: &Value) {
                 &["Localhost", "RuntimeDefault", "Unconfined"],
             );
             if !profile["localhostProfile"].is_null() {
-                report.ratcheted().not_yet(&path.child("localhostProfile"));
+                report.ratcheted().reject_unimplemented(&path.child("localhostProfile"));
             }
         }
     }

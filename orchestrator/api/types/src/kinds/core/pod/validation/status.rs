@@ -18,7 +18,7 @@ pub(in super::super) fn validate_update(report: &mut Report, pod: &Value, old: &
     let status = &pod["status"];
     let old = &old["status"];
     report.not_negative(&path.child("observedGeneration"), &status["observedGeneration"]);
-    report.each(&path, status, "conditions", |report, path, condition| {
+    report.check_each(&path, status, "conditions", |report, path, condition| {
         report.not_negative(&path.child("observedGeneration"), &condition["observedGeneration"]);
         report.syntax(&path.child("Type"), &condition["type"], names::qualified_name);
     });
@@ -40,7 +40,7 @@ pub(in super::super) fn validate_update(report: &mut Report, pod: &Value, old: &
         ("ephemeralContainers", "ephemeralContainerStatuses"),
     ] {
         let is_ephemeral = list == "ephemeralContainers";
-        report.each(&path, status, field, |report, path, status| {
+        report.check_each(&path, status, field, |report, path, status| {
             let find_by_name = |entries| find_named(entries, &status["name"]);
             let container = find_by_name(items(spec, list));
             let ended = &find_by_name(items(old, field))["state"]["terminated"];
@@ -65,7 +65,7 @@ pub(in super::super) fn validate_update(report: &mut Report, pod: &Value, old: &
             let user = &status["user"]["linux"];
             validate_id(report, &path.child("uid"), &user["uid"]);
             validate_id(report, &path.child("gid"), &user["gid"]);
-            report.each(&path, user, "supplementalGroups", validate_id);
+            report.check_each(&path, user, "supplementalGroups", validate_id);
         });
     }
 }
@@ -78,7 +78,7 @@ fn find_named<'a>(entries: &'a [Value], name: &Value) -> &'a Value {
 fn validate_addresses(report: &mut Report, path: &Path<'_>, status: &Value) {
     for field in ["podIPs", "hostIPs"] {
         let mut addresses = Vec::new();
-        report.each(path, status, field, |report, path, item| {
+        report.check_each(path, status, field, |report, path, item| {
             let address = text(item, "ip");
             ip::parse(report, path, address);
             ip::warn_if_not_canonical(report, &path.child("ip"), address);
@@ -107,7 +107,7 @@ fn may_restart(spec: &Value, container: &Value, code: &Value) -> bool {
 
 /// Validates the reported health of a container's devices.
 fn validate_devices(report: &mut Report, path: &Path<'_>, status: &Value, container: &Value) {
-    report.each(path, status, "allocatedResourcesStatus", |report, path, resource| {
+    report.check_each(path, status, "allocatedResourcesStatus", |report, path, resource| {
         let name = text(resource, "name");
         let requirements = &container["resources"];
         let is_requested = match name.strip_prefix("claim:") {
@@ -127,7 +127,7 @@ fn validate_devices(report: &mut Report, path: &Path<'_>, status: &Value, contai
             );
         }
         let mut ids = BTreeSet::new();
-        report.each(path, resource, "resources", |report, path, device| {
+        report.check_each(path, resource, "resources", |report, path, device| {
             report.one_of(
                 &path.child("health"),
                 &text(device, "health").into(),

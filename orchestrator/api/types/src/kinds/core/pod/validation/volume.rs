@@ -70,7 +70,7 @@ pub(super) fn validate_volumes<'a>(
             } else if SOURCES.contains(&field.as_str()) {
                 validate_source(report, &path, field, source);
             } else {
-                report.not_yet(&path);
+                report.reject_unimplemented(&path);
             }
         }
         if count == 0 {
@@ -86,33 +86,39 @@ pub(super) fn validate_pod_volumes(report: &mut Report, pod: &Value) {
     let ephemeral =
         items(&pod["spec"], "volumes").iter().filter(|volume| volume["ephemeral"].is_object());
     let generated: BTreeSet<_> = ephemeral.map(claim_name).collect();
-    report.each(&Path::Root.child("spec"), &pod["spec"], "volumes", |report, path, volume| {
-        if volume["image"].is_object() && text(&volume["image"], "reference").is_empty() {
-            report.required(&path.child("image.reference"), "");
-        }
-        if volume["ephemeral"].is_object() && claim_name(volume).len() > names::SUBDOMAIN_BYTES {
-            let detail = "the generated PVC name (pod name plus volume name) is too long";
-            report.ratcheted().invalid(&path.child("name"), text(volume, "name"), detail);
-        }
-        let claim = text(&volume["persistentVolumeClaim"], "claimName");
-        if generated.contains(claim) {
-            let detail = "must not reference a PVC that gets created for an ephemeral volume";
-            report.ratcheted().invalid(
-                &path.child("persistentVolumeClaim.claimName"),
-                claim,
-                detail,
-            );
-        }
-    });
+    report.check_each(
+        &Path::Root.child("spec"),
+        &pod["spec"],
+        "volumes",
+        |report, path, volume| {
+            if volume["image"].is_object() && text(&volume["image"], "reference").is_empty() {
+                report.required(&path.child("image.reference"), "");
+            }
+            if volume["ephemeral"].is_object() && claim_name(volume).len() > names::SUBDOMAIN_BYTES
+            {
+                let detail = "the generated PVC name (pod name plus volume name) is too long";
+                report.ratcheted().invalid(&path.child("name"), text(volume, "name"), detail);
+            }
+            let claim = text(&volume["persistentVolumeClaim"], "claimName");
+            if generated.contains(claim) {
+                let detail = "must not reference a PVC that gets created for an ephemeral volume";
+                report.ratcheted().invalid(
+                    &path.child("persistentVolumeClaim.claimName"),
+                    claim,
+                    detail,
+                );
+            }
+        },
+    );
 }
 
 /// Validates a volume source. `kind` is one of [`SOURCES`].
 fn validate_source(report: &mut Report, path: &Path<'_>, kind: &str, source: &Value) {
-    report.ratcheted().not_yet_if_set(path, source, "defaultUser");
+    report.ratcheted().reject_unimplemented_if_set(path, source, "defaultUser");
     match kind {
         "emptyDir" => {
             if source["mode"] != 0o777 {
-                report.ratcheted().not_yet_if_set(path, source, "mode");
+                report.ratcheted().reject_unimplemented_if_set(path, source, "mode");
             }
             if !text(source, "medium").starts_with("HugePages-") {
                 report.one_of(
@@ -121,7 +127,7 @@ fn validate_source(report: &mut Report, path: &Path<'_>, kind: &str, source: &Va
                     &["", "HugePages", "Memory"],
                 );
             }
-            let limit = quantity::of(&source["sizeLimit"]);
+            let limit = quantity::from_value(&source["sizeLimit"]);
             if limit.is_some_and(crate::Quantity::is_negative) {
                 report.forbidden(&path.child("sizeLimit"), "must be greater than or equal to 0");
             }
@@ -170,16 +176,16 @@ fn validate_files(report: &mut Report, path: &Path<'_>, name_field: &str, source
         }
         validate_file_path(report, &path.child("path"), text(item, "path"));
         validate_mode(report, &path.child("mode"), &item["mode"]);
-        report.ratcheted().not_yet_if_set(&path, item, "user");
+        report.ratcheted().reject_unimplemented_if_set(&path, item, "user");
     }
 }
 
 fn validate_downward_api(report: &mut Report, path: &Path<'_>, source: &Value) {
     // Kubernetes reports most errors without the item's index.
-    report.each(path, source, "items", |report, item_path, item| {
+    report.check_each(path, source, "items", |report, item_path, item| {
         validate_file_path(report, &path.child("path"), text(item, "path"));
         validate_mode(report, &path.child("mode"), &item["mode"]);
-        report.ratcheted().not_yet_if_set(item_path, item, "user");
+        report.ratcheted().reject_unimplemented_if_set(item_path, item, "user");
         let field = &item["fieldRef"];
         let resource = &item["resourceFieldRef"];
         if !field.is_null() {
@@ -213,7 +219,7 @@ fn validate_projected(report: &mut Report, volume_path: &Path<'_>, source: &Valu
     validate_mode(report, &volume_path.child("defaultMode"), &source["defaultMode"]);
     let all_files = projected_files(source);
     let mut taken = BTreeSet::new();
-    report.each(volume_path, source, "sources", |report, path, projection| {
+    report.check_each(volume_path, source, "sources", |report, path, projection| {
         for (kind, source) in projection.as_object().into_iter().flatten() {
             let path = path.child(kind);
             match kind.as_str() {
@@ -226,11 +232,11 @@ fn validate_projected(report: &mut Report, volume_path: &Path<'_>, source: &Valu
                         &source["expirationSeconds"],
                     );
                     validate_file_path(report, &volume_path.child("path"), text(source, "path"));
-                    report.not_yet_if_set(&path, source, "user");
+                    report.reject_unimplemented_if_set(&path, source, "user");
                 }
                 "clusterTrustBundle" => validate_trust_bundle(report, &path, source, &all_files),
                 "podCertificate" => validate_certificate(report, &path, source, &all_files),
-                _ => report.not_yet(&path),
+                _ => report.reject_unimplemented(&path),
             }
             for file in items(source, "items").iter().map(|item| text(item, "path")) {
                 if !file.is_empty() && !taken.insert(file) {
@@ -261,7 +267,7 @@ fn validate_trust_bundle(report: &mut Report, path: &Path<'_>, source: &Value, a
         validate_label_selector(report, &path.child("labelSelector"), &source["labelSelector"]);
     }
     validate_unique_file(report, &path.child("path"), text(source, "path"), all_files);
-    report.not_yet_if_set(path, source, "user");
+    report.reject_unimplemented_if_set(path, source, "user");
 }
 
 /// Validates a `podCertificate` projection. `all_files` are the paths of the whole volume.
@@ -286,7 +292,7 @@ fn validate_certificate(report: &mut Report, path: &Path<'_>, source: &Value, al
     file_fields.for_each(|field| {
         validate_unique_file(report, &path.child(field), text(source, field), all_files);
     });
-    report.not_yet_if_set(path, source, "user");
+    report.reject_unimplemented_if_set(path, source, "user");
 }
 
 /// All output paths of a projected volume, including duplicates.
@@ -381,7 +387,7 @@ pub(super) fn validate_mounts(
                 "Bidirectional mount propagation is available only to privileged containers";
             report.ratcheted().forbidden(&list.child("mountPropagation"), detail);
         }
-        report.ratcheted().not_yet_if_set(&path, mount, "bindMountOptions");
+        report.ratcheted().reject_unimplemented_if_set(&path, mount, "bindMountOptions");
         validate_recursive_read_only(report.ratcheted(), &list.child("recursiveReadOnly"), mount);
     }
 }

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use super::each_container;
+use super::check_each_container;
 use crate::names;
 use crate::validation::{Path, Report, entries, text};
 
@@ -18,7 +18,7 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
     let pod_setting = validate_options(report, path, spec, spec);
     let mut has_host_process = false;
     let mut has_only_host_processes = true;
-    each_container(report, path, spec, |report, path, container| {
+    check_each_container(report, path, spec, |report, path, container| {
         let container_setting = validate_options(report, path, container, spec);
         if container_setting
             .zip(pod_setting)
@@ -57,7 +57,7 @@ fn forbid_linux_fields(report: &mut Report, path: &Path<'_>, spec: &Value) {
         }
     };
     check_context(report, path, spec);
-    each_container(report, path, spec, check_context);
+    check_each_container(report, path, spec, check_context);
     for field in ["hostUsers", "hostPID", "hostIPC", "shareProcessNamespace", "resources"] {
         if !spec[field].is_null() {
             report.forbidden(&path.child(field), detail);
