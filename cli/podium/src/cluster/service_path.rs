@@ -57,7 +57,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     })?;
     let pod = find_pod(&api, namespace, pod)?;
     let steps = walk(&read_inputs(&api, namespace, &pod, &target)?);
-    let failed_step = steps.iter().find(|step| step.is_wrong());
+    let failed_step = steps.iter().find(|step| step.is_failing());
     output::print_result(
         &json!({"steps": steps, "endsAt": failed_step.map(|step| step.stage)}),
         format_steps(&steps),
@@ -203,7 +203,7 @@ fn format_steps(steps: &[Step]) -> String {
             Outcome::Ends => "ENDS",
         };
         lines.push(format!("{mark:<4}  {:<9}  {}", format!("{:?}", step.stage), step.said));
-        if step.is_wrong() {
+        if step.is_failing() {
             lines.push(format!("{:17}Next: {}", "", step.next));
         }
     }

@@ -10,7 +10,7 @@ use crate::namespace::ObjectCache;
 use crate::trouble::{Severity, Trouble};
 
 pub(crate) fn apply(cache: &ObjectCache<'_>, mut troubles: Vec<Trouble>) -> Vec<Trouble> {
-    for trouble in troubles.iter_mut().filter(|trouble| trouble.is_wrong()) {
+    for trouble in troubles.iter_mut().filter(|trouble| trouble.is_problem()) {
         if read_annotation(cache, trouble).is_some_and(|list| covers(&list, trouble)) {
             trouble.severity = Severity::Waiting;
             trouble.is_acknowledged = true;
@@ -19,13 +19,13 @@ pub(crate) fn apply(cache: &ObjectCache<'_>, mut troubles: Vec<Trouble>) -> Vec<
     troubles
 }
 
-fn read_annotation(cache: &ObjectCache<'_>, Trouble { about, .. }: &Trouble) -> Option<String> {
-    let built_in = kinds::served().iter().find(|resource| resource.kind.name == about.kind);
+fn read_annotation(cache: &ObjectCache<'_>, Trouble { subject, .. }: &Trouble) -> Option<String> {
+    let built_in = kinds::served().iter().find(|resource| resource.kind.name == subject.kind);
     let resource = match built_in {
         Some(resource) => resource.storage_resource().clone(),
-        None => cache.context.state.find_custom_resource(&about.kind)?,
+        None => cache.context.state.find_custom_resource(&subject.kind)?,
     };
-    let stored = cache.get(resource, &about.namespace, &about.name)?;
+    let stored = cache.get(resource, &subject.namespace, &subject.name)?;
     object::annotation(&stored, ACKNOWLEDGED).map(str::to_owned)
 }
 

@@ -39,17 +39,17 @@ const FAILURES: [(Reason, &str, &str); 4] = [
 
 /// Returns the most severe backup or restore diagnosis, even if there is no BackupPlan.
 pub(crate) fn diagnose(cache: &ObjectCache<'_>) -> Trouble {
-    let about = ObjectRef::new("BackupPlan", "", CLUSTER);
-    if let Some(trouble) = check_restore(cache, &about) {
+    let subject = ObjectRef::new("BackupPlan", "", CLUSTER);
+    if let Some(trouble) = check_restore(cache, &subject) {
         return trouble;
     }
     let Some(plan) = cache.get(resources::BACKUP_PLANS, "", CLUSTER).map(BackupPlan::from) else {
-        return about.report_healthy_as("No backups are scheduled.");
+        return subject.report_healthy_as("No backups are scheduled.");
     };
     if plan.spec.suspend {
         let next = "Set spec.suspend to false once no other cluster writes to the same prefix in the bucket";
         return Finding::new(Reason::Paused, "the BackupPlan is suspended", next)
-            .into_trouble(&about, "No backups are taken");
+            .into_trouble(&subject, "No backups are taken");
     }
     let progress = plan.status.progress.as_ref();
     if let Some(progress) = progress
@@ -59,29 +59,29 @@ pub(crate) fn diagnose(cache: &ObjectCache<'_>) -> Trouble {
             backup cancel` stops it";
         let summary = format!("The {} is waiting for the bucket", shell_safe(&progress.task));
         return Finding::new(Reason::BackupFailed, quote(&progress.error), next)
-            .into_trouble(&about, &summary);
+            .into_trouble(&subject, &summary);
     }
     for (kind, (reason, summary, next)) in CONDITIONS.into_iter().zip(FAILURES) {
         let condition = plan.status.conditions.get(kind);
         if condition.is_false() {
             let finding = Finding::new(reason, quote(&condition.message), next);
-            return finding.since(condition.transition_time()).into_trouble(&about, summary);
+            return finding.since(condition.transition_time()).into_trouble(&subject, summary);
         }
     }
     if let Some(finding) = check_age(cache, &plan) {
-        return finding.into_trouble(&about, "The latest backup is old");
+        return finding.into_trouble(&subject, "The latest backup is old");
     }
     if let Some(finding) = check_rehearsal(&plan) {
-        return finding.into_trouble(&about, "The latest backup has not been verified");
+        return finding.into_trouble(&subject, "The latest backup has not been verified");
     }
     match progress.and_then(|progress| progress.message.as_ref()) {
-        Some(message) => about.report_healthy(&format!("is running its {}", quote(message))),
-        None => about.report_healthy("is active"),
+        Some(message) => subject.report_healthy(&format!("is running its {}", quote(message))),
+        None => subject.report_healthy("is active"),
     }
 }
 
 /// Reports a restore that has not finished, or a restored cluster that has not taken over from the original.
-fn check_restore(cache: &ObjectCache<'_>, about: &ObjectRef) -> Option<Trouble> {
+fn check_restore(cache: &ObjectCache<'_>, subject: &ObjectRef) -> Option<Trouble> {
     let stored = cache.context.state.get(RESTORE_KEY);
     let record = stored.and_then(|bytes| serde_json::from_slice::<Value>(bytes).ok());
     if let Some(restore) = record.map(RestoreRecord::from)
@@ -91,7 +91,7 @@ fn check_restore(cache: &ObjectCache<'_>, about: &ObjectRef) -> Option<Trouble> 
         let next = "Wait for `podium backup restore`, or run it again";
         let finding =
             Finding::new(Reason::Restoring, because, next).with_severity(Severity::Critical);
-        return Some(finding.into_trouble(about, "No controllers are running"));
+        return Some(finding.into_trouble(subject, "No controllers are running"));
     }
     let system_namespace = cache.get(resources::NAMESPACES, "", namespace::SYSTEM)?;
     if !restore_hold::is_held(&system_namespace) {
@@ -100,7 +100,7 @@ fn check_restore(cache: &ObjectCache<'_>, about: &ObjectRef) -> Option<Trouble> 
     let next = "Stop the original cluster, then run `podium backup take-over`";
     let finding = Finding::new(Reason::Paused, "the cluster is on hold after a restore", next);
     Some(finding.into_trouble(
-        about,
+        subject,
         "NFS and CSI volumes are not mounted, and address pools are not announced",
     ))
 }

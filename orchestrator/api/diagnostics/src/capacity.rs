@@ -21,10 +21,10 @@ const NEARLY_FULL_DIVISOR: usize = 10;
 /// Diagnoses the controller backlog that the leader reports in its Lease. Every user may see that there is a backlog,
 /// but its size would leak information about other tenants' pods.
 pub(crate) fn diagnose_controllers(cache: &ObjectCache<'_>) -> Trouble {
-    let about = ObjectRef::new("Cluster", "", CONTROLLERS);
+    let subject = ObjectRef::new("Cluster", "", CONTROLLERS);
     let lease = cache.get(resources::LEASES, SYSTEM, LEADER).unwrap_or_default();
     let Some(note) = annotation(&lease, BEHIND) else {
-        return about.report_healthy_as("The controllers are keeping up.");
+        return subject.report_healthy_as("The controllers are keeping up.");
     };
     let backlog =
         if cache.context.has_cluster_access { format!(" {}", quote(note)) } else { String::new() };
@@ -36,14 +36,14 @@ pub(crate) fn diagnose_controllers(cache: &ObjectCache<'_>) -> Trouble {
         format!("the controllers on the Raft leader are behind{backlog}"),
         next,
     );
-    finding.into_trouble(&about, "The cluster's controllers are overloaded")
+    finding.into_trouble(&subject, "The cluster's controllers are overloaded")
 }
 
 /// Checks whether the pod network has pod CIDRs left for more nodes.
 pub(crate) fn diagnose_pod_network(cache: &ObjectCache<'_>) -> Trouble {
-    let about = ObjectRef::new("Cluster", "", POD_NETWORK);
+    let subject = ObjectRef::new("Cluster", "", POD_NETWORK);
     let Some(network) = cache.context.pod_network else {
-        return about.report_healthy_as("Nodes set their own pod CIDRs.");
+        return subject.report_healthy_as("Nodes set their own pod CIDRs.");
     };
     let capacity = pod_network::node_capacity(network);
     let node_count =
@@ -53,12 +53,13 @@ pub(crate) fn diagnose_pod_network(cache: &ObjectCache<'_>) -> Trouble {
         0 => "No more machines can join",
         free if free <= capacity / NEARLY_FULL_DIVISOR => "Only a few more machines can join",
         _ => {
-            return about.report_healthy_as(format!("The pod network has free capacity: {usage}."));
+            return subject
+                .report_healthy_as(format!("The pod network has free capacity: {usage}."));
         }
     };
     let next = format!(
         "Enlarge the pod network with the PodNetwork `cluster`, whose spec.cidr must contain {network} and no \
          address that is in use elsewhere; or remove machines that no longer exist"
     );
-    Finding::new(Reason::PodNetworkFull, usage, next).into_trouble(&about, summary)
+    Finding::new(Reason::PodNetworkFull, usage, next).into_trouble(&subject, summary)
 }

@@ -111,8 +111,8 @@ pub(crate) fn check_authority(cache: &ObjectCache<'_>) -> Option<Trouble> {
     let finding = roots.find_map(|root| {
         check_expiry(&root, cache.context.now, 180 * DAY_SECONDS, "its certificate", next)
     })?;
-    let about = ObjectRef::new("Cluster", "", AUTHORITY);
-    Some(finding.into_trouble(&about, "The cluster CA must be replaced"))
+    let subject = ObjectRef::new("Cluster", "", AUTHORITY);
+    Some(finding.into_trouble(&subject, "The cluster CA must be replaced"))
 }
 
 fn read_authority_bundle(cache: &ObjectCache<'_>) -> Option<String> {

@@ -19,7 +19,7 @@ const STORE_FILLING_PERCENT: u64 = 70;
 pub(crate) fn check_cluster_wide(cache: &ObjectCache<'_>, listed_in: &str) -> Vec<Trouble> {
     let troubles =
         [check_quorum(cache), check_store(cache), Some(capacity::diagnose_controllers(cache))];
-    let problems = troubles.into_iter().flatten().filter(Trouble::is_wrong);
+    let problems = troubles.into_iter().flatten().filter(Trouble::is_problem);
     problems.map(|trouble| Trouble { namespace: listed_in.to_owned(), ..trouble }).collect()
 }
 
@@ -51,12 +51,12 @@ pub(crate) fn explain_full_store() -> Finding {
 
 /// Reports a store that is full or nearly full.
 fn check_store(cache: &ObjectCache<'_>) -> Option<Trouble> {
-    let about = ObjectRef::new("Cluster", "", STORE);
+    let subject = ObjectRef::new("Cluster", "", STORE);
     if cache.context.store_is_full {
         return Some(
             explain_full_store()
                 .with_severity(Severity::Critical)
-                .into_trouble(&about, "The cluster rejects new objects"),
+                .into_trouble(&subject, "The cluster rejects new objects"),
         );
     }
     let percent = cache.context.store_percent;
@@ -64,7 +64,7 @@ fn check_store(cache: &ObjectCache<'_>) -> Option<Trouble> {
     let finding =
         Finding::new(Reason::StoreFilling, format!("{percent}% of its quota is used"), next);
     (percent >= STORE_FILLING_PERCENT)
-        .then(|| finding.into_trouble(&about, "The store is filling up"))
+        .then(|| finding.into_trouble(&subject, "The store is filling up"))
 }
 
 /// Reports members of the Raft cluster that have no Node, so that no other diagnosis covers them.
@@ -91,46 +91,46 @@ pub(crate) fn find_deleted_voters(cache: &ObjectCache<'_>) -> Option<Trouble> {
 
 /// Diagnoses one cluster component: the voters, the store, the controllers, the CA or the pod network.
 pub(crate) fn diagnose_component(cache: &ObjectCache<'_>, name: &str) -> Option<Trouble> {
-    let about = ObjectRef::new("Cluster", "", name);
+    let subject = ObjectRef::new("Cluster", "", name);
     Some(match name {
         capacity::CONTROLLERS => capacity::diagnose_controllers(cache),
         capacity::POD_NETWORK => capacity::diagnose_pod_network(cache),
         certificate::AUTHORITY => certificate::check_authority(cache)
             .or_else(|| certificate::check_authority_readable(cache))
-            .unwrap_or_else(|| about.report_healthy_as("The cluster CA is valid.")),
+            .unwrap_or_else(|| subject.report_healthy_as("The cluster CA is valid.")),
         STORE => check_store(cache)
-            .unwrap_or_else(|| about.report_healthy_as("The store has free space.")),
+            .unwrap_or_else(|| subject.report_healthy_as("The store has free space.")),
         VOTERS => check_quorum(cache)
             .or_else(|| find_deleted_voters(cache))
-            .unwrap_or_else(|| diagnose_voter_nodes(cache, &about)),
+            .unwrap_or_else(|| diagnose_voter_nodes(cache, &subject)),
         _ => return None,
     })
 }
 
 /// Reports the most severe problem of an unreachable voter, or that all voters are reachable.
-fn diagnose_voter_nodes(cache: &ObjectCache<'_>, about: &ObjectRef) -> Trouble {
+fn diagnose_voter_nodes(cache: &ObjectCache<'_>, subject: &ObjectRef) -> Trouble {
     let voters = node::list_voters(cache);
     let unreachable = voters.iter().filter(|voter| !voter.is_reachable);
     let troubles = unreachable.flat_map(|voter| node::diagnose_one(cache, voter.name));
     if let Some(worst) = troubles.min_by_key(Trouble::rank) {
-        return worst.into_finding().into_trouble(about, "A voter is missing");
+        return worst.into_finding().into_trouble(subject, "A voter is missing");
     }
     let names: Vec<&str> = voters.iter().map(|voter| voter.name).collect();
     let cause = format!(
         "The cluster has a leader, and its voters are reachable: {}.",
         quote(&names.join(", "))
     );
-    about.report_healthy_as(cause)
+    subject.report_healthy_as(cause)
 }
 
 /// Diagnoses the cluster upgrade, or reports that there is none.
 pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
-    let about = ObjectRef::new("ClusterUpgrade", "", CLUSTER);
+    let subject = ObjectRef::new("ClusterUpgrade", "", CLUSTER);
     let stored = cache.get(resources::CLUSTER_UPGRADES, "", CLUSTER);
     let ClusterUpgrade { spec, status, .. } = stored.map(ClusterUpgrade::from).unwrap_or_default();
     let version = &spec.version;
     if version.is_empty() {
-        return about.report_healthy_as("No upgrade is requested.");
+        return subject.report_healthy_as("No upgrade is requested.");
     }
     let progressing = status.conditions.get("Progressing");
     if let Some(failure) = &status.failed {
@@ -142,13 +142,13 @@ pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
         let because = format!("it failed on {machine} ({})", quote(&failure.reason));
         return Finding::new(Reason::UpgradeFailed, because, next)
             .since(progressing.transition_time())
-            .into_trouble(&about, &format!("The upgrade to {version} is rolled back"));
+            .into_trouble(&subject, &format!("The upgrade to {version} is rolled back"));
     }
     let updated_count = format!("{} of {} machines", status.updated, status.machines);
     if progressing.is_false() {
         let is_staged = spec.apply == Some(false);
         let hint = if is_staged { "; `podium upgrade --apply` boots it" } else { "" };
-        return about.report_healthy_as(format!(
+        return subject.report_healthy_as(format!(
             "The upgrade has no pending steps: {updated_count} run {version}{hint}."
         ));
     }
@@ -157,7 +157,7 @@ pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
     worst_wait
         .unwrap_or_else(|| Finding::waiting(Reason::Upgrading, "it is in progress"))
         .since(progressing.transition_time())
-        .into_trouble(&about, &format!("The upgrade to {version} has reached {updated_count}"))
+        .into_trouble(&subject, &format!("The upgrade to {version} has reached {updated_count}"))
 }
 
 /// Converts one entry of a ClusterUpgrade's `status.waitsFor` into a finding.

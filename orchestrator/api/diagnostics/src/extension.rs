@@ -30,7 +30,7 @@ pub(crate) fn diagnose_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     let troubles = KINDS.into_iter().flat_map(|(kind, resource)| {
         cache.objects(&resource, None).map(move |object| diagnose(cache, kind, object))
     });
-    troubles.filter(Trouble::is_wrong).collect()
+    troubles.filter(Trouble::is_problem).collect()
 }
 
 pub(crate) fn diagnose_one(cache: &ObjectCache<'_>, kind: &str, name: &str) -> Option<Trouble> {
@@ -55,42 +55,49 @@ pub(crate) fn find_configuration(cache: &ObjectCache<'_>, webhook: &str) -> Opti
 }
 
 fn diagnose(cache: &ObjectCache<'_>, kind: &str, object: Value) -> Trouble {
-    let about = ObjectRef::new(kind, "", object::name(&object));
+    let subject = ObjectRef::new(kind, "", object::name(&object));
     if kind == "APIService" {
-        return diagnose_api_service(cache, &about, &object.into());
+        return diagnose_api_service(cache, &subject, &object.into());
     }
     let webhooks = WebhookConfiguration::from(object).webhooks;
-    let troubles = webhooks.iter().filter_map(|webhook| check_webhook(cache, &about, webhook));
+    let troubles = webhooks.iter().filter_map(|webhook| check_webhook(cache, &subject, webhook));
     troubles.min_by_key(Trouble::rank).unwrap_or_else(|| {
-        about.report_healthy("has a ready pod behind every Service that it refers to")
+        subject.report_healthy("has a ready pod behind every Service that it refers to")
     })
 }
 
 /// Explains an unavailable APIService by its Service, or else by the message of its condition.
 fn diagnose_api_service(
     cache: &ObjectCache<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     api_service: &ApiService,
 ) -> Trouble {
     let available = api_service.status.conditions.get("Available");
     if !available.is_false() {
-        return about.report_healthy("is available");
+        return subject.report_healthy("is available");
     }
     let cause = check_backend(cache, &api_service.spec.service).unwrap_or_else(|| {
         let next = "Check the logs of the aggregated API server.";
         Finding::new(Reason::APIServiceDown, quote(&available.message), next)
     });
-    let next =
-        format!("{} If the APIService is no longer needed: {}", cause.next, format_deletion(about));
+    let next = format!(
+        "{} If the APIService is no longer needed: {}",
+        cause.next,
+        format_deletion(subject)
+    );
     // The order of severities makes this at most a warning.
     let severity = cause.severity.max(Severity::Warning);
     Finding { severity, reason: Reason::APIServiceDown, next, ..cause }
         .since(available.transition_time())
-        .into_trouble(about, &format!("{about} is not available"))
+        .into_trouble(subject, &format!("{subject} is not available"))
 }
 
-/// Reports a webhook whose Service has no ready endpoint. `about` is its configuration.
-fn check_webhook(cache: &ObjectCache<'_>, about: &ObjectRef, webhook: &Webhook) -> Option<Trouble> {
+/// Reports a webhook whose Service has no ready endpoint. `subject` is its configuration.
+fn check_webhook(
+    cache: &ObjectCache<'_>,
+    subject: &ObjectRef,
+    webhook: &Webhook,
+) -> Option<Trouble> {
     let cause = check_backend(cache, &webhook.client_config.service)?;
     let (severity, outcome) = if webhook.failure_policy == "Ignore" {
         (Severity::Warning, "is being skipped")
@@ -99,14 +106,14 @@ fn check_webhook(cache: &ObjectCache<'_>, about: &ObjectRef, webhook: &Webhook) 
     };
     let severity = if cause.severity == Severity::Waiting { Severity::Waiting } else { severity };
     let next =
-        format!("{} To continue without the webhook: {}", cause.next, format_deletion(about));
+        format!("{} To continue without the webhook: {}", cause.next, format_deletion(subject));
     let summary = format!("The webhook {} is not responding, and {outcome}", webhook.name);
     let finding = Finding { severity, reason: Reason::WebhookDown, next, ..cause };
-    Some(finding.into_trouble(about, &summary))
+    Some(finding.into_trouble(subject, &summary))
 }
 
-fn format_deletion(about: &ObjectRef) -> String {
-    format!("`kubectl delete {} {}`", about.kind.to_lowercase(), about.name)
+fn format_deletion(subject: &ObjectRef) -> String {
+    format!("`kubectl delete {} {}`", subject.kind.to_lowercase(), subject.name)
 }
 
 /// Reports why the referenced Service has no ready endpoints, if it has none. The remedy is a complete sentence.
@@ -121,10 +128,10 @@ fn check_backend(cache: &ObjectCache<'_>, reference: &ServiceReference) -> Optio
         _ if view.is_over_budget() => format!(
             "Service {namespace}/{name} has no ready endpoint, and its namespace is too large to find the cause"
         ),
-        Some(trouble) if trouble.is_wrong() => {
+        Some(trouble) if trouble.is_problem() => {
             let finding = trouble.into_finding();
-            let because = format!("in namespace {namespace}, {}", finding.because);
-            return Some(Finding { because, ..finding });
+            let because = format!("in namespace {namespace}, {}", finding.cause);
+            return Some(Finding { cause: because, ..finding });
         }
         Some(_) => format!("Service {namespace}/{name} has no pods"),
         None => format!("there is no Service {namespace}/{name}"),

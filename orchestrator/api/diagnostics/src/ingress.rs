@@ -51,7 +51,7 @@ pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
     });
     diagnosed
         .take_while(|_| !view.is_over_budget())
-        .filter(Trouble::is_wrong)
+        .filter(Trouble::is_problem)
         .take(LISTED_MAX)
         .collect()
 }
@@ -138,8 +138,9 @@ fn diagnose(
     check: Check,
     object: &RoutingObject,
 ) -> Vec<Trouble> {
-    let about = view.object_ref(kind, object.name());
-    let healthy = about.report_healthy("has no known problem; `kubectl describe` shows its Events");
+    let subject = view.object_ref(kind, object.name());
+    let healthy =
+        subject.report_healthy("has no known problem; `kubectl describe` shows its Events");
     // The responses confirm a known cause, and are the only sign of the others.
     let finding = match (check(view, object), responses::check(view, object)) {
         // A cause that breaks traffic takes on the more severe of the two levels.
@@ -157,7 +158,11 @@ fn diagnose(
         (None, Some(response_errors)) if response_errors.severity == Severity::Waiting => {
             return vec![
                 healthy,
-                response_errors.into_hint(&about, &format!("{about} may not work"), "responses"),
+                response_errors.into_hint(
+                    &subject,
+                    &format!("{subject} may not work"),
+                    "responses",
+                ),
             ];
         }
         (_, Some(finding)) | (Some(finding), None) => finding,
@@ -173,7 +178,7 @@ fn diagnose(
     // Listed after the workload or Service that may be the cause.
     vec![Trouble {
         is_side_effect: true,
-        ..finding.into_trouble(&about, &format!("{about} {effect}"))
+        ..finding.into_trouble(&subject, &format!("{subject} {effect}"))
     }]
 }
 
@@ -353,7 +358,7 @@ fn explain_no_endpoints(view: &NamespaceView<'_>, name: &str) -> Finding {
     let diagnosis =
         if view.cache.try_charge_search() { service::diagnose_one(view, name) } else { None };
     match diagnosis {
-        Some(cause) if cause.is_wrong() => cause.into_finding(),
+        Some(cause) if cause.is_problem() => cause.into_finding(),
         // Scaled to zero, for example.
         Some(_) => {
             let next = "Scale its workload up, or send the traffic to another Service";

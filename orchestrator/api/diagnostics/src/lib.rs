@@ -159,7 +159,7 @@ impl DiagnosisContext<'_> {
                 backup::diagnose(&cache),
             ]);
             troubles.extend(extension::diagnose_all(&cache));
-            troubles.retain(Trouble::is_wrong);
+            troubles.retain(Trouble::is_problem);
             report.add(acknowledgement::apply(&cache, troubles));
         }
         if namespace.is_empty() {
@@ -199,8 +199,9 @@ impl DiagnosisContext<'_> {
         let requested = position.map(|position| troubles.remove(position));
         if view.is_over_budget() {
             let incomplete = view.report_incomplete();
-            let about = requested.map_or_else(|| incomplete.about.clone(), |trouble| trouble.about);
-            return Ok(Trouble { name: name.to_owned(), about, ..incomplete });
+            let subject =
+                requested.map_or_else(|| incomplete.subject.clone(), |trouble| trouble.subject);
+            return Ok(Trouble { name: name.to_owned(), subject, ..incomplete });
         }
         let mut trouble = requested.ok_or(LookupError::NotFound)?;
         if is_main {
@@ -210,8 +211,8 @@ impl DiagnosisContext<'_> {
         if trouble.severity >= Severity::Waiting
             && let Some(no_quorum) = cluster::check_quorum(&cache)
         {
-            let Trouble { name, namespace, about, .. } = trouble;
-            return Ok(Trouble { name, namespace, about, ..no_quorum });
+            let Trouble { name, namespace, subject, .. } = trouble;
+            return Ok(Trouble { name, namespace, subject, ..no_quorum });
         }
         Ok(trouble)
     }
@@ -226,7 +227,7 @@ impl DiagnosisContext<'_> {
         let kind_troubles = self.run_kind_checks(view, kind, name)?;
         let mut troubles = stalled::diagnose_one(view.cache, view.name, kind, name);
         troubles.extend(kind_troubles);
-        if !troubles.iter().any(Trouble::is_wrong) {
+        if !troubles.iter().any(Trouble::is_problem) {
             troubles.extend(warning_events::diagnose_one(view, kind, name));
         }
         Ok(acknowledgement::apply(view.cache, troubles))
@@ -268,7 +269,7 @@ impl DiagnosisContext<'_> {
 
 /// Runs the checks of a cluster-scoped kind, and returns the most severe diagnosis first.
 fn diagnose_cluster_scoped(cache: &ObjectCache<'_>, kind: &str, name: &str) -> Vec<Trouble> {
-    let is_requested = |trouble: &Trouble| trouble.about.name == name;
+    let is_requested = |trouble: &Trouble| trouble.subject.name == name;
     match kind {
         "backupplan" => [backup::diagnose(cache)].into_iter().filter(is_requested).collect(),
         "clusterupgrade" => {

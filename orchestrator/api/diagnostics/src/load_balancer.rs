@@ -24,8 +24,8 @@ pub(crate) fn check(view: &NamespaceView<'_>, service: &Service) -> Option<Troub
     } else {
         ("is not reachable from outside the cluster", check_announcements(view, service)?)
     };
-    let about = view.object_ref("Service", service.name());
-    Some(finding.into_trouble(&about, &format!("{about} {state}")))
+    let subject = view.object_ref("Service", service.name());
+    Some(finding.into_trouble(&subject, &format!("{subject} {state}")))
 }
 
 /// Reports that another controller has replaced the addresses that Podium published in the Service's status.

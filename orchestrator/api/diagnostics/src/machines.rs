@@ -72,8 +72,8 @@ fn describe_disagreement(field: &str, values: &MachinesByValue) -> Trouble {
         format!("it is {}", quote(&groups.join("; "))),
         "Set one value with `podium machine patch --all -f FILE`",
     );
-    let about = ObjectRef::new("Cluster", "", &shell_safe(&field.to_ascii_lowercase()));
-    finding.into_trouble(&about, &format!("The machines disagree on {}", shell_safe(field)))
+    let subject = ObjectRef::new("Cluster", "", &shell_safe(&field.to_ascii_lowercase()));
+    finding.into_trouble(&subject, &format!("The machines disagree on {}", shell_safe(field)))
 }
 
 /// Reports a running MachineOperation. It is a warning if the operation is blocked.

@@ -251,13 +251,14 @@ impl<'a> NamespaceView<'a> {
 
     /// The diagnosis that reports an exhausted parse budget.
     pub(crate) fn report_incomplete(&self) -> Trouble {
-        let about = ObjectRef::new("Namespace", "", self.name);
+        let subject = ObjectRef::new("Namespace", "", self.name);
         let finding = Finding::new(
             Reason::Incomplete,
             "it exceeds the read limit of one request, so this result is incomplete",
             "Query a single pod or workload; shrink or delete very large objects",
         );
-        let diagnosis = finding.into_trouble(&about, &format!("Not all of {about} was examined"));
+        let diagnosis =
+            finding.into_trouble(&subject, &format!("Not all of {subject} was examined"));
         Trouble { namespace: self.name.to_owned(), ..diagnosis }
     }
 
@@ -343,7 +344,7 @@ impl<'a> NamespaceView<'a> {
         troubles.extend(crate::network_policy::check_dns(self));
         troubles.extend(crate::network_policy::check_limits(self));
         troubles.extend(crate::references::diagnose_all(self));
-        troubles.retain(Trouble::is_wrong);
+        troubles.retain(Trouble::is_problem);
         troubles.extend(warning_events::list_unexplained(self, &troubles));
         let mut troubles =
             crate::trouble::merge_by_cause(acknowledgement::apply(self.cache, troubles));
@@ -356,13 +357,15 @@ impl<'a> NamespaceView<'a> {
     /// Diagnoses the Namespace by its most severe problem.
     pub(crate) fn diagnose_namespace(&self) -> Option<Trouble> {
         let namespace = self.cache.get(resources::NAMESPACES, "", self.name)?;
-        let about = ObjectRef::new("Namespace", "", self.name);
+        let subject = ObjectRef::new("Namespace", "", self.name);
         let diagnosis = self.check_termination(&namespace.into()).unwrap_or_else(|| {
             let troubles = self.diagnose_all().into_iter();
             let troubles = troubles.filter(|trouble| !trouble.is_hint && !trouble.is_acknowledged);
             match troubles.min_by_key(Trouble::rank) {
-                Some(worst) => worst.into_finding().into_trouble(&about, &format!("In {about}")),
-                None => about.report_healthy("has no problems"),
+                Some(worst) => {
+                    worst.into_finding().into_trouble(&subject, &format!("In {subject}"))
+                }
+                None => subject.report_healthy("has no problems"),
             }
         });
         Some(Trouble { namespace: self.name.to_owned(), ..diagnosis })
@@ -379,11 +382,11 @@ impl<'a> NamespaceView<'a> {
         // Allow extra time for the pods to terminate.
         let severity =
             self.cache.severity_after_grace(2 * DELETION_GRACE_SECONDS, Some(deleted_at));
-        let about = ObjectRef::new("Namespace", "", self.name);
+        let subject = ObjectRef::new("Namespace", "", self.name);
         let diagnosis = finding
             .with_severity(severity)
             .since(Some(deleted_at))
-            .into_trouble(&about, &format!("{about} is still terminating"));
+            .into_trouble(&subject, &format!("{subject} is still terminating"));
         Some(Trouble { namespace: self.name.to_owned(), ..diagnosis })
     }
 }

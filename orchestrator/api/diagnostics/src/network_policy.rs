@@ -34,11 +34,11 @@ const NO_ADDRESS: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
 pub(crate) fn diagnose_one(view: &NamespaceView<'_>, name: &str) -> Vec<Trouble> {
     let mut troubles = check_limits(view);
     troubles.extend(check_dns(view));
-    troubles.retain(|trouble| trouble.about.name == name);
+    troubles.retain(|trouble| trouble.subject.name == name);
     if view.get(NETWORK_POLICIES, name).is_some() {
-        let about = view.object_ref("NetworkPolicy", name);
+        let subject = view.object_ref("NetworkPolicy", name);
         troubles
-            .push(about.report_healthy(
+            .push(subject.report_healthy(
                 "has no known problem; `podium network trace` checks a connection",
             ));
     }
@@ -64,12 +64,12 @@ pub(crate) fn check_limits(view: &NamespaceView<'_>) -> Vec<Trouble> {
         for ((pod, _), omissions) in pods.values().zip(omissions) {
             for omission in omissions {
                 troubles.entry(omission.policy.clone()).or_insert_with(|| {
-                    let about = view.object_ref("NetworkPolicy", &omission.policy);
+                    let subject = view.object_ref("NetworkPolicy", &omission.policy);
                     let finding =
                         Finding::new(Reason::PolicyLimit, omission.to_string(), LIMIT_REMEDY);
                     let trouble = finding.into_trouble(
-                        &about,
-                        &format!("{about} is not fully applied to pod {pod} on {node}"),
+                        &subject,
+                        &format!("{subject} is not fully applied to pod {pod} on {node}"),
                     );
                     // The policy may have another diagnosis under its plain name.
                     Trouble { name: format!("{}:policylimit", trouble.name), ..trouble }
@@ -135,7 +135,7 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
         else {
             continue;
         };
-        let about = view.object_ref("NetworkPolicy", names.first().map_or("", String::as_str));
+        let subject = view.object_ref("NetworkPolicy", names.first().map_or("", String::as_str));
         let next = "Add an egress rule for UDP and TCP port 53 to the pods `k8s-app: kube-dns` in kube-system";
         let mut finding = Finding::new(
             Reason::TrafficDenied,
@@ -148,8 +148,8 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
         if egress_rules.is_empty() {
             finding.severity = Severity::Waiting;
         }
-        if troubles.iter().all(|trouble| trouble.about != about) {
-            troubles.push(finding.into_trouble(&about, &format!("{about} blocks DNS queries")));
+        if troubles.iter().all(|trouble| trouble.subject != subject) {
+            troubles.push(finding.into_trouble(&subject, &format!("{subject} blocks DNS queries")));
         }
     }
     troubles

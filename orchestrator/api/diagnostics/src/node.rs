@@ -193,7 +193,7 @@ fn is_healthy(node: &ObjectSummary<'_>) -> bool {
 /// Lists a node's problems, the most severe first. The list is empty for a healthy node.
 fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Vec<Trouble> {
     let name = node.name();
-    let about = ObjectRef::new("Node", "", name);
+    let subject = ObjectRef::new("Node", "", name);
     if cache.get(resources::MACHINES, "", name).is_some_and(|machine| is_expelled(&machine)) {
         let next = format!(
             "Unless you have done so, run `podium machine expel {name} --rotate-keys`. Then run `kubectl delete \
@@ -201,16 +201,16 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
         );
         return vec![
             Finding::new(Reason::Expelled, "", next)
-                .into_trouble(&about, &format!("{about} was expelled")),
+                .into_trouble(&subject, &format!("{subject} was expelled")),
         ];
     }
     let is_upgrading = node.annotation(CORDONED_BY).is_some();
     let ready = node.status.conditions.get("Ready");
-    let mut troubles = check_problem_conditions(node, &about);
+    let mut troubles = check_problem_conditions(node, &subject);
     if ready.is_unknown() {
         // The conditions of an unreachable node are stale, but a failing disk may explain the outage.
         troubles.retain(|trouble| trouble.reason == Reason::DiskFailing);
-        troubles.push(diagnose_unreachable(cache, &about, is_upgrading, ready.transition_time()));
+        troubles.push(diagnose_unreachable(cache, &subject, is_upgrading, ready.transition_time()));
         return trouble::rank_and_name(troubles);
     }
     if !ready.is_true() {
@@ -218,10 +218,11 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
         let finding = Finding::new(Reason::NodeNotReady, quote(&ready.message), next)
             .with_severity(Critical)
             .since(ready.transition_time());
-        troubles.push(finding.into_trouble(&about, &format!("{about} is not ready")));
+        troubles.push(finding.into_trouble(&subject, &format!("{subject} is not ready")));
     }
     if let Some(finding) = blockers.get(name) {
-        troubles.push(finding.clone().into_trouble(&about, &format!("{about} cannot be drained")));
+        troubles
+            .push(finding.clone().into_trouble(&subject, &format!("{subject} cannot be drained")));
     } else if node.spec.unschedulable {
         let finding = if is_upgrading {
             Finding::waiting(Reason::Upgrading, "it is being upgraded")
@@ -229,13 +230,13 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
             let next = format!("To allow scheduling again: `kubectl uncordon {name}`");
             Finding::new(Reason::Cordoned, "it is cordoned", next).with_severity(Waiting)
         };
-        troubles.push(finding.into_trouble(&about, &format!("{about} accepts no new pods")));
+        troubles.push(finding.into_trouble(&subject, &format!("{subject} accepts no new pods")));
     }
     trouble::rank_and_name(troubles)
 }
 
 /// Reports each of the [`PROBLEM_CONDITIONS`] that is true.
-fn check_problem_conditions(node: &Node, about: &ObjectRef) -> Vec<Trouble> {
+fn check_problem_conditions(node: &Node, subject: &ObjectRef) -> Vec<Trouble> {
     let mut troubles = Vec::new();
     for (kind, reason, severity, next) in PROBLEM_CONDITIONS {
         let Some(condition) = node.status.conditions.find_true(kind) else { continue };
@@ -244,7 +245,7 @@ fn check_problem_conditions(node: &Node, about: &ObjectRef) -> Vec<Trouble> {
             Finding::new(reason, quote(&condition.message), next.replace("NODE", node.name()))
                 .with_severity(severity)
                 .since(condition.transition_time());
-        troubles.push(finding.into_trouble(about, &about.to_string()));
+        troubles.push(finding.into_trouble(subject, &subject.to_string()));
     }
     troubles
 }
@@ -252,11 +253,11 @@ fn check_problem_conditions(node: &Node, about: &ObjectRef) -> Vec<Trouble> {
 /// Diagnoses a node that has sent no heartbeat `since` then. For a voter, it also reports the margin of the quorum.
 fn diagnose_unreachable(
     cache: &ObjectCache<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     is_upgrading: bool,
     since: Option<Timestamp>,
 ) -> Trouble {
-    let name = &about.name;
+    let name = &subject.name;
     let machine = cache.get(resources::MACHINES, "", name).map(Machine::from).unwrap_or_default();
     let advice =
         format!("Check its power and network; `podium logs {name}` shows its last log messages");
@@ -292,7 +293,7 @@ fn diagnose_unreachable(
         Finding::new(Reason::NodeDown, "the cluster receives no heartbeats from it", next)
             .with_severity(Critical)
     };
-    finding.since(since).into_trouble(about, &format!("{about} is unreachable"))
+    finding.since(since).into_trouble(subject, &format!("{subject} is unreachable"))
 }
 
 /// Merges identical diagnoses of several nodes into one.
@@ -303,12 +304,12 @@ fn merge_identical(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
     }
     let mut first = troubles.remove(0);
     let names: Vec<&str> =
-        troubles.iter().take(NAMED_MAX).map(|trouble| trouble.about.name.as_str()).collect();
+        troubles.iter().take(NAMED_MAX).map(|trouble| trouble.subject.name.as_str()).collect();
     let others = match troubles.len() - names.len() {
         0 => names.join(", "),
         unnamed => format!("{} and {unnamed} more", names.join(", ")),
     };
-    let node = first.about.to_string();
+    let node = first.subject.to_string();
     first.cause = first.cause.replacen(&node, &format!("{node} (like {others})"), 1);
     first.affected = count;
     vec![first]
@@ -379,10 +380,10 @@ fn check_pending_machine(machine: &Machine) -> Option<Trouble> {
         return None;
     }
     let pending = machine.spec.newcomer.as_ref()?;
-    let about = ObjectRef::new("Machine", "", machine.name());
+    let subject = ObjectRef::new("Machine", "", machine.name());
     let approve = format!(
         "Verify the fingerprint on the machine's console, then approve it: `podium machine approve {}`",
-        about.name
+        subject.name
     );
     let finding = match &pending.refusal {
         _ if pending.approved => Finding::waiting(Reason::Starting, "installation is in progress"),
@@ -397,6 +398,6 @@ fn check_pending_machine(machine: &Machine) -> Option<Trouble> {
     Some(
         finding
             .since(machine.creation_timestamp())
-            .into_trouble(&about, &format!("{about} has not joined yet")),
+            .into_trouble(&subject, &format!("{subject} has not joined yet")),
     )
 }

@@ -72,13 +72,13 @@ pub(crate) fn diagnose_one(view: &NamespaceView<'_>, name: &str) -> Option<Troub
 
 /// Diagnoses a pod.
 pub(crate) fn diagnose(view: &NamespaceView<'_>, pod: &Pod) -> Trouble {
-    let about = view.object_ref("Pod", pod.name());
+    let subject = view.object_ref("Pod", pod.name());
     match examine(view, pod) {
         Some((activity, finding)) => {
-            finding.into_trouble(&about, &format!("{about} {}", activity.singular))
+            finding.into_trouble(&subject, &format!("{subject} {}", activity.singular))
         }
-        None if pod.status.phase == "Succeeded" => about.report_healthy("has completed"),
-        None => about.report_healthy(&format!("is ready on {}", pod.spec.node_name)),
+        None if pod.status.phase == "Succeeded" => subject.report_healthy("has completed"),
+        None => subject.report_healthy(&format!("is ready on {}", pod.spec.node_name)),
     }
 }
 

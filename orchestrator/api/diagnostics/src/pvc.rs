@@ -90,7 +90,7 @@ fn check_pod_volume(view: &NamespaceView<'_>, pod: &Pod, volume: &Volume) -> Opt
         Some(finding) => ("is unavailable", finding),
         None => ("is not bound", claim.check_binding()?),
     };
-    Some(Finding { because: format!("PVC {name} {state}: {}", finding.because), ..finding })
+    Some(Finding { cause: format!("PVC {name} {state}: {}", finding.cause), ..finding })
 }
 
 /// Reports why one of a pod's volumes cannot be attached to its node, if an Event gives the cause.
@@ -159,10 +159,10 @@ fn explain_missing_claim(
 
 impl ClaimView<'_, '_> {
     fn diagnose(self) -> Trouble {
-        let about = self.view.object_ref(KIND, self.object.name());
-        match self.find_problem(&about.name) {
-            Some((state, finding)) => finding.into_trouble(&about, &format!("{about} {state}")),
-            None => about.report_healthy(&format!(
+        let subject = self.view.object_ref(KIND, self.object.name());
+        match self.find_problem(&subject.name) {
+            Some((state, finding)) => finding.into_trouble(&subject, &format!("{subject} {state}")),
+            None => subject.report_healthy(&format!(
                 "is bound to volume {}",
                 shell_safe(&self.object.spec.volume_name)
             )),
@@ -348,9 +348,8 @@ impl ClaimView<'_, '_> {
     fn explain_first_consumer(self) -> Finding {
         for pod in self.list_pods().iter().filter(|pod| pod.spec.node_name.is_empty()) {
             if let Some((_, finding)) = pod::examine(self.view, pod) {
-                let because =
-                    format!("its pod {} is not scheduled: {}", pod.name(), finding.because);
-                return Finding { because, ..finding };
+                let because = format!("its pod {} is not scheduled: {}", pod.name(), finding.cause);
+                return Finding { cause: because, ..finding };
             }
         }
         let because = "its StorageClass binds a volume only when a pod needs it";

@@ -32,14 +32,15 @@ pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
             continue;
         }
         for object in view.cache.objects(resource, Some(view.name)) {
-            let about = view.object_ref(kind, object::name(&object));
+            let subject = view.object_ref(kind, object::name(&object));
             let trouble = match check(view, object) {
                 _ if view.is_over_budget() => return troubles,
                 Some(finding) => {
                     let verb = if finding.severity == Severity::Waiting { "may" } else { "does" };
-                    finding.into_trouble(&about, &format!("{about} {verb} not work as intended"))
+                    finding
+                        .into_trouble(&subject, &format!("{subject} {verb} not work as intended"))
                 }
-                None => about.report_healthy("has no known problem"),
+                None => subject.report_healthy("has no known problem"),
             };
             troubles.push(trouble);
         }
@@ -68,7 +69,7 @@ fn check_cluster_bindings(view: &NamespaceView<'_>) -> Vec<Trouble> {
         if bound_in.iter().any(|bound| bound == view.name) || !is_account_in_use(view, name) {
             continue;
         }
-        let about = view.object_ref("ServiceAccount", name);
+        let subject = view.object_ref("ServiceAccount", name);
         let because = format!(
             "ClusterRoleBinding {} names it in namespace {}, where it does not exist",
             quote(binding),
@@ -78,7 +79,7 @@ fn check_cluster_bindings(view: &NamespaceView<'_>) -> Vec<Trouble> {
         let finding = Finding::new(Reason::BindingBroken, because, next);
         troubles.insert(
             name,
-            finding.into_trouble(&about, &format!("{about} may lack its permissions")),
+            finding.into_trouble(&subject, &format!("{subject} may lack its permissions")),
         );
     }
     troubles.into_values().collect()

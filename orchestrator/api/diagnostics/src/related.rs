@@ -24,7 +24,7 @@ const LINKED_OBJECTS_MAX: usize = 24;
 /// Services and PVCs. A diagnosis with the same cause is merged into `main`, and any other is listed as related.
 pub(crate) fn attach(view: &NamespaceView<'_>, main: &mut Trouble, other_diagnoses: Vec<Trouble>) {
     let mut troubles = other_diagnoses;
-    for object in list_linked_objects(view, &main.about).into_iter().take(LINKED_OBJECTS_MAX) {
+    for object in list_linked_objects(view, &main.subject).into_iter().take(LINKED_OBJECTS_MAX) {
         let kind = object.kind.to_lowercase();
         let diagnoses = view.cache.context.diagnose_object(view, &kind, &object.name);
         if view.is_over_budget() {
@@ -34,16 +34,16 @@ pub(crate) fn attach(view: &NamespaceView<'_>, main: &mut Trouble, other_diagnos
         // The only errors concern cluster-scoped objects, which are never linked.
         troubles.extend(diagnoses.unwrap_or_default());
     }
-    troubles.extend(find_pod_warning(view, &main.about));
-    troubles.retain(|trouble| trouble.is_wrong() && !trouble.is_acknowledged);
+    troubles.extend(find_pod_warning(view, &main.subject));
+    troubles.retain(|trouble| trouble.is_problem() && !trouble.is_acknowledged);
     troubles.sort_by_key(Trouble::rank);
     for trouble in troubles {
-        if main.is_wrong() && trouble.cause_key == main.cause_key {
+        if main.is_problem() && trouble.cause_key == main.cause_key {
             if main.changes.is_empty() {
                 main.changes = trouble.changes;
             }
             if trouble.is_side_effect {
-                main.also_affects.push(trouble.about);
+                main.also_affects.push(trouble.subject);
             }
         } else if main.related.iter().all(|listed| listed.cause_key != trouble.cause_key) {
             main.related.push(trouble);

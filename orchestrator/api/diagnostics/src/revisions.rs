@@ -39,10 +39,10 @@ pub(crate) fn read_set_revision(set: &Value) -> Option<i64> {
 /// Describes how the pod template, and the ConfigMaps and Secrets that it uses, differ from the last healthy revision.
 pub(crate) fn list_changes(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     workload: &Workload,
 ) -> Vec<String> {
-    let mut revisions = read_revisions(view, about, workload);
+    let mut revisions = read_revisions(view, subject, workload);
     revisions.sort_by_key(|revision| revision.number);
     let latest = revisions.pop();
     let healthy = revisions.iter().rfind(|revision| revision.is_known_healthy).or(revisions.last());
@@ -68,15 +68,15 @@ pub(crate) fn list_changes(
 
 fn read_revisions(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     workload: &Workload,
 ) -> Vec<Revision> {
-    if about.kind == "Deployment" {
-        let sets = list_owned(view.replica_sets(), &about.kind, &about.name).iter();
+    if subject.kind == "Deployment" {
+        let sets = list_owned(view.replica_sets(), &subject.kind, &subject.name).iter();
         let sets = sets.map_while(|set| view.parse_within_budget(set));
         return sets.filter_map(|set| read_replica_set(&set)).collect();
     }
-    let revisions = list_owned(view.revisions(), &about.kind, &about.name).iter();
+    let revisions = list_owned(view.revisions(), &subject.kind, &subject.name).iter();
     let revisions = revisions.map_while(|revision| view.parse_within_budget(revision));
     revisions.filter_map(|revision| read_controller_revision(&revision, workload)).collect()
 }

@@ -87,7 +87,7 @@ pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
         if view.is_over_budget() {
             break;
         }
-        troubles.extend(diagnoses.into_iter().filter(Trouble::is_wrong));
+        troubles.extend(diagnoses.into_iter().filter(Trouble::is_problem));
     }
     troubles
 }
@@ -109,12 +109,12 @@ pub(crate) fn list_troubles(view: &NamespaceView<'_>, name: &str) -> Vec<Trouble
 
 /// Adds a closed port that may be optional to the diagnosis of a working Service.
 fn add_hints(view: &NamespaceView<'_>, main: Trouble) -> Vec<Trouble> {
-    let about = main.about.clone();
-    let report = ports::check(view, &about.name).filter(|report| report.refusing_pod.is_none());
+    let subject = main.subject.clone();
+    let report = ports::check(view, &subject.name).filter(|report| report.refusing_pod.is_none());
     let mut closed_ports = report.into_iter().flat_map(|report| report.closed_ports.into_values());
     let optional = closed_ports.find(|finding| finding.severity == Severity::Waiting);
-    let summary = format!("{about} has a closed port, which may be optional");
-    let hint = optional.map(|finding| finding.into_hint(&about, &summary, "closedport"));
+    let summary = format!("{subject} has a closed port, which may be optional");
+    let hint = optional.map(|finding| finding.into_hint(&subject, &summary, "closedport"));
     [main].into_iter().chain(hint).collect()
 }
 
@@ -199,12 +199,12 @@ fn check_ports(view: &NamespaceView<'_>, service: &Service, pod: &Pod) -> Option
 /// Diagnoses a Service that has ready endpoints or needs none. Returns `None` otherwise.
 fn diagnose_serving(view: &NamespaceView<'_>, service: &Service) -> Option<Trouble> {
     let name = service.name();
-    let about = view.object_ref("Service", name);
+    let subject = view.object_ref("Service", name);
     if service.is_external_name() {
-        return Some(check_alias(view, &about, &service.spec.external_name));
+        return Some(check_alias(view, &subject, &service.spec.external_name));
     }
     if BUILT_IN.contains(&(view.name, name)) && service.selector().is_none() {
-        return Some(about.report_healthy("is built in and needs no pods"));
+        return Some(subject.report_healthy("is built in and needs no pods"));
     }
     let ready_pod_name = with_endpoints(view, name, |endpoints| endpoints.ready.clone())?;
     let finding = match service.selector() {
@@ -214,27 +214,28 @@ fn diagnose_serving(view: &NamespaceView<'_>, service: &Service) -> Option<Troub
     Some(match finding {
         Some(finding) => {
             let effect = if finding.severity == Severity::Waiting { "may not" } else { "does not" };
-            let trouble = finding.into_trouble(&about, &format!("{about} {effect} reach its pods"));
+            let trouble =
+                finding.into_trouble(&subject, &format!("{subject} {effect} reach its pods"));
             let address_problem = load_balancer::check(view, service);
             address_problem.filter(|other| other.severity < trouble.severity).unwrap_or(trouble)
         }
         None => load_balancer::check(view, service)
-            .unwrap_or_else(|| about.report_healthy("has ready endpoints")),
+            .unwrap_or_else(|| subject.report_healthy("has ready endpoints")),
     })
 }
 
 /// Diagnoses an ExternalName Service. DNS answers with a CNAME, which cannot be an address, but the gateway does
 /// connect to one.
-fn check_alias(view: &NamespaceView<'_>, about: &ObjectRef, target: &str) -> Trouble {
+fn check_alias(view: &NamespaceView<'_>, subject: &ObjectRef, target: &str) -> Trouble {
     let is_address = target.parse::<std::net::IpAddr>().is_ok();
-    if !is_address || !crate::ingress::list_routes_to(view, &about.name).is_empty() {
-        return about.report_healthy(&format!("is an alias for {target}"));
+    if !is_address || !crate::ingress::list_routes_to(view, &subject.name).is_empty() {
+        return subject.report_healthy(&format!("is an alias for {target}"));
     }
     let because =
         format!("its externalName {target} is an IP address, which DNS treats as a host name");
     let next = "Use a Service without a selector, and an EndpointSlice with that address";
     Finding::new(Reason::Misconfigured, because, next)
-        .into_trouble(about, &format!("{about} does not resolve"))
+        .into_trouble(subject, &format!("{subject} does not resolve"))
 }
 
 /// A Service without a selector finds its endpoints' ports by name.
@@ -253,19 +254,19 @@ fn check_port_names(view: &NamespaceView<'_>, service: &Service) -> Option<Findi
 
 /// Diagnoses a Service without ready endpoints.
 fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
-    let about = view.object_ref("Service", service.name());
-    let summary = format!("{about} has no ready endpoints");
+    let subject = view.object_ref("Service", service.name());
+    let summary = format!("{subject} has no ready endpoints");
     let created = service.creation_timestamp();
     let severity = view.cache.severity_after_grace(PODS_GRACE_SECONDS, created);
     let Some(selector) = service.selector() else {
         // Patroni, for example, keeps its state in the Endpoints of such a Service.
         if service.spec.ports.is_empty() && service.is_headless() {
-            return about.report_healthy("is headless, and has neither a selector nor ports");
+            return subject.report_healthy("is headless, and has neither a selector nor ports");
         }
         let because = "it has no selector, and no EndpointSlice with a ready address";
         let next = "Add a selector, or create an EndpointSlice for the Service";
         let finding = Finding::new(Reason::NoEndpoints, because, next);
-        return finding.with_severity(severity).since(created).into_trouble(&about, &summary);
+        return finding.with_severity(severity).since(created).into_trouble(&subject, &summary);
     };
     let pods: Vec<&ObjectSummary<'_>> = view
         .pods()
@@ -277,22 +278,22 @@ fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
         let pod: Pod = view.parse_within_budget(ready_pod).unwrap_or_default();
         let finding = check_declared_ports(view, service, &pod)
             .unwrap_or_else(|| explain_unlisted_pod(view, service, &pod));
-        return finding.into_trouble(&about, &summary);
+        return finding.into_trouble(&subject, &summary);
     }
     let groups = workload::group_pod_problems(view, pods.iter().copied().take(EXAMINED_PODS_MAX));
     if let Some(worst) = groups.into_iter().next() {
         let summary = format!("{summary}, because its pods {}", worst.activity.plural);
-        return report_outage(worst.finding, &about, &summary, pods.len());
+        return report_outage(worst.finding, &subject, &summary, pods.len());
     }
     match diagnose_matching_workload(view, &selector) {
-        Some(workload) if workload.is_wrong() => {
-            report_outage(workload.into_finding(), &about, &summary, pods.len())
+        Some(workload) if workload.is_problem() => {
+            report_outage(workload.into_finding(), &subject, &summary, pods.len())
         }
-        Some(workload) => about
-            .report_healthy(&format!("has no pods, and {} currently needs none", workload.about)),
+        Some(workload) => subject
+            .report_healthy(&format!("has no pods, and {} currently needs none", workload.subject)),
         None => {
             let finding = explain_unmatched_selector(view, &selector);
-            finding.with_severity(severity).since(created).into_trouble(&about, &summary)
+            finding.with_severity(severity).since(created).into_trouble(&subject, &summary)
         }
     }
 }
@@ -300,7 +301,7 @@ fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
 /// Reports a Service as a consequence of a problem of its pods. What is a warning for them is an outage for it.
 fn report_outage(
     mut cause: Finding,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     summary: &str,
     pod_count: usize,
 ) -> Trouble {
@@ -310,7 +311,7 @@ fn report_outage(
     Trouble {
         is_side_effect: true,
         affected: pod_count.max(1),
-        ..cause.into_trouble(about, summary)
+        ..cause.into_trouble(subject, summary)
     }
 }
 

@@ -97,7 +97,7 @@ pub struct Step {
 impl Step {
     /// Whether connections fail at this step.
     #[must_use]
-    pub fn is_wrong(&self) -> bool {
+    pub fn is_failing(&self) -> bool {
         matches!(self.outcome, Outcome::Partly | Outcome::Ends)
     }
 }

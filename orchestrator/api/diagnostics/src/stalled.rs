@@ -109,7 +109,7 @@ pub(crate) fn diagnose_one(
         troubles.extend(CAUSES.iter().flat_map(|cause| find_stalled(cache, "", name, cause)));
     }
     troubles.retain(|trouble| {
-        trouble.about.name == name && trouble.about.kind.eq_ignore_ascii_case(kind)
+        trouble.subject.name == name && trouble.subject.kind.eq_ignore_ascii_case(kind)
     });
     troubles
 }
@@ -127,11 +127,11 @@ fn exists(view: &NamespaceView<'_>, subject: &InvolvedObject) -> bool {
 /// Builds the diagnosis for an Event which reports that a component has quarantined an object after a panic.
 fn diagnose_panic(event: &Event) -> Trouble {
     let InvolvedObject { kind, namespace, name, field_path, .. } = &event.involved_object;
-    let about = ObjectRef::new(kind, namespace, name);
+    let subject = ObjectRef::new(kind, namespace, name);
     let component = shell_safe(&event.reporting_component);
     let summary = match field_path.as_str() {
-        "" => format!("{about} is quarantined by {component}"),
-        part => format!("On {about}, {} is quarantined by {component}", quote(part)),
+        "" => format!("{subject} is quarantined by {component}"),
+        part => format!("On {subject}, {} is quarantined by {component}", quote(part)),
     };
     let next =
         "This is a bug in Podium; please report it. Change the object to retry it, or delete it";
@@ -139,20 +139,20 @@ fn diagnose_panic(event: &Event) -> Trouble {
     let diagnosis = finding
         .with_severity(Severity::Critical)
         .since(event.first_timestamp.get())
-        .into_trouble(&about, &summary);
+        .into_trouble(&subject, &summary);
     // The object may have another diagnosis under its plain name.
     Trouble { name: format!("{}:quarantined", diagnosis.name), ..diagnosis }
 }
 
 fn diagnose_refusal(event: &Event) -> Trouble {
     let InvolvedObject { kind, namespace, name, field_path, .. } = &event.involved_object;
-    let about = ObjectRef::new(kind, namespace, name);
+    let subject = ObjectRef::new(kind, namespace, name);
     let component = shell_safe(&event.reporting_component);
-    let subject = if field_path.is_empty() { about.to_string() } else { quote(field_path) };
+    let target = if field_path.is_empty() { subject.to_string() } else { quote(field_path) };
     let next = "Repair the webhook, policy or quota that refuses the write, or exclude the controller from it";
     let finding = Finding::new(Reason::WriteRefused, quote(&event.message), next);
     let finding = finding.since(event.first_timestamp.get());
     let diagnosis =
-        finding.into_trouble(&about, &format!("{component} cannot reconcile {subject}"));
+        finding.into_trouble(&subject, &format!("{component} cannot reconcile {target}"));
     Trouble { name: format!("{}:writerefused", diagnosis.name), ..diagnosis }
 }

@@ -54,7 +54,7 @@ pub struct Trouble {
     /// The namespace in which the diagnosis is listed.
     pub namespace: String,
     /// The diagnosed object.
-    pub about: ObjectRef,
+    pub subject: ObjectRef,
     pub severity: Severity,
     /// The root cause in machine-readable form.
     pub reason: Reason,
@@ -87,7 +87,7 @@ pub(crate) struct Finding {
     pub(crate) severity: Severity,
     pub(crate) reason: Reason,
     /// The cause, as a self-contained clause that is true of one pod or many: `the registry has no image x`.
-    pub(crate) because: String,
+    pub(crate) cause: String,
     /// Identifies the cause while the finding passes from one object to the next.
     pub(crate) cause_key: String,
     pub(crate) next: String,
@@ -126,7 +126,7 @@ impl Finding {
             severity: Severity::Warning,
             reason,
             cause_key: because.clone(),
-            because,
+            cause: because,
             next: next.into(),
             since: None,
             log: None,
@@ -151,8 +151,8 @@ impl Finding {
     }
 
     /// Builds a diagnosis of something that may be intended. `suffix` makes its name unique among those of the object.
-    pub(crate) fn into_hint(self, about: &ObjectRef, summary: &str, suffix: &str) -> Trouble {
-        let trouble = self.with_severity(Severity::Waiting).into_trouble(about, summary);
+    pub(crate) fn into_hint(self, subject: &ObjectRef, summary: &str, suffix: &str) -> Trouble {
+        let trouble = self.with_severity(Severity::Waiting).into_trouble(subject, summary);
         Trouble { name: format!("{}:{suffix}", trouble.name), is_hint: true, ..trouble }
     }
 
@@ -161,16 +161,16 @@ impl Finding {
     }
 
     /// Builds a diagnosis whose message is `summary` followed by the cause.
-    pub(crate) fn into_trouble(self, about: &ObjectRef, summary: &str) -> Trouble {
-        let colon = if self.because.is_empty() { "" } else { ": " };
-        let namespace = if about.namespace.is_empty() { SYSTEM } else { &about.namespace };
+    pub(crate) fn into_trouble(self, subject: &ObjectRef, summary: &str) -> Trouble {
+        let colon = if self.cause.is_empty() { "" } else { ": " };
+        let namespace = if subject.namespace.is_empty() { SYSTEM } else { &subject.namespace };
         Trouble {
-            name: format!("{}.{}", about.kind.to_lowercase(), about.name),
+            name: format!("{}.{}", subject.kind.to_lowercase(), subject.name),
             namespace: namespace.to_owned(),
-            about: about.clone(),
+            subject: subject.clone(),
             severity: self.severity,
             reason: self.reason,
-            cause: to_sentence(&format!("{summary}{colon}{}", self.because)),
+            cause: to_sentence(&format!("{summary}{colon}{}", self.cause)),
             next: to_sentence(&self.next),
             since: self.since,
             affected: 1,
@@ -190,7 +190,7 @@ impl Trouble {
     /// Converts the diagnosis to its API representation.
     #[must_use]
     pub fn to_object(&self) -> Value {
-        let ObjectRef { kind, namespace, name } = &self.about;
+        let ObjectRef { kind, namespace, name } = &self.subject;
         let mut object = json!({
             "apiVersion": "podium.dev/v1", "kind": "Trouble",
             "metadata": {"name": self.name, "namespace": self.namespace},
@@ -229,12 +229,12 @@ impl Trouble {
     /// Whether both diagnoses report the same cause for the same object.
     #[must_use]
     pub fn is_same_problem(&self, other: &Self) -> bool {
-        self.about == other.about
+        self.subject == other.subject
             && self.reason == other.reason
             && self.cause_key == other.cause_key
     }
 
-    pub(crate) fn is_wrong(&self) -> bool {
+    pub(crate) fn is_problem(&self) -> bool {
         self.severity != Severity::Fine
     }
 
@@ -245,7 +245,7 @@ impl Trouble {
     /// Converts the diagnosis into a finding, so that it can serve as the cause in another diagnosis.
     pub(crate) fn into_finding(self) -> Finding {
         let Self { severity, reason, cause, next, since, cause_key, log, .. } = self;
-        Finding { severity, reason, because: cause, cause_key, next, since, log }
+        Finding { severity, reason, cause, cause_key, next, since, log }
     }
 }
 
@@ -268,12 +268,14 @@ pub(crate) fn merge_by_cause(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
         let first_index = *index_by_cause.entry(trouble.cause_key.clone()).or_insert(merged.len());
         // There is no element at that index if this is the first diagnosis with its cause.
         match merged.get_mut(first_index) {
-            Some(cause) if is_consequence(&trouble) && cause.about.kind != trouble.about.kind => {
+            Some(cause)
+                if is_consequence(&trouble) && cause.subject.kind != trouble.subject.kind =>
+            {
                 if trouble.severity < cause.severity {
                     cause.is_acknowledged = false;
                     cause.severity = trouble.severity;
                 }
-                cause.also_affects.push(trouble.about);
+                cause.also_affects.push(trouble.subject);
             }
             _ => merged.push(trouble),
         }
@@ -284,7 +286,7 @@ pub(crate) fn merge_by_cause(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
 /// Whether a diagnosis may only repeat the cause that another object's diagnosis reports.
 fn is_consequence(trouble: &Trouble) -> bool {
     trouble.is_side_effect
-        || trouble.about.kind == "PersistentVolumeClaim"
+        || trouble.subject.kind == "PersistentVolumeClaim"
         || trouble.reason == Reason::PortClosed
 }
 

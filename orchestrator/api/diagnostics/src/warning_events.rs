@@ -24,10 +24,12 @@ const EVENT_BYTES_MAX: usize = 8 << 10;
 pub(crate) fn list_unexplained(view: &NamespaceView<'_>, diagnosed: &[Trouble]) -> Vec<Trouble> {
     let mut groups = BTreeMap::new();
     for event in read_recent(view, "") {
-        let about = find_subject(view, &event);
-        if diagnosed.iter().all(|trouble| trouble.about != about) && is_unexplained(view, &event) {
-            let group = (about.kind.clone(), event.reason.clone());
-            groups.entry(group).or_insert_with(|| describe(&about, &event));
+        let subject = find_subject(view, &event);
+        if diagnosed.iter().all(|trouble| trouble.subject != subject)
+            && is_unexplained(view, &event)
+        {
+            let group = (subject.kind.clone(), event.reason.clone());
+            groups.entry(group).or_insert_with(|| describe(&subject, &event));
         }
     }
     let by_name: BTreeMap<_, _> =
@@ -38,9 +40,9 @@ pub(crate) fn list_unexplained(view: &NamespaceView<'_>, diagnosed: &[Trouble]) 
 /// Reports an object's first recent Warning Event that no other diagnosis explains. `kind` is in lower case.
 pub(crate) fn diagnose_one(view: &NamespaceView<'_>, kind: &str, name: &str) -> Option<Trouble> {
     read_recent(view, name).find_map(|event| {
-        let about = find_subject(view, &event);
-        let is_subject = about.name == name && about.kind.eq_ignore_ascii_case(kind);
-        (is_subject && is_unexplained(view, &event)).then(|| describe(&about, &event))
+        let subject = find_subject(view, &event);
+        let is_subject = subject.name == name && subject.kind.eq_ignore_ascii_case(kind);
+        (is_subject && is_unexplained(view, &event)).then(|| describe(&subject, &event))
     })
 }
 
@@ -96,28 +98,28 @@ fn is_unexplained(view: &NamespaceView<'_>, event: &Event) -> bool {
 }
 
 /// Converts a Warning Event into a hint about its object.
-fn describe(about: &ObjectRef, event: &Event) -> Trouble {
+fn describe(subject: &ObjectRef, event: &Event) -> Trouble {
     if event.reason == CONNECTION_DROPPED {
         let next = format!(
             "If these connections are needed, add a rule for that port, which is the pod's and not the Service's; \
              `podium network drops -n {}` shows the peers",
-            about.namespace
+            subject.namespace
         );
         let finding = Finding::new(Reason::TrafficDenied, quote(&event.message), next);
         return finding.into_hint(
-            about,
-            &format!("NetworkPolicies block traffic of {about}"),
+            subject,
+            &format!("NetworkPolicies block traffic of {subject}"),
             "drops",
         );
     }
     let because = quote(&format!("{}: {}", event.reason, event.message));
     let next = format!(
         "If it recurs, act on it: `kubectl events --for {}/{} -n {}`",
-        about.kind.to_lowercase(),
-        about.name,
-        about.namespace
+        subject.kind.to_lowercase(),
+        subject.name,
+        subject.namespace
     );
     let finding =
         Finding::new(Reason::WarningEvents, because, next).since(event.first_timestamp.get());
-    finding.into_hint(about, &format!("{about} has a recent warning"), "warningevents")
+    finding.into_hint(subject, &format!("{subject} has a recent warning"), "warningevents")
 }

@@ -52,7 +52,7 @@ pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
             let Some(workload) = view.parse_within_budget(&summary) else { return troubles };
             let diagnoses = examine(view, kind, &workload);
             if !view.is_over_budget() {
-                troubles.extend(diagnoses.into_iter().filter(Trouble::is_wrong));
+                troubles.extend(diagnoses.into_iter().filter(Trouble::is_problem));
             }
         }
     }
@@ -128,49 +128,50 @@ pub(crate) fn group_pod_problems<'g>(
 
 /// Diagnoses a workload. The result is never empty, and the most severe diagnosis comes first.
 pub(crate) fn examine(view: &NamespaceView<'_>, kind: &str, workload: &Workload) -> Vec<Trouble> {
-    let about = view.object_ref(kind, workload.name());
+    let subject = view.object_ref(kind, workload.name());
     let mut troubles = match kind {
-        "CronJob" => diagnose_cron_job(view, &about, workload),
-        "Job" => diagnose_job(view, &about, workload),
-        _ => diagnose_long_running(view, &about, workload),
+        "CronJob" => diagnose_cron_job(view, &subject, workload),
+        "Job" => diagnose_job(view, &subject, workload),
+        _ => diagnose_long_running(view, &subject, workload),
     };
     // A Deployment's pods are created by its current ReplicaSet.
-    let replica_set = find_current_set(view, &about);
+    let replica_set = find_current_set(view, &subject);
     let (source_kind, source) =
         replica_set.as_ref().map_or((kind, workload), |replica_set| ("ReplicaSet", replica_set));
     let mut pods = list_owned(view.pods(), source_kind, source.name()).iter();
     let running_pod =
         pods.find(|pod| pod.is_active()).and_then(|pod| view.parse_within_budget(pod));
     let source = PodSource { kind: source_kind, object: source, running_pod: running_pod.as_ref() };
-    troubles.extend(check_next_pod(view, &about, source, &troubles));
+    troubles.extend(check_next_pod(view, &subject, source, &troubles));
     if let Some(mistake) = manifest::find_mistake(view, workload) {
-        troubles.push(mistake.into_trouble(&about, &format!("{about} may not work as intended")));
+        troubles
+            .push(mistake.into_trouble(&subject, &format!("{subject} may not work as intended")));
     }
     let mut ranked = drop_waiting_if_broken(troubles);
     if let Some(unexplained) = ranked.iter_mut().find(|trouble| needs_evidence(trouble)) {
-        unexplained.changes = revisions::list_changes(view, &about, workload);
+        unexplained.changes = revisions::list_changes(view, &subject, workload);
     }
-    ranked.extend(list_hints(view, &about, workload, running_pod.as_ref()));
+    ranked.extend(list_hints(view, &subject, workload, running_pod.as_ref()));
     ranked
 }
 
 /// Lists what looks wrong in a workload, but may be intended.
 fn list_hints(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     workload: &Workload,
     running_pod: Option<&Value>,
 ) -> Vec<Trouble> {
-    let summary = format!("{about} may not work as intended");
+    let summary = format!("{subject} may not work as intended");
     let to_hint =
-        |finding: Option<Finding>, suffix| Some(finding?.into_hint(about, &summary, suffix));
+        |finding: Option<Finding>, suffix| Some(finding?.into_hint(subject, &summary, suffix));
     let running_pod = running_pod.and_then(|pod| object::from_value(pod).ok());
     let hints = [
         to_hint(manifest::find_trailing_newline(view, workload), "secret"),
         to_hint(manifest::find_wrong_address(view, workload), "address"),
         to_hint(manifest::find_unmounted_data(workload), "data"),
         to_hint(find_manual_update(workload), "ondelete"),
-        find_rollback(view, about, workload),
+        find_rollback(view, subject, workload),
         to_hint(running_pod.and_then(|pod| config::find_outdated(view, &pod)), "configoutdated"),
     ];
     hints.into_iter().flatten().collect()
@@ -193,7 +194,7 @@ fn find_manual_update(workload: &Workload) -> Option<Finding> {
 /// Returns a hint if the workload was rolled back automatically: its pods are healthy, but do not run what was applied.
 fn find_rollback(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     workload: &Workload,
 ) -> Option<Trouble> {
     // Only workloads with this annotation are rolled back.
@@ -205,8 +206,8 @@ fn find_rollback(
         "Unless you have done so, fix the release and apply it again",
     );
     Some(finding.since(event.last).into_hint(
-        about,
-        &format!("{about} was rolled back"),
+        subject,
+        &format!("{subject} was rolled back"),
         "rolledback",
     ))
 }
@@ -218,8 +219,8 @@ fn needs_evidence(trouble: &Trouble) -> bool {
 }
 
 /// Returns the ReplicaSet from which a Deployment creates its next pod.
-fn find_current_set(view: &NamespaceView<'_>, about: &ObjectRef) -> Option<Workload> {
-    let sets = list_owned(view.replica_sets(), &about.kind, &about.name)
+fn find_current_set(view: &NamespaceView<'_>, subject: &ObjectRef) -> Option<Workload> {
+    let sets = list_owned(view.replica_sets(), &subject.kind, &subject.name)
         .iter()
         .filter(|set| set.spec.replicas > 0);
     let sets = sets.map_while(|set| view.parse_within_budget::<Value>(set));
@@ -229,7 +230,7 @@ fn find_current_set(view: &NamespaceView<'_>, about: &ObjectRef) -> Option<Workl
 /// Reports what would stop a new pod, unless the existing pods already show it.
 fn check_next_pod(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     source: PodSource<'_>,
     reported: &[Trouble],
 ) -> Option<Trouble> {
@@ -244,9 +245,10 @@ fn check_next_pod(
     if !needs_pods || object.deletion_timestamp().is_some() {
         return None;
     }
-    let obstacle = next_pod::find_obstacle(view, about, source)?;
+    let obstacle = next_pod::find_obstacle(view, subject, source)?;
     let is_reported = reported.iter().any(|trouble| trouble.reason == obstacle.reason);
-    (!is_reported).then(|| obstacle.into_trouble(about, &format!("{about} cannot start a new pod")))
+    (!is_reported)
+        .then(|| obstacle.into_trouble(subject, &format!("{subject} cannot start a new pod")))
 }
 
 fn drop_waiting_if_broken(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
@@ -258,28 +260,28 @@ fn drop_waiting_if_broken(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
 
 /// Diagnoses a pod owner whose kind is not a known workload, using only its pods.
 fn diagnose_unknown_owner(view: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
-    let about = view.object_ref(kind, name);
-    let troubles = diagnose_pods(view, &about, list_owned(view.pods(), kind, name).iter());
+    let subject = view.object_ref(kind, name);
+    let troubles = diagnose_pods(view, &subject, list_owned(view.pods(), kind, name).iter());
     if troubles.is_empty() {
-        vec![about.report_healthy("has no problems with its pods")]
+        vec![subject.report_healthy("has no problems with its pods")]
     } else {
         drop_waiting_if_broken(troubles)
     }
 }
 
-/// Reports each group of pod problems on the pods' owner, `about`.
+/// Reports each group of pod problems on the pods' owner, `subject`.
 fn diagnose_pods<'g>(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     pods: impl Iterator<Item = &'g ObjectSummary<'g>>,
 ) -> Vec<Trouble> {
     let mut troubles = Vec::new();
     for PodGroup { activity, finding, count } in group_pod_problems(view, pods) {
         let summary = match count {
-            1 => format!("1 pod of {about} {}", activity.singular),
-            _ => format!("{count} pods of {about} {}", activity.plural),
+            1 => format!("1 pod of {subject} {}", activity.singular),
+            _ => format!("{count} pods of {subject} {}", activity.plural),
         };
-        troubles.push(Trouble { affected: count, ..finding.into_trouble(about, &summary) });
+        troubles.push(Trouble { affected: count, ..finding.into_trouble(subject, &summary) });
     }
     troubles
 }
@@ -287,14 +289,14 @@ fn diagnose_pods<'g>(
 /// Reports why `owner` cannot create its `missing` pods, if the API server rejects them.
 fn check_pod_creation(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     owner: &Workload,
     missing: usize,
 ) -> Option<Trouble> {
     let finding = rejected_pods::check(view, owner)?;
     Some(Trouble {
         affected: missing,
-        ..finding.into_trouble(about, &format!("{about} cannot create its pods"))
+        ..finding.into_trouble(subject, &format!("{subject} cannot create its pods"))
     })
 }
 
@@ -305,40 +307,40 @@ fn count_active(pods: &[ObjectSummary<'_>]) -> usize {
 /// Diagnoses a workload whose pods run indefinitely.
 fn diagnose_long_running(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     workload: &Workload,
 ) -> Vec<Trouble> {
-    let desired = match about.kind.as_str() {
+    let desired = match subject.kind.as_str() {
         "DaemonSet" => workload.status.desired_number_scheduled,
         _ => workload.spec.replicas,
     };
     let mut pods = Vec::new();
     let mut creation_failure = None;
-    if about.kind == "Deployment" {
-        for set in list_owned(view.replica_sets(), "Deployment", &about.name) {
+    if subject.kind == "Deployment" {
+        for set in list_owned(view.replica_sets(), "Deployment", &subject.name) {
             let set_pods = list_owned(view.pods(), "ReplicaSet", set.name());
             let missing = set.spec.replicas.saturating_sub(count_active(set_pods));
             if missing > 0
                 && creation_failure.is_none()
                 && let Some(set) = view.parse_within_budget(set)
             {
-                creation_failure = check_pod_creation(view, about, &set, missing);
+                creation_failure = check_pod_creation(view, subject, &set, missing);
             }
             pods.extend(set_pods);
         }
     } else {
-        let owned_pods = list_owned(view.pods(), &about.kind, &about.name);
+        let owned_pods = list_owned(view.pods(), &subject.kind, &subject.name);
         let missing = desired.saturating_sub(count_active(owned_pods));
         if missing > 0 {
-            creation_failure = check_pod_creation(view, about, workload, missing);
+            creation_failure = check_pod_creation(view, subject, workload, missing);
         }
         pods.extend(owned_pods);
     }
     let ready = pods.iter().filter(|pod| pod.is_ready()).count();
-    let mut troubles = diagnose_pods(view, about, pods.into_iter());
+    let mut troubles = diagnose_pods(view, subject, pods.into_iter());
     troubles.extend(creation_failure);
     if troubles.iter().all(|trouble| trouble.severity >= Severity::Waiting) {
-        troubles.extend(check_rollout(about, workload, desired));
+        troubles.extend(check_rollout(subject, workload, desired));
     }
     let is_down = ready == 0 && desired > 0;
     for trouble in &mut troubles {
@@ -347,28 +349,28 @@ fn diagnose_long_running(
         }
     }
     if troubles.is_empty() {
-        troubles.push(describe_readiness(about, ready, desired));
+        troubles.push(describe_readiness(subject, ready, desired));
     }
     troubles
 }
 
 /// Describes a workload that has no known problem.
-fn describe_readiness(about: &ObjectRef, ready: usize, desired: usize) -> Trouble {
+fn describe_readiness(subject: &ObjectRef, ready: usize, desired: usize) -> Trouble {
     let state = format!("has {ready} of {desired} pods ready");
     if ready >= desired {
-        return about.report_healthy(&state);
+        return subject.report_healthy(&state);
     }
     let finding = Finding::waiting(Reason::Starting, "the others are about to be created");
     Trouble {
         affected: desired - ready,
-        ..finding.into_trouble(about, &format!("{about} {state}"))
+        ..finding.into_trouble(subject, &format!("{subject} {state}"))
     }
 }
 
 /// Reports a Deployment's rollout that is paused or has exceeded its progress deadline.
-fn check_rollout(about: &ObjectRef, workload: &Workload, desired: usize) -> Option<Trouble> {
+fn check_rollout(subject: &ObjectRef, workload: &Workload, desired: usize) -> Option<Trouble> {
     let progress = workload.status.conditions.get("Progressing");
-    let argument = format!("deployment/{} -n {}", about.name, about.namespace);
+    let argument = format!("deployment/{} -n {}", subject.name, subject.namespace);
     let finding = if workload.spec.paused && workload.status.updated_replicas < desired {
         Finding::new(
             Reason::Paused,
@@ -391,26 +393,26 @@ fn check_rollout(about: &ObjectRef, workload: &Workload, desired: usize) -> Opti
     Some(
         finding
             .since(progress.transition_time())
-            .into_trouble(about, &format!("The rollout of {about} is not progressing")),
+            .into_trouble(subject, &format!("The rollout of {subject} is not progressing")),
     )
 }
 
 /// Diagnoses a Job. The result is reported on the Job or on its CronJob.
-fn diagnose_job(view: &NamespaceView<'_>, about: &ObjectRef, job: &Workload) -> Vec<Trouble> {
+fn diagnose_job(view: &NamespaceView<'_>, subject: &ObjectRef, job: &Workload) -> Vec<Trouble> {
     let pods = list_owned(view.pods(), "Job", job.name());
     let conditions = &job.status.conditions;
     if conditions.is_true("Complete") || conditions.is_true("SuccessCriteriaMet") {
-        return vec![about.report_healthy("has completed")];
+        return vec![subject.report_healthy("has completed")];
     }
     if let Some(failed) = conditions.find_true("Failed").or(conditions.find_true("FailureTarget")) {
         let finding =
             explain_job_failure(view, pods, quote(&failed.message)).since(failed.transition_time());
-        return vec![finding.into_trouble(about, &format!("{about} has failed"))];
+        return vec![finding.into_trouble(subject, &format!("{subject} has failed"))];
     }
     if job.spec.suspend {
-        return vec![report_suspended(about)];
+        return vec![report_suspended(subject)];
     }
-    let mut troubles = diagnose_pods(view, about, pods.iter());
+    let mut troubles = diagnose_pods(view, subject, pods.iter());
     let mut desired = job.spec.parallelism;
     if let Some(completions) = job.spec.completions {
         // Near completion, a Job needs fewer pods than its parallelism allows.
@@ -418,9 +420,9 @@ fn diagnose_job(view: &NamespaceView<'_>, about: &ObjectRef, job: &Workload) -> 
     }
     let missing = desired.saturating_sub(count_active(pods));
     if missing > 0 {
-        troubles.extend(check_pod_creation(view, about, job, missing));
+        troubles.extend(check_pod_creation(view, subject, job, missing));
     }
-    if troubles.is_empty() { vec![about.report_healthy("is running")] } else { troubles }
+    if troubles.is_empty() { vec![subject.report_healthy("is running")] } else { troubles }
 }
 
 /// Explains a failed Job by its newest unhealthy pod, if that has failed. `message` is from the Job's condition.
@@ -436,41 +438,41 @@ fn explain_job_failure(
         return Finding::new(Reason::JobFailed, message, next);
     };
     let reason = if cause.reason == Reason::PodFailed { Reason::JobFailed } else { cause.reason };
-    Finding { reason, because: format!("{} ({message})", cause.because), ..cause }
+    Finding { reason, cause: format!("{} ({message})", cause.cause), ..cause }
 }
 
 /// Diagnoses a CronJob by its newest Job and, while that runs, by the last one that has ended.
 fn diagnose_cron_job(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     cron_job: &Workload,
 ) -> Vec<Trouble> {
     if cron_job.spec.suspend {
-        return vec![report_suspended(about)];
+        return vec![report_suspended(subject)];
     }
     if let Some(finding) = rejected_pods::check(view, cron_job)
         && finding.since > cron_job.status.last_schedule_time.get()
     {
-        return vec![finding.into_trouble(about, &format!("{about} cannot create its Job"))];
+        return vec![finding.into_trouble(subject, &format!("{subject} cannot create its Job"))];
     }
-    let jobs = list_owned(view.jobs(), "CronJob", &about.name);
+    let jobs = list_owned(view.jobs(), "CronJob", &subject.name);
     let Some(newest) = jobs.iter().max_by_key(|job| job.created()) else {
-        return vec![about.report_healthy("is waiting for its next scheduled run")];
+        return vec![subject.report_healthy("is waiting for its next scheduled run")];
     };
     let Some(newest_job) = view.parse_within_budget(newest) else { return Vec::new() };
-    let mut troubles = diagnose_job(view, about, &newest_job);
+    let mut troubles = diagnose_job(view, subject, &newest_job);
     if has_job_ended(newest) {
         return troubles;
     }
     if cron_job.spec.concurrency_policy == "Forbid" {
-        troubles.extend(check_skipped_runs(view, about, cron_job, &newest_job, &troubles));
+        troubles.extend(check_skipped_runs(view, subject, cron_job, &newest_job, &troubles));
     }
     let last_ended = jobs.iter().filter(|job| has_job_ended(job)).max_by_key(|job| job.created());
     if let Some(previous) = last_ended
         && previous.has_true_condition("Failed")
         && let Some(previous) = view.parse_within_budget(previous)
     {
-        troubles.extend(diagnose_job(view, about, &previous));
+        troubles.extend(diagnose_job(view, subject, &previous));
     }
     troubles
 }
@@ -482,7 +484,7 @@ fn has_job_ended(job: &ObjectSummary<'_>) -> bool {
 /// Reports a Job that keeps its CronJob from starting the next one.
 fn check_skipped_runs(
     view: &NamespaceView<'_>,
-    about: &ObjectRef,
+    subject: &ObjectRef,
     cron_job: &Workload,
     job: &Workload,
     job_troubles: &[Trouble],
@@ -506,11 +508,13 @@ fn check_skipped_runs(
     let finding = Finding::new(Reason::RunsSkipped, because, next).with_severity(severity);
     let pod = list_owned(view.pods(), "Job", name).iter().find(|pod| pod.is_ready());
     let log = pod.and_then(|pod| pod::find_main_log(&view.parse_within_budget(pod)?));
-    Some(finding.with_log(log).into_trouble(about, &format!("{about} skips its runs")))
+    Some(finding.with_log(log).into_trouble(subject, &format!("{subject} skips its runs")))
 }
 
-fn report_suspended(about: &ObjectRef) -> Trouble {
+fn report_suspended(subject: &ObjectRef) -> Trouble {
     let finding =
         Finding::new(Reason::Paused, "it is suspended", "Set spec.suspend to false to resume it");
-    finding.with_severity(Severity::Waiting).into_trouble(about, &format!("{about} is not running"))
+    finding
+        .with_severity(Severity::Waiting)
+        .into_trouble(subject, &format!("{subject} is not running"))
 }

@@ -47,7 +47,7 @@ pub(crate) fn add_new_problems(simulation: &mut Simulation<'_>) -> Result<(), St
         } else if !existed_before {
             simulation.findings.warnings.insert(finding);
         } else if is_action_required
-            && simulation.changed_namespaces.contains(&trouble.about.namespace)
+            && simulation.changed_namespaces.contains(&trouble.subject.namespace)
         {
             finding.message.push_str(" It has this problem already.");
             simulation.findings.warnings.insert(finding);
@@ -66,7 +66,7 @@ fn warn_of_inherited_ports(simulation: &mut Simulation<'_>, reported: &[Trouble]
         let is_about_ports = matches!(trouble.reason, Reason::PortClosed | Reason::WrongTargetPort);
         let is_reported = reported
             .iter()
-            .any(|other| other.severity < Severity::Waiting && other.about == trouble.about);
+            .any(|other| other.severity < Severity::Waiting && other.subject == trouble.subject);
         if is_about_ports && trouble.severity < Severity::Waiting && !is_reported {
             let mut finding = convert(&trouble);
             finding.message.push_str(
@@ -100,7 +100,7 @@ fn is_same_as(trouble: &Trouble, earlier: &Trouble) -> bool {
         | Reason::PolicyForbids
         | Reason::CreateRefused
         | Reason::PortClosed => earlier.is_same_problem(trouble),
-        _ => earlier.about == trouble.about && earlier.reason == trouble.reason,
+        _ => earlier.subject == trouble.subject && earlier.reason == trouble.reason,
     }
 }
 
@@ -119,7 +119,7 @@ fn list_problems(simulation: &mut Simulation<'_>) -> Vec<Trouble> {
 
 /// A backend that is scaled to zero may be intended, but a change that sends requests there makes them fail.
 fn is_route_without_endpoints(trouble: &Trouble) -> bool {
-    let is_route = trouble.about.kind == "Ingress" || trouble.about.kind.ends_with("Route");
+    let is_route = trouble.subject.kind == "Ingress" || trouble.subject.kind.ends_with("Route");
     is_route && trouble.reason == Reason::NoEndpoints
 }
 
@@ -137,7 +137,7 @@ fn diagnose(simulation: &Simulation<'_>, view: &View) -> TroubleReport {
     merged
 }
 
-fn convert(Trouble { about, reason, cause, .. }: &Trouble) -> Finding {
+fn convert(Trouble { subject: about, reason, cause, .. }: &Trouble) -> Finding {
     let separator = if about.namespace.is_empty() { "" } else { "/" };
     let object = format!("{} {}{separator}{}", about.kind, about.namespace, about.name);
     let predicate = cause.strip_prefix(&format!("{about} "));

@@ -43,7 +43,7 @@ pub(crate) fn run(
     }
     let namespaces: BTreeSet<&str> = objects.iter().map(object::namespace).collect();
     diagnosis::add_problems(simulation, &|trouble| {
-        namespaces.contains(trouble.about.namespace.as_str())
+        namespaces.contains(trouble.subject.namespace.as_str())
     });
     record_claim_nodes(simulation, &namespaces);
     Ok(())

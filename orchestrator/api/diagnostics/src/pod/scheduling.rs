@@ -151,7 +151,7 @@ fn explain_unschedulable(pod: PodView<'_, '_>, message: &str) -> Finding {
         .or_else(|| find_cause(explain_volumes))
         .unwrap_or_else(|| explain_no_eligible_node(pod, &rejections));
     if parts.count() > 1 || finding.reason == Reason::NotScheduled {
-        finding.because += &format!(" ({})", quote(rejection_list));
+        finding.cause += &format!(" ({})", quote(rejection_list));
     }
     finding
 }

@@ -41,7 +41,7 @@ fn remarks(change: impl FnOnce(&mut PathInputs)) -> Vec<(Stage, Outcome)> {
     let mut facts = facts();
     change(&mut facts);
     let steps = walk(&facts);
-    assert!(steps.iter().all(|step| step.is_wrong() != step.next.is_empty()), "{steps:#?}");
+    assert!(steps.iter().all(|step| step.is_failing() != step.next.is_empty()), "{steps:#?}");
     steps
         .iter()
         .filter(|step| step.outcome != Passes)

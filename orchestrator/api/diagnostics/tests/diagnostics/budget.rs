@@ -26,7 +26,7 @@ fn read_budget_is_per_namespace_and_exhaustion_is_reported() {
     let troubles = world.look().survey("").troubles;
     let reason = |name: &str| {
         let found = troubles.iter().find(|trouble| {
-            trouble.also_affects.iter().chain([&trouble.about]).any(|object| object.name == name)
+            trouble.also_affects.iter().chain([&trouble.subject]).any(|object| object.name == name)
         });
         found.map(|trouble| trouble.reason)
     };

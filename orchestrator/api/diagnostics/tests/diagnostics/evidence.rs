@@ -70,7 +70,7 @@ fn one_object_shows_what_the_list_knows_of_it() {
         (trouble.reason, &related[..]),
         (Reason::CrashLoop, &[Reason::Misconfigured, Reason::BindingBroken][..])
     );
-    assert_eq!(trouble.also_affects, [cluster.at("service.web").about]);
+    assert_eq!(trouble.also_affects, [cluster.at("service.web").subject]);
     let of_tenant = cluster.tenant().at("shop", "deployment.web").unwrap();
     assert_eq!(of_tenant.related.len(), 1, "the role `view` may not read RoleBindings");
 }
@@ -103,8 +103,8 @@ fn acknowledged_warning_returns_when_it_becomes_an_outage() {
 fn operator_warning_about_a_custom_resource_is_listed_while_it_recurs() {
     let mut cluster = Fixture::with(ready());
     for (seconds_ago, expected) in [(1000, 0), (10, 1)] {
-        let about = json!({"apiVersion": "example.org/v1", "kind": "Certificate", "namespace": "shop", "name": "tls"});
-        let event = json!({"type": "Warning", "reason": "NoIssuer", "involvedObject": about, "lastTimestamp": ago(seconds_ago)});
+        let subject = json!({"apiVersion": "example.org/v1", "kind": "Certificate", "namespace": "shop", "name": "tls"});
+        let event = json!({"type": "Warning", "reason": "NoIssuer", "involvedObject": subject, "lastTimestamp": ago(seconds_ago)});
         cluster.put(resources::EVENTS, "shop/tls.1", event);
         assert_eq!(cluster.listed().len(), expected);
     }

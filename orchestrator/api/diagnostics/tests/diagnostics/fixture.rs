@@ -125,12 +125,12 @@ impl Fixture {
     }
 
     /// Adds an Event about an object in namespace `shop`. The Event's field path names the container `main`.
-    pub(crate) fn event(&mut self, about: &str, reason: &str, message: &str, seconds: i64) {
+    pub(crate) fn event(&mut self, subject: &str, reason: &str, message: &str, seconds: i64) {
         let event = json!({
-            "involvedObject": {"uid": about, "fieldPath": "spec.containers{main}"}, "reason": reason, "message": message,
+            "involvedObject": {"uid": subject, "fieldPath": "spec.containers{main}"}, "reason": reason, "message": message,
             "firstTimestamp": ago(seconds), "lastTimestamp": ago(seconds),
         });
-        self.put(resources::EVENTS, &format!("shop/{about}.{}", self.0.len()), event);
+        self.put(resources::EVENTS, &format!("shop/{subject}.{}", self.0.len()), event);
     }
 
     pub(crate) fn look(&self) -> DiagnosisContext<'_> {

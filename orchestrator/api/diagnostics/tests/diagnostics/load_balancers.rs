@@ -75,8 +75,9 @@ fn conflict_is_reported_while_another_controllers_status_stands() {
 fn refused_status_write_is_not_blamed_on_the_pools() {
     let mut world = Fixture::with(ready());
     world.put(resources::SERVICES, "shop/web", json!({"spec": {"type": "LoadBalancer"}}));
-    let about = json!({"apiVersion": "v1", "kind": "Service", "namespace": "shop", "name": "web", "uid": "web"});
-    let event = json!({"involvedObject": about, "reason": WRITE_REFUSED, "lastTimestamp": ago(1)});
+    let subject = json!({"apiVersion": "v1", "kind": "Service", "namespace": "shop", "name": "web", "uid": "web"});
+    let event =
+        json!({"involvedObject": subject, "reason": WRITE_REFUSED, "lastTimestamp": ago(1)});
     world.put(resources::EVENTS, "shop/refused.web.1", event);
     let reasons: Vec<_> = world.listed().iter().map(|listed| listed.2).collect();
     assert_eq!(reasons, [Reason::WriteRefused, Reason::NoEndpoints]);

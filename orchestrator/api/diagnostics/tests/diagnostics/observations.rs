@@ -206,10 +206,10 @@ fn dropped_connections_are_shown_with_the_workload() {
     let mut client = ready();
     client["metadata"]["labels"]["pod-template-hash"] = json!("1");
     let mut cluster = Fixture::with(client);
-    let about =
+    let subject =
         json!({"apiVersion": "v1", "kind": "Pod", "namespace": "shop", "name": "a", "uid": "a"});
     let event = json!({
-        "type": "Warning", "reason": CONNECTION_DROPPED, "message": "TCP port 8080", "involvedObject": about, "lastTimestamp": ago(20),
+        "type": "Warning", "reason": CONNECTION_DROPPED, "message": "TCP port 8080", "involvedObject": subject, "lastTimestamp": ago(20),
     });
     cluster.put(resources::EVENTS, "shop/a.1", event);
     assert_eq!(

@@ -33,18 +33,18 @@ fn pod_reports_why_its_pvc_is_unbound() {
         unplaced("0/3 nodes are available: 3 node(s) did not have enough free storage.");
     says(&world.at("pod.a"), Reason::ClaimMissing, "there is no PVC data", "claimName");
     world.put(CLAIMS, "shop/data", claim("fast", "Pending"));
-    for about in ["deployment.web", DATA] {
+    for subject in ["deployment.web", DATA] {
         says(
-            &world.at(about),
+            &world.at(subject),
             Reason::ClassMissing,
             "there is no StorageClass fast",
             "Create the StorageClass",
         );
     }
     world.put(CLAIMS, "shop/data", claim("late", "Pending"));
-    for about in ["pod.a", DATA] {
+    for subject in ["pod.a", DATA] {
         says(
-            &world.at(about),
+            &world.at(subject),
             Reason::NoRoom,
             "no node has enough free space for its volume",
             "smaller",
@@ -67,8 +67,13 @@ fn replicated_pvc_reports_out_of_sync_replicas() {
     says(&world.at(DATA), Reason::VolumeDegraded, "on n2 is stale", "podium volume list");
     bound["status"]["conditions"][0]["type"] = json!("VolumeClosed");
     world.put(CLAIMS, "shop/data", bound);
-    for about in ["pod.a", DATA] {
-        says(&world.at(about), Reason::VolumeClosed, "on n2 is stale", "accept-loss data -n shop");
+    for subject in ["pod.a", DATA] {
+        says(
+            &world.at(subject),
+            Reason::VolumeClosed,
+            "on n2 is stale",
+            "accept-loss data -n shop",
+        );
     }
 }
 
@@ -116,9 +121,9 @@ fn damaged_volume_names_the_commands_that_help() {
     );
     let failed = json!({"status": {"repair": {"failed": true, "message": "e2fsck failed"}}});
     world.put(resources::REPLICATED_VOLUMES, "handle", failed);
-    for about in ["pod.a", DATA] {
+    for subject in ["pod.a", DATA] {
         says(
-            &world.at(about),
+            &world.at(subject),
             Reason::VolumeDamaged,
             "e2fsck failed",
             "podium volume repair data -n shop",

@@ -12,9 +12,9 @@ use crate::fixture::{Fixture, ago, says};
 fn quarantine_is_shown_only_while_it_lasts() {
     let mut world = Fixture::new(0);
     let mut is_shown_after = |reason: &str, uid: &str, seconds| {
-        let about = json!({"apiVersion": "apps/v1", "kind": "Deployment", "namespace": "shop", "name": "web", "uid": uid});
+        let subject = json!({"apiVersion": "apps/v1", "kind": "Deployment", "namespace": "shop", "name": "web", "uid": uid});
         let event = json!({
-            "involvedObject": about, "reason": reason, "message": "panic at a.rs:1",
+            "involvedObject": subject, "reason": reason, "message": "panic at a.rs:1",
             "reportingComponent": "deployment-controller", "lastTimestamp": ago(seconds),
         });
         world.put(resources::EVENTS, &format!("shop/quarantine.web.{reason}"), event);
@@ -36,9 +36,9 @@ fn quarantine_is_shown_only_while_it_lasts() {
 fn refused_write_is_shown_only_while_it_lasts() {
     let mut world = Fixture::new(0);
     let mut is_shown_after = |reason: &str, seconds| {
-        let about = json!({"apiVersion": "apps/v1", "kind": "Deployment", "namespace": "shop", "name": "web", "uid": "web"});
+        let subject = json!({"apiVersion": "apps/v1", "kind": "Deployment", "namespace": "shop", "name": "web", "uid": "web"});
         let event = json!({
-            "involvedObject": about, "reason": reason, "message": "Cannot create replicasets.apps: denied",
+            "involvedObject": subject, "reason": reason, "message": "Cannot create replicasets.apps: denied",
             "reportingComponent": "deployment-controller", "lastTimestamp": ago(seconds),
         });
         world.put(resources::EVENTS, &format!("shop/refused.web.{reason}"), event);

@@ -22,7 +22,7 @@ fn pods_with_one_cause_are_merged_with_their_service() {
     let all = world.look().survey("").troubles;
     let because = format!("the registry has no image shop:1 ({NO_TAG}).");
     let service = world.at("service.web");
-    assert_eq!(all[0].also_affects, std::slice::from_ref(&service.about));
+    assert_eq!(all[0].also_affects, std::slice::from_ref(&service.subject));
     let diagnosis: Vec<_> =
         all.iter().chain([&service]).map(|it| (it.severity, it.cause.clone())).collect();
     let expected = [
