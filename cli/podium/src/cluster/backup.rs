@@ -225,7 +225,7 @@ fn fetch(FetchArgs { file, from, key }: &FetchArgs) -> anyhow::Result<()> {
             ))
         })?;
         worker.set_read_timeout(Some(WORKER_TIMEOUT))?;
-        worker.write_all(&key.ticket())?;
+        worker.write_all(&key.download_token())?;
         // The limit exceeds any real store, and stops an endless response.
         let bytes = progress::during("fetching the backup", || {
             std::io::copy(&mut worker.take(16 << 30), output)

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::Args;
 use futures::FutureExt as _;
 use podium_client::exit::ExitReason;
-use podium_restore::trash::Remainder;
+use podium_restore::trash::Leftover;
 use podium_restore::{Input, Options, Outcome, RestoreError, Selector, State, restore};
 
 use crate::confirm::Confirmation;
@@ -83,10 +83,10 @@ impl RunArgs {
         }
         client.show_next_plan();
         if !self.confirmation.is_given() {
-            let Outcome { items, remainders, .. } = plan(client, input, &options)?;
-            let obsolete = remainders.iter().filter(|remainder| {
-                matches!(remainder, Remainder::Obsolete { is_removed: true, .. })
-            });
+            let Outcome { items, leftovers, .. } = plan(client, input, &options)?;
+            let obsolete = leftovers
+                .iter()
+                .filter(|leftover| matches!(leftover, Leftover::Obsolete { is_removed: true, .. }));
             let replaced =
                 items.iter().filter(|item| item.state == State::Replace).count() + obsolete.count();
             let pending = items.iter().filter(|item| item.is_pending()).count();

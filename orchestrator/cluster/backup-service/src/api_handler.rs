@@ -66,8 +66,12 @@ impl BackupHandler {
             ("POST", wire::PARTIAL_VOLUME) => {
                 backups.forward(serde_json::from_str(about)?, body).await?;
             }
-            ("POST", wire::RECORDS) => backups.fill(about, decode_body(body).await?).await?,
-            ("POST", wire::END) => backups.end(about, decode_body(body).await?).await?,
+            ("POST", wire::RECORDS) => {
+                backups.write_restored_batch(about, decode_body(body).await?).await?;
+            }
+            ("POST", wire::END) => {
+                backups.complete_restore(about, decode_body(body).await?).await?;
+            }
             _ => anyhow::bail!("the backup API does not support {method} {path}"),
         }
         Ok(json!({}))

@@ -53,7 +53,7 @@ impl Backups {
         let name = name?;
         let count = workers.len();
         let request = MachineRequest::Keep(WorkerCopy {
-            ticket: Digest::of(&key.ticket()),
+            ticket: Digest::of(&key.download_token()),
             entries: digests,
         });
         let transfers =

@@ -160,7 +160,7 @@ impl JobRun<'_> {
         let pruner = Pruner {
             repository: &repository,
             retention: Retention {
-                founded,
+                cluster_created_at: founded,
                 spec: &self.plan.spec,
                 now: self.backups.pipeline.now().wall,
             },

@@ -81,7 +81,7 @@ pub struct Backups {
     /// Held while this voter uses volume snapshots, so that cleanup does not mistake them for orphans.
     pub snapshots: tokio::sync::RwLock<()>,
     /// Held while this voter starts a restore.
-    pub beginning: tokio::sync::Mutex<()>,
+    pub restore_start_lock: tokio::sync::Mutex<()>,
 }
 
 /// A machine cannot serve a request now, but may later.

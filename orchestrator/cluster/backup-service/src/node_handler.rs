@@ -30,7 +30,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub struct BackupAgent {
     pub disks: Arc<Disks>,
-    pub spare: Arc<WorkerCopyStore>,
+    pub worker_copies: Arc<WorkerCopyStore>,
 }
 
 impl BackupAgent {
@@ -70,7 +70,7 @@ impl BackupAgent {
             }
             // Store a copy of the state backup.
             MachineRequest::Keep(copy) => {
-                self.spare.update(session, copy).await?;
+                self.worker_copies.update(session, copy).await?;
                 MachineResponse::Done
             }
             MachineRequest::Probe(files) => {

@@ -35,7 +35,7 @@ impl Backups {
             loop {
                 let leader_state = self.store.standing();
                 tokio::select! {
-                    () = self.lead(leader_state), if leader_state.leads => {}
+                    () = self.reconcile_as_leader(leader_state), if leader_state.leads => {}
                     () = self.finish_pending_hooks(), if leader_state.leads => {}
                     _ = self.store.standing_other_than(leader_state) => {}
                 }
@@ -47,7 +47,7 @@ impl Backups {
     }
 
     /// Reconciles the BackupPlan whenever it changes or a job is due. Runs until it is dropped.
-    async fn lead(&self, leader_state: LeaderState) {
+    async fn reconcile_as_leader(&self, leader_state: LeaderState) {
         let mut changes = Informer::new(self.store.clone(), plan_key().storage_key());
         changes.next().await;
         self.clean_up().await;
@@ -147,7 +147,8 @@ impl Backups {
         }
         tracing::info!(?job, ?outcome, "BackupPlan job ended");
         if let Some(outcome) = outcome {
-            let status = schedule::after(&run.plan, job, &outcome, self.pipeline.now().wall);
+            let status =
+                schedule::status_after_job(&run.plan, job, &outcome, self.pipeline.now().wall);
             self.patch_status(plan, json!(status), leader_state).await?;
         }
         self.clean_up().await;

@@ -95,7 +95,7 @@ impl Backups {
     /// makes one guarded write: it creates the restore marker, deletes a batch of records, or, when none is left,
     /// raises the store's revision to the requested one and enters the `Filling` phase.
     pub(super) async fn begin(&self, request: RestoreRequest) -> anyhow::Result<RestoreProgress> {
-        let _exclusive = self.beginning.lock().await;
+        let _exclusive = self.restore_start_lock.lock().await;
         loop {
             let view = self.store.read().await?;
             let Some(Marker { progress, guard }) = read_marker(&view) else {
@@ -198,7 +198,11 @@ impl Backups {
     }
 
     /// Writes a batch of restored objects.
-    pub(super) async fn fill(&self, backup: &str, mut records: Records) -> anyhow::Result<()> {
+    pub(super) async fn write_restored_batch(
+        &self,
+        backup: &str,
+        mut records: Records,
+    ) -> anyhow::Result<()> {
         let view = self.store.read().await?;
         let Marker { guard, .. } = require_filling(&view, backup)?;
         credentials::drop_removed_users(&view, &mut records);
@@ -206,7 +210,11 @@ impl Backups {
     }
 
     /// Completes the restore with the backup's identity, except for the [`credentials`] that the target keeps.
-    pub(super) async fn end(&self, backup: &str, identity: Records) -> anyhow::Result<()> {
+    pub(super) async fn complete_restore(
+        &self,
+        backup: &str,
+        identity: Records,
+    ) -> anyhow::Result<()> {
         let view = self.store.read().await?;
         let Marker { progress, guard } = require_filling(&view, backup)?;
         check_expulsions_complete(&*self.store, &view)?;

@@ -41,7 +41,7 @@ impl ContentId {
     }
 
     /// Parses the ID from an object name. Returns `None` for an unrelated object under the chunk prefix.
-    pub(crate) fn of(name: &str) -> Option<Self> {
+    pub(crate) fn from_object_name(name: &str) -> Option<Self> {
         parse_hex(name.strip_prefix(CHUNKS)?).map(Self)
     }
 }

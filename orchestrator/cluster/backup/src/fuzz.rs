@@ -8,7 +8,8 @@ pub fn file(bytes: &[u8]) {
     for (name, archive::Extent { offset, length }) in
         archive::read_index(&mut std::io::Cursor::new(bytes)).unwrap_or_default()
     {
-        let _ = (crate::format::ContentId::of(&name), crate::format::revision_of(&name));
+        let _ =
+            (crate::format::ContentId::from_object_name(&name), crate::format::revision_of(&name));
         let _ = key.open(&name, bytes[offset as usize..][..length].to_vec());
     }
 }

@@ -61,7 +61,7 @@ impl Key {
 
     /// Returns the access token for downloading the backup copy that a worker holds. The token cannot decrypt anything.
     #[must_use]
-    pub fn ticket(&self) -> [u8; 32] {
+    pub fn download_token(&self) -> [u8; 32] {
         self.derive("ticket", &[])
     }
 

@@ -224,7 +224,7 @@ impl Pruner<'_> {
     async fn delete_loose_chunks(&self, usage: &Usage) -> Result<u64, BackupError> {
         usage.loose_chunks.optimize().await?;
         let unused = self.repository.store.list(CHUNKS).try_filter_map(|object| async move {
-            let Some(id) = ContentId::of(&object.name) else { return Ok(None) };
+            let Some(id) = ContentId::from_object_name(&object.name) else { return Ok(None) };
             let index = usage.loose_chunks.clone();
             let is_used = usage.pages.contains(&id)
                 || run_blocking(move || index.read().find(&shorten(id))).await?.is_some();

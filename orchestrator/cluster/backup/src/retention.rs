@@ -20,7 +20,7 @@ pub struct Retention<'a> {
     pub spec: &'a BackupPlanSpec,
     pub now: Timestamp,
     /// When the cluster was created. A restored cluster has the time of the original.
-    pub founded: Timestamp,
+    pub cluster_created_at: Timestamp,
 }
 
 impl Retention<'_> {
@@ -28,7 +28,7 @@ impl Retention<'_> {
     /// predecessor's data.
     #[must_use]
     pub fn is_foreign(&self, name: &str) -> bool {
-        parse_time(name).is_none_or(|time| time < self.founded)
+        parse_time(name).is_none_or(|time| time < self.cluster_created_at)
     }
 
     /// Selects the backups to retain. `names` is ordered oldest first. A setting or time that cannot be parsed retains
@@ -88,7 +88,7 @@ mod tests {
     fn select(spec: Value, now: &str, names: &[String]) -> Vec<String> {
         let retention = Retention {
             spec: &serde_json::from_value(spec).unwrap(),
-            founded: Timestamp::MIN,
+            cluster_created_at: Timestamp::MIN,
             now: now.parse().unwrap(),
         };
         retention.select(names).into_iter().cloned().collect()
@@ -114,7 +114,12 @@ mod tests {
             ["20270103T030000Z-1", "20270104T030000Z-2", "20270101T030000Z-3"].map(String::from);
         let founded = "2027-01-02T00:00:00Z".parse().unwrap();
         assert_eq!(
-            Retention { spec: &BackupPlanSpec::default(), now: founded, founded }.select(&names),
+            Retention {
+                spec: &BackupPlanSpec::default(),
+                now: founded,
+                cluster_created_at: founded
+            }
+            .select(&names),
             [&names[1], &names[2]].into()
         );
     }

@@ -213,7 +213,7 @@ fn find_due_time(plan: &BackupPlan, job: Job, now: Timestamp) -> Option<Timestam
 
 /// Returns the plan's status after a job. Cancelling one also cancels those that wait for the bucket.
 #[must_use]
-pub fn after(
+pub fn status_after_job(
     plan: &BackupPlan,
     job: Job,
     outcome: &JobOutcome,

@@ -44,7 +44,7 @@ pub const LABEL: &str = "podium.dev/backup-by";
 pub const ANNOTATION: &str = "podium.dev/backup";
 
 /// Port on which a worker serves its copy of the state backup as an [archive](crate::archive) to clients that first
-/// send the [access token](crate::Key::ticket).
+/// send the [access token](crate::Key::download_token).
 pub const COPY_PORT: u16 = 6447;
 /// Maximum frame size: enough for a chunk of store records, or for the list of all chunks of a store of several GiB.
 pub const FRAME_BYTES: usize = 4 << 20;

@@ -209,7 +209,7 @@ impl CertificateAuthority {
     /// Whether a certificate issued for this process needs no renewal.
     fn is_fresh(&self, issued: &IssuedCertificate) -> bool {
         Arc::ptr_eq(&issued.roots, &self.roots())
-            && !Renewal::of(serving_certificate::LIFETIME)
+            && !Renewal::for_lifetime(serving_certificate::LIFETIME)
                 .is_due(issued.until, OffsetDateTime::now_utc())
     }
 }

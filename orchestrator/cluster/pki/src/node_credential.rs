@@ -121,7 +121,7 @@ impl CredentialRenewer {
     /// returns.
     pub fn run(self, expiry: watch::Sender<Option<OffsetDateTime>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let renewal = Renewal::of(NODE_LIFE);
+            let renewal = Renewal::for_lifetime(NODE_LIFE);
             let mut published = self.published.clone();
             published.mark_unchanged();
             let mut until = self.read().map(|credential| credential.until);

@@ -71,11 +71,11 @@ async fn ensure_keys(store: &dyn StoreHandle) -> bool {
 fn nodes_support_tokens(view: &View) -> bool {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
     let nodes = view.range(&prefix).map(|record| serde_json::from_slice::<Value>(&record.value));
-    !nodes.filter_map(Result::ok).any(|node| lacks(&node, FEATURE))
+    !nodes.filter_map(Result::ok).any(|node| lacks_feature(&node, FEATURE))
 }
 
 /// Whether a Node runs a Podium version that lacks the feature.
-pub(crate) fn lacks(node: &Value, feature: &str) -> bool {
+pub(crate) fn lacks_feature(node: &Value, feature: &str) -> bool {
     let version = object::str_at(node, &["status", "nodeInfo", "kubeletVersion"]);
     let features = object::list_at(node, &["status", "declaredFeatures"]);
     version.is_some_and(|version| version.ends_with("+podium"))

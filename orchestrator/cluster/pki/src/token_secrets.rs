@@ -47,7 +47,7 @@ impl TokenController {
             loop {
                 let leader_state = store.standing();
                 tokio::select! {
-                    () = self.lead(), if leader_state.leads => {}
+                    () = self.reconcile_as_leader(), if leader_state.leads => {}
                     _ = store.standing_other_than(leader_state) => {}
                 }
             }
@@ -56,7 +56,7 @@ impl TokenController {
 
     /// Reconciles token Secrets while this member is the leader. A changed Secret or ServiceAccount reconciles the
     /// Secrets that it affects; a relist, a change of the signing keys or a retry reconciles all.
-    async fn lead(&self) {
+    async fn reconcile_as_leader(&self) {
         let follow = |prefix| Informer::new(Arc::clone(self.pipeline.store()), prefix);
         let all_secrets = ObjectKey::prefix(&resources::SECRETS, None);
         let mut secrets = follow(all_secrets.clone());

@@ -112,7 +112,7 @@ pub struct Reference<'a> {
 
 impl<'a> Reference<'a> {
     #[must_use]
-    pub fn to(object: &'a Value) -> Self {
+    pub fn from_object(object: &'a Value) -> Self {
         let text = |field: &str| object[field].as_str().unwrap_or_default();
         Self {
             api_version: text("apiVersion"),

@@ -67,7 +67,7 @@ impl<D: Destination> Executor<'_, D> {
                 (State::Replace, Some(live)) => {
                     item.state = to_state(self.replace(item, &live).await)?;
                 }
-                (State::Created, Some(live)) if item.filled.is_none() => {
+                (State::Created, Some(live)) if item.filled_claim_uid.is_none() => {
                     item.state = to_state(self.fill(item, &live).await)?;
                 }
                 (State::Created, _) => {}
@@ -121,7 +121,7 @@ impl<D: Destination> Executor<'_, D> {
             Ok(_) => return Ok(State::Restored),
             // Admission may reject a second copy before the server notices that the name is taken.
             Err(error @ RestoreError::Rejected { .. }) => {
-                get(self.cluster, Reference::to(&item.object)).await?.ok_or(error)?
+                get(self.cluster, Reference::from_object(&item.object)).await?.ok_or(error)?
             }
             Err(error) => return Err(error),
         };
@@ -131,7 +131,7 @@ impl<D: Destination> Executor<'_, D> {
                 let mut settings = self.build(item);
                 settings["metadata"]["resourceVersion"] =
                     live["metadata"]["resourceVersion"].clone();
-                self.cluster.send(Request::Patch(Reference::to(&live), &settings)).await?;
+                self.cluster.send(Request::Patch(Reference::from_object(&live), &settings)).await?;
                 Ok(if self.needs_completion(item) { State::Created } else { State::Restored })
             }
             State::Created => self.fill(item, &live).await,
@@ -174,7 +174,7 @@ impl<D: Destination> Executor<'_, D> {
     /// Updates the object in place, so that a policy is never absent and no operator runs its cleanup. Only a built-in
     /// object with other immutable fields is deleted.
     async fn replace(&self, item: &mut Item, planned: &Value) -> Result<State, RestoreError> {
-        if let Some(live) = get(self.cluster, Reference::to(planned)).await? {
+        if let Some(live) = get(self.cluster, Reference::from_object(planned)).await? {
             let mut object = item.object.clone();
             object::set_annotation(&mut object, trash::RESTORED_FROM, Some(&item.mark.to_string()));
             for field in ["uid", "resourceVersion", "finalizers", "ownerReferences"] {
@@ -231,13 +231,13 @@ impl<D: Destination> Executor<'_, D> {
             VolumePlan::Copy | VolumePlan::Verify => {
                 self.cluster.copy_data(item, claim, None).await?;
                 let patch = json!({"metadata": {"uid": object::uid(claim), "labels": {trash::EVICTION: null}}});
-                self.cluster.send(Request::Patch(Reference::to(claim), &patch)).await?;
+                self.cluster.send(Request::Patch(Reference::from_object(claim), &patch)).await?;
             }
             VolumePlan::Rebind(volume) | VolumePlan::Create(volume) => {
                 self.bind(item, claim, volume).await?;
             }
         }
-        item.filled = item.is_claim().then(|| object::uid(claim).to_owned());
+        item.filled_claim_uid = item.is_claim().then(|| object::uid(claim).to_owned());
         Ok(State::Created)
     }
 
@@ -296,7 +296,9 @@ impl<D: Destination> Executor<'_, D> {
         }
         let requests: Vec<Request<'_>> = patches
             .iter()
-            .map(|(index, patch)| Request::Patch(Reference::to(&items[*index].object), patch))
+            .map(|(index, patch)| {
+                Request::Patch(Reference::from_object(&items[*index].object), patch)
+            })
             .collect();
         for ((index, _), result) in patches.iter().zip(self.cluster.send_all(&requests).await) {
             let item = &mut items[*index];
@@ -348,7 +350,7 @@ impl<D: Destination> Executor<'_, D> {
 fn build_completion(item: &Item, owners: Vec<Value>) -> Value {
     let mut metadata =
         json!({"annotations": {trash::RESTORED_FROM: item.mark.to_complete().to_string()}});
-    if let Some(uid) = &item.filled {
+    if let Some(uid) = &item.filled_claim_uid {
         metadata["uid"] = json!(uid);
     }
     if !owners.is_empty() {

@@ -28,7 +28,7 @@ pub struct Item {
     /// The fields that the API server did not store, because the CRD lacks them.
     pub(crate) dropped_fields: Vec<String>,
     /// The UID of the claim that this run has given the data.
-    pub(crate) filled: Option<String>,
+    pub(crate) filled_claim_uid: Option<String>,
     /// Within a stage, items with the same number are created concurrently.
     pub(crate) wave: usize,
 }
@@ -103,7 +103,7 @@ pub enum Stage {
 impl Stage {
     /// Returns the stage in which the objects of a resource are created.
     #[must_use]
-    pub fn of(resource: &GroupResource) -> Self {
+    pub fn for_resource(resource: &GroupResource) -> Self {
         let Some(built_in) = kinds::stored(resource) else { return Self::Custom };
         match &*resource.resource {
             "roles" | "serviceaccounts" => Self::Roles,
@@ -189,7 +189,7 @@ impl Item {
 
     #[must_use]
     pub fn stage(&self) -> Stage {
-        Stage::of(&self.key.resource)
+        Stage::for_resource(&self.key.resource)
     }
 
     pub(crate) fn is_history(&self) -> bool {

@@ -96,7 +96,7 @@ fn list_reads(items: &[Item]) -> Vec<(GroupResource, Request<'_>)> {
     let mut names_by_collection = BTreeMap::<_, BTreeSet<&str>>::new();
     let core = |resource, kind, namespace| (resource, Reference::core(kind, namespace, ""));
     for item in items {
-        let reference = Reference::to(&item.object);
+        let reference = Reference::from_object(&item.object);
         names_by_collection
             .entry((item.key.resource.clone(), Reference { name: "", ..reference }))
             .or_default()

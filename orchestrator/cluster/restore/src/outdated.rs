@@ -69,9 +69,11 @@ async fn scale_down_other_revisions(
     deployment: &Value,
     reservations: &Reservations,
 ) -> Result<Vec<String>, RestoreError> {
-    let mut sets =
-        list(cluster, Reference { kind: "ReplicaSet", name: "", ..Reference::to(deployment) })
-            .await?;
+    let mut sets = list(
+        cluster,
+        Reference { kind: "ReplicaSet", name: "", ..Reference::from_object(deployment) },
+    )
+    .await?;
     sets.retain(|set| {
         let mut template = set["spec"]["template"].clone();
         remove_fields(&mut template, "/metadata/labels", &["pod-template-hash"]);
@@ -82,7 +84,10 @@ async fn scale_down_other_revisions(
     for set in &sets {
         if set["spec"]["replicas"] != 0 {
             cluster
-                .send(Request::Patch(Reference::to(set), &json!({"spec": {"replicas": 0}})))
+                .send(Request::Patch(
+                    Reference::from_object(set),
+                    &json!({"spec": {"replicas": 0}}),
+                ))
                 .await?;
         }
         wait_until_observed(cluster, set).await?;
@@ -95,7 +100,7 @@ async fn wait_until_observed(
     cluster: &impl Destination,
     workload: &Value,
 ) -> Result<Value, RestoreError> {
-    let reference = Reference::to(workload);
+    let reference = Reference::from_object(workload);
     for _ in 0..OBSERVATION_SECONDS {
         let live = get(cluster, reference).await?.unwrap_or_default();
         let status: WorkloadStatus = read_view(&live, &["status"]);

@@ -52,7 +52,7 @@ pub(crate) fn prepare(selection: &Selection, options: &Options) -> Vec<Item> {
 /// Builds the item for one saved object: stripped, and renamed or paused as the options say.
 fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> Item {
     let original = &selection.objects[key];
-    let role = if selection.named.contains(key) {
+    let role = if selection.requested.contains(key) {
         Role::Named
     } else if selection.dependencies.contains(key) {
         Role::Dependency
@@ -71,7 +71,7 @@ fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> It
         notes: Vec::new(),
         lacks_status: false,
         dropped_fields: Vec::new(),
-        filled: None,
+        filled_claim_uid: None,
         wave: 0,
     };
     if let Some(status) = rewrite::find_lasting_status(&key.resource, original) {
@@ -86,7 +86,7 @@ fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> It
                 .push("the release needs `helm rollback` before its next upgrade".to_owned()),
         }
     }
-    if let Some((named, new_name)) = selection.named.first().zip(options.new_name.as_deref()) {
+    if let Some((named, new_name)) = selection.requested.first().zip(options.new_name.as_deref()) {
         rename::apply(&mut item, named, new_name);
     }
     if options.paused {

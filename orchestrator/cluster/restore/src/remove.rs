@@ -24,7 +24,7 @@ const FINALIZER_SECONDS: i64 = 10;
 pub(crate) struct Remover<'a, D> {
     pub(crate) cluster: &'a D,
     /// The trash entry of all that this run replaces. Its ID is the UID of its first object.
-    pub(crate) entry: OnceLock<String>,
+    pub(crate) trash_entry_id: OnceLock<String>,
 }
 
 impl<D: Destination> Remover<'_, D> {
@@ -152,7 +152,7 @@ impl<D: Destination> Remover<'_, D> {
         if is_terminating(live) {
             return Ok(());
         }
-        let entry = self.entry.get().map_or(object::uid(live), String::as_str);
+        let entry = self.trash_entry_id.get().map_or(object::uid(live), String::as_str);
         if self.send_deletion(live, propagation, Some(entry)).await? {
             self.record_entry(entry);
         }
@@ -161,14 +161,15 @@ impl<D: Destination> Remover<'_, D> {
 
     /// Updates an object if the trash can keep its old version.
     pub(crate) async fn overwrite(&self, object: &Value) -> Result<Value, RestoreError> {
-        let entry = self.entry.get().cloned().unwrap_or_else(|| self.cluster.generate_id());
+        let entry =
+            self.trash_entry_id.get().cloned().unwrap_or_else(|| self.cluster.generate_id());
         let stored = self.cluster.send(Request::Overwrite { object, entry: &entry }).await?;
         self.record_entry(&entry);
         Ok(stored)
     }
 
     fn record_entry(&self, entry: &str) {
-        if self.entry.set(entry.to_owned()).is_ok() {
+        if self.trash_entry_id.set(entry.to_owned()).is_ok() {
             self.cluster.report(Progress::Replacing { entry });
         }
     }
@@ -191,7 +192,7 @@ impl<D: Destination> Remover<'_, D> {
         let grace_seconds =
             object::i64_at(deleted, &["spec", "terminationGracePeriodSeconds"]).unwrap_or_default();
         for second in 1..DELETION_SECONDS.saturating_add(grace_seconds) {
-            let live = get(self.cluster, Reference::to(deleted)).await?;
+            let live = get(self.cluster, Reference::from_object(deleted)).await?;
             let Some(live) = live.filter(|live| object::uid(live) == object::uid(deleted)) else {
                 return Ok(());
             };
@@ -208,7 +209,7 @@ impl<D: Destination> Remover<'_, D> {
 
     /// Lists the objects that the deletion of a Namespace or CRD takes along.
     async fn list_contents(&self, container: &Value) -> Result<Vec<Value>, RestoreError> {
-        match Reference::to(container).kind {
+        match Reference::from_object(container).kind {
             "Namespace" => {
                 let contents =
                     self.cluster.send(Request::ListContents(object::name(container))).await?;
@@ -245,7 +246,7 @@ impl<D: Destination> Remover<'_, D> {
             describe(live)
         )));
         let patch = json!({"metadata": {"resourceVersion": object::resource_version(live), "finalizers": kept}});
-        match self.cluster.send(Request::Patch(Reference::to(live), &patch)).await {
+        match self.cluster.send(Request::Patch(Reference::from_object(live), &patch)).await {
             Err(RestoreError::Rejected { code: 404 | 409, .. }) => Ok(()),
             result => result.map(drop),
         }
@@ -259,6 +260,6 @@ fn is_built_in(finalizer: &str) -> bool {
 }
 
 fn describe(object: &Value) -> String {
-    let Reference { kind, name, .. } = Reference::to(object);
+    let Reference { kind, name, .. } = Reference::from_object(object);
     format!("{}/{name}", kind.to_ascii_lowercase())
 }

@@ -113,7 +113,7 @@ async fn patch_pods(
 ) -> Result<(), RestoreError> {
     for pod in list(cluster, Reference::core("Pod", namespace, "")).await? {
         let Some(patch) = build_patch(&pod) else { continue };
-        match cluster.send(Request::Patch(Reference::to(&pod), &patch)).await {
+        match cluster.send(Request::Patch(Reference::from_object(&pod), &patch)).await {
             Ok(_) | Err(RestoreError::Rejected { code: 404 | 409, .. }) => {}
             Err(error) => return Err(error),
         }

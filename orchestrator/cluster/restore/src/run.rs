@@ -12,7 +12,7 @@ use crate::item::is_terminating;
 use crate::observe::observe;
 use crate::remove::Remover;
 use crate::reserve::{release, reserve, resume_pods};
-use crate::trash::{self, Deletions, Query, Remainder};
+use crate::trash::{self, Deletions, Leftover, Query};
 use crate::{
     Destination, Item, Options, Progress, RestoreError, Role, Selection, Stage, State, outdated,
     plan, preflight, verify,
@@ -39,7 +39,7 @@ pub struct Outcome {
     /// The final states, or the plan of a dry run.
     pub items: Vec<Item>,
     /// What concerns the result beside the items.
-    pub remainders: Vec<Remainder>,
+    pub leftovers: Vec<Leftover>,
     /// The trash entry that has the replaced objects.
     pub replaced: Option<String>,
     /// The names that are still reserved. The pods that use them wait.
@@ -52,7 +52,7 @@ impl Outcome {
     pub fn is_success(&self) -> bool {
         self.list_obstacles().is_empty()
             && !self.items.iter().any(Item::is_unresolved)
-            && !self.remainders.iter().any(Remainder::is_failure)
+            && !self.leftovers.iter().any(Leftover::is_failure)
     }
 
     /// Lists the items that need `--replace`. An object without data is among them if it was named, or if nothing could
@@ -76,7 +76,7 @@ impl Outcome {
 
 /// Restores objects with their data: makes a plan, executes it, and with `--replace` removes the obsolete objects,
 /// those of an earlier import that its source no longer has. What the user must know beside the items is reported in
-/// `remainders`. After an error, repeating the call continues the restore.
+/// `leftovers`. After an error, repeating the call continues the restore.
 pub async fn restore(
     cluster: &impl Destination,
     input: Input<'_>,
@@ -88,7 +88,7 @@ pub async fn restore(
     if options.replace && trash::list(cluster).await?.retention_seconds == 0 {
         return Err(RestoreError::TrashOff);
     }
-    let remover = Remover { cluster, entry: OnceLock::new() };
+    let remover = Remover { cluster, trash_entry_id: OnceLock::new() };
     let mut run = Run {
         executor: Executor { cluster, remover: &remover },
         input,
@@ -101,22 +101,22 @@ pub async fn restore(
     // Obsolete workloads must not start on the new data, and an obsolete policy protects until its successor exists.
     let (obsolete_policies, other_obsolete): (Vec<_>, Vec<_>) =
         obsolete.into_iter().partition(|(key, _)| key.resource == resources::NETWORK_POLICIES);
-    outcome.remainders = run.remove_obsolete(&other_obsolete, may_remove(&outcome.items)).await?;
+    outcome.leftovers = run.remove_obsolete(&other_obsolete, may_remove(&outcome.items)).await?;
     if !options.dry_run {
         // A removal changes the cluster, which outdates the plan.
-        let has_removed_objects = remover.entry.get().is_some();
+        let has_removed_objects = remover.trash_entry_id.get().is_some();
         if has_removed_objects {
             outcome.items = run.plan().await?;
         }
         run.execute_plan(&mut outcome).await?;
     }
     outcome
-        .remainders
+        .leftovers
         .extend(run.remove_obsolete(&obsolete_policies, may_remove(&outcome.items)).await?);
-    outcome.remainders.append(&mut run.deletions.remainders);
+    outcome.leftovers.append(&mut run.deletions.leftovers);
     let stopped = outcome.reserved.extract_if(.., |key| key.resource == resources::PODS);
-    outcome.remainders.extend(stopped.map(Remainder::StoppedPod));
-    outcome.replaced = remover.entry.get().cloned();
+    outcome.leftovers.extend(stopped.map(Leftover::StoppedPod));
+    outcome.replaced = remover.trash_entry_id.get().cloned();
     if outcome.is_success() && !options.dry_run {
         resume_pods(cluster, &outcome.items).await?;
         run.purge_restored_entries(&mut outcome).await?;
@@ -143,7 +143,7 @@ impl<'a, D: Destination> Run<'a, D> {
         &self,
         objects: &[(&ObjectKey, &Value)],
         is_removed: bool,
-    ) -> Result<Vec<Remainder>, RestoreError> {
+    ) -> Result<Vec<Leftover>, RestoreError> {
         if is_removed && !self.options.dry_run {
             for (_, live) in objects {
                 self.executor.remover.delete(live, Propagation::Background).await?;
@@ -151,7 +151,7 @@ impl<'a, D: Destination> Run<'a, D> {
         }
         Ok(objects
             .iter()
-            .map(|&(key, _)| Remainder::Obsolete { key: key.clone(), is_removed })
+            .map(|&(key, _)| Leftover::Obsolete { key: key.clone(), is_removed })
             .collect())
     }
 
@@ -161,7 +161,7 @@ impl<'a, D: Destination> Run<'a, D> {
         trash::purge(self.executor.cluster, &undone_ids).await?;
         for id in self.deletions.objects.keys() {
             if undone_ids.binary_search(&id.as_str()).is_err() {
-                outcome.remainders.push(Remainder::Kept(id.clone()));
+                outcome.leftovers.push(Leftover::Kept(id.clone()));
             }
         }
         Ok(())

@@ -17,7 +17,7 @@ use crate::{Objects, RestoreError, workload};
 pub struct Selection {
     pub objects: Objects,
     /// The objects that the user named. They are restored even if their owners are gone.
-    pub named: BTreeSet<ObjectKey>,
+    pub requested: BTreeSet<ObjectKey>,
     /// The objects that are included only because others need them.
     pub dependencies: BTreeSet<ObjectKey>,
     /// When the objects were deleted or backed up.
@@ -122,7 +122,7 @@ impl Selection {
     /// Adds the named objects with everything that their deletion would take along. An earlier object with the same key
     /// stays.
     pub(crate) fn add(&mut self, saved: &Objects, named: &[ObjectKey]) {
-        self.named.extend(named.iter().cloned());
+        self.requested.extend(named.iter().cloned());
         let mut keys: BTreeSet<&ObjectKey> = named.iter().collect();
         let mut uids = BTreeSet::new();
         // Repeat until no more dependents are found.

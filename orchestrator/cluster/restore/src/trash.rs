@@ -43,7 +43,7 @@ pub struct Entry {
 
 /// Something that a restore leaves behind. The strings are entry IDs, unless noted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Remainder {
+pub enum Leftover {
     /// Not all of this deletion is restored, so it stays in the trash.
     Kept(String),
     /// The trash has only the claims of this deletion.
@@ -62,7 +62,7 @@ pub enum Remainder {
     StoppedPod(ObjectKey),
 }
 
-impl Remainder {
+impl Leftover {
     #[must_use]
     pub fn is_failure(&self) -> bool {
         matches!(
@@ -149,16 +149,16 @@ struct Contents {
 #[derive(Default)]
 pub(crate) struct Deletions {
     /// The IDs of all entries at the start. Later deletions are not part of the undelete.
-    known: Option<BTreeSet<String>>,
+    initial_ids: Option<BTreeSet<String>>,
     pub(crate) objects: BTreeMap<String, Objects>,
     /// An object whose deletion has not finished.
     pub(crate) waits_for: Option<String>,
-    pub(crate) remainders: Vec<Remainder>,
+    pub(crate) leftovers: Vec<Leftover>,
 }
 
 impl Deletions {
     /// Reads the objects that the query selects from the trash, with their dependencies, and records in
-    /// `self.remainders` what stays behind. It may be called repeatedly, because an entry grows while its deletion is
+    /// `self.leftovers` what stays behind. It may be called repeatedly, because an entry grows while its deletion is
     /// in progress; entries that are newer than the first call are ignored.
     pub(crate) async fn load(
         &mut self,
@@ -167,16 +167,16 @@ impl Deletions {
     ) -> Result<Selection, RestoreError> {
         let mut entries = list(cluster).await?.entries;
         let known = self
-            .known
+            .initial_ids
             .take()
             .unwrap_or_else(|| entries.iter().map(|entry| entry.id.clone()).collect());
         entries.retain(|entry| known.contains(&entry.id));
-        *self = Self { known: Some(known), ..Self::default() };
+        *self = Self { initial_ids: Some(known), ..Self::default() };
         let mut choices = query.choose(&entries)?;
         if let Some(release) = &query.release {
             let mut candidates = Self::default();
             candidates.read(cluster, choices.iter().map(|choice| choice.entry).collect()).await?;
-            self.remainders.extend(query.keep_release(
+            self.leftovers.extend(query.keep_release(
                 release,
                 &mut choices,
                 &candidates.objects,
@@ -197,7 +197,7 @@ impl Deletions {
                 key.resource == resources::PERSISTENT_VOLUME_CLAIMS && !query.objects.is_empty()
             });
             if choice.entry.is_partial && !wants_only_named_claims {
-                self.remainders.push(Remainder::Partial(choice.entry.id.clone()));
+                self.leftovers.push(Leftover::Partial(choice.entry.id.clone()));
             }
         }
         // An entry of objects that a restore has replaced is used only if it was chosen.
@@ -289,15 +289,15 @@ impl Deletions {
         };
         for entry in related.iter().filter(has_volume) {
             let claims = entry.list_claims().filter(|key| {
-                selection.named.contains(&ObjectKey::of_namespace(&key.namespace))
+                selection.requested.contains(&ObjectKey::of_namespace(&key.namespace))
                     && !selection.objects.contains_key(key)
             });
-            self.remainders.extend(
-                claims.map(|key| Remainder::Claim { key: key.clone(), id: entry.id.clone() }),
+            self.leftovers.extend(
+                claims.map(|key| Leftover::Claim { key: key.clone(), id: entry.id.clone() }),
             );
         }
         if !related.is_empty() {
-            self.remainders.push(Remainder::Related(related.len()));
+            self.leftovers.push(Leftover::Related(related.len()));
         }
     }
 
@@ -319,7 +319,7 @@ impl Deletions {
             let contents: Contents =
                 serde_json::from_value(response?).map_err(|_| RestoreError::InvalidTrash)?;
             self.waits_for = contents.waits_for.or(self.waits_for.take());
-            self.remainders.extend(contents.missing.map(Remainder::Unfinished));
+            self.leftovers.extend(contents.missing.map(Leftover::Unfinished));
             for (id, objects) in contents.entries {
                 let objects: Option<Objects> = objects
                     .into_iter()

@@ -27,7 +27,7 @@ pub(crate) fn verify(items: &mut [Item], observed: &Observation) {
             continue;
         };
         if has_other_values(item, live)
-            || item.filled.as_ref().is_some_and(|uid| uid != object::uid(live))
+            || item.filled_claim_uid.as_ref().is_some_and(|uid| uid != object::uid(live))
         {
             item.state = describe_obstacle(item, live);
             item.notes.push(

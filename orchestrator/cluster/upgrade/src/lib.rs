@@ -326,9 +326,9 @@ impl OsUpgrader {
         let inventory = self.inventory.borrow();
         let slots = Slots {
             running: &inventory.running,
-            other: inventory.other.as_ref(),
+            inactive: inventory.inactive.as_ref(),
             failed: inventory.failed.as_deref(),
-            tried,
+            last_attempt: tried,
             refusals: &progress.refusals,
             is_checked: progress.is_checked,
         };
@@ -377,7 +377,7 @@ impl OsUpgrader {
             previous_image::confirm(
                 &assessment_record,
                 &inventory.running,
-                inventory.other.as_ref(),
+                inventory.inactive.as_ref(),
             )
         };
         let previous_digest = spawn_blocking(find_previous_digest).await.unwrap_or_default();
@@ -394,7 +394,7 @@ impl OsUpgrader {
             slot_bytes: inventory.free_bytes,
             memory_bytes,
             // An error if the running slot is not a valid rollback target.
-            fallback: inventory.unfit.map_or(Ok(()), Err),
+            fallback: inventory.rollback_obstacle.map_or(Ok(()), Err),
             voters: if will_reboot { self.voters() } else { Vec::new() },
         }
     }
@@ -460,7 +460,7 @@ impl OsUpgrader {
             }
         }
         let has_expected_image = |slot: &OsSlot| slot.digest == expected.image.digest;
-        if !self.inventory.borrow().other.as_ref().is_some_and(has_expected_image) {
+        if !self.inventory.borrow().inactive.as_ref().is_some_and(has_expected_image) {
             let message = format!("cannot verify {version} after writing it to the boot slot");
             return Err(ReceiveError::Broken(message));
         }

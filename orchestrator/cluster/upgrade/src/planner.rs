@@ -24,11 +24,11 @@ pub(crate) struct Slots<'a> {
     /// The boot slot of the running image.
     pub(crate) running: &'a OsSlot,
     /// The inactive boot slot, if it holds an image.
-    pub(crate) other: Option<&'a OsSlot>,
+    pub(crate) inactive: Option<&'a OsSlot>,
     /// The reason why booting the inactive slot failed, if it did.
     pub(crate) failed: Option<&'a str>,
     /// The last boot attempt.
-    pub(crate) tried: BootAttempts,
+    pub(crate) last_attempt: BootAttempts,
     /// The preflight checks that failed in the last evaluation.
     pub(crate) refusals: &'a [OsRefusal],
     /// Whether the checks have been evaluated for the image in the inactive slot.
@@ -51,7 +51,7 @@ pub(crate) enum Action {
 pub(crate) fn next(order: Option<&OsOrder>, slots: &Slots<'_>) -> (OsStatus, Action) {
     let status = OsStatus {
         running: slots.running.clone(),
-        other: slots.other.cloned(),
+        other: slots.inactive.cloned(),
         ..OsStatus::default()
     };
     let Some(order) = order else { return (status, Action::Nothing) };
@@ -81,11 +81,14 @@ fn evaluate<'a>(order: &OsOrder, slots: &Slots<'a>) -> (OsPhase, &'a str, Action
         let phase = if slots.running.blessed { OsPhase::Running } else { OsPhase::Trying };
         return (phase, "", Action::Nothing);
     }
-    let boot_attempts =
-        if slots.tried.generation == order.generation { slots.tried.times } else { 0 };
+    let boot_attempts = if slots.last_attempt.generation == order.generation {
+        slots.last_attempt.times
+    } else {
+        0
+    };
     let has_failed_checks = !slots.refusals.is_empty();
     // Match on the inactive slot, if it has the requested image, and on the reason why its boot failed.
-    match (slots.other.filter(|slot| has_requested_image(slot)), slots.failed) {
+    match (slots.inactive.filter(|slot| has_requested_image(slot)), slots.failed) {
         (Some(_), Some(reason)) if boot_attempts > 0 => {
             (OsPhase::FellBack, reason, Action::Nothing)
         }
@@ -127,13 +130,13 @@ mod tests {
         let unknown = OsSlot { version: "0.2.0".to_owned(), ..OsSlot::default() };
         let usual = Slots {
             running: &old,
-            other: None,
+            inactive: None,
             failed: None,
-            tried: BootAttempts::default(),
+            last_attempt: BootAttempts::default(),
             refusals: &[],
             is_checked: true,
         };
-        let staged = Slots { other: Some(&on_trial), ..usual };
+        let staged = Slots { inactive: Some(&on_trial), ..usual };
         let tried = |generation, times| BootAttempts { generation, times };
         for (boot, slots, phase, action) in [
             (true, usual, OsPhase::Fetching, Action::Fetch),
@@ -143,36 +146,41 @@ mod tests {
             (false, Slots { refusals: &refusal, ..staged }, OsPhase::Refused, Action::Check),
             (true, staged, OsPhase::Booting, Action::Boot),
             (true, Slots { refusals: &refusal, ..staged }, OsPhase::Refused, Action::Boot),
-            (true, Slots { tried: tried(7, 1), ..staged }, OsPhase::Booting, Action::Boot),
-            (true, Slots { tried: tried(7, 3), ..staged }, OsPhase::FellBack, Action::Nothing),
+            (true, Slots { last_attempt: tried(7, 1), ..staged }, OsPhase::Booting, Action::Boot),
+            (
+                true,
+                Slots { last_attempt: tried(7, 3), ..staged },
+                OsPhase::FellBack,
+                Action::Nothing,
+            ),
             (true, Slots { running: &on_trial, ..usual }, OsPhase::Trying, Action::Nothing),
             (true, Slots { running: &new, ..usual }, OsPhase::Running, Action::Nothing),
             (true, Slots { running: &unknown, ..usual }, OsPhase::Trying, Action::Nothing),
             (
                 true,
-                Slots { failed: Some("why"), tried: tried(7, 1), ..staged },
+                Slots { failed: Some("why"), last_attempt: tried(7, 1), ..staged },
                 OsPhase::FellBack,
                 Action::Nothing,
             ),
             // A new generation is retried.
             (
                 true,
-                Slots { failed: Some("why"), tried: tried(6, 1), ..staged },
+                Slots { failed: Some("why"), last_attempt: tried(6, 1), ..staged },
                 OsPhase::Booting,
                 Action::Boot,
             ),
             // A missing image is fetched again, regardless of earlier attempts.
             (
                 true,
-                Slots { failed: Some("why"), tried: tried(7, 1), ..usual },
+                Slots { failed: Some("why"), last_attempt: tried(7, 1), ..usual },
                 OsPhase::Fetching,
                 Action::Fetch,
             ),
             // An unreadable image is fetched again too.
-            (true, Slots { other: Some(&damaged), ..usual }, OsPhase::Fetching, Action::Fetch),
+            (true, Slots { inactive: Some(&damaged), ..usual }, OsPhase::Fetching, Action::Fetch),
             (
                 true,
-                Slots { other: Some(&slot("0.3.0", true)), ..usual },
+                Slots { inactive: Some(&slot("0.3.0", true)), ..usual },
                 OsPhase::Fetching,
                 Action::Fetch,
             ),

@@ -15,9 +15,9 @@ pub struct SlotInventory {
     /// The boot slot of the running image.
     pub running: OsSlot,
     /// The reason why the running slot is not a valid rollback target, if any.
-    pub unfit: Option<String>,
+    pub rollback_obstacle: Option<String>,
     /// The inactive boot slot, if it holds an image.
-    pub other: Option<OsSlot>,
+    pub inactive: Option<OsSlot>,
     /// The reason why booting the inactive slot failed, if it did.
     pub failed: Option<String>,
     /// The images in the slots, by digest.
@@ -33,8 +33,8 @@ pub struct SlotInventory {
 pub(crate) type DigestCache = BTreeMap<(OsImageId, u32), ImageInfo>;
 
 /// Inspects the boot slots for their images' digests, the free space, and the lowest store level that the images
-/// support. `unfit` is set to the reason why the running slot is not a valid rollback target, if any. Blocks while it
-/// reads uncached images.
+/// support. `rollback_obstacle` is set to the reason why the running slot is not a valid rollback target, if any.
+/// Blocks while it reads uncached images.
 pub(crate) fn scan(
     status: &SlotsStatus,
     running: OsImageId,
@@ -43,12 +43,16 @@ pub(crate) fn scan(
     let version = running.version.to_string();
     let unfit = Some(format!("{version} is not in a slot"));
     let running_slot = OsSlot { version, blessed: status.blessed, ..OsSlot::default() };
-    let mut inventory = SlotInventory { running: running_slot, unfit, ..SlotInventory::default() };
+    let mut inventory = SlotInventory {
+        running: running_slot,
+        rollback_obstacle: unfit,
+        ..SlotInventory::default()
+    };
     let Some(path) = &status.partition else { return inventory };
     let partition = match Partition::open(path) {
         Ok(partition) => partition,
         Err(error) => {
-            inventory.unfit = Some(format!("{:#}", anyhow::Error::from(error)));
+            inventory.rollback_obstacle = Some(format!("{:#}", anyhow::Error::from(error)));
             return inventory;
         }
     };
@@ -61,12 +65,13 @@ pub(crate) fn scan(
         inventory.images.insert(digest.clone(), slot.image);
         if slot.image == running {
             let on_trial = (!status.blessed).then(|| format!("{running} is not blessed yet"));
-            inventory.unfit = damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
+            inventory.rollback_obstacle =
+                damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
             inventory.running.digest = digest;
         } else {
             // A power loss can leave two inactive slots. The later one is newer.
             let version = slot.image.version.to_string();
-            inventory.other = Some(OsSlot { version, digest, blessed: slot.tries.is_none() });
+            inventory.inactive = Some(OsSlot { version, digest, blessed: slot.tries.is_none() });
             let reported =
                 status.other.as_ref().filter(|other| other.version == slot.image.version);
             inventory.failed = reported.and_then(|other| other.failed.clone());

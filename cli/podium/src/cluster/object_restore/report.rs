@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use podium_restore::trash::Remainder;
+use podium_restore::trash::Leftover;
 use podium_restore::{Item, Origin, Outcome, Role, State, VolumePlan, format_key};
 use serde_json::{Value, json};
 
@@ -41,10 +41,10 @@ impl RunArgs {
         }
         output::print_result(&result, text)?;
         let (losses, hints): (Vec<_>, Vec<_>) =
-            outcome.remainders.iter().partition(|remainder| remainder.is_failure());
+            outcome.leftovers.iter().partition(|leftover| leftover.is_failure());
         hints
             .into_iter()
-            .map(describe_remainder)
+            .map(describe_leftover)
             .chain(describe_reservations(outcome))
             .for_each(progress::note);
         if outcome.is_success() {
@@ -56,7 +56,7 @@ impl RunArgs {
             return Ok(());
         }
         let mut lines = list_remedies(outcome);
-        lines.extend(losses.into_iter().map(describe_remainder));
+        lines.extend(losses.into_iter().map(describe_leftover));
         anyhow::bail!(lines.join("\n"))
     }
 }
@@ -107,36 +107,36 @@ fn describe_reservations(outcome: &Outcome) -> impl Iterator<Item = String> {
 }
 
 /// Tells the user about something that a restore has left undone or left behind, and what to do about it.
-fn describe_remainder(remainder: &Remainder) -> String {
-    match remainder {
-        Remainder::Kept(id) => format!(
+fn describe_leftover(leftover: &Leftover) -> String {
+    match leftover {
+        Leftover::Kept(id) => format!(
             "The deletion {id:.8} stays in the trash until it expires, because not all of it is restored."
         ),
-        Remainder::Partial(id) => format!(
+        Leftover::Partial(id) => format!(
             "the trash kept only the claims and volumes of the deletion {id:.8}, because the store was nearly full; restore the other objects from their manifests or a backup"
         ),
-        Remainder::Unfinished(object) => format!(
+        Leftover::Unfinished(object) => format!(
             "the deletion has not reached {object} yet; `podium why` shows what it waits for"
         ),
-        Remainder::Claim { key, id } => format!(
+        Leftover::Claim { key, id } => format!(
             "{} was deleted separately, and its data is still in the trash; run `podium undelete --id {id:.8}`",
             format_key(key)
         ),
-        Remainder::Obsolete { key, is_removed: true } => {
+        Leftover::Obsolete { key, is_removed: true } => {
             format!("{} goes to the trash, because the source no longer has it.", format_key(key))
         }
-        Remainder::Obsolete { key, is_removed: false } => format!(
+        Leftover::Obsolete { key, is_removed: false } => format!(
             "{0} is left from an earlier import, and the source no longer has it; --replace moves it to the trash, and --skip {0} keeps it",
             format_key(key)
         ),
-        Remainder::StoppedPod(key) => format!(
+        Leftover::StoppedPod(key) => format!(
             "pod/{0} was stopped, and is not back; fix the cause and run `podium undelete pod/{0} -n {1}`, or give it up with `podium cluster resume -n {1} --force`",
             key.name, key.namespace
         ),
-        Remainder::Related(count) => format!(
+        Leftover::Related(count) => format!(
             "The same user made {count} other deletions at about that time. `podium trash list` shows them, and --since undoes them together."
         ),
-        Remainder::ReleaseRecord(release) => format!(
+        Leftover::ReleaseRecord(release) => format!(
             "The trash has no record of the release {release}. If `helm history` shows it as uninstalled, run `helm rollback {release} REVISION`."
         ),
     }

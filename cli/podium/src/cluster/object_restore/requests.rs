@@ -87,7 +87,7 @@ impl<'a> Sender<'a> {
             Request::ListContents(namespace) => self.list_contents(namespace).map_err(interrupt),
             Request::Create { object, dry_run } => {
                 let collection = self
-                    .find_collection(Reference::to(object))?
+                    .find_collection(Reference::from_object(object))?
                     .format_path(object::namespace(object));
                 let path = format!("{collection}?{RESTORE_PARAMETER}=true");
                 if dry_run {
@@ -98,12 +98,17 @@ impl<'a> Sender<'a> {
             }
             Request::Overwrite { object, entry } => self.write(
                 "PUT",
-                &format!("{}?{ENTRY_PARAMETER}={entry}", self.find_path(Reference::to(object))?),
+                &format!(
+                    "{}?{ENTRY_PARAMETER}={entry}",
+                    self.find_path(Reference::from_object(object))?
+                ),
                 object,
             ),
-            Request::UpdateStatus(object) => {
-                self.write("PUT", &(self.find_path(Reference::to(object))? + "/status"), object)
-            }
+            Request::UpdateStatus(object) => self.write(
+                "PUT",
+                &(self.find_path(Reference::from_object(object))? + "/status"),
+                object,
+            ),
             Request::Patch(object, patch) => self.write("PATCH", &self.find_path(object)?, patch),
             Request::Delete { object, propagation, entry } => {
                 let policy = match propagation {
@@ -114,7 +119,11 @@ impl<'a> Sender<'a> {
                 let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": object::uid(object)}, "propagationPolicy": policy});
                 let query =
                     entry.map(|entry| format!("?{ENTRY_PARAMETER}={entry}")).unwrap_or_default();
-                self.write("DELETE", &(self.find_path(Reference::to(object))? + &query), &options)
+                self.write(
+                    "DELETE",
+                    &(self.find_path(Reference::from_object(object))? + &query),
+                    &options,
+                )
             }
             Request::ListTrash => match self.exchange("GET", PATH, None) {
                 Err(RestoreError::Rejected { code: 404, .. }) => Err(RestoreError::Rejected {

@@ -114,7 +114,7 @@ impl Link {
                 return None;
             }
             let piece = rest.split_to(rest.len().min(PIECE_BYTES));
-            link.pace(piece.len(), |state| &mut state.sent_bytes).await;
+            link.throttle(piece.len(), |state| &mut state.sent_bytes).await;
             progress.notify_one();
             Some((Ok::<_, Infallible>(piece), (link, progress, rest)))
         }))
@@ -148,14 +148,14 @@ impl Link {
             }
             body.extend_from_slice(&part);
             for piece in part.chunks(PIECE_BYTES) {
-                self.pace(piece.len(), |state| &mut state.received_bytes).await;
+                self.throttle(piece.len(), |state| &mut state.received_bytes).await;
                 progress.notify_one();
             }
         }
         Ok(Response { status: response.status(), body })
     }
 
-    async fn pace(&self, bytes: usize, select_counter: fn(&mut LinkState) -> &mut u64) {
+    async fn throttle(&self, bytes: usize, select_counter: fn(&mut LinkState) -> &mut u64) {
         let delay = {
             let mut state = self.lock();
             let counter = select_counter(&mut state);

@@ -20,7 +20,7 @@ fn live(plan: &mut BackupPlan, time: &str, outcomes: &[(Job, Outcome)]) -> Vec<J
         assert!(done.len() < 9, "{done:?}");
         let listed = outcomes.iter().find(|(listed, _)| *listed == job && !done.contains(&job));
         let outcome = listed.map_or(JobOutcome::Done as Outcome, |(_, outcome)| *outcome);
-        plan.status = after(plan, job, &outcome("message".to_owned()), at(time));
+        plan.status = status_after_job(plan, job, &outcome("message".to_owned()), at(time));
         done.push(job);
     }
     done

@@ -135,7 +135,7 @@ async fn prune_with(
 ) -> Result<PruneReport, BackupError> {
     let retention = Retention {
         spec: &BackupPlanSpec { keep, ..BackupPlanSpec::default() },
-        founded: NOW,
+        cluster_created_at: NOW,
         now: NOW,
     };
     let mut pruner = Pruner {

@@ -25,7 +25,7 @@ pub(crate) struct Renewal {
 
 impl Renewal {
     /// Creates the policy for certificates with this lifetime.
-    pub(crate) fn of(lifetime: time::Duration) -> Self {
+    pub(crate) fn for_lifetime(lifetime: time::Duration) -> Self {
         Self { lifetime }
     }
 

@@ -230,7 +230,7 @@ pub(super) fn list_stale(purpose: CaPurpose, roots: &Roots, view: &View) -> Vec<
         );
         return Vec::from_iter(describe_if_stale(view, &key, "requestheader-client-ca-file", &pem));
     }
-    if PublishedKeys::of(view).is_none_or(|published| published.authority_pem != pem) {
+    if PublishedKeys::load(view).is_none_or(|published| published.authority_pem != pem) {
         return vec![format!("ClusterTrustBundle {}", trust_bundle::key().name)];
     }
     let prefix = ObjectKey::prefix(&resources::NAMESPACES, None);

@@ -205,7 +205,7 @@ fn find_older_voter(view: &View) -> Option<String> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
     let mut nodes = view.range(&prefix).filter_map(parse);
     let node = nodes.find(|node| {
-        crate::service_account_tokens::lacks(node, FEATURE) && is_voter(object::name(node))
+        crate::service_account_tokens::lacks_feature(node, FEATURE) && is_voter(object::name(node))
     })?;
     Some(object::name(&node).to_owned())
 }

@@ -290,7 +290,7 @@ async fn immediate_rotation_revokes_old_certificates_and_tokens() {
     voter.lead(5).await;
     assert_eq!(voter.stages("tokens").await, ["Signs", "Retired"]);
     let cuts = (voter.stay(&anna).await, voter.stay(&robot).await);
-    let published = || PublishedKeys::of(&voter.pipeline.store().local()).expect("published");
+    let published = || PublishedKeys::load(&voter.pipeline.store().local()).expect("published");
     assert!(!published().is_revoked(token.as_str().expect("a token")));
     voter.order(&voter.admin, "authority").await;
     voter.order(&voter.admin, "authority?now=true").await;

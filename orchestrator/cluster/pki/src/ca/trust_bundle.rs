@@ -36,13 +36,13 @@ impl PublishedKeys {
 
     /// Watches the trust bundle, using this value until one is found.
     pub fn follow(self, state: Arc<dyn StoreHandle>) -> watch::Receiver<Self> {
-        let (sender, receiver) = watch::channel(Self::of(&state.local()).unwrap_or(self));
+        let (sender, receiver) = watch::channel(Self::load(&state.local()).unwrap_or(self));
         tokio::spawn(async move {
             let storage_key = key().storage_key();
             loop {
                 let view = podium_uplink::informer::wait_for_sync(&*state).await;
                 let revision = view.revision();
-                let latest = Self::of(&view);
+                let latest = Self::load(&view);
                 drop(view);
                 if let Some(latest) = latest.filter(|latest| *latest != *sender.borrow()) {
                     sender.send_replace(latest);
@@ -62,7 +62,7 @@ impl PublishedKeys {
     /// Returns the write that brings the ClusterTrustBundle up to date, if one is needed.
     pub(super) fn step(&self, view: &View) -> Option<Step> {
         let annotations = json!({TOKEN_KEYS: self.token_keys.join(",")});
-        match Self::of(view) {
+        match Self::load(view) {
             Some(current) if current == *self => None,
             Some(_) => {
                 let spec = json!({"trustBundle": self.authority_pem});
@@ -80,7 +80,7 @@ impl PublishedKeys {
         }
     }
 
-    pub(super) fn of(view: &View) -> Option<Self> {
+    pub(super) fn load(view: &View) -> Option<Self> {
         let bundle: Value = serde_json::from_slice(&view.get(&key().storage_key())?.value).ok()?;
         let keys = object::str_at(&bundle, &["metadata", "annotations", TOKEN_KEYS]);
         Some(Self {

@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
-use super::{Entry, Remainder};
+use super::{Entry, Leftover};
 use crate::{Objects, Reference, RestoreError, Selector, find_key, format_key, helm};
 
 pub const PLACE: &str = "the trash; `podium trash list` lists it";
@@ -122,7 +122,7 @@ impl Query {
         release: &str,
         choices: &mut Vec<Choice<'_>>,
         contents: &BTreeMap<String, Objects>,
-    ) -> Result<Option<Remainder>, RestoreError> {
+    ) -> Result<Option<Leftover>, RestoreError> {
         let is_in_release = |object: &Value| {
             helm::find_release_namespace(object, release)
                 .is_some_and(|name| self.namespace.as_ref().is_none_or(|wanted| wanted == name))
@@ -148,7 +148,7 @@ impl Query {
         let read_version = |record: &Value| object::label(record, "version")?.parse::<u64>().ok();
         // Earlier upgrades and uninstalls have deleted objects too.
         let is_of_last_uninstall = |object: &Value| {
-            let Reference { kind, name, .. } = Reference::to(object);
+            let Reference { kind, name, .. } = Reference::from_object(object);
             if helm::is_record(object) {
                 uninstall_record.is_none_or(|uninstall_record| {
                     read_version(object) <= read_version(uninstall_record)
@@ -174,7 +174,7 @@ impl Query {
         }
         choices.retain(|choice| !choice.roots.is_empty());
         Ok((!members.iter().any(|object| helm::is_record(object)))
-            .then(|| Remainder::ReleaseRecord(release.to_owned())))
+            .then(|| Leftover::ReleaseRecord(release.to_owned())))
     }
 }
 

@@ -121,8 +121,10 @@ impl Cluster {
     }
 
     pub(crate) fn create(&self, object: &Value) -> Result<(), Status> {
-        let target =
-            requests::find_target(&self.pipeline, Reference { name: "", ..Reference::to(object) })?;
+        let target = requests::find_target(
+            &self.pipeline,
+            Reference { name: "", ..Reference::from_object(object) },
+        )?;
         finish(self.pipeline.create(
             &User::admin(),
             &target,
@@ -306,10 +308,9 @@ impl Cluster {
 
     /// Creates what is missing of the application, as a GitOps tool does.
     pub(crate) fn heal(&self) {
-        for object in parse(APPLICATION)
-            .iter()
-            .filter(|object| self.get(Reference::to(object).kind, object::name(object)).is_null())
-        {
+        for object in parse(APPLICATION).iter().filter(|object| {
+            self.get(Reference::from_object(object).kind, object::name(object)).is_null()
+        }) {
             let result = self.create(object);
             assert!(result.as_ref().err().is_none_or(|status| status.code == 403), "{result:?}");
         }

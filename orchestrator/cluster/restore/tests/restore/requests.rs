@@ -63,7 +63,7 @@ async fn perform(pipeline: &Pipeline, request: Request<'_>) -> Result<Value, Sta
             pipeline
                 .create(
                     user,
-                    &find(Reference { name: "", ..Reference::to(object) })?,
+                    &find(Reference { name: "", ..Reference::from_object(object) })?,
                     object.clone().into(),
                     &options,
                 )
@@ -74,12 +74,17 @@ async fn perform(pipeline: &Pipeline, request: Request<'_>) -> Result<Value, Sta
             let options =
                 WriteOptions { trash_entry: Some(entry.to_owned()), ..WriteOptions::default() };
             pipeline
-                .update(user, &find(Reference::to(object))?, object.clone().into(), &options)
+                .update(
+                    user,
+                    &find(Reference::from_object(object))?,
+                    object.clone().into(),
+                    &options,
+                )
                 .await?
                 .object
         }
         Request::UpdateStatus(object) => {
-            let mut target = find(Reference::to(object))?;
+            let mut target = find(Reference::from_object(object))?;
             target.subresource = target.resource.subresource("status").cloned();
             pipeline
                 .update(user, &target, object.clone().into(), &WriteOptions::default())
@@ -99,7 +104,7 @@ async fn perform(pipeline: &Pipeline, request: Request<'_>) -> Result<Value, Sta
                 trash_entry: entry.map(str::to_owned),
                 ..DeleteOptions::default()
             };
-            pipeline.delete(user, &find(Reference::to(object))?, &options).await?.object
+            pipeline.delete(user, &find(Reference::from_object(object))?, &options).await?.object
         }
         Request::ListTrash => pipeline.list_trash().await?,
         Request::ReadTrash(ids) => pipeline.read_trash_contents(ids).await?,

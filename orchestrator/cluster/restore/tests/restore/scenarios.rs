@@ -3,7 +3,7 @@
 use podium_api::User;
 use podium_api::authorization::rbac;
 use podium_api::pipeline::{DeleteOptions, WriteOptions};
-use podium_restore::trash::{Query, Remainder};
+use podium_restore::trash::{Leftover, Query};
 use podium_restore::{Item, Options, Outcome, Reference, Request, RestoreError, State};
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, object, trash};
@@ -56,7 +56,7 @@ pub(crate) fn expect(
 ) -> Outcome {
     let outcome = Client::new(cluster, command).run(options).unwrap();
     let states: Vec<_> = outcome.items.iter().map(|item| (&item.key.name, &item.state)).collect();
-    assert_eq!(outcome.is_success(), is_success, "{states:?} {:?}", outcome.remainders);
+    assert_eq!(outcome.is_success(), is_success, "{states:?} {:?}", outcome.leftovers);
     cluster.settle();
     outcome
 }
@@ -287,7 +287,7 @@ fn separate_deletions_return_together_or_are_named() {
     cluster.delete("StatefulSet", "db");
     delete_namespace(&cluster);
     let outcome = expect(false, &cluster, &undelete("ns/shop"), &Options::default());
-    let Remainder::Claim { id, .. } = &outcome.remainders[0] else { panic!("{outcome:?}") };
+    let Leftover::Claim { id, .. } = &outcome.leftovers[0] else { panic!("{outcome:?}") };
     expect(true, &cluster, &undo(id), &Options::default());
     assert_eq!(cluster.read(CLAIMS[0]), Some(1));
 }

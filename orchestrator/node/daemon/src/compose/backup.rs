@@ -18,7 +18,7 @@ impl NodeContext {
     /// Starts this machine's backup agent. It serves its stored copy of the state backup even if no voter is reachable.
     pub(super) fn start_backup_agent(&self) -> Box<BackupSessionFn> {
         let spare = WorkerCopyStore::open(Path::new(STATE).join("spare"), COPY_PORT);
-        let holder = Arc::new(BackupAgent { disks: Arc::clone(&self.disks), spare });
+        let holder = Arc::new(BackupAgent { disks: Arc::clone(&self.disks), worker_copies: spare });
         Box::new(move || holder.connect())
     }
 
@@ -47,7 +47,7 @@ impl NodeContext {
             authorities: self.config.machine.certificates.clone(),
             scratch: STATE.into(),
             snapshots: tokio::sync::RwLock::default(),
-            beginning: tokio::sync::Mutex::default(),
+            restore_start_lock: tokio::sync::Mutex::default(),
         });
         server.set_backups(Arc::new(BackupHandler(Arc::clone(&backups))));
         podium_tasks::spawn(backups.run());

@@ -70,8 +70,11 @@ impl Job {
             keep_monthly: 12,
             ..BackupPlanSpec::default()
         };
-        let retention =
-            Retention { spec: &spec, founded: Timestamp::MIN, now: Timestamp::UNIX_EPOCH };
+        let retention = Retention {
+            spec: &spec,
+            cluster_created_at: Timestamp::MIN,
+            now: Timestamp::UNIX_EPOCH,
+        };
         let started = Instant::now();
         match self.step {
             Step::Create => return store.create(retention),
