@@ -49,7 +49,7 @@ impl Collector {
     /// Runs one garbage collection pass. `now` is monotonic. Call it regularly even when there is free space, because
     /// it records when images were last used. `space` measures the disk. Returns a shortage if not enough could be
     /// freed.
-    pub async fn look(
+    pub async fn run_pass(
         &mut self,
         space: impl Fn() -> Result<DiskSpace, StoreError>,
         now: Duration,

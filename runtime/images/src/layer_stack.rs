@@ -120,7 +120,7 @@ impl LayerStack {
     fn stored(&self, count: usize) -> Result<Vec<Digest>, StoreError> {
         let id = |ids: &LayerIds| {
             let path = self.store.layer(&ids.diff);
-            let missing = StoreError::of("find the layer", &path);
+            let missing = StoreError::from_io("find the layer", &path);
             self.find(ids)?.ok_or_else(|| missing(io::ErrorKind::NotFound.into()))
         };
         self.layers.iter().take(count).map(id).collect()

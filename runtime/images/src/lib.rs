@@ -10,8 +10,8 @@
 //!   archives have no layer digests, so only the diff ID is checked.
 //! - A file or directory with its final name is complete, even after a crash; see [`Images::open`].
 //! - Layers are shared between images and immutable.
-//! - An image returned by [`Images::usable`] or a pull satisfies the signature policy, is accessible with the caller's
-//!   credentials, and has layers that this process has verified.
+//! - An image returned by [`Images::find_usable`] or a pull satisfies the signature policy, is accessible with the
+//!   caller's credentials, and has layers that this process has verified.
 //! - No entry of an image escapes its layer's directory, creates a device, or exceeds [`Limits`].
 //!
 //! Specifications: OCI image and distribution, and the equivalent Docker schema 2.
@@ -138,9 +138,9 @@ impl Images {
 
     /// Opens a compressed layer to serve it to a peer, unless it has been garbage-collected.
     #[must_use]
-    pub fn lend(&self, layer: &Digest) -> Option<std::fs::File> {
+    pub fn open_layer_for_peer(&self, layer: &Digest) -> Option<std::fs::File> {
         let store = &self.inner.store;
-        [store.packed(layer), store.archive(layer)]
+        [store.compressed_layer_path(layer), store.archive(layer)]
             .iter()
             .find_map(|path| std::fs::File::open(path).ok())
     }
@@ -187,7 +187,7 @@ impl Images {
     /// pull, which reports or repairs the problem. Contacts no registry.
     ///
     /// Fails if the layers cannot be read.
-    pub async fn usable(
+    pub async fn find_usable(
         &self,
         reference: &Reference,
         logins: &[Credential],
@@ -206,7 +206,7 @@ impl Images {
         Ok(is_intact.then(|| self.image(reference.clone(), record)))
     }
 
-    /// The stored image for `reference`, for status reporting. Pods must use [`Images::usable`].
+    /// The stored image for `reference`, for status reporting. Pods must use [`Images::find_usable`].
     #[must_use]
     pub fn get(&self, reference: &Reference) -> Option<ContainerImage> {
         Some(self.image(reference.clone(), self.record(reference)?))

@@ -120,7 +120,7 @@ async fn receive(
     mut body: impl Stream<Item = io::Result<Bytes>> + Unpin,
 ) -> Result<(File, Upload), LoadError> {
     let (file, upload) = inner.store.create_upload()?;
-    let disk_error = |source| StoreError::of("write the archive", &upload.0)(source);
+    let disk_error = |source| StoreError::from_io("write the archive", &upload.0)(source);
     let mut file = BufWriter::with_capacity(256 << 10, tokio::fs::File::from_std(file));
     let idle_error =
         |_| LoadError::Broken(format!("no data received for {} s", IDLE_TIMEOUT.as_secs()));

@@ -53,7 +53,7 @@ pub struct StoreError {
 }
 
 impl StoreError {
-    pub(crate) fn of(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn from_io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| Self { action, path, source }
     }
@@ -128,7 +128,7 @@ impl Store {
         };
         for folder in BY_DIGEST.into_iter().chain(["archives", "images", "names"]) {
             let path = store.root.join(folder);
-            fs::create_dir_all(&path).map_err(StoreError::of("create", &path))?;
+            fs::create_dir_all(&path).map_err(StoreError::from_io("create", &path))?;
         }
         for path in store.paths("ingest")? {
             // Downloads are plain files named by digest. Everything else is incomplete.
@@ -148,7 +148,7 @@ impl Store {
     }
 
     /// The path of a compressed layer that is kept for peers.
-    pub(crate) fn packed(&self, digest: &Digest) -> PathBuf {
+    pub(crate) fn compressed_layer_path(&self, digest: &Digest) -> PathBuf {
         self.root.join("packed").join(digest.hex())
     }
 
@@ -162,7 +162,7 @@ impl Store {
         let path = self.temporary("layer");
         fs::create_dir(&path)
             .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o755)))
-            .map_err(StoreError::of("create", &path))?;
+            .map_err(StoreError::from_io("create", &path))?;
         Ok(path)
     }
 
@@ -273,7 +273,7 @@ impl Store {
                 }
                 // Rename first, so that a partly deleted layer never looks complete.
                 let trash_path = self.temporary(ASIDE);
-                fs::rename(&path, &trash_path).map_err(StoreError::of("delete", &path))?;
+                fs::rename(&path, &trash_path).map_err(StoreError::from_io("delete", &path))?;
                 counts.layers += usize::from(folder == "layers");
             }
         }
@@ -289,8 +289,9 @@ impl Store {
 
     pub(crate) fn disk_space(&self) -> Result<DiskSpace, StoreError> {
         let statistics = rustix::fs::statvfs(&self.root);
-        let statistics = statistics
-            .map_err(|error| StoreError::of("get the free space of", &self.root)(error.into()))?;
+        let statistics = statistics.map_err(|error| {
+            StoreError::from_io("get the free space of", &self.root)(error.into())
+        })?;
         let bytes = |blocks: u64| blocks.saturating_mul(statistics.f_frsize);
         Ok(DiskSpace {
             total_bytes: bytes(statistics.f_blocks),
@@ -322,7 +323,7 @@ impl Store {
 
     fn paths(&self, folder: &str) -> Result<Vec<PathBuf>, StoreError> {
         let path = self.root.join(folder);
-        let entries = fs::read_dir(&path).map_err(StoreError::of("read", &path))?;
+        let entries = fs::read_dir(&path).map_err(StoreError::from_io("read", &path))?;
         let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
         paths.sort();
         Ok(paths)
@@ -335,7 +336,7 @@ impl Store {
 
     fn put_record<T: Serialize>(&self, path: &Path, record: &T) -> Result<(), StoreError> {
         let bytes = serde_json::to_vec(record)
-            .map_err(|error| StoreError::of("encode", path)(error.into()))?;
+            .map_err(|error| StoreError::from_io("encode", path)(error.into()))?;
         self.put(path, &bytes)
     }
 
@@ -346,8 +347,8 @@ impl Store {
             file.write_all(bytes)?;
             file.sync_all()
         });
-        written.map_err(StoreError::of("write", &temporary))?;
-        fs::rename(&temporary, path).map_err(StoreError::of("write", path))?;
+        written.map_err(StoreError::from_io("write", &temporary))?;
+        fs::rename(&temporary, path).map_err(StoreError::from_io("write", path))?;
         sync_folder(path.parent().unwrap_or(&self.root))
     }
 }
@@ -359,7 +360,7 @@ fn read_record<T: DeserializeOwned>(path: &Path) -> Option<T> {
 fn remove(path: &Path) -> Result<(), StoreError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(StoreError::of("delete", path)(error))
+            Err(StoreError::from_io("delete", path)(error))
         }
         _ => Ok(()),
     }
@@ -369,11 +370,11 @@ fn remove_all(path: &Path) -> Result<(), StoreError> {
     if !path.is_dir() {
         return remove(path);
     }
-    fs::remove_dir_all(path).map_err(StoreError::of("delete", path))
+    fs::remove_dir_all(path).map_err(StoreError::from_io("delete", path))
 }
 
 fn sync_folder(path: &Path) -> Result<(), StoreError> {
-    File::open(path).and_then(|folder| folder.sync_all()).map_err(StoreError::of("sync", path))
+    File::open(path).and_then(|folder| folder.sync_all()).map_err(StoreError::from_io("sync", path))
 }
 
 #[cfg(test)]

@@ -287,8 +287,10 @@ impl OsUpgrader {
         let mut permit = None;
         let held_permit = &mut permit;
         let find = move |digest: String| async move {
-            let layer =
-                digest.parse().ok().and_then(|digest| self.context.sources.images.lend(&digest));
+            let layer = digest
+                .parse()
+                .ok()
+                .and_then(|digest| self.context.sources.images.open_layer_for_peer(&digest));
             let weight = if layer.is_some() { 1 } else { LAYERS_FOR_AN_IMAGE };
             *held_permit = Some(self.uploads.try_acquire_many(weight).ok()?);
             let Some(layer) = layer else { return self.open_slot_image(&digest).await };

@@ -28,7 +28,7 @@ use crate::interface::{Change, PodRef};
 use crate::logs::{self, LogError, LogOptions, LogStream};
 use crate::node::cgroup;
 use crate::node::evictions;
-use crate::node::{self, Capacity, NodeFacts};
+use crate::node::{self, Capacity, MachineInfo};
 use crate::plugin_watcher;
 use crate::pod::runtime::PodRuntime;
 use crate::pod::spec;
@@ -118,7 +118,7 @@ impl Agent {
     pub async fn take(&self, change: Change) {
         match change {
             Change::AllPods(pods) => self.apply_pod_list(pods).await,
-            Change::Pod(pod) => self.pods.desire(pod),
+            Change::Pod(pod) => self.pods.update_pod(pod),
             Change::PodRemoved { namespace, name } => {
                 self.pods.decide(|node, now, out| node.remove(now, &namespace, &name, out));
             }
@@ -139,9 +139,13 @@ impl Agent {
                         out,
                     );
                 });
-                self.host.claims.notice(&ObjectKey::new(resources::SECRETS, namespace, name));
+                self.host.volume_manager.handle_change(&ObjectKey::new(
+                    resources::SECRETS,
+                    namespace,
+                    name,
+                ));
             }
-            Change::Storage(key) => self.host.claims.notice(&key),
+            Change::Storage(key) => self.host.volume_manager.handle_change(&key),
             Change::TrustBundles => self.pods.decide(NodePods::refresh_trust),
         }
     }
@@ -152,7 +156,7 @@ impl Agent {
         if let Some(recovered) = &recovered {
             self.reconcile_network(&pods, recovered).await;
             // A pod's directory exists from before it requests a volume until it has released all of them.
-            self.host.claims.recover(|uid| recovered.contains_key(uid));
+            self.host.volume_manager.recover(|uid| recovered.contains_key(uid));
             let node = self.host.config.node_name.clone();
             podium_tasks::spawn(Arc::clone(&self.host.devices).clean_up_slices(node));
         }
@@ -166,7 +170,8 @@ impl Agent {
     ) {
         let has_record =
             |name: &PodRef| recovered.get(&name.uid).is_some_and(|pod| pod.record.is_some());
-        let keep: Vec<PodRef> = pods.iter().map(|pod| PodRef::of(pod)).filter(has_record).collect();
+        let keep: Vec<PodRef> =
+            pods.iter().map(|pod| PodRef::from_pod(pod)).filter(has_record).collect();
         if let Err(error) = self.host.env.network.reconcile(&keep).await {
             tracing::error!(%error, "cannot reconcile the pod network");
         }
@@ -177,7 +182,7 @@ impl Agent {
     pub async fn shutdown(&self, limit: Duration) -> usize {
         const SLACK: Duration = Duration::from_secs(10);
         self.pods.decide(|node, now, out| node.stop(now, limit, out));
-        self.host.claims.stop();
+        self.host.volume_manager.stop();
         let still_running = self.pods.wait_until_stopped(limit.saturating_add(SLACK)).await;
         for pod in &still_running {
             tracing::warn!(%pod, "the pod did not stop in time");
@@ -193,7 +198,7 @@ impl Agent {
     /// # Errors
     /// Fails if the kernel returns an error.
     pub fn fence(&self, driver: &str, handle: &str, why: &str) -> Result<(), DriverError> {
-        self.host.claims.fence(driver, handle, |uid| {
+        self.host.volume_manager.fence(driver, handle, |uid| {
             let message = format!("The pod was killed to fence its volume {handle}: {why}.");
             self.pods.evict(uid, Rejection { reason: "VolumeFenced".to_owned(), message });
             let killed = cgroup::kill(&self.host.config.pod_cgroup_path(uid));
@@ -202,10 +207,11 @@ impl Agent {
     }
 
     /// Machine information for the Node status.
-    pub async fn node_facts(&self) -> NodeFacts {
+    pub async fn node_info(&self) -> MachineInfo {
         let host = &self.host;
         let images = host.env.images.list().await;
-        let mut facts = node::facts(&host.capacity, &host.config, images, self.pressure());
+        let mut facts =
+            node::collect_machine_info(&host.capacity, &host.config, images, self.pressure());
         host.devices.advertise(&mut facts);
         facts
     }
@@ -215,12 +221,12 @@ impl Agent {
         self.host.devices.set_configured(resources);
     }
 
-    /// Completes when the device counts in [`Agent::node_facts`] have changed. Only one task may wait.
+    /// Completes when the device counts in [`Agent::node_info`] have changed. Only one task may wait.
     pub async fn devices_changed(&self) {
         self.host.devices.capacity_changed.notified().await;
     }
 
-    /// The resources that are low. Costs a few system calls, unlike the full [`Agent::node_facts`].
+    /// The resources that are low. Costs a few system calls, unlike the full [`Agent::node_info`].
     #[must_use]
     pub fn pressure(&self) -> node::NodePressure {
         node::NodePressure {
@@ -258,8 +264,8 @@ impl Agent {
 
     /// The pods that hold node resources.
     #[must_use]
-    pub fn residents(&self) -> Vec<crate::PodRef> {
-        self.pods.residents().into_iter().map(|(name, _)| name).collect()
+    pub fn admitted_pods(&self) -> Vec<crate::PodRef> {
+        self.pods.admitted_pods().into_iter().map(|(name, _)| name).collect()
     }
 
     #[must_use]
@@ -270,7 +276,7 @@ impl Agent {
     /// Returns the pod inventory for metrics. Blocks for microseconds per pod, plus at most one second for volume
     /// drivers to respond.
     #[must_use]
-    pub fn census(&self) -> PodInventory {
+    pub fn pod_inventory(&self) -> PodInventory {
         self.stats_collector.inventory()
     }
 
@@ -392,7 +398,7 @@ impl Agent {
     ///
     /// # Errors
     /// Fails if the pod is not running or nothing listens on the port.
-    pub async fn reach(
+    pub async fn connect_to_pod_ip(
         &self,
         namespace: &str,
         pod: &str,

@@ -72,7 +72,7 @@ pub(crate) struct InstancePaths {
 }
 
 impl InstancePaths {
-    pub(crate) fn of(config: &AgentConfig, uid: &str, instance: &Instance) -> Self {
+    pub(crate) fn new(config: &AgentConfig, uid: &str, instance: &Instance) -> Self {
         Self { root: config.pod_dir(uid).join("containers").join(instance.id()) }
     }
 
@@ -103,7 +103,7 @@ pub(crate) fn log_path(instance: &Instance) -> String {
 
 /// Builds the shim's pod configuration. `pids_max` limits processes and threads.
 pub(crate) fn pod_config(config: &AgentConfig, pod: &Pod, pids_max: Option<u64>) -> PodConfig {
-    let name = PodRef::of(pod);
+    let name = PodRef::from_pod(pod);
     let spec = pod.spec.as_ref();
     let is_set = |flag: Option<bool>| flag == Some(true);
     let context = spec.and_then(|spec| spec.security_context.as_ref());
@@ -153,7 +153,7 @@ pub(crate) fn container_config(
         memory_bytes,
     } = from;
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-    let paths = InstancePaths::of(config, uid, instance);
+    let paths = InstancePaths::new(config, uid, instance);
     let args = env::command_line(container, &image.entrypoint, &image.cmd, &environment)?;
     if args.is_empty() {
         return Err(ContainerConfigError::NoCommand);

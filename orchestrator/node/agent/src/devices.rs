@@ -161,7 +161,7 @@ impl DeviceManager {
 
     /// Makes all devices of a pod ready. The caller retries on error.
     pub(crate) async fn prepare(self: &Arc<Self>, pod: &Pod) -> Result<(), DeviceError> {
-        let uid = PodRef::of(pod).uid;
+        let uid = PodRef::from_pod(pod).uid;
         if !may_use_devices(pod) || self.records.is_ready(&uid) {
             return Ok(());
         }

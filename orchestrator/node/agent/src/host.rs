@@ -55,12 +55,12 @@ pub(crate) struct Host {
     pub(crate) env: AgentEnv,
     pub(crate) capacity: Capacity,
     pub(crate) volumes: Volumes,
-    pub(crate) claims: Arc<VolumeManager>,
+    pub(crate) volume_manager: Arc<VolumeManager>,
     pub(crate) devices: Arc<DeviceManager>,
     pub(crate) tokens: Arc<Tokens>,
     pub(crate) certificates: Arc<Certificates>,
-    pub(crate) starts: Semaphore,
-    pub(crate) pulls: Semaphore,
+    pub(crate) start_permits: Semaphore,
+    pub(crate) pull_permits: Semaphore,
     pub(crate) evictions: Mutex<Evictions>,
     pub(crate) has_memory_pressure: AtomicBool,
     /// Pod start latency, from first seeing a pod until it runs.
@@ -83,10 +83,10 @@ impl Host {
         let certificates = Arc::new(Certificates::new(source, events, refreshes));
         let tokens = Arc::new(Tokens::new(Arc::clone(&env.tokens)));
         Self {
-            starts: Semaphore::new(config.max_concurrent_starts.max(1)),
-            pulls: Semaphore::new(config.max_concurrent_pulls.max(1)),
+            start_permits: Semaphore::new(config.max_concurrent_starts.max(1)),
+            pull_permits: Semaphore::new(config.max_concurrent_pulls.max(1)),
             volumes: Volumes::new(&env.objects, &tokens, &certificates),
-            claims,
+            volume_manager: claims,
             devices,
             tokens,
             certificates,

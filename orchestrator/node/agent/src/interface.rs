@@ -32,7 +32,7 @@ pub struct PodRef {
 
 impl PodRef {
     #[must_use]
-    pub fn of(pod: &Pod) -> Self {
+    pub fn from_pod(pod: &Pod) -> Self {
         let metadata = &pod.metadata;
         Self {
             namespace: metadata.namespace.clone().unwrap_or_default(),

@@ -60,7 +60,7 @@ pub use interface::{
 };
 pub use logs::entry::Entry as LogEntry;
 pub use logs::{LogError, LogOptions, LogOrigin, LogStream};
-pub use node::{NodeFacts, NodePressure};
+pub use node::{MachineInfo, NodePressure};
 pub use podium_shim_protocol::CharDevice;
 pub use probes::image_health::ImageHealthCheck;
 pub use sandbox::ProcessLauncher;

@@ -153,7 +153,10 @@ impl Reader {
                 return Ok(());
             }
             let log = self.log.clone();
-            match blocking(move || files::after(&log, identity)).await.map_err(failed(&self.log))? {
+            match blocking(move || files::find_next_file(&log, identity))
+                .await
+                .map_err(failed(&self.log))?
+            {
                 Some(next) => (path, offset) = (next, 0),
                 None => return Ok(()),
             }

@@ -33,7 +33,7 @@ pub(crate) struct Capacity {
 
 /// Machine information for the Node status, in API format.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeFacts {
+pub struct MachineInfo {
     /// `status.capacity`.
     pub capacity: BTreeMap<String, String>,
     /// `status.allocatable`.
@@ -157,17 +157,17 @@ impl Capacity {
 }
 
 /// Collects current machine information.
-pub(crate) fn facts(
+pub(crate) fn collect_machine_info(
     capacity: &Capacity,
     config: &AgentConfig,
     images: Vec<(Vec<String>, u64)>,
     pressure: NodePressure,
-) -> NodeFacts {
+) -> MachineInfo {
     let [total, allocatable] = capacity.lists(config);
     let read_trimmed = |path: &str| fs::read_to_string(path).unwrap_or_default().trim().to_owned();
     let uptime = read_trimmed("/proc/uptime");
     let seconds = uptime.split_whitespace().next().and_then(|seconds| seconds.parse().ok());
-    NodeFacts {
+    MachineInfo {
         capacity: total,
         allocatable,
         kernel_version: read_trimmed("/proc/sys/kernel/osrelease"),

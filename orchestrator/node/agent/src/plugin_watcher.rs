@@ -83,7 +83,7 @@ async fn follow(host: Arc<Host>, mut changes: Receiver) {
         for (socket, task) in removed {
             task.abort();
             let _aborted = task.await;
-            host.claims.deregister_driver(&socket);
+            host.volume_manager.deregister_driver(&socket);
             host.devices.deregister_driver(&socket);
         }
         for socket in present {
@@ -149,7 +149,7 @@ async fn try_register(host: &Host, socket: &Socket) -> Result<(), RegistrationEr
     };
     let result = match info.type_.as_str() {
         "CSIPlugin" => host
-            .claims
+            .volume_manager
             .register_driver(socket, &info, endpoint)
             .await
             .map_err(RegistrationError::Csi),

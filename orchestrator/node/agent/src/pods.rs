@@ -68,7 +68,7 @@ impl Pods {
     /// Applies the full pod list for this node, together with the pods found on disk at startup.
     pub(crate) fn list(&self, pods: Vec<Arc<Pod>>, found: BTreeMap<String, RecoveredPod>) {
         let listed: BTreeMap<String, &Arc<Pod>> =
-            pods.iter().map(|pod| (PodRef::of(pod).uid, pod)).collect();
+            pods.iter().map(|pod| (PodRef::from_pod(pod).uid, pod)).collect();
         let mut recovered_states = BTreeMap::new();
         let mut adopted = Vec::new();
         for (uid, found) in found {
@@ -100,11 +100,11 @@ impl Pods {
     }
 
     /// Applies the current version of a Pod bound to this node.
-    pub(crate) fn desire(&self, pod: Arc<Pod>) {
+    pub(crate) fn update_pod(&self, pod: Arc<Pod>) {
         self.run_step(|table, now, out| {
             self.ensure_executor(table, &pod);
-            let uid = PodRef::of(&pod).uid;
-            table.node.desire(now, pod, out);
+            let uid = PodRef::from_pod(&pod).uid;
+            table.node.update_pod(now, pod, out);
             table.sync_pod(&uid);
         });
     }
@@ -117,7 +117,7 @@ impl Pods {
     /// Looks up a pod's runtime by name.
     pub(crate) fn find(&self, namespace: &str, name: &str) -> Option<Arc<PodRuntime>> {
         let table = self.table();
-        let uid = PodRef::of(table.node.find(namespace, name)?.pod()).uid;
+        let uid = PodRef::from_pod(table.node.find(namespace, name)?.pod()).uid;
         table.effects.get(&uid).map(|effects| Arc::clone(&effects.runtime))
     }
 
@@ -132,7 +132,7 @@ impl Pods {
     }
 
     /// The pods that hold node resources.
-    pub(crate) fn residents(&self) -> Vec<(PodRef, Arc<Pod>)> {
+    pub(crate) fn admitted_pods(&self) -> Vec<(PodRef, Arc<Pod>)> {
         let table = self.table();
         let all = table.effects.values().map(|effects| &effects.runtime);
         let resident = |it: &&Arc<PodRuntime>| {
@@ -157,7 +157,7 @@ impl Pods {
     /// Waits until all pods have stopped for node shutdown. Returns those still running after `limit`.
     pub(crate) async fn wait_until_stopped(&self, limit: Duration) -> Vec<PodRef> {
         let restless = || -> Vec<PodRef> {
-            self.table().node.unstopped().map(|pod| PodRef::of(pod)).collect()
+            self.table().node.unstopped().map(|pod| PodRef::from_pod(pod)).collect()
         };
         let mut decided = self.decided.subscribe();
         let resting = decided.wait_for(|()| restless().is_empty());
@@ -168,7 +168,7 @@ impl Pods {
 
     /// Creates the pod's executor if it has none.
     fn ensure_executor(&self, table: &mut Table, pod: &Arc<Pod>) {
-        let uid = PodRef::of(pod).uid;
+        let uid = PodRef::from_pod(pod).uid;
         table.effects.entry(uid).or_insert_with(|| {
             let runtime =
                 PodRuntime::new(Arc::clone(&self.host), Arc::clone(pod), RunningSandbox::default());
@@ -189,10 +189,10 @@ impl Pods {
         let mut commands = Vec::new();
         decide(&mut table, now, &mut commands);
         // These pods were torn down because a stale pod list omitted them. They start over with a new executor.
-        for pod in table.node.returned() {
-            table.effects.remove(&PodRef::of(&pod).uid);
+        for pod in table.node.take_pods_to_readd() {
+            table.effects.remove(&PodRef::from_pod(&pod).uid);
             self.ensure_executor(&mut table, &pod);
-            table.node.desire(now, pod, &mut commands);
+            table.node.update_pod(now, pod, &mut commands);
         }
         for NodeCommand { uid, command } in commands {
             table.sync_pod(&uid);

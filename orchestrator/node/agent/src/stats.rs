@@ -80,14 +80,14 @@ impl StatsCollector {
             let _scan_guard = scan_guard;
             let node = self.node();
             let pods = self
-                .residents()
+                .admitted_pods()
                 .into_iter()
                 .filter_map(|resident| self.pod(&resident, depth, &node.fs));
             let mut pods: Vec<PodStats> = pods.collect();
             let volumes = if depth == StatsDetail::All {
-                self.host.claims.usage()
+                self.host.volume_manager.usage()
             } else {
-                self.host.claims.last_usage()
+                self.host.volume_manager.last_usage()
             };
             for pod in &mut pods {
                 let pod_volumes = volumes.iter().filter(|volume| volume.pod.uid == pod.pod_ref.uid);
@@ -101,7 +101,7 @@ impl StatsCollector {
     /// Takes a CPU sample. cgroup files are in memory, so the reads do not block.
     fn sample(&self) {
         let mut groups = vec![self.host.config.cgroup_root.clone()];
-        for resident in self.residents() {
+        for resident in self.admitted_pods() {
             groups.extend(
                 resident
                     .instances
@@ -120,7 +120,7 @@ impl StatsCollector {
         samples.push_front(sample);
     }
 
-    fn residents(&self) -> Vec<RunningPod> {
+    fn admitted_pods(&self) -> Vec<RunningPod> {
         let Some(pods) = self.pods.upgrade() else { return Vec::new() };
         let resident = |(name, pod): (PodRef, Arc<Pod>)| {
             let ephemeral_names =
@@ -132,7 +132,7 @@ impl StatsCollector {
                 (running.collect(), self.host.config.pod_cgroup_path(&name.uid));
             RunningPod { name, pod, group, instances }
         };
-        pods.residents().into_iter().map(resident).collect()
+        pods.admitted_pods().into_iter().map(resident).collect()
     }
 
     /// Reads a cgroup's usage. Returns `None` if the cgroup does not exist. The CPU rate is measured from the newest

@@ -121,7 +121,7 @@ impl VolumeManager {
         Arc::new(Self {
             node: config.node_name.clone(),
             root: config.kubelet_dir.clone(),
-            records: Records::of(config),
+            records: Records::new(config),
             env,
             plugins: csi::Registry::default(),
             table: Mutex::default(),
@@ -168,7 +168,7 @@ impl VolumeManager {
                 let entry = self.entry(&mut table, record, MountProgress::default());
                 entry
                     .volume_state
-                    .want(PodContext { volumes, ..requester.clone() }, Instant::now());
+                    .add_requester(PodContext { volumes, ..requester.clone() }, Instant::now());
                 entry.wake.notify_one();
             }
         }
@@ -196,7 +196,7 @@ impl VolumeManager {
     }
 
     /// Handles an object change by waking the reconcilers and pods that have read the object.
-    pub(crate) fn notice(&self, key: &ObjectKey) {
+    pub(crate) fn handle_change(&self, key: &ObjectKey) {
         let mut table = self.table();
         for entry in table.volumes.values_mut().filter(|entry| entry.dependencies.contains(key)) {
             entry.volume_state.dependency_changed(Instant::now());
@@ -313,7 +313,7 @@ impl VolumeManager {
 /// Returns a pod's published volume, once for each name under which the pod spec refers to it.
 fn list_published(volume_state: &VolumeState, uid: &str) -> Vec<(String, PublishedVolume)> {
     let (Some(requester), Some(user)) =
-        (volume_state.wanted.get(uid), volume_state.record.users.get(uid))
+        (volume_state.requesters.get(uid), volume_state.record.users.get(uid))
     else {
         return Vec::new();
     };

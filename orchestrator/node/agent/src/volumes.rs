@@ -112,7 +112,7 @@ pub(crate) struct VolumeDirs {
 }
 
 impl VolumeDirs {
-    pub(crate) fn of(config: &AgentConfig, uid: &str) -> Self {
+    pub(crate) fn new(config: &AgentConfig, uid: &str) -> Self {
         let pod = config.pod_dir(uid);
         let disk = pod.join("volumes");
         Self { pod, disk, memory: config.shim_dir(uid).join("volumes") }
@@ -170,7 +170,8 @@ impl Volumes {
         let mut published = PublishedVolumes::new();
         let budget = FileBudget::new(pod);
         for (volume, driver) in volume_drivers {
-            let request = Request { pod, volume, facts, budget: budget.begin(volume) };
+            let request =
+                Request { pod, volume, field_inputs: facts, budget: budget.begin(volume) };
             let mut local =
                 LocalVolume { name: &volume.name, folders: dirs, records: &mut records };
             let published_volume = driver
@@ -196,7 +197,8 @@ impl Volumes {
             if budget.is_exhausted() {
                 break;
             }
-            let request = Request { pod, volume, facts, budget: budget.begin(volume) };
+            let request =
+                Request { pod, volume, field_inputs: facts, budget: budget.begin(volume) };
             let mut local =
                 LocalVolume { name: &volume.name, folders: dirs, records: &mut records };
             let refreshed = self

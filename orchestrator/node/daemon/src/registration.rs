@@ -13,7 +13,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
-use podium_agent::{Agent, NodeFacts, NodePressure};
+use podium_agent::{Agent, MachineInfo, NodePressure};
 use podium_api::Status;
 use podium_api::authentication::admin_keys;
 use podium_api::authentication::client_certificate::AdminKey;
@@ -140,7 +140,7 @@ impl Registration {
     pub(crate) async fn run(mut self, registered: watch::Sender<bool>) -> ! {
         let mut pressure = NodePressure::default();
         loop {
-            let facts = self.agent.node_facts().await;
+            let facts = self.agent.node_info().await;
             self.report_pressure(pressure, facts.pressure).await;
             pressure = facts.pressure;
             let wait = match self.write(&facts).await {
@@ -187,7 +187,7 @@ impl Registration {
     }
 
     /// Creates the Machine and the Node if they are missing, and brings both up to date.
-    async fn write(&self, facts: &NodeFacts) -> Result<(), ApiError> {
+    async fn write(&self, facts: &MachineInfo) -> Result<(), ApiError> {
         let addresses = self.addresses.borrow().clone();
         let key = ObjectKey::new(resources::MACHINES, "", self.name.clone());
         let desired = self.build_machine(facts, &addresses);
@@ -205,7 +205,7 @@ impl Registration {
         node.and(machine)
     }
 
-    async fn write_node(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Result<(), ApiError> {
+    async fn write_node(&self, facts: &MachineInfo, addresses: &[IpAddr]) -> Result<(), ApiError> {
         let key = ObjectKey::new(resources::NODES, "", self.name.clone());
         let desired = self.build_node(facts, addresses);
         let node = self.ensure(&key, &desired).await?;
@@ -260,7 +260,7 @@ impl Registration {
         &self,
         key: &ObjectKey,
         mut node: Value,
-        facts: &NodeFacts,
+        facts: &MachineInfo,
     ) -> Result<Value, ApiError> {
         // A separate write, because the API may reject the labels and taints of the machine config.
         if labels_and_taints::set_platform(&mut node, &facts.architecture) {
@@ -369,7 +369,7 @@ impl Registration {
     }
 
     /// Builds the Node object that describes this machine.
-    fn build_node(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Value {
+    fn build_node(&self, facts: &MachineInfo, addresses: &[IpAddr]) -> Value {
         let mut labels = json!({
             "kubernetes.io/hostname": self.name,
             "kubernetes.io/os": "linux",
@@ -419,7 +419,7 @@ impl Registration {
     }
 
     /// Builds the Node's conditions: the three kinds of pressure, the detected problems, and Ready.
-    fn conditions(&self, facts: &NodeFacts) -> Vec<Value> {
+    fn conditions(&self, facts: &MachineInfo) -> Vec<Value> {
         let now = format!("{:.0}", self.clock.now().wall);
         let condition = |kind: &str, is_true: bool, reason: &str, message: &str| {
             json!({"type": kind, "status": if is_true { "True" } else { "False" }, "reason": reason, "message": message,
@@ -444,7 +444,7 @@ impl Registration {
     }
 
     /// Builds the Machine object that describes this machine.
-    fn build_machine(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Value {
+    fn build_machine(&self, facts: &MachineInfo, addresses: &[IpAddr]) -> Value {
         let phases: Vec<Value> = self
             .machine
             .phases

@@ -55,14 +55,14 @@ pub async fn run(agent: Agent, store: Arc<dyn StoreHandle>, client: SharedClient
 
 /// Checks ports and volumes, and returns the writes that bring the pods' conditions up to date. Blocks.
 fn plan_updates(agent: &Agent, view: &View, ports: &mut ports::PortChecker) -> Vec<Step> {
-    let inventory = agent.census();
+    let inventory = agent.pod_inventory();
     let port_warnings = ports.check(view, &agent.config().node_name, &inventory);
     let mut warnings = BTreeMap::<ObjectKey, Vec<Condition>>::new();
     for (pod, warning) in port_warnings.into_iter().chain(check_volumes(&inventory.volumes)) {
         warnings.entry(pod).or_default().push(warning);
     }
     let mut steps = Vec::new();
-    for pod in agent.residents() {
+    for pod in agent.admitted_pods() {
         let key = ObjectKey::new(PODS, pod.namespace, pod.name);
         let Some(record) = view.get(&key.storage_key()) else { continue };
         steps.extend(update_conditions(record, &warnings.remove(&key).unwrap_or_default(), key));

@@ -48,8 +48,10 @@ impl ImageStore for LocalImages {
     ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>> {
         Box::pin(async move {
             let reference = parse(reference)?;
-            let image =
-                self.images.usable(&reference, &credentials_for(credentials, &reference)).await;
+            let image = self
+                .images
+                .find_usable(&reference, &credentials_for(credentials, &reference))
+                .await;
             let failed = |error| ImageError::Failed(format!("{:#}", anyhow::Error::from(error)));
             Ok(image.map_err(failed)?.map(to_pulled_image))
         })
@@ -138,7 +140,7 @@ impl ImageCollection {
                 let mut wait = GC_INTERVAL;
                 if self.agent.images_in_use().is_some() {
                     let space = || self.images.disk_space();
-                    let result = collector.look(space, self.clock.now().monotonic).await;
+                    let result = collector.run_pass(space, self.clock.now().monotonic).await;
                     if let Some((reason, message)) = gc_failure(result) {
                         tracing::warn!("{message}");
                         let event =

@@ -23,7 +23,7 @@ pub(super) const OWNED: [&str; 4] =
 pub(super) struct Transitions(BTreeMap<String, (String, Timestamp)>);
 
 impl Transitions {
-    pub(super) fn of(status: Option<&PodStatus>) -> Self {
+    pub(super) fn from_status(status: Option<&PodStatus>) -> Self {
         let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
         let transitions = conditions.iter().filter_map(|condition| {
             let since = condition.last_transition_time.as_ref()?.0;

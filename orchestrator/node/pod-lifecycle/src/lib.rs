@@ -249,8 +249,8 @@ impl PodLifecycle {
         let started_at =
             status.and_then(|status| status.start_time.as_ref()).map_or(now.wall, |time| time.0);
         let mut machine = Self {
-            phase: Phase::of(status),
-            transitions: Transitions::of(status),
+            phase: Phase::from_status(status),
+            transitions: Transitions::from_status(status),
             reported: status.cloned(),
             resync: status::StatusResync::default(),
             resize: resize::Resize::default(),
@@ -265,7 +265,7 @@ impl PodLifecycle {
             node_limit: None,
             retries: back_off::BackOff::new(back_off::SETUP),
             sandbox_ready: false,
-            is_status_final: Phase::of(status).is_terminal(),
+            is_status_final: Phase::from_status(status).is_terminal(),
             persist_at: None,
             image_restart_at: None,
             pod,
@@ -538,7 +538,7 @@ impl PodLifecycle {
         self.deadline = seconds.and_then(|seconds| u64::try_from(seconds).ok()).map(|seconds| {
             monotonic_of(self.started_at, now).saturating_add(Duration::from_secs(seconds))
         });
-        if Phase::of(self.pod.status.as_ref()).is_terminal() {
+        if Phase::from_status(self.pod.status.as_ref()).is_terminal() {
             self.intent = self.intent.max(Intent::Finish);
         }
     }

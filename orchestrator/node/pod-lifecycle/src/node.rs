@@ -7,7 +7,7 @@
 //!
 //! - A pod is terminated when it disappears from the API, and dropped once it is torn down.
 //! - Pods left by an earlier process or boot are adopted or torn down, never ignored.
-//! - A pod that exists in the API runs, even if a stale first list omitted it ([`NodePods::returned`]).
+//! - A pod that exists in the API runs, even if a stale first list omitted it ([`NodePods::pods_to_readd`]).
 
 mod quarantine;
 mod queue;
@@ -63,8 +63,8 @@ pub struct NodePods {
     allocatable: Resources,
     /// The pods' state machines, by pod UID.
     pods: BTreeMap<String, Entry>,
-    /// See [`Self::returned`].
-    returned: Vec<Arc<Pod>>,
+    /// See [`Self::pods_to_readd`].
+    pods_to_readd: Vec<Arc<Pod>>,
     /// True once the first pod list has been applied.
     has_pod_list: bool,
     /// True during node shutdown, when no new pods are accepted.
@@ -94,7 +94,7 @@ impl NodePods {
             settings,
             allocatable,
             pods: BTreeMap::new(),
-            returned: Vec::new(),
+            pods_to_readd: Vec::new(),
             has_pod_list: false,
             stopping: false,
         }
@@ -123,7 +123,7 @@ impl NodePods {
             }
         }
         for pod in others {
-            self.desire(now, pod, out);
+            self.update_pod(now, pod, out);
         }
         // The remaining records have no Pod, so their pods are torn down.
         for (record, _) in on_disk.into_values() {
@@ -137,7 +137,7 @@ impl NodePods {
     }
 
     /// Applies the current version of a Pod bound to this node.
-    pub fn desire(&mut self, now: Now, pod: Arc<Pod>, out: &mut Vec<NodeCommand>) {
+    pub fn update_pod(&mut self, now: Now, pod: Arc<Pod>, out: &mut Vec<NodeCommand>) {
         let name = (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref());
         self.remove_others(now, name, Some(uid_of(&pod)), out);
         let uid = uid_of(&pod).to_owned();
@@ -151,8 +151,8 @@ impl NodePods {
     /// Returns and clears the list of pods that were torn down because a stale pod list omitted them, although they
     /// still exist. The caller must add them again. Such a list can occur after a power loss, when a store member
     /// starts from slightly stale state.
-    pub fn returned(&mut self) -> Vec<Arc<Pod>> {
-        std::mem::take(&mut self.returned)
+    pub fn take_pods_to_readd(&mut self) -> Vec<Arc<Pod>> {
+        std::mem::take(&mut self.pods_to_readd)
     }
 
     /// Removes the pod with this name, which is no longer bound to this node.
@@ -415,7 +415,7 @@ impl NodePods {
     fn drop_if_gone(&mut self, uid: &str) {
         let gone = |entry: &Entry| entry.lifecycle.is_gone() && entry.queue.is_idle();
         if self.pods.get(uid).is_some_and(gone) {
-            self.returned.extend(self.pods.remove(uid).and_then(|entry| entry.pod_to_readd));
+            self.pods_to_readd.extend(self.pods.remove(uid).and_then(|entry| entry.pod_to_readd));
         }
     }
 }

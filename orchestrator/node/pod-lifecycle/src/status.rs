@@ -37,7 +37,7 @@ pub enum Phase {
 impl Phase {
     /// Parses the phase of a pod status. An empty phase means Pending.
     #[must_use]
-    pub fn of(status: Option<&PodStatus>) -> Self {
+    pub fn from_status(status: Option<&PodStatus>) -> Self {
         match status.and_then(|status| status.phase.as_deref()) {
             Some("Running") => Self::Running,
             Some("Succeeded") => Self::Succeeded,

@@ -98,7 +98,7 @@ impl Exporter {
         let otlp = export.otlp.as_ref();
         let traces = otlp.and_then(|receiver| receiver.traces);
         // Sets the sampling rate, or turns tracing off.
-        self.spans.want(traces.map(|traces| traces.sampling_rate_per_million));
+        self.spans.set_sample_rate(traces.map(|traces| traces.sampling_rate_per_million));
         let log_receiver = otlp.filter(|receiver| receiver.logs != Some(false));
         let otlp_logs =
             log_receiver.map(|receiver| Transport::Otlp(Otlp::new(self, receiver), "logs"));
@@ -118,17 +118,17 @@ impl Exporter {
         let StatsByReceiver(series) = &self.stats;
         exposition
             .counter("podium_export_sent_total", "Log lines or spans accepted by the receiver.");
-        series.each(|labels, stats| exposition.count(labels, stats.sent));
+        series.for_each(|labels, stats| exposition.count(labels, stats.sent));
         exposition.counter(
             "podium_export_refused_total",
             "Log lines or spans permanently rejected by the receiver.",
         );
-        series.each(|labels, stats| exposition.count(labels, stats.refused));
+        series.for_each(|labels, stats| exposition.count(labels, stats.refused));
         exposition.counter(
             "podium_export_failures_total",
             "Export attempts that failed and were retried.",
         );
-        series.each(|labels, stats| exposition.count(labels, stats.failures));
+        series.for_each(|labels, stats| exposition.count(labels, stats.failures));
         exposition.counter(
             "podium_export_dropped_spans_total",
             "Spans dropped because the export queue was full.",

@@ -40,7 +40,7 @@ impl<const N: usize, Value: Default> Series<N, Value> {
     }
 
     /// Visits each value with its labels.
-    pub fn each(&self, mut visit: impl FnMut(&Labels<'_>, &Value)) {
+    pub fn for_each(&self, mut visit: impl FnMut(&Labels<'_>, &Value)) {
         for (labels, value) in &*self.values.lock_unpoisoned() {
             let labels: [_; N] =
                 std::array::from_fn(|index| (self.names[index], labels[index].as_str()));
@@ -60,7 +60,7 @@ mod tests {
             series.change([&name.to_string()], |count| *count += 1);
         }
         let mut values = BTreeMap::new();
-        series.each(|labels, count| values.extend([(labels[0].1.to_owned(), *count)]));
+        series.for_each(|labels, count| values.extend([(labels[0].1.to_owned(), *count)]));
         assert_eq!((values.len(), values["0"], values[OTHER]), (SERIES_MAX + 1, 2, 800));
     }
 }

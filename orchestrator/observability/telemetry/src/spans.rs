@@ -35,7 +35,7 @@ pub struct Span {
     pub attributes: Vec<(&'static str, String)>,
 }
 
-/// The queue between span producers and the exporter. Tracing is off until [`Spans::want`] enables it.
+/// The queue between span producers and the exporter. Tracing is off until [`Spans::set_sample_rate`] enables it.
 #[derive(Debug, Default)]
 pub struct Spans(Mutex<SpanQueue>);
 
@@ -48,7 +48,7 @@ struct SpanQueue {
 
 impl Spans {
     /// Sets how many of every million requests without a `traceparent` are sampled. `None` disables all tracing.
-    pub fn want(&self, per_million: Option<u32>) {
+    pub fn set_sample_rate(&self, per_million: Option<u32>) {
         let mut queue = self.queue();
         queue.per_million = per_million;
         if per_million.is_none() {
@@ -134,7 +134,7 @@ mod tests {
     fn sampling_follows_traceparent_or_else_the_rate() {
         let spans = Spans::default();
         assert_eq!(spans.sample(Some(SAMPLED), || 7), None);
-        spans.want(Some(8));
+        spans.set_sample_rate(Some(8));
         let ids = |trace, parent| Some(SpanIds { trace, span: 7, parent });
         assert_eq!(spans.sample(Some(SAMPLED), || 7), ids(0xab, Some(0xcd)));
         assert_eq!(spans.sample(Some(&SAMPLED.replace("-01", "-00")), || 7), None);
@@ -150,7 +150,7 @@ mod tests {
     #[test]
     fn span_queue_is_bounded() {
         let spans = Spans::default();
-        spans.want(Some(0));
+        spans.set_sample_rate(Some(0));
         let ids = SpanIds { trace: 1, span: 1, parent: None };
         let (name, began, time, attributes) = Default::default();
         let span = Span { ids, name, began, time, code: 200, attributes };

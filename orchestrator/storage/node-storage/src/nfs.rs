@@ -59,7 +59,7 @@ impl NfsDriver {
     pub fn release_overdue(self: Arc<Self>, agent: Agent) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             loop {
-                let (state, pods) = (self.state.local(), agent.residents());
+                let (state, pods) = (self.state.local(), agent.admitted_pods());
                 let scan = podium_tasks::spawn_blocking(move || {
                     let mounts = MountedExport::all();
                     interrupt_overdue(&mounts, &pods, &state);

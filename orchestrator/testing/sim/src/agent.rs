@@ -122,7 +122,7 @@ impl Agent {
         let Some(key) = ObjectKey::parse(&event.key) else { return };
         let pod = event.record.as_ref().and_then(|record| self.bound(record));
         self.decide(|node, now, out| match pod {
-            Some(pod) => node.desire(now, pod, out),
+            Some(pod) => node.update_pod(now, pod, out),
             None => node.remove(now, &key.namespace, &key.name, out),
         });
     }
@@ -144,8 +144,8 @@ impl Agent {
         let mut commands = Vec::new();
         let now = self.access.now();
         decide(&mut self.node, now, &mut commands);
-        for pod in self.node.returned() {
-            self.node.desire(now, pod, &mut commands);
+        for pod in self.node.take_pods_to_readd() {
+            self.node.update_pod(now, pod, &mut commands);
         }
         for NodeCommand { uid, command } in commands {
             self.begin(&uid, command);

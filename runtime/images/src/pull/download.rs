@@ -54,7 +54,7 @@ impl RemoteRepository<'_> {
     ) -> Result<(), PullError> {
         let disk_error = |source| PullError::Disk {
             reference: self.reference.to_string(),
-            source: StoreError::of("write the download", path)(source),
+            source: StoreError::from_io("write the download", path)(source),
         };
         let partial = path.to_owned();
         let (mut hash, mut length) =
@@ -89,7 +89,7 @@ impl RemoteRepository<'_> {
         }
         if length < *size {
             return Err(self.failed(RegistryError::Connection {
-                place: endpoint.place(),
+                place: endpoint.url_for_messages(),
                 what: format!("blob {digest}"),
                 reason: format!("the download ended after {length} of {size} bytes"),
             }));

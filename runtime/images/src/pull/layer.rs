@@ -56,11 +56,11 @@ impl Pull<'_> {
         }
         if self.peers.is_some() {
             // If the link fails, peers fall back to the registry.
-            let _ = std::fs::hard_link(&path, self.store.packed(&layer.digest));
+            let _ = std::fs::hard_link(&path, self.store.compressed_layer_path(&layer.digest));
         }
         File::open(&path)
             .map(Some)
-            .map_err(|error| self.disk(StoreError::of("open the download", &path)(error)))
+            .map_err(|error| self.disk(StoreError::from_io("open the download", &path)(error)))
     }
 
     /// Unpacks a downloaded layer and deletes the download. Returns the layer's actual diff ID.

@@ -21,7 +21,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Another machine that has pulled an image.
 pub trait LayerPeer: Send + Sync {
-    /// Requests a compressed layer from the peer ([`crate::Images::lend`]).
+    /// Requests a compressed layer from the peer ([`crate::Images::open_layer_for_peer`]).
     fn layer<'a>(
         &'a self,
         digest: &'a Digest,

@@ -65,7 +65,7 @@ async fn save_with(
     let written = blocking(move || write_archive(&target, &name, &resolved.documents, &layers));
     written.await.map_err(|source| PullError::Disk {
         reference: remote.reference.to_string(),
-        source: StoreError::of("write the archive", archive)(source),
+        source: StoreError::from_io("write the archive", archive)(source),
     })?;
     Ok(root.digest)
 }

@@ -51,8 +51,8 @@ impl Endpoint {
     }
 
     /// The endpoint's URL, for messages.
-    pub(crate) fn place(&self) -> String {
-        self.transport.place()
+    pub(crate) fn url_for_messages(&self) -> String {
+        self.transport.base_url()
     }
 
     pub(crate) fn is_mirror(&self) -> bool {

@@ -62,7 +62,7 @@ impl DownloadProcess {
         request: &Request,
         url: &Url,
     ) -> Result<(Head, Body), RegistryError> {
-        let place = transport.place();
+        let place = transport.base_url();
         let what = request.what.clone();
         let to_error = move |error: io::Error| RegistryError::Connection {
             place: place.clone(),

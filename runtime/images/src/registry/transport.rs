@@ -112,7 +112,7 @@ impl Transport {
     }
 
     /// The endpoint's URL without a trailing slash.
-    pub(super) fn place(&self) -> String {
+    pub(super) fn base_url(&self) -> String {
         self.base.as_str().trim_end_matches('/').to_owned()
     }
 
@@ -140,7 +140,7 @@ impl Transport {
     }
 
     fn body(&self, response: Response, what: &str) -> Body {
-        let place = self.place();
+        let place = self.base_url();
         let what = what.to_owned();
         response
             .bytes_stream()
@@ -179,7 +179,7 @@ impl Transport {
         let what = self.describe(what, response.url());
         let body =
             self.read(self.body(response, &what), SMALL_BYTES_MAX, &what).await.unwrap_or_default();
-        Err(RegistryError::from_response(self.place(), what, status, &headers, &body))
+        Err(RegistryError::from_response(self.base_url(), what, status, &headers, &body))
     }
 
     /// Reads a body of at most `limit` bytes.
@@ -201,7 +201,7 @@ impl Transport {
     }
 
     pub(super) fn unexpected(&self, what: &str, reason: String) -> RegistryError {
-        RegistryError::Answer { place: self.place(), what: what.to_owned(), reason }
+        RegistryError::Answer { place: self.base_url(), what: what.to_owned(), reason }
     }
 
     /// Sends a request to `url`, without following redirects or answering challenges.
@@ -231,7 +231,12 @@ impl Transport {
             // A redirect's query may be a signature.
             let error = error.without_url();
             let is_proxied = self.settings.proxy.intercept(url).is_some();
-            RegistryError::from_request(self.place(), self.describe(what, url), &error, is_proxied)
+            RegistryError::from_request(
+                self.base_url(),
+                self.describe(what, url),
+                &error,
+                is_proxied,
+            )
         })
     }
 
@@ -305,7 +310,7 @@ impl Transport {
             Some(_) | None => self.default_client.get_or_init(|| self.build_client(None)),
         };
         client.as_ref().map_err(|error| RegistryError::Configuration {
-            place: self.place(),
+            place: self.base_url(),
             reason: error.to_string(),
         })
     }

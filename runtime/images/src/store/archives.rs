@@ -13,7 +13,7 @@ use crate::reference::{Digest, Reference};
 /// An entry of the index, which lists the archives in the order in which they were loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadedArchive {
-    /// The key under which [`crate::Images::lend`] returns the archive.
+    /// The key under which [`crate::Images::open_layer_for_peer`] returns the archive.
     pub id: Digest,
     /// The [`crate::ArchiveUpload::name`] with which it was loaded.
     pub loaded_as: Option<Reference>,
@@ -22,7 +22,7 @@ pub struct LoadedArchive {
 }
 
 impl LoadedArchive {
-    /// The key under which [`crate::Images::lend`] returns the index, a JSON array.
+    /// The key under which [`crate::Images::open_layer_for_peer`] returns the index, a JSON array.
     #[must_use]
     pub fn index_id() -> Digest {
         Digest::of(b"loaded archives")
@@ -45,7 +45,7 @@ impl Store {
 
     pub(crate) fn create_upload(&self) -> Result<(File, Upload), StoreError> {
         let path = self.temporary("archive");
-        Ok((File::create_new(&path).map_err(StoreError::of("create", &path))?, Upload(path)))
+        Ok((File::create_new(&path).map_err(StoreError::from_io("create", &path))?, Upload(path)))
     }
 
     /// Moves an uploaded archive into the store and adds it to the archive index, where it takes over its image names
@@ -61,7 +61,7 @@ impl Store {
         File::open(&upload.0)
             .and_then(|file| file.sync_all())
             .and_then(|()| fs::rename(&upload.0, &path))
-            .map_err(StoreError::of("keep", &path))?;
+            .map_err(StoreError::from_io("keep", &path))?;
         index.push(archive);
         self.put_archives(&index)
     }
@@ -77,7 +77,7 @@ impl Store {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             bytes => bytes
                 .and_then(|bytes| Ok(serde_json::from_slice(&bytes)?))
-                .map_err(StoreError::of("read", &path))?,
+                .map_err(StoreError::from_io("read", &path))?,
         };
         for archive in &mut index {
             archive.names.retain(|name| !names.contains(name));

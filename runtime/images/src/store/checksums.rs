@@ -55,9 +55,9 @@ impl Store {
         if path.is_dir() {
             return Ok(());
         }
-        let checksum = checksum_tree(unpacked).map_err(StoreError::of("read", unpacked))?;
+        let checksum = checksum_tree(unpacked).map_err(StoreError::from_io("read", unpacked))?;
         self.put_record(&self.sum_file(diff_id), &checksum)?;
-        fs::rename(unpacked, &path).map_err(StoreError::of("store the layer", &path))?;
+        fs::rename(unpacked, &path).map_err(StoreError::from_io("store the layer", &path))?;
         *is_verified = true;
         super::sync_folder(&self.root.join("layers"))
     }
@@ -84,11 +84,12 @@ impl Store {
             {
                 false
             }
-            Err(error) => return Err(StoreError::of("read", &path)(error)),
+            Err(error) => return Err(StoreError::from_io("read", &path)(error)),
         };
         if !*is_verified {
             tracing::warn!(layer = %diff_id, "layer checksum mismatch; the layer must be pulled again");
-            fs::rename(&path, self.temporary(ASIDE)).map_err(StoreError::of("delete", &path))?;
+            fs::rename(&path, self.temporary(ASIDE))
+                .map_err(StoreError::from_io("delete", &path))?;
         }
         Ok(*is_verified)
     }

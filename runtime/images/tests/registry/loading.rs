@@ -111,7 +111,7 @@ async fn load_enforces_the_signature_policy() {
     let (images, keys) = ("k8s.gcr.io".to_owned(), vec![vec![0; 91]]);
     machine.config.signatures = vec![podium_images::SignatureRule { images, keys }];
     machine.reopen();
-    assert_eq!(machine.images.usable(&NAME.parse().unwrap(), &[]).await.unwrap(), None);
+    assert_eq!(machine.images.find_usable(&NAME.parse().unwrap(), &[]).await.unwrap(), None);
     let said = load(&machine, &archive, None).await.unwrap_err().to_string();
     assert!(said.contains("imageSignatures asks for a signature of k8s.gcr.io"), "{said}");
     load(&machine, &archive, Some("own.example/redis:1")).await.unwrap();
@@ -126,12 +126,12 @@ async fn loaded_image_is_pinned_until_unloaded() {
         Collector::new(machine.images.clone(), Thresholds::default(), BTreeSet::new);
     let full = || Ok(DiskSpace { total_bytes: 1_000_000, free_bytes: 0 });
     for seconds in [0, 1000] {
-        assert!(collector.look(full, Duration::from_secs(seconds)).await.unwrap().is_some());
+        assert!(collector.run_pass(full, Duration::from_secs(seconds)).await.unwrap().is_some());
     }
     assert!(machine.images.unload(&name).unwrap());
     assert!(!machine.images.unload(&name).unwrap(), "it is loaded no more");
     assert!(machine.images.get(&name).is_some() && loaded(&machine).is_empty());
-    collector.look(full, Duration::from_secs(2000)).await.unwrap();
+    collector.run_pass(full, Duration::from_secs(2000)).await.unwrap();
     assert_eq!(machine.images.get(&name), None);
 }
 
@@ -216,13 +216,16 @@ async fn archive_is_kept_for_other_machines_until_it_is_unloaded() {
     let uploaded = tar(&layout(&image, NAME, "amd64"));
     load(&machine, &uploaded, None).await.unwrap();
     let index = || -> Vec<LoadedArchive> {
-        serde_json::from_reader(machine.images.lend(&LoadedArchive::index_id()).unwrap()).unwrap()
+        serde_json::from_reader(
+            machine.images.open_layer_for_peer(&LoadedArchive::index_id()).unwrap(),
+        )
+        .unwrap()
     };
     let [kept] = &index()[..] else { panic!("one archive") };
     assert_eq!(
-        machine.images.lend(&kept.id).unwrap().metadata().unwrap().len(),
+        machine.images.open_layer_for_peer(&kept.id).unwrap().metadata().unwrap().len(),
         uploaded.len() as u64
     );
     machine.images.unload(&NAME.parse().unwrap()).unwrap();
-    assert!(index().is_empty() && machine.images.lend(&kept.id).is_none());
+    assert!(index().is_empty() && machine.images.open_layer_for_peer(&kept.id).is_none());
 }

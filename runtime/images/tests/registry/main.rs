@@ -529,12 +529,12 @@ async fn full_disk_deletes_unused_images_and_reports_a_shortage() {
     let at = |seconds| Duration::from_secs(seconds);
     let disk = |free_bytes| move || Ok(DiskSpace { total_bytes: 1_000_000, free_bytes });
     let there = || ["used", "old", "pinned"].map(|it| machine.images.get(&reference(it)).is_some());
-    assert_eq!(collector.look(disk(500_000), at(0)).await.unwrap(), None);
-    assert_eq!(collector.look(disk(500_000), at(200)).await.unwrap(), None);
+    assert_eq!(collector.run_pass(disk(500_000), at(0)).await.unwrap(), None);
+    assert_eq!(collector.run_pass(disk(500_000), at(200)).await.unwrap(), None);
     assert_eq!(there(), [true; 3]);
-    assert_eq!(collector.look(disk(110_000), at(300)).await.unwrap(), None);
+    assert_eq!(collector.run_pass(disk(110_000), at(300)).await.unwrap(), None);
     assert_eq!(there(), [true, false, true]);
-    let shortage = collector.look(disk(110_000), at(400)).await.unwrap().unwrap();
+    let shortage = collector.run_pass(disk(110_000), at(400)).await.unwrap().unwrap();
     assert_eq!((shortage.disk.used_percent(), shortage.freed_bytes), (89, 0));
     assert_eq!(there(), [true, false, true]);
 }

@@ -16,7 +16,9 @@ impl LayerPeer for FakePeer {
     ) -> BoxFuture<'a, Option<Box<dyn AsyncRead + Send + Unpin>>> {
         Box::pin(async move {
             let body: Box<dyn AsyncRead + Send + Unpin> = match &self.0 {
-                Some(images) => Box::new(tokio::fs::File::from_std(images.lend(digest)?)),
+                Some(images) => {
+                    Box::new(tokio::fs::File::from_std(images.open_layer_for_peer(digest)?))
+                }
                 None => Box::new(tokio::io::repeat(7)),
             };
             Some(body)
@@ -48,5 +50,5 @@ async fn registry_serves_only_layers_that_peers_fail_to_deliver() {
     beside(&[Some(&second)]).await;
     assert_eq!(asked(), 0, "since then");
     first.images.collect(|all| all.iter().map(|it| it.digest.clone()).collect()).await.unwrap();
-    assert!(first.images.lend(&layer).is_none());
+    assert!(first.images.open_layer_for_peer(&layer).is_none());
 }

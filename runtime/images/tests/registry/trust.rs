@@ -55,7 +55,7 @@ fn bundle(registry: &TestRegistry, key: &KeyPair, image: &Digest, predicate: &st
 }
 
 async fn is_usable(machine: &Machine, name: &str, logins: &[Credential]) -> bool {
-    machine.images.usable(&name.parse().unwrap(), logins).await.unwrap().is_some()
+    machine.images.find_usable(&name.parse().unwrap(), logins).await.unwrap().is_some()
 }
 
 #[tokio::test]

@@ -130,7 +130,7 @@ async fn authenticated_request_joins_its_clients_trace() {
     let parent = [("traceparent", "00-000000000000000000000000000000ab-00000000000000cd-01")];
     let path = format!("{CONFIG_MAPS}/c?pretty=canary");
     server.get(&path, &parent).await;
-    spans.want(Some(0));
+    spans.set_sample_rate(Some(0));
     server.get(&path, &[]).await;
     server.send(None, request("GET", &path, &parent, "")).await.expect("an answer");
     server.get(&path, &parent).await;

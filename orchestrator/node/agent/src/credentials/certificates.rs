@@ -81,7 +81,7 @@ pub(crate) struct Certificates {
     /// Channel for the UIDs of pods whose volumes need a refresh.
     refreshes: mpsc::UnboundedSender<String>,
     /// The certificate sources of each pod, by pod UID.
-    held: Mutex<BTreeMap<String, Sources>>,
+    by_pod: Mutex<BTreeMap<String, Sources>>,
 }
 
 impl Certificates {
@@ -90,7 +90,7 @@ impl Certificates {
         events: Arc<dyn EventSink>,
         refreshes: mpsc::UnboundedSender<String>,
     ) -> Self {
-        Self { source, events, refreshes, held: Mutex::default() }
+        Self { source, events, refreshes, by_pod: Mutex::default() }
     }
 
     /// Returns the latest credential for a pod's source. The first call starts the renewal task.
@@ -118,19 +118,19 @@ impl Certificates {
             });
             receiver
         };
-        let mut credentials_by_pod = self.held();
+        let mut credentials_by_pod = self.by_pod();
         let sources = credentials_by_pod.entry(pod.uid.clone()).or_default();
         sources.entry(source_key).or_insert_with(start_renewal).borrow().clone()
     }
 
     /// Drops the keys of a removed pod and stops their renewal.
     pub(crate) fn forget(&self, uid: &str) {
-        self.held().remove(uid);
+        self.by_pod().remove(uid);
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, Sources>> {
+    fn by_pod(&self) -> MutexGuard<'_, BTreeMap<String, Sources>> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.held.lock_unpoisoned()
+        self.by_pod.lock_unpoisoned()
     }
 }
 
@@ -192,7 +192,7 @@ impl Renewal {
             match self.source.response(&self.pod, &name).await {
                 Ok(SignerResponse::Pending) => {}
                 Ok(SignerResponse::Issued { chain, refresh_after }) => {
-                    return Ok((Credential { key, chain }, submitted_at.after(refresh_after)));
+                    return Ok((Credential { key, chain }, submitted_at.plus(refresh_after)));
                 }
                 Ok(SignerResponse::Refused { verdict, message }) => {
                     return Err(IssueError::Refused { verdict, message });

@@ -25,7 +25,7 @@ impl Deadline {
     }
 
     /// Returns this deadline plus `span`.
-    pub(crate) fn after(self, span: Duration) -> Self {
+    pub(crate) fn plus(self, span: Duration) -> Self {
         let wall = self.wall.checked_add(span.min(FAR_FUTURE)).unwrap_or(self.wall);
         Self { at: self.at.saturating_add(span), wall }
     }
@@ -55,8 +55,8 @@ mod tests {
     #[test]
     fn deadline_follows_forward_clock_jumps_but_not_backward_ones() {
         let (now, hour) = (Deadline::now(), Duration::from_secs(3600));
-        let end = now.after(hour);
-        assert!(!end.has_passed(now.after(hour / 2)));
+        let end = now.plus(hour);
+        assert!(!end.has_passed(now.plus(hour / 2)));
         assert!(end.has_passed(Deadline { wall: now.wall + hour, ..now }));
         assert!(end.has_passed(Deadline { wall: now.wall - hour, ..end }));
     }

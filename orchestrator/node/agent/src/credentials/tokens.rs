@@ -36,7 +36,7 @@ const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct Tokens {
     source: Arc<dyn TokenSource>,
     /// The cached tokens, by pod UID and then by request.
-    held: Mutex<BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>>,
+    by_pod: Mutex<BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>>,
     changed: Notify,
 }
 
@@ -50,7 +50,7 @@ struct CachedToken {
 
 impl Tokens {
     pub(crate) fn new(source: Arc<dyn TokenSource>) -> Self {
-        Self { source, held: Mutex::default(), changed: Notify::new() }
+        Self { source, by_pod: Mutex::default(), changed: Notify::new() }
     }
 
     /// Returns a token for a pod, from the cache unless that is stale. If none can be fetched, falls back to the stale
@@ -62,7 +62,7 @@ impl Tokens {
         read_existing: impl FnOnce() -> Option<String>,
     ) -> Result<String, TokenError> {
         let stale_text = {
-            let cache = self.held();
+            let cache = self.by_pod();
             match cache.get(&pod.uid).and_then(|tokens| tokens.get(request)) {
                 Some(cached) if !self.is_stale(cached) => return Ok(cached.text.clone()),
                 cached => cached.map(|cached| cached.text.clone()),
@@ -81,7 +81,7 @@ impl Tokens {
         };
         // Refresh after 80% of the lifetime.
         let refresh_at = Deadline::now()
-            .after(lifetime.checked_div(5).unwrap_or_default().saturating_mul(4).min(MAX_AGE));
+            .plus(lifetime.checked_div(5).unwrap_or_default().saturating_mul(4).min(MAX_AGE));
         // This node may not have seen the new token's signing key yet.
         let needs_retry = !is_new || self.source.is_revoked(&text);
         let cached = CachedToken {
@@ -89,20 +89,20 @@ impl Tokens {
             refresh_at,
             retry_at: needs_retry.then(|| Instant::now().saturating_add(RETRY_INTERVAL)),
         };
-        self.held().entry(pod.uid.clone()).or_default().insert(request.clone(), cached);
+        self.by_pod().entry(pod.uid.clone()).or_default().insert(request.clone(), cached);
         self.changed.notify_one();
         Ok(text)
     }
 
     /// Drops the tokens of a removed pod.
     pub(crate) fn forget(&self, uid: &str) {
-        self.held().remove(uid);
+        self.by_pod().remove(uid);
     }
 
     /// The UIDs of pods with a token that is due for refresh.
     fn due(&self) -> Vec<String> {
         let (now, mut due) = (Instant::now(), Vec::new());
-        for (uid, tokens) in self.held().iter_mut() {
+        for (uid, tokens) in self.by_pod().iter_mut() {
             let is_due = |held: &CachedToken| {
                 held.retry_at.is_none_or(|at| at <= now) && self.is_stale(held)
             };
@@ -120,16 +120,16 @@ impl Tokens {
         let next = |held: &CachedToken| {
             held.retry_at.filter(|at| *at > now).unwrap_or(held.refresh_at.instant())
         };
-        self.held().values().flat_map(BTreeMap::values).map(next).min()
+        self.by_pod().values().flat_map(BTreeMap::values).map(next).min()
     }
 
     fn is_stale(&self, held: &CachedToken) -> bool {
         held.refresh_at.has_passed(Deadline::now()) || self.source.is_revoked(&held.text)
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>> {
+    fn by_pod(&self) -> MutexGuard<'_, BTreeMap<String, BTreeMap<PodTokenRequest, CachedToken>>> {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        self.held.lock_unpoisoned()
+        self.by_pod.lock_unpoisoned()
     }
 }
 

@@ -103,7 +103,7 @@ impl DeviceManager {
     }
 
     pub(super) async fn prepare_claims(&self, pod: &Pod) -> Result<(), DraError> {
-        let owner = PodRef::of(pod);
+        let owner = PodRef::from_pod(pod);
         let entries = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref());
         for entry in entries.unwrap_or_default() {
             let Some(name) = claim_name(pod, entry)? else { continue };

@@ -21,7 +21,7 @@ use super::cdi::{ContainerEdits, DeviceNode, Mount};
 use super::record::{Assignment, DeviceRecordError};
 use super::{DeviceManager, DeviceResource, State};
 use crate::interface::PodRef;
-use crate::node::NodeFacts;
+use crate::node::MachineInfo;
 use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX};
 
 const VERSION: &str = "v1beta1";
@@ -109,7 +109,7 @@ struct Request<'a> {
 /// The IDs of the healthy devices that a container may use.
 struct Candidates {
     /// The devices that its pod already holds, the container's own first.
-    held: Vec<String>,
+    already_assigned: Vec<String>,
     free: Vec<String>,
 }
 
@@ -223,7 +223,7 @@ impl DeviceManager {
     }
 
     /// Adds all devices to the node's capacity, and the healthy ones to its allocatable resources.
-    pub(crate) fn advertise(&self, facts: &mut NodeFacts) {
+    pub(crate) fn advertise(&self, facts: &mut MachineInfo) {
         // The API stores 1000 as `1k`, and any other spelling would look like a change.
         let quantity =
             |count: usize| Quantity::from_value(count.try_into().unwrap_or(i64::MAX)).to_string();
@@ -235,7 +235,7 @@ impl DeviceManager {
 
     /// Assigns devices to each container, in start order. Extended resources that never had a plugin need no devices.
     pub(super) async fn allocate(&self, pod: &Pod) -> Result<(), PluginError> {
-        let uid = PodRef::of(pod).uid;
+        let uid = PodRef::from_pod(pod).uid;
         let mut exited_init_containers = Vec::new();
         let containers: Vec<&Container> = crate::pod::spec::containers(pod).collect();
         let init_containers =
@@ -288,7 +288,7 @@ impl DeviceManager {
         let candidates = self.state().find_candidates(request)?;
         let mut preferred = Vec::new();
         if plugin.options.get_preferred_allocation_available
-            && candidates.held.len() < request.count
+            && candidates.already_assigned.len() < request.count
         {
             preferred = plugin.get_preferred_allocation(candidates, request.count).await?;
         }
@@ -380,7 +380,7 @@ impl State {
         let (held, free) = available
             .into_iter()
             .partition(|id| container_ids.contains(id) || reusable_ids.contains(id));
-        Ok(Candidates { held, free })
+        Ok(Candidates { already_assigned: held, free })
     }
 
     /// Selects the devices for a container and records the assignment. A preferred device is skipped if another pod has
@@ -390,7 +390,7 @@ impl State {
         request: &Request<'_>,
         preferred: &[String],
     ) -> Result<Vec<String>, AssignError> {
-        let Candidates { held, mut free } = self.find_candidates(request)?;
+        let Candidates { already_assigned: held, mut free } = self.find_candidates(request)?;
         let preferred: BTreeSet<&String> = preferred.iter().collect();
         free.sort_by_key(|id| !preferred.contains(id));
         let ids: Vec<String> = held.into_iter().chain(free).take(request.count).collect();
@@ -414,7 +414,7 @@ impl State {
 impl Plugin {
     async fn get_preferred_allocation(
         &self,
-        Candidates { held, free }: Candidates,
+        Candidates { already_assigned: held, free }: Candidates,
         count: usize,
     ) -> Result<Vec<String>, AssignError> {
         let container_requests = vec![api::ContainerPreferredAllocationRequest {

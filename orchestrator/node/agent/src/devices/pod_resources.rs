@@ -16,7 +16,7 @@ use crate::pods::Pods;
 /// Builds the PodResourcesLister service.
 pub(super) fn handler(manager: Arc<DeviceManager>, pods: Weak<Pods>) -> Handler {
     Arc::new(move |method, request| {
-        let pods = pods.upgrade().map(|pods| pods.residents()).unwrap_or_default();
+        let pods = pods.upgrade().map(|pods| pods.admitted_pods()).unwrap_or_default();
         let state = manager.state();
         let mut pod_resources = pods.iter().map(|(name, pod)| describe_pod(&state, name, pod));
         match method.strip_prefix("/v1.PodResourcesLister/") {

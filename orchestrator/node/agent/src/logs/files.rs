@@ -44,7 +44,7 @@ pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<LogPosit
 
 /// Returns the log file that comes after the open file `held`, which rotation may have renamed. If the open file was
 /// deleted, it counts as older than all remaining files.
-pub(super) fn after(log: &Path, held: FileIdentity) -> io::Result<Option<PathBuf>> {
+pub(super) fn find_next_file(log: &Path, held: FileIdentity) -> io::Result<Option<PathBuf>> {
     let parts = parts(log)?;
     let mut known = Vec::with_capacity(parts.len());
     for path in parts {

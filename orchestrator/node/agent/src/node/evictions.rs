@@ -31,7 +31,7 @@ pub(crate) async fn watch(host: Arc<Host>, pods: Weak<Pods>) {
         tokio::time::sleep(wait).await;
         let Some(pods) = pods.upgrade() else { return };
         let started = tokio::time::Instant::now();
-        let running_pods = pods.residents();
+        let running_pods = pods.admitted_pods();
         let task_host = Arc::clone(&host);
         let checked = podium_tasks::spawn_blocking(move || {
             let budget_bytes =

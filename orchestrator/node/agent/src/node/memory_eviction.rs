@@ -57,8 +57,8 @@ fn measure_node(host: &Host) -> Option<NodeMemory> {
 }
 
 fn measure_pods(host: &Host, pods: &Pods) -> Vec<PodMemory> {
-    let residents = pods.residents().into_iter();
-    residents
+    let admitted_pods = pods.admitted_pods().into_iter();
+    admitted_pods
         .map(|(name, pod)| PodMemory {
             pod,
             working_set_bytes: working_set_bytes(&host.config.pod_cgroup_path(&name.uid)),

@@ -48,7 +48,7 @@ pub(crate) fn clear(host: Arc<Host>, pod: PodRef) {
 }
 
 async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), CleanupError> {
-    host.claims.release(&pod.uid).await?;
+    host.volume_manager.release(&pod.uid).await?;
     host.devices.release(&pod.uid).await?;
     let (host, pod) = (Arc::clone(host), pod.clone());
     let removed = podium_tasks::spawn_blocking(move || {
@@ -60,7 +60,7 @@ async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), CleanupError> 
 
 /// Removes a pod's local volumes, writable container layers and runtime directory. Blocks.
 pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), CleanupError> {
-    let folders = VolumeDirs::of(&host.config, uid);
+    let folders = VolumeDirs::new(&host.config, uid);
     host.tokens.forget(uid);
     host.certificates.forget(uid);
     host.volumes.tear_down(&folders)?;

@@ -114,7 +114,7 @@ impl PodRuntime {
             running,
         };
         Self {
-            name: PodRef::of(&state.pod),
+            name: PodRef::from_pod(&state.pod),
             host,
             state: Mutex::new(state),
             deleted: Notify::new(),
@@ -261,7 +261,7 @@ impl PodRuntime {
         let pod = self.pod();
         let pvc_volumes = tokio::select! {
             biased;
-            pvc_volumes = self.host.claims.provide(&pod) => pvc_volumes?,
+            pvc_volumes = self.host.volume_manager.provide(&pod) => pvc_volumes?,
             () = self.deleted.notified() => {
                 return Err(BlockReason::Failed("the pod is being deleted".to_owned()));
             }
@@ -306,7 +306,7 @@ impl PodRuntime {
             return Ok(Some(shim.subscribe().await?));
         }
         dns::check_hostname(&self.pod(), &self.host.config.cluster_domain)?;
-        let _permit = self.host.starts.acquire().await?;
+        let _permit = self.host.start_permits.acquire().await?;
         sandbox::clear(&self.dir(), &self.cgroup()).await?;
         let runtime = Arc::clone(self);
         self.blocking(move || runtime.write_sandbox_files()).await?;
@@ -364,7 +364,7 @@ impl PodRuntime {
     }
 
     async fn remove_volumes(self: &Arc<Self>) -> Result<(), CleanupError> {
-        self.host.claims.release(&self.name.uid).await?;
+        self.host.volume_manager.release(&self.name.uid).await?;
         self.host.devices.release(&self.name.uid).await?;
         let runtime = Arc::clone(self);
         self.blocking(move || cleanup::remove_data(&runtime.host, &runtime.name.uid)).await
@@ -387,7 +387,7 @@ impl PodRuntime {
     }
 
     fn volume_dirs(&self) -> VolumeDirs {
-        VolumeDirs::of(&self.host.config, &self.name.uid)
+        VolumeDirs::new(&self.host.config, &self.name.uid)
     }
 
     pub(crate) fn dir(&self) -> PathBuf {

@@ -30,7 +30,7 @@ struct PendingStatus {
 
 /// Handle for submitting one pod's status updates.
 pub(crate) struct StatusReporter {
-    wanted: watch::Sender<PendingStatus>,
+    pending: watch::Sender<PendingStatus>,
 }
 
 impl StatusReporter {
@@ -42,12 +42,12 @@ impl StatusReporter {
     ) -> Self {
         let (sender, receiver) = watch::channel(PendingStatus::default());
         podium_tasks::spawn(run(host, pod, receiver, gone));
-        Self { wanted: sender }
+        Self { pending: sender }
     }
 
     /// Queues this status, replacing any that has not been sent yet.
     pub(crate) fn report(&self, status: PodStatus) {
-        self.wanted.send_modify(|wanted| {
+        self.pending.send_modify(|wanted| {
             let number = wanted.status.as_ref().map_or(0, |(last, _)| last.wrapping_add(1));
             wanted.status = Some((number, status));
         });
@@ -55,7 +55,7 @@ impl StatusReporter {
 
     /// Deletes the Pod object after its last status has been written.
     pub(crate) fn delete(&self) {
-        self.wanted.send_modify(|wanted| wanted.deletions = wanted.deletions.saturating_add(1));
+        self.pending.send_modify(|wanted| wanted.deletions = wanted.deletions.saturating_add(1));
     }
 }
 

@@ -91,7 +91,7 @@ pub(crate) fn take_over(
 
 /// An empty replacement for a corrupt pod record. It causes the sandbox to be recreated.
 fn blank_record(uid: &str, pod: Option<&Pod>) -> PodRecord {
-    let PodRef { namespace, name, .. } = pod.map(PodRef::of).unwrap_or_default();
+    let PodRef { namespace, name, .. } = pod.map(PodRef::from_pod).unwrap_or_default();
     let uid = uid.to_owned();
     PodRecord::V1(PodRecordV1 { uid, namespace, name, ..PodRecordV1::default() })
 }

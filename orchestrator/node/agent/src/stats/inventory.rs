@@ -55,10 +55,10 @@ fn is_pending(status: &PodStatus) -> bool {
 impl StatsCollector {
     pub(crate) fn inventory(&self) -> PodInventory {
         let running =
-            self.residents().into_iter().filter(|resident| !resident.instances.is_empty());
+            self.admitted_pods().into_iter().filter(|resident| !resident.instances.is_empty());
         let groups = running.flat_map(|resident| list_cgroups(&resident)).collect();
         let pod_starts = *self.host.pod_starts.lock_unpoisoned();
-        let volumes = self.host.claims.usage();
+        let volumes = self.host.volume_manager.usage();
         PodInventory { root: self.host.config.cgroup_root.clone(), groups, pod_starts, volumes }
     }
 }

@@ -67,7 +67,9 @@ impl MountOptions {
 /// # Errors
 /// Fails if the mount table cannot be read.
 pub fn is_mount_point(path: &Path) -> Result<bool, DriverError> {
-    Ok(mounts::options_at(path).map_err(DriverError::of("look for mounts on", path))?.is_some())
+    Ok(mounts::options_at(path)
+        .map_err(DriverError::from_io("look for mounts on", path))?
+        .is_some())
 }
 
 /// Bind-mounts a directory, file or device at `to`, unless that is already a mount point. Creates `to` but not its
@@ -78,24 +80,24 @@ pub fn is_mount_point(path: &Path) -> Result<bool, DriverError> {
 pub fn bind_mount(from: &Path, to: &Path, read_only: bool) -> Result<(), DriverError> {
     if !is_mount_point(to)? {
         let source_stat = statx(CWD, from, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE);
-        let mode = source_stat.map_err(DriverError::of("find", from))?.stx_mode;
+        let mode = source_stat.map_err(DriverError::from_io("find", from))?.stx_mode;
         let created = match FileType::from_raw_mode(mode.into()) {
             FileType::Directory => fs::create_dir(to),
             _ => fs::File::create_new(to).map(drop),
         };
         match created {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            created => created.map_err(DriverError::of("create", to))?,
+            created => created.map_err(DriverError::from_io("create", to))?,
         }
-        mount_bind(from, to).map_err(DriverError::of("mount the volume on", to))?;
+        mount_bind(from, to).map_err(DriverError::from_io("mount the volume on", to))?;
     }
     if read_only {
         // Preserve the flags inherited from the source, which a remount would clear.
         let current_options =
-            mounts::options_at(to).map_err(DriverError::of("look for mounts on", to))?;
+            mounts::options_at(to).map_err(DriverError::from_io("look for mounts on", to))?;
         let flags = MountOptions::parse(current_options.as_slice())?.flags;
         mount_remount(to, flags | MountFlags::BIND | MountFlags::RDONLY, c"")
-            .map_err(DriverError::of("set the read-only flag on", to))?;
+            .map_err(DriverError::from_io("set the read-only flag on", to))?;
     }
     Ok(())
 }
@@ -109,7 +111,7 @@ pub fn unmount_all(path: &Path) -> Result<(), DriverError> {
         // Make the mount private, or unmounts below it would propagate to the bind source.
         mount_change(path, MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)
             .and_then(|()| unmount(path, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW))
-            .map_err(DriverError::of("unmount", path))?;
+            .map_err(DriverError::from_io("unmount", path))?;
     }
     Ok(())
 }
@@ -119,7 +121,7 @@ pub(super) fn usage(target: &Path) -> Result<Option<VolumeUsage>, DriverError> {
     if !target.is_dir() {
         return Ok(None);
     }
-    let stat = statvfs(target).map_err(DriverError::of("measure", target))?;
+    let stat = statvfs(target).map_err(DriverError::from_io("measure", target))?;
     let amounts = |total: u64, free: u64, available: u64, unit: u64| UsageAmounts {
         total: total.saturating_mul(unit),
         used: total.saturating_sub(free).saturating_mul(unit),

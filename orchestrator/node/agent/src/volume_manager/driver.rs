@@ -196,7 +196,10 @@ impl DriverError {
     }
 
     /// Returns a `map_err` adapter for an I/O error from `action` on `path`.
-    pub fn of<E: Into<io::Error>>(action: &'static str, path: &Path) -> impl FnOnce(E) -> Self {
+    pub fn from_io<E: Into<io::Error>>(
+        action: &'static str,
+        path: &Path,
+    ) -> impl FnOnce(E) -> Self {
         move |cause| Self::new(format!("cannot {action} {}: {}", path.display(), cause.into()))
     }
 }

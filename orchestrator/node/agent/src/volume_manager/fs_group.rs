@@ -37,7 +37,7 @@ pub(super) fn apply(volume: &Path, group: u32, on_root_mismatch: bool) -> Result
         Errno::MFILE => {
             DriverError::new(format!("fsGroup: directories are nested deeper than {DEPTH_MAX}"))
         }
-        error => DriverError::of("apply fsGroup to", volume)(error),
+        error => DriverError::from_io("apply fsGroup to", volume)(error),
     })
 }
 

@@ -28,7 +28,7 @@ impl VolumeDriver for PathDriver {
         if let Some(kind) = volume.attributes.get("type") {
             host_path::provide(path, kind).map_err(|error| DriverError::new(error.to_string()))?;
         }
-        let file_type = path.metadata().map_err(DriverError::of("find", path))?.file_type();
+        let file_type = path.metadata().map_err(DriverError::from_io("find", path))?.file_type();
         if volume.block && !file_type.is_block_device() {
             return Err(DriverError::new(format!("{} is not a block device", path.display())));
         }
@@ -56,12 +56,12 @@ impl VolumeDriver for PathDriver {
         Ok(())
     }
 
-    fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
-        if !is_mount_point(&place.staging)? {
+    fn unstage(&self, location: &VolumeLocation) -> Result<(), DriverError> {
+        if !is_mount_point(&location.staging)? {
             return Ok(());
         }
-        unmount(&place.staging, UnmountFlags::NOFOLLOW)
-            .map_err(DriverError::of("unmount", &place.staging))
+        unmount(&location.staging, UnmountFlags::NOFOLLOW)
+            .map_err(DriverError::from_io("unmount", &location.staging))
     }
 }
 

@@ -93,7 +93,7 @@ impl VolumeReconciler {
     /// Executes one step, and returns the delay after which to repeat it, if any. Publishing and maintenance are
     /// skipped if the pod has released the volume.
     async fn execute(&mut self, step: &Step) -> Outcome {
-        let find_requester = |uid| self.with_state(|state| state.wanted.get(uid).cloned());
+        let find_requester = |uid| self.with_state(|state| state.requesters.get(uid).cloned());
         match step {
             Step::Unpublish(uid) => self.unpublish(uid).await.map(|()| None),
             Step::Close => self.close().await.map(|()| None),
@@ -262,7 +262,7 @@ fn remove_mount_point(path: &Path, root: &Path) -> Result<(), DriverError> {
                 path.display()
             )));
         }
-        removed => removed.map_err(DriverError::of("remove", path))?,
+        removed => removed.map_err(DriverError::from_io("remove", path))?,
     }
     vol_data::remove(path);
     if vol_data::is_block_staging(path) {

@@ -88,7 +88,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    pub(super) fn of(config: &AgentConfig) -> Self {
+    pub(super) fn new(config: &AgentConfig) -> Self {
         Self {
             disk: config.state_dir.with_file_name("claims"),
             memory: config.run_dir.with_file_name("open-claims"),
@@ -126,7 +126,7 @@ impl Records {
         for file in [&self.memory, &self.disk].map(|folder| folder.join(file_name(id))) {
             match fs::remove_file(&file) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed.map_err(DriverError::of("remove", &file))?,
+                removed => removed.map_err(DriverError::from_io("remove", &file))?,
             }
         }
         Ok(())
@@ -138,7 +138,7 @@ fn file_name(id: &VolumeId) -> String {
 }
 
 fn write(folder: &Path, name: &str, value: &impl Serialize) -> Result<(), DriverError> {
-    fs::create_dir_all(folder).map_err(DriverError::of("create", folder))?;
+    fs::create_dir_all(folder).map_err(DriverError::from_io("create", folder))?;
     record::write(&folder.join(name), value).map_err(|error| DriverError::new(format_chain(&error)))
 }
 

@@ -59,7 +59,7 @@ impl PodContext {
         let volumes = spec.volumes.iter().flatten().filter(|volume| super::serves(volume));
         let policy = context.and_then(|context| context.fs_group_change_policy.as_deref());
         Self {
-            pod: PodRef::of(pod),
+            pod: PodRef::from_pod(pod),
             account: spec.service_account_name.clone().unwrap_or_default(),
             group: context.and_then(|context| u32::try_from(context.fs_group?).ok()),
             on_root_mismatch: policy == Some("OnRootMismatch"),

@@ -95,9 +95,9 @@ pub(super) struct VolumeState {
     pub(super) record: Record,
     pub(super) done: MountProgress,
     /// The pods that have requested the volume, by UID.
-    pub(super) wanted: BTreeMap<String, Arc<PodContext>>,
-    /// The UIDs of recorded pods that have released the volume. A recorded pod that is neither here nor in `wanted` has
-    /// made no request since this process started.
+    pub(super) requesters: BTreeMap<String, Arc<PodContext>>,
+    /// The UIDs of recorded pods that have released the volume. A recorded pod that is neither here nor in `requesters`
+    /// has made no request since this process started.
     leaving: BTreeSet<String>,
     retries: BTreeMap<Step, ScheduledRetry>,
     /// True if an object that the running operation depends on has changed since it started.
@@ -113,14 +113,14 @@ struct ScheduledRetry {
 impl VolumeState {
     pub(super) fn new(record: Record, done: MountProgress) -> Self {
         let (wanted, leaving, retries) = Default::default();
-        Self { record, done, wanted, leaving, retries, outdated: false }
+        Self { record, done, requesters: wanted, leaving, retries, outdated: false }
     }
 
     /// Registers a pod's request for the volume. Idempotent.
-    pub(super) fn want(&mut self, requester: PodContext, now: Instant) {
+    pub(super) fn add_requester(&mut self, requester: PodContext, now: Instant) {
         let uid = requester.pod.uid.clone();
         self.leaving.remove(&uid);
-        if self.wanted.insert(uid.clone(), Arc::new(requester)).is_none() {
+        if self.requesters.insert(uid.clone(), Arc::new(requester)).is_none() {
             self.retries
                 .insert(Step::Maintain(uid), ScheduledRetry { at: now, last_failure: None });
         }
@@ -128,7 +128,7 @@ impl VolumeState {
 
     /// Withdraws a pod's request, if any.
     pub(super) fn release(&mut self, uid: &str) {
-        self.wanted.remove(uid);
+        self.requesters.remove(uid);
         if self.record.users.contains_key(uid) {
             self.leaving.insert(uid.to_owned());
         }
@@ -137,7 +137,7 @@ impl VolumeState {
     /// Handles a change to an object that the volume's operations depend on.
     pub(super) fn dependency_changed(&mut self, now: Instant) {
         self.outdated = true;
-        for uid in self.wanted.keys() {
+        for uid in self.requesters.keys() {
             let step = Step::Maintain(uid.clone());
             self.retries.entry(step).or_insert(ScheduledRetry { at: now, last_failure: None });
         }
@@ -146,7 +146,7 @@ impl VolumeState {
 
     /// Whether no pod uses or requests the volume.
     pub(super) fn is_unused(&self) -> bool {
-        self.wanted.is_empty() && self.record.users.is_empty()
+        self.requesters.is_empty() && self.record.users.is_empty()
     }
 
     /// Returns the next action. A returned step must be completed with [`Self::finish`].
@@ -184,7 +184,7 @@ impl VolumeState {
         self.retries.retain(|step, _| match step {
             Step::Unpublish(uid) => self.leaving.contains(uid),
             Step::Close => is_unused,
-            Step::Publish(uid) | Step::Maintain(uid) => self.wanted.contains_key(uid),
+            Step::Publish(uid) | Step::Maintain(uid) => self.requesters.contains_key(uid),
         });
     }
 
@@ -208,7 +208,7 @@ impl VolumeState {
         let leaving = self.leaving.iter().filter(|uid| self.record.users.contains_key(*uid));
         let mut steps: BTreeSet<Step> = leaving.cloned().map(Step::Unpublish).collect();
         steps.extend(self.is_unused().then_some(Step::Close));
-        for uid in self.wanted.keys() {
+        for uid in self.requesters.keys() {
             let tend = Step::Maintain(uid.clone());
             if !self.done.published.contains(uid) {
                 steps.insert(Step::Publish(uid.clone()));
@@ -248,7 +248,7 @@ mod tests {
     fn recovered_pod_keeps_its_volume_until_released() {
         let (mut state, now) = (found(), Instant::now());
         assert_eq!(state.next(now), NextAction::Sleep(None));
-        state.want(requester("a"), now);
+        state.add_requester(requester("a"), now);
         assert_eq!(state.block_reason(&Step::Publish("a".into())), None);
         assert_eq!(state.next(now), NextAction::Do(Step::Maintain("a".into())));
         state.finish(Step::Maintain("a".into()), Ok(None), now);
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn unpublish_runs_first_and_failure_does_not_block_other_pods() {
         let (mut state, now) = (found(), Instant::now());
-        state.want(requester("b"), now);
+        state.add_requester(requester("b"), now);
         state.release("a");
         assert_eq!(state.next(now), NextAction::Do(Step::Unpublish("a".into())));
         state.finish(Step::Unpublish("a".into()), failure(), now);
@@ -273,7 +273,7 @@ mod tests {
     fn failed_step_backs_off_and_retries_immediately_on_change() {
         let mut state = VolumeState::new(Record::default(), MountProgress::default());
         let (step, mut now) = (Step::Publish("a".into()), Instant::now());
-        state.want(requester("a"), now);
+        state.add_requester(requester("a"), now);
         for wait in [BACKOFF_INITIAL, BACKOFF_INITIAL * 2, BACKOFF_INITIAL * 4] {
             assert_eq!(state.next(now), NextAction::Do(step.clone()));
             state.finish(step.clone(), failure(), now);

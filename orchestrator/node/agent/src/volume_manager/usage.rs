@@ -88,7 +88,7 @@ impl VolumeManager {
 fn readings(entry: &Entry) -> Vec<PodVolumeUsage> {
     let Some(usage) = entry.usage_cache.reading().usage else { return Vec::new() };
     let state = &entry.volume_state;
-    let requesters = state.done.published.iter().filter_map(|uid| state.wanted.get(uid));
+    let requesters = state.done.published.iter().filter_map(|uid| state.requesters.get(uid));
     let volumes =
         requesters.flat_map(|requester| requester.volumes.iter().map(|it| (&requester.pod, it)));
     let one = |(pod, volume): (&PodRef, _)| PodVolumeUsage {

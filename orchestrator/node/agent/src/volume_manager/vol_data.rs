@@ -12,7 +12,7 @@ use super::source::Source;
 
 const FILE: &str = "vol_data.json";
 
-pub(super) fn of(source: &Source, node: &str) -> Value {
+pub(super) fn build(source: &Source, node: &str) -> Value {
     let (driver, handle) = (&source.id.driver, &source.id.handle);
     json!({
         "specVolID": object::name(&source.volume),
@@ -34,7 +34,7 @@ pub(super) fn write(path: &Path, data: &Value) -> Result<(), DriverError> {
     }
     fs::create_dir_all(&directory)
         .and_then(|()| fs::write(&file, text))
-        .map_err(DriverError::of("write", &file))
+        .map_err(DriverError::from_io("write", &file))
 }
 
 /// Removes the `vol_data.json` that belongs to a staging or target path, if there is one.

@@ -59,14 +59,16 @@ fn resolve_item(
     item: &DownwardAPIVolumeFile,
 ) -> Result<String, DownwardApiError> {
     if let Some(selector) = &item.field_ref {
-        return downward_api::field(request.pod, selector, request.facts);
+        return downward_api::field(request.pod, selector, request.field_inputs);
     }
     let Some(selector) = &item.resource_field_ref else {
         return Err(DownwardApiError::NoSelector { path: item.path.clone() });
     };
     let name = selector.container_name.as_deref().unwrap_or_default();
     match spec::containers(request.pod).find(|container| container.name == name) {
-        Some(container) => downward_api::resource(request.pod, container, selector, request.facts),
+        Some(container) => {
+            downward_api::resource(request.pod, container, selector, request.field_inputs)
+        }
         None => Err(DownwardApiError::ContainerNotFound(name.to_owned())),
     }
 }

@@ -60,7 +60,7 @@ pub(crate) trait Driver: Send + Sync {
 pub(crate) struct Request<'a> {
     pub(crate) pod: &'a Pod,
     pub(crate) volume: &'a Volume,
-    pub(crate) facts: &'a FieldInputs,
+    pub(crate) field_inputs: &'a FieldInputs,
     pub(crate) budget: &'a FileBudget,
 }
 

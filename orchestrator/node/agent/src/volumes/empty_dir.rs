@@ -113,7 +113,7 @@ fn mount_in_memory(
 fn memory_size(source: &EmptyDirVolumeSource, request: &Request<'_>) -> Option<u64> {
     let limit = source.size_limit.as_ref().and_then(|limit| Quantity::parse(&limit.0).ok());
     let limit = limit.and_then(|limit| u64::try_from(limit.value()).ok());
-    let (_, allocatable) = request.facts.allocatable;
+    let (_, allocatable) = request.field_inputs.allocatable;
     let bounds = [limit, container::memory_limit(request.pod), u64::try_from(allocatable).ok()];
     bounds.into_iter().flatten().filter(|bound| *bound > 0).min()
 }

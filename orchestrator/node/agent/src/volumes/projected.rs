@@ -84,7 +84,7 @@ impl ProjectedDriver {
             seconds: projection.expiration_seconds.unwrap_or(DEFAULT_SECONDS),
         };
         let read_existing = || atomic_writer::read_current(volume, &projection.path);
-        let token = self.tokens.get(&PodRef::of(request.pod), &params, read_existing);
+        let token = self.tokens.get(&PodRef::from_pod(request.pod), &params, read_existing);
         let token = token
             .map_err(|error| VolumeError::Missing(format!("failed to fetch token: {error}")))?;
         // As with the kubelet, the token is private if it is known who reads it.
@@ -111,7 +111,7 @@ impl ProjectedDriver {
             &projection.certificate_chain_path,
         ];
         let paths = paths.map(|path| path.clone().filter(|path| !path.is_empty())).into_iter();
-        match self.certificates.get(&PodRef::of(request.pod), source_key, params) {
+        match self.certificates.get(&PodRef::from_pod(request.pod), source_key, params) {
             Ok(Credential { key, chain }) => {
                 // In the order of `paths`.
                 let texts = [format!("{key}{chain}"), key, chain];

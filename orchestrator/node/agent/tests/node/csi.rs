@@ -327,7 +327,8 @@ fn csi_volume_lifecycle_follows_the_specification() {
         machine.wait("the fire", |it| waiting_message_contains(it, "a", fire)).await;
         driver.recover();
         machine.wait_running("a", "c", 0).await;
-        let is_measured = || agent.census().volumes.iter().any(|it| it.usage.bytes.used == 30);
+        let is_measured =
+            || agent.pod_inventory().volumes.iter().any(|it| it.usage.bytes.used == 30);
         machine.wait("its usage", |_| is_measured()).await;
         machine.storage.change(resources::PERSISTENT_VOLUMES, "pv", |it| {
             it["spec"]["capacity"]["storage"] = json!("2Gi");

@@ -181,13 +181,13 @@ fn device_assignments_are_exclusive_and_survive_a_restart() {
         register(&machine, GPU).await.expect("registered");
         run(&machine, &agent, "a", spec.clone()).await;
         assert_eq!((&*gpu_of(&machine, "a"), plugin.calls("PreStartContainer")), ("2", 1));
-        let facts = agent.node_facts().await;
+        let facts = agent.node_info().await;
         assert_eq!((&*facts.capacity[GPU], &*facts.allocatable[GPU]), ("3", "2"));
     });
     drop(runtime);
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
-        assert_eq!(agent.node_facts().await.allocatable[GPU], "0");
+        assert_eq!(agent.node_info().await.allocatable[GPU], "0");
         let lister =
             service(&machine, "kubelet/pod-resources/kubelet.sock", "v1.PodResourcesLister");
         let list: pod_resources::ListPodResourcesResponse = lister
@@ -367,7 +367,7 @@ fn configured_devices_are_shared_and_counted() {
     machine.known(|known| known.device_resources = configure(2, &[0, 1]));
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
-        assert_eq!(agent.node_facts().await.allocatable[GPU], "4");
+        assert_eq!(agent.node_info().await.allocatable[GPU], "4");
         for (uid, minor) in [("a", 0), ("b", 1), ("d", 0), ("e", 1)] {
             run(&machine, &agent, uid, spec.clone()).await;
             assert_eq!(list_minors(&machine, uid), [minor], "{uid}");
@@ -396,7 +396,7 @@ fn running_container_follows_its_configured_device_across_restarts() {
         run(&machine, &agent, "a", spec.clone()).await;
         agent.set_device_resources(configure(1, &[]));
         machine.wait("the removal", |_| has_minors(&[])).await;
-        assert_eq!(agent.node_facts().await.allocatable[GPU], "0");
+        assert_eq!(agent.node_info().await.allocatable[GPU], "0");
         agent.set_device_resources(configure(1, &[5]));
         machine.wait("the replacement", |_| has_minors(&[5])).await;
     });
@@ -412,7 +412,7 @@ fn running_container_follows_its_configured_device_across_restarts() {
     let (runtime, agent) = start(&machine);
     runtime.block_on(async {
         machine.wait("the revocation", |_| has_minors(&[])).await;
-        assert_eq!(agent.node_facts().await.allocatable[GPU], "0");
+        assert_eq!(agent.node_info().await.allocatable[GPU], "0");
         machine.shims.exit(&machine.shim_dir("a"), &instance(&machine, "a", "c"), 1);
         machine
             .wait("no device", |known| waiting_message_contains(known, "a", "is unplugged"))

@@ -322,8 +322,9 @@ fn host_path_pv_is_mounted_measured_and_keeps_its_files() {
         let mount = machine.shims.config(&machine.shim_dir("a"), "c.0").mounts.remove(0);
         fs::write(Path::new(&mount.source).join("kept"), "x").expect("a file");
         runtime.block_on(async {
-            let is_measured =
-                |_: &FakeState| agent.census().volumes.iter().any(|it| it.usage.bytes.total > 0);
+            let is_measured = |_: &FakeState| {
+                agent.pod_inventory().volumes.iter().any(|it| it.usage.bytes.total > 0)
+            };
             machine.wait("its usage", is_measured).await;
             delete(&machine, &agent, "a").await;
         });

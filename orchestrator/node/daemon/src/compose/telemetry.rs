@@ -44,7 +44,7 @@ impl NodeContext {
             Arc::clone(&self.client),
             Arc::clone(&self.clock),
         ));
-        let inventory = Box::new(move || agent.census());
+        let inventory = Box::new(move || agent.pod_inventory());
         let programmed = Box::new(move || progress.local_revision());
         Arc::new(MetricsEndpoints {
             inventory,

@@ -98,7 +98,8 @@ impl PodStreams for Streams {
         port: u16,
     ) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
-            let reached = self.0.reach(object::namespace(pod), object::name(pod), port).await;
+            let reached =
+                self.0.connect_to_pod_ip(object::namespace(pod), object::name(pod), port).await;
             reached.map(connection).map_err(|error| stream_status(&error))
         })
     }

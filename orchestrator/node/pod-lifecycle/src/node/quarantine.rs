@@ -252,7 +252,8 @@ impl Entry {
             stage: Stage::Teardown(TeardownStep::first()),
             intent: if is_deleted { Intent::Delete } else { Intent::Finish },
             removed,
-            is_status_final: removed || Phase::of(quarantine.pod.status.as_ref()).is_terminal(),
+            is_status_final: removed
+                || Phase::from_status(quarantine.pod.status.as_ref()).is_terminal(),
             failure: Some(failure.unwrap_or(Rejection { reason: PANICKED.to_owned(), message })),
             ..PodLifecycle::before_setup(
                 strip_to_identity(&quarantine.pod),

@@ -58,7 +58,7 @@ impl Node {
     }
 
     fn desire(&mut self, pod: &Arc<Pod>) {
-        self.decide(|node, now, out| node.desire(now, Arc::clone(pod), out));
+        self.decide(|node, now, out| node.update_pod(now, Arc::clone(pod), out));
     }
 
     /// Completes an outstanding command of this pod, with an optional result event.
@@ -188,12 +188,12 @@ fn pod_omitted_by_a_stale_first_list_is_added_again_unless_deleted() {
     node.desire(&wanted);
     node.desire(&pod("v", "q", requesting(100)));
     node.decide(|node, now, out| node.remove(now, "ns", "q", out));
-    assert!(node.pods.returned().is_empty(), "what is left of it is in the way");
+    assert!(node.pods.take_pods_to_readd().is_empty(), "what is left of it is in the way");
     for uid in ["u", "v"] {
         node.take_down(uid);
         node.answer(uid, forgets, None);
     }
-    assert_eq!(node.pods.returned(), [wanted]);
+    assert_eq!(node.pods.take_pods_to_readd(), [wanted]);
 }
 
 #[test]

@@ -554,7 +554,7 @@ impl Node {
     fn report(&mut self, status: PodStatus) {
         if let Some(before) = self.statuses.last() {
             assert!(
-                Phase::of(Some(&status)) >= Phase::of(Some(before)),
+                Phase::from_status(Some(&status)) >= Phase::from_status(Some(before)),
                 "the phase went back from {:?} to {:?}",
                 before.phase,
                 status.phase
@@ -577,7 +577,7 @@ impl Node {
     }
 
     pub(crate) fn phase(&self) -> Phase {
-        Phase::of(self.statuses.last())
+        Phase::from_status(self.statuses.last())
     }
 
     pub(crate) fn container(&self, name: &str) -> ContainerStatus {

@@ -203,13 +203,13 @@ fn publish(mirror: &MirroredVolume<'_>, handle: &str) -> Result<PathBuf, DriverE
     let device = mirror.device().map_err(driver_error)?;
     let marker = Path::new(PUBLISHED_DEVICES_DIR).join(handle);
     let marked = fs::create_dir_all(PUBLISHED_DEVICES_DIR).and_then(|()| fs::write(&marker, ""));
-    marked.map(|()| device).map_err(DriverError::of("write", &marker))
+    marked.map(|()| device).map_err(DriverError::from_io("write", &marker))
 }
 
 fn unpublish(handle: &str) -> Result<(), DriverError> {
     let marker = Path::new(PUBLISHED_DEVICES_DIR).join(handle);
     match fs::remove_file(&marker) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(DriverError::of("remove", &marker)),
+        removed => removed.map_err(DriverError::from_io("remove", &marker)),
     }
 }

@@ -45,7 +45,7 @@ async fn stored_image_is_usable_without_a_pull() {
         let images =
             Images::open(fixture.path("images"), Config::default()).expect("the store opens");
         let reference: Reference = "tiny:1".parse().expect("a reference");
-        let image = images.usable(&reference, &[]).await.expect("the layers are readable");
+        let image = images.find_usable(&reference, &[]).await.expect("the layers are readable");
         let image = image.expect("the records decode and the layer checksums match");
         assert_eq!(image.defaults.env, ["COLOR=blue"]);
         assert_eq!(image.defaults.user, "1000");

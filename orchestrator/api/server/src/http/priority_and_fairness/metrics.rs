@@ -32,17 +32,17 @@ impl Counts {
             "apiserver_flowcontrol_dispatched_requests_total",
             "Number of requests dispatched by flow control.",
         );
-        self.waits.each(|labels, waits| page.count(labels, waits.count()));
+        self.waits.for_each(|labels, waits| page.count(labels, waits.count()));
         page.histogram(
             "apiserver_flowcontrol_request_wait_duration_seconds",
             "Time that requests spent queued, in seconds.",
         );
-        self.waits.each(|labels, waits| page.times(labels, waits));
+        self.waits.for_each(|labels, waits| page.times(labels, waits));
         page.counter(
             "apiserver_flowcontrol_rejected_requests_total",
             "Number of requests rejected with 429 by flow control.",
         );
-        self.refusals.each(|labels, count| page.count(labels, *count));
+        self.refusals.for_each(|labels, count| page.count(labels, *count));
         page.gauge(
             "apiserver_flowcontrol_nominal_limit_seats",
             "Nominal seats of each priority level.",

@@ -70,16 +70,16 @@ impl WebhookMetrics {
             "apiserver_admission_webhook_admission_duration_seconds",
             "Admission webhook latency in seconds.",
         );
-        self.times.each(|labels, times| exposition.times(labels, times));
+        self.times.for_each(|labels, times| exposition.times(labels, times));
         exposition.counter(
             "apiserver_admission_webhook_rejection_count",
             "Number of requests that an admission webhook rejected or failed.",
         );
-        self.rejections.each(|labels, count| exposition.count(labels, *count));
+        self.rejections.for_each(|labels, count| exposition.count(labels, *count));
         exposition.counter(
             "apiserver_admission_webhook_fail_open_count",
             "Number of admission webhook calls that failed open.",
         );
-        self.failed_open.each(|labels, count| exposition.count(labels, *count));
+        self.failed_open.for_each(|labels, count| exposition.count(labels, *count));
     }
 }

@@ -86,7 +86,7 @@ impl PodRuntime {
             failure,
             message,
         };
-        let Ok(_permit) = self.host.pulls.acquire().await else {
+        let Ok(_permit) = self.host.pull_permits.acquire().await else {
             return failed(PullFailure::Failed, "the node is stopping".to_owned());
         };
         match self.host.env.images.pull(image, &self.credentials()).await {
@@ -129,7 +129,7 @@ impl PodRuntime {
                 return Err(PullError::NotPresent { reference: reference.to_owned() });
             }
             (Some("Always"), _) | (_, None) => {
-                let _permit = self.host.pulls.acquire().await?;
+                let _permit = self.host.pull_permits.acquire().await?;
                 images.pull(reference, &self.credentials()).await?
             }
             (_, Some(image)) => image,

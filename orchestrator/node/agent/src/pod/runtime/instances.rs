@@ -59,7 +59,7 @@ impl PodRuntime {
     /// Creates and starts a container instance, skipping the steps that the shim has already done. The start is
     /// reported by a shim event.
     pub(super) async fn run_instance(self: &Arc<Self>, instance: Instance) -> Option<PodEvent> {
-        let Ok(_permit) = self.host.starts.acquire().await else { return None };
+        let Ok(_permit) = self.host.start_permits.acquire().await else { return None };
         let shim = self.shim();
         let failed = |stage, message| {
             Some(PodEvent::StartFailed { instance: instance.clone(), stage, message })
@@ -171,7 +171,7 @@ impl PodRuntime {
         let inputs = self.host.field_inputs(addresses);
         let environment =
             env::environment(&pod, spec, &image.env, self.host.env.objects.as_ref(), &inputs)?;
-        let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
+        let paths = InstancePaths::new(&self.host.config, &self.name.uid, instance);
         create_instance_dirs(&paths)
             .map_err(|source| InstanceError::CreateDirs { path: paths.root, source })?;
         let mut config = container::container_config(ContainerInputs {
@@ -313,7 +313,7 @@ impl PodRuntime {
         record: &protocol::ExitRecord,
     ) -> podium_pod_lifecycle::Exit {
         let pod = self.pod();
-        let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
+        let paths = InstancePaths::new(&self.host.config, &self.name.uid, instance);
         let message = spec::container(&pod, &instance.container).and_then(|spec| {
             termination_message::message(
                 &spec,
@@ -331,7 +331,7 @@ impl PodRuntime {
         let (runtime, instance) = (Arc::clone(self), instance.clone());
         let removed = self
             .blocking(move || {
-                let paths = InstancePaths::of(&runtime.host.config, &runtime.name.uid, &instance);
+                let paths = InstancePaths::new(&runtime.host.config, &runtime.name.uid, &instance);
                 attempts::prune(
                     &runtime.log_dir().join(&instance.container),
                     instance.attempt.saturating_sub(1),

@@ -78,7 +78,7 @@ impl VolumeManager {
         let plugin = Plugin::probe(name.clone(), endpoint).await?;
         self.plugins.remove(socket);
         self.plugins.plugins().push((socket.clone(), Arc::new(plugin)));
-        self.notice(&storage_api::driver_key(name));
+        self.handle_change(&storage_api::driver_key(name));
         if let Err(error) = publish_driver(self, name).await {
             self.plugins.remove(socket);
             return Err(CsiRegistrationError::Publish(error));

@@ -150,7 +150,7 @@ impl VolumeReconciler {
             table.volumes.values().filter_map(|entry| entry.volume_state.record.users.get(uid));
         let is_target_taken = mounts.any(|mount| mount.target == pod_mount.target);
         let state = &mut table.volumes.get_mut(&self.id)?.volume_state;
-        if !state.wanted.contains_key(uid) {
+        if !state.requesters.contains_key(uid) {
             return None;
         }
         if let Some(recorded) = state.record.users.get(uid) {
@@ -167,7 +167,7 @@ impl VolumeReconciler {
 
     /// Returns the contents of `vol_data.json`, which only volumes of external drivers have.
     fn vol_data(&self, source: &Source) -> Option<Value> {
-        (!self.is_built_in()).then(|| vol_data::of(source, &self.manager.node))
+        (!self.is_built_in()).then(|| vol_data::build(source, &self.manager.node))
     }
 
     /// Looks up the PersistentVolume or inline source that the pod's volume currently refers to.
@@ -386,6 +386,6 @@ fn create_dir(folder: &Path) -> Result<(), DriverError> {
     match fs::create_dir_all(folder) {
         // A stale mount from a crashed driver cannot be inspected. The driver handles it.
         Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
-        made => made.map_err(DriverError::of("create", folder)),
+        made => made.map_err(DriverError::from_io("create", folder)),
     }
 }
