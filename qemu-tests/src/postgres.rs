@@ -81,7 +81,7 @@ impl Database {
                 timings.factor = timings.factor.min(Some(TIMINGS_FACTOR));
             }
         };
-        Ok(ClusterOptions { machines: 3, adjust, ..blank(name)? })
+        Ok(ClusterOptions { machines: 3, edit_config: adjust, ..blank(name)? })
     }
 
     /// Starts the database, and waits until it accepts writes and its replicas are in sync. The image is pulled on all machines first, to

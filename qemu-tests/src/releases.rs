@@ -84,7 +84,7 @@ impl Release {
 
     /// Runs the CLI against any machine of the cluster that responds.
     pub fn run_on(&self, rig: &Rig, arguments: &[&str]) -> anyhow::Result<String> {
-        let endpoint = rig.cluster.api_front().to_string();
+        let endpoint = rig.cluster.api_balancer().to_string();
         let credentials = text(&rig.cluster.layout().cluster());
         self.run(&[arguments, &["--endpoint", &endpoint, "--credentials", &credentials]].concat())
     }

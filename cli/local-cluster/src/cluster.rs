@@ -21,7 +21,7 @@ use crate::layout::Layout;
 use crate::links::{Links, machine_name};
 use crate::registry::{self, Registry};
 use crate::topology::Topology;
-use crate::vm::{Board, Vm};
+use crate::vm::{VirtualHardware, Vm};
 use crate::{Provider, native};
 
 pub mod api;
@@ -58,7 +58,7 @@ pub struct ClusterOptions {
     /// The image directories of machines that boot another image, such as one for another architecture.
     pub machine_images: Vec<(u16, PathBuf)>,
     /// The virtual hardware of every machine.
-    pub board: Board,
+    pub hardware: VirtualHardware,
     /// The time of every hardware clock at power-on, as for [`Vm::set_clock`].
     pub clock: Option<String>,
     /// The time for which each switch port drops all frames after its machine's first one, as with spanning tree.
@@ -83,7 +83,7 @@ pub struct ClusterOptions {
     /// The QEMU accelerator; detected if unset.
     pub accelerator: Option<Accelerator>,
     /// More host ports that the machines may reach on [`GATEWAY`].
-    pub outside: Vec<OutsidePort>,
+    pub outside_ports: Vec<OutsidePort>,
     /// Outbound connectivity through the host. By default the cluster is offline.
     pub outbound: Option<Outbound>,
     /// The `machine` section of every machine's config.
@@ -97,17 +97,17 @@ pub struct ClusterOptions {
     /// Whether kernel logs survive a panic (pstore).
     pub panic_store: bool,
     /// Hook that edits the shared machine config before it is written.
-    pub adjust: fn(&mut document::Document),
+    pub edit_config: fn(&mut document::Document),
     /// Additional raw disks, attached to every machine. Use only with a single machine.
     pub extra_disks: Vec<PathBuf>,
     /// RNG seed for link faults; random if unset. Failing tests print it.
     pub seed: Option<u64>,
     /// Hook that edits the config of an individual machine.
-    pub adjust_one: fn(u16, &mut document::Document),
+    pub edit_machine_config: fn(u16, &mut document::Document),
     /// Workloads that are deployed after bootstrap.
     pub application: Application,
     /// The machines' subnets and IPv6 setting.
-    pub wiring: Topology,
+    pub topology: Topology,
 }
 
 /// Workloads that a cluster deploys automatically after bootstrap.
@@ -138,7 +138,7 @@ impl ClusterOptions {
             layout,
             image,
             machine_images: Vec::new(),
-            board: Board::default(),
+            hardware: VirtualHardware::default(),
             clock: None,
             forward_delay: Duration::ZERO,
             provider: Provider::Qemu,
@@ -151,19 +151,19 @@ impl ClusterOptions {
             disk_mebibytes: 8 << 10,
             firmware: Firmware::Direct,
             accelerator: None,
-            outside: Vec::new(),
+            outside_ports: Vec::new(),
             outbound: None,
             machine: None,
             registry: true,
             api_port: 0,
             volatile_cache: false,
             panic_store: false,
-            adjust: |_| {},
+            edit_config: |_| {},
             extra_disks: Vec::new(),
             seed: None,
-            adjust_one: |_, _| {},
+            edit_machine_config: |_, _| {},
             application: Application::default(),
-            wiring: Topology::default(),
+            topology: Topology::default(),
         }
     }
 
@@ -173,16 +173,18 @@ impl ClusterOptions {
         Self {
             machines: 1 + workers,
             expect: Some(1),
-            adjust: |config| config.cluster.voters = Some(1),
+            edit_config: |config| config.cluster.voters = Some(1),
             // Otherwise each worker would bootstrap its own cluster.
-            adjust_one: |machine, config| config.cluster.expect = Some(u32::from(machine == 0)),
+            edit_machine_config: |machine, config| {
+                config.cluster.expect = Some(u32::from(machine == 0));
+            },
             ..self
         }
     }
 
     /// Returns the number of machines that bootstrap the cluster.
     fn expected(&self) -> u32 {
-        let reachable = (0..self.machines).filter(|index| !self.wiring.is_behind_nat(*index));
+        let reachable = (0..self.machines).filter(|index| !self.topology.is_behind_nat(*index));
         self.expect.unwrap_or_else(|| reachable.take(VOTERS.into()).map(|_| 1).sum())
     }
 }
@@ -214,7 +216,7 @@ pub struct Cluster {
     addresses: Vec<Ipv4Addr>,
     api_addresses: Vec<SocketAddr>,
     /// Host address that forwards to any responsive API server.
-    api_front: SocketAddr,
+    api_balancer: SocketAddr,
     switch: Switch,
     wiring: Topology,
     pub(crate) is_online: bool,
@@ -243,8 +245,8 @@ impl Cluster {
             "a local cluster has 1 to {MACHINES_MAX} machines, not {}",
             options.machines
         );
-        options.wiring.check(options.machines)?;
-        options.board.check()?;
+        options.topology.check(options.machines)?;
+        options.hardware.check()?;
         let images = machines::images(options)?;
         let native = provider::prepare(options, &images[0])?;
         let credentials = Credentials::open_or_create(&options.layout.cluster())?;
@@ -299,7 +301,7 @@ impl Cluster {
         let seed = options.seed.map_or_else(random_seed, Ok)?;
         let switch = start_switch(options, &vms, registry.as_ref(), seed)?;
         let addresses: Vec<_> =
-            (0..options.machines).map(|index| options.wiring.address(index)).collect();
+            (0..options.machines).map(|index| options.topology.address(index)).collect();
         if let Some(host) = &native {
             host.network
                 .start_relay(vms.iter().zip(&addresses).map(|(vm, address)| vm.port(*address)))?;
@@ -320,9 +322,9 @@ impl Cluster {
             checks_sources: false,
             addresses,
             api_addresses,
-            api_front,
+            api_balancer: api_front,
             switch,
-            wiring: options.wiring.clone(),
+            wiring: options.topology.clone(),
             is_online: options.outbound.is_some(),
             links: Links::new(options.machines),
             seed,
@@ -465,8 +467,8 @@ impl Cluster {
 
     /// Returns the host address that forwards to any responsive API server.
     #[must_use]
-    pub fn api_front(&self) -> SocketAddr {
-        self.api_front
+    pub fn api_balancer(&self) -> SocketAddr {
+        self.api_balancer
     }
 
     /// Returns the host address of one machine's API server. Panics if the machine does not exist.
@@ -534,8 +536,8 @@ fn write_machine_configs(
     config.timings = Some(document::Timings { factor: Some(factor) });
     config.cluster.overlay = overlay.map(str::to_owned);
     config.cluster.manifests = options.application.text()?;
-    config.cluster.peers.extend(options.wiring.peers(options.machines));
-    (options.adjust)(&mut config);
+    config.cluster.peers.extend(options.topology.peers(options.machines));
+    (options.edit_config)(&mut config);
     let shared = config.to_yaml()?;
     if config.cluster.manifests.is_some() || options.machine.is_some() {
         // Validate here, so that the user need not find the error on a console.
@@ -566,11 +568,11 @@ fn config_for_machine(
     index: u16,
     mut config: document::Document,
 ) -> document::Document {
-    options.wiring.adjust(index, &mut config);
+    options.topology.adjust(index, &mut config);
     if options.join_only.contains(&index) {
         config.cluster.expect = Some(0);
     }
-    (options.adjust_one)(index, &mut config);
+    (options.edit_machine_config)(index, &mut config);
     config
 }
 
@@ -594,7 +596,7 @@ fn start_switch(
     seed: u64,
 ) -> anyhow::Result<Switch> {
     let ports =
-        vms.iter().zip(0..).map(|(vm, index)| vm.port(options.wiring.address(index))).collect();
+        vms.iter().zip(0..).map(|(vm, index)| vm.port(options.topology.address(index))).collect();
     let to_registry = registry
         .map(|registry| OutsidePort { port: registry::GATEWAY_PORT, target: registry.address() });
     let names =
@@ -603,8 +605,8 @@ fn start_switch(
     let config = SwitchConfig {
         gateway: GATEWAY,
         ports,
-        routing: options.wiring.routing(),
-        outside: options.outside.iter().copied().chain(to_registry).collect(),
+        routing: options.topology.routing(),
+        outside: options.outside_ports.iter().copied().chain(to_registry).collect(),
         names: names.into_iter().chain(host).collect(),
         outbound: options.outbound.clone(),
         seed,

@@ -88,7 +88,8 @@ impl Cluster {
         // The host may still reach a machine that is cut off from the majority, but its API server is about to lose the
         // leader.
         for index in 0..self.machine_count() {
-            let links = self.links().bad().filter(|(from, ..)| *from == LinkEnd::Machine(index));
+            let links =
+                self.links().list_faulty().filter(|(from, ..)| *from == LinkEnd::Machine(index));
             let lost_peers = links.filter(|(_, to, link)| link.cut && *to != LinkEnd::Host).count();
             if 2 * lost_peers > usize::from(self.machine_count()) {
                 self.switch().try_last(self.address(index))?;

@@ -112,14 +112,14 @@ impl Links {
     }
 
     /// Returns the faulty links with their conditions.
-    pub fn bad(&self) -> impl Iterator<Item = (LinkEnd, LinkEnd, LinkCondition)> + '_ {
+    pub fn list_faulty(&self) -> impl Iterator<Item = (LinkEnd, LinkEnd, LinkCondition)> + '_ {
         self.conditions.iter().map(|((from, to), condition)| (*from, *to, *condition))
     }
 
     /// Returns the faults that reproduce this state from fault-free links.
     #[must_use]
     pub fn faults(&self) -> Vec<LinkFault> {
-        self.bad().flat_map(|(from, to, link)| faults(from, to, &link)).collect()
+        self.list_faulty().flat_map(|(from, to, link)| faults(from, to, &link)).collect()
     }
 
     /// Applies a fault and returns the changed link conditions. Fails without changes if a machine does not exist, both
@@ -328,7 +328,7 @@ mod tests {
     }
 
     fn cut(links: &Links) -> BTreeSet<(LinkEnd, LinkEnd)> {
-        links.bad().filter(|(_, _, it)| it.cut).map(|(from, to, _)| (from, to)).collect()
+        links.list_faulty().filter(|(_, _, it)| it.cut).map(|(from, to, _)| (from, to)).collect()
     }
 
     #[test]
@@ -385,12 +385,12 @@ mod tests {
         links.apply(&slow).expect("slow");
         links.apply(&LinkFault::Partition(vec![vec![N1]])).expect("a partition");
         links.apply(&LinkFault::Partition(Vec::new())).expect("none");
-        let left: Vec<_> = links.bad().collect();
+        let left: Vec<_> = links.list_faulty().collect();
         let condition = LinkCondition { delay, ..LinkCondition::default() };
         assert_eq!(left, [(N1, N2, condition), (N2, N1, condition)]);
         let changes = links.apply(&LinkFault::Heal(None)).expect("healed");
         assert_eq!(changes.len(), 2);
-        assert_eq!(links.bad().count(), 0);
+        assert_eq!(links.list_faulty().count(), 0);
     }
 
     #[test]
@@ -412,7 +412,10 @@ mod tests {
         for fault in links.faults() {
             again.apply(&fault).expect("a fault");
         }
-        assert_eq!(again.bad().collect::<Vec<_>>(), links.bad().collect::<Vec<_>>());
+        assert_eq!(
+            again.list_faulty().collect::<Vec<_>>(),
+            links.list_faulty().collect::<Vec<_>>()
+        );
     }
 
     #[test]
@@ -436,7 +439,7 @@ mod tests {
         ] {
             assert!(links.apply(&wrong).is_err(), "{wrong:?}");
         }
-        assert_eq!(links.bad().count(), 0);
+        assert_eq!(links.list_faulty().count(), 0);
     }
 
     #[test]

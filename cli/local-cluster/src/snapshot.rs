@@ -30,7 +30,7 @@ use crate::layout::Layout;
 use crate::links::{LinkFault, machine_name};
 use crate::registry::Registry;
 use crate::topology::Topology;
-use crate::vm::{Board, UEFI_VARIABLES, Vm};
+use crate::vm::{UEFI_VARIABLES, VirtualHardware, Vm};
 use crate::{Cluster, ClusterOptions};
 
 mod compatibility;
@@ -262,10 +262,10 @@ impl Snapshot {
             processors: hardware.processors,
             disk_mebibytes: hardware.disk_mebibytes,
             firmware: hardware.firmware,
-            outside: options.outside.clone(),
+            outside_ports: options.outside.clone(),
             outbound: options.outbound.clone(),
             api_port: options.api_port,
-            wiring: self.record.wiring.clone(),
+            topology: self.record.wiring.clone(),
             ..ClusterOptions::new(layout.clone(), options.image.clone())
         };
         Cluster::assemble(&options, base)
@@ -352,7 +352,7 @@ impl Hardware {
             bail!("cannot snapshot a machine with a volatile disk cache or extra disks");
         }
         ensure!(
-            vm.board == Board::default(),
+            vm.hardware == VirtualHardware::default(),
             "cannot snapshot a machine with virtual hardware options"
         );
         Ok(Self {

@@ -32,7 +32,7 @@ use crate::qmp::Qmp;
 use crate::write_cache::{self, LostWrites, Rng};
 use crate::write_log::WriteLog;
 
-pub use hardware::{Board, Bus, NICS_MAX, Netboot, Serial};
+pub use hardware::{Bus, NICS_MAX, Netboot, Serial, VirtualHardware};
 
 /// File name of the UEFI variable store in a machine's directory.
 pub const UEFI_VARIABLES: &str = "uefi-variables.fd";
@@ -76,7 +76,7 @@ pub struct VmOptions {
 #[derive(Debug)]
 pub struct Vm {
     /// The virtual hardware for the next power-on.
-    pub board: Board,
+    pub hardware: VirtualHardware,
     options: VmOptions,
     image: OsImage,
     architecture: Architecture,
@@ -103,14 +103,14 @@ impl Vm {
     /// missing disk is created: blank for direct boot, or from the image for UEFI and BIOS.
     pub fn new(
         options: VmOptions,
-        board: Board,
+        hardware: VirtualHardware,
         image: OsImage,
         folder: PathBuf,
         sockets: PathBuf,
     ) -> anyhow::Result<Self> {
         std::fs::create_dir_all(&folder).with_context(|| folder.display().to_string())?;
         let mut vm = Self {
-            board,
+            hardware,
             options,
             architecture: image.architecture()?,
             image,
@@ -128,7 +128,7 @@ impl Vm {
         let sector_size = podium_image::disk::sector_size_of(&std::fs::File::open(vm.disk())?);
         if let Some(sector_size) = sector_size {
             ensure!(
-                sector_size == vm.board.sector_size,
+                sector_size == vm.hardware.sector_size,
                 "the disk of {} has {sector_size}-byte sectors: use --sector-size {sector_size}, or `podium down --delete` first",
                 vm.name()
             );
@@ -199,12 +199,12 @@ impl Vm {
         UnixStream::connect(self.socket("console")).context("connect to the serial port")
     }
 
-    /// Connects to the port of the QEMU guest agent. The machine must be on, with [`Board::guest_agent`].
+    /// Connects to the port of the QEMU guest agent. The machine must be on, with [`VirtualHardware::guest_agent`].
     pub fn connect_guest_agent(&self) -> anyhow::Result<UnixStream> {
         UnixStream::connect(self.socket("agent")).context("connect to the guest agent's port")
     }
 
-    /// Lets a [`Board::stalled_disk`] respond.
+    /// Lets a [`VirtualHardware::stalled_disk`] respond.
     ///
     /// # Errors
     /// The machine is off, or QEMU does not respond.
@@ -228,14 +228,14 @@ impl Vm {
         self.reset_uefi_variables()?;
         let image = self.image.disk();
         let disk = self.disk();
-        match (with_image, self.board.sector_size) {
+        match (with_image, self.hardware.sector_size) {
             (false, _) => std::fs::File::create(&disk).map(drop)?,
             (true, SectorSize::Bytes512) => copy_sparse(&image, &disk)?,
             (true, size) => podium_image::disk::convert(&image, &disk, size)?,
         }
         let file = std::fs::File::options().write(true).open(&disk)?;
         file.set_len(self.options.disk_mebibytes << 20)?;
-        if self.board.random_disk { fill_holes(&file) } else { Ok(()) }
+        if self.hardware.random_disk { fill_holes(&file) } else { Ok(()) }
     }
 
     /// Moves the disk to a new machine with this firmware, from the next power-on.
@@ -247,7 +247,7 @@ impl Vm {
 
     fn reset_uefi_variables(&self) -> anyhow::Result<()> {
         if self.has_uefi() {
-            let firmware = platform::uefi_firmware(self.architecture, self.board.secure_boot)?;
+            let firmware = platform::uefi_firmware(self.architecture, self.hardware.secure_boot)?;
             std::fs::copy(firmware.variables, self.folder.join(UEFI_VARIABLES))?;
         }
         Ok(())
@@ -316,7 +316,7 @@ impl Vm {
         // Remove any stale socket of a killed QEMU.
         let _ = std::fs::remove_file(self.socket("qmp"));
         let _ = std::fs::remove_file(self.socket("guest"));
-        let _tpm = self.board.start_tpm(&self.socket("tpm"))?;
+        let _tpm = self.hardware.start_tpm(&self.socket("tpm"))?;
         let mut process = Child::spawn(command)?;
         match Qmp::connect(&self.socket("qmp")) {
             Ok(qmp) => self.running = Some(QemuProcess { process, qmp, paused: false, _tpm }),

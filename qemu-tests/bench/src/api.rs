@@ -30,7 +30,7 @@ const WATCHED_OBJECTS: usize = 150;
 
 /// Prepares a machine's API server for the load, which must run in the network namespace of its process.
 pub(crate) fn podium_server(rig: &mut Rig, machine: u16) -> anyhow::Result<Server> {
-    let (ca, token) = (rig.cluster.authority_of(machine)?, objects::set_up(&rig.kubectl)?);
+    let (ca, token) = (rig.cluster.fetch_ca(machine)?, objects::set_up(&rig.kubectl)?);
     Ok(Server { port: 6443, ca, token, processes: vec![rig.node_process(machine)?] })
 }
 

@@ -32,7 +32,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let (mut pulls, mut starts) = (Rounds::default(), Rounds::default());
     for _ in 0..ROUNDS {
         let mut rig = Rig::boot(&ClusterOptions {
-            adjust: allow_registry,
+            edit_config: allow_registry,
             ..bench.native_options("bench-pods", 1)?
         })?;
         containerd::start(&rig)?;

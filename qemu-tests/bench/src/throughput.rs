@@ -33,8 +33,10 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         ("VXLAN", 0.85, |config| config.cluster.overlay = Some("vxlan".to_owned())),
     ];
     let row = |(name, goal, adjust): Overlay| {
-        let rounds =
-            rounds(&ClusterOptions { adjust, ..bench.native_options("bench-throughput", 2)? })?;
+        let rounds = rounds(&ClusterOptions {
+            edit_config: adjust,
+            ..bench.native_options("bench-throughput", 2)?
+        })?;
         Ok(Row::beside(
             format!("pod to pod, {name}"),
             "Mbit/s",

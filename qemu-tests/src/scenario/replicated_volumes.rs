@@ -32,7 +32,7 @@ impl ReplicaStatus {
 impl Rig {
     /// Runs `podium volumes` with these arguments against any responsive machine.
     pub fn podium_volumes(&self, words: &[&str]) -> anyhow::Result<String> {
-        let endpoint = self.cluster.api_front().to_string();
+        let endpoint = self.cluster.api_balancer().to_string();
         let secrets = self.cluster.layout().cluster().display().to_string();
         podium(
             &[&["volumes"], words, &["--endpoint", &endpoint, "--credentials", &secrets]].concat(),

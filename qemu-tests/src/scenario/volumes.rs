@@ -25,7 +25,7 @@ pub fn tune_for_storage(options: ClusterOptions) -> ClusterOptions {
         machine: Some(machine.expect("a valid machine section")),
         memory_mebibytes: 1024,
         processors: 1,
-        adjust: |config| {
+        edit_config: |config| {
             config.cluster.overlay = Some("routes".to_owned());
             // This hook replaces that of `with_workers`.
             if config.cluster.expect == Some(1) {

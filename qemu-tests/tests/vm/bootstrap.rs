@@ -35,7 +35,7 @@ fn nobody_serves(rig: &mut Rig, machines: &[u16]) -> anyhow::Result<()> {
     rig.throughout(LONG, |rig| {
         for machine in machines {
             ensure!(
-                rig.cluster.authority_of(*machine).is_err(),
+                rig.cluster.fetch_ca(*machine).is_err(),
                 "{} serves a cluster",
                 machine_name(*machine)
             );
@@ -49,7 +49,7 @@ fn all_are_of_one_cluster(rig: &mut Rig, machines: &[u16]) -> anyhow::Result<()>
     let mut authorities = BTreeSet::new();
     for machine in machines {
         let what = format!("{} to prove its cluster's authority", machine_name(*machine));
-        let authority = rig.until(&what, |rig| rig.cluster.authority_of(*machine).map(Some))?;
+        let authority = rig.until(&what, |rig| rig.cluster.fetch_ca(*machine).map(Some))?;
         authorities.insert(authority);
     }
     ensure!(authorities.len() == 1, "{} authorities", authorities.len());
@@ -178,13 +178,13 @@ fn a_proposer_that_dies_half_way_finishes_when_it_is_back(rig: &mut Rig) -> anyh
 }
 
 fn a_split_that_heals_leaves_one_cluster(rig: &mut Rig) -> anyhow::Result<()> {
-    let before = rig.cluster.authority_of(0)?;
+    let before = rig.cluster.fetch_ca(0)?;
     let halves = vec![vec![LinkEnd::Machine(0)], vec![LinkEnd::Machine(1), LinkEnd::Machine(2)]];
     rig.cluster.change_links(&LinkFault::Partition(halves))?;
     rig.wait_for_line(0, &["waiting for quorum", "missing"])?;
     rig.cluster.change_links(&LinkFault::Heal(None))?;
     formed_with(rig, &ALL)?;
-    ensure!(rig.cluster.authority_of(0)? == before, "it is another cluster");
+    ensure!(rig.cluster.fetch_ca(0)? == before, "it is another cluster");
     Ok(())
 }
 
@@ -244,7 +244,7 @@ mod native {
             ];
             let options = ClusterOptions {
                 registry: false,
-                adjust_one: |machine, config| {
+                edit_machine_config: |machine, config| {
                     if machine == STRANGER {
                         config.cluster.token = "A".repeat(43);
                         config.cluster.peers = vec![machine_address(0).to_string()];

@@ -23,9 +23,9 @@ const SCENARIOS: [Scenario; 4] = [
 fn crash_logs_are_available_from_surviving_machine() -> anyhow::Result<()> {
     let mut options = blank("vm-recorder")?;
     (options.machines, options.expect, options.panic_store) = (2, Some(1), true);
-    options.adjust = |config| config.cluster.voters = Some(1);
+    options.edit_config = |config| config.cluster.voters = Some(1);
     // Prevent the worker from bootstrapping its own cluster.
-    options.adjust_one = |machine, config| {
+    options.edit_machine_config = |machine, config| {
         if machine == VICTIM {
             config.cluster.expect = Some(2);
         }

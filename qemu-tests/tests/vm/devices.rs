@@ -7,7 +7,7 @@ use std::os::unix::net::UnixListener;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::ClusterOptions;
-use podium_local_cluster::vm::{Board, Bus};
+use podium_local_cluster::vm::{Bus, VirtualHardware};
 use podium_qemu_tests::scenario::{FIND_NODE, Rig, WAIT_TIMEOUT, blank, podium, project, refused};
 use serde_json::{Value, json};
 
@@ -66,7 +66,7 @@ fn plug_serial(rig: &mut Rig, serial: &'static str, port: u8) -> anyhow::Result<
     let address = json!({"type": "unix", "data": {"path": socket}});
     let options = json!({"type": "socket", "data": {"addr": address, "server": false}});
     let machine = rig.cluster.machine(0);
-    machine.order("chardev-add", json!({"id": backend, "backend": options}))?;
+    machine.run_qmp("chardev-add", json!({"id": backend, "backend": options}))?;
     let (stream, _) = listener.accept()?;
     std::thread::spawn(move || {
         for line in BufReader::new(&stream).lines() {
@@ -77,11 +77,11 @@ fn plug_serial(rig: &mut Rig, serial: &'static str, port: u8) -> anyhow::Result<
     let device = json!({
         "driver": "usb-serial", "id": serial, "serial": serial, "chardev": backend, "port": port.to_string(),
     });
-    machine.order("device_add", device)
+    machine.run_qmp("device_add", device)
 }
 
 fn unplug_serial(rig: &mut Rig) -> anyhow::Result<()> {
-    rig.cluster.machine(0).order("device_del", json!({"id": "A1"}))?;
+    rig.cluster.machine(0).run_qmp("device_del", json!({"id": "A1"}))?;
     wait_for_allocatable(rig, "serial", "0")?;
     wait_for_script(rig, "serial", "test ! -e /dev/stick")
 }
@@ -169,14 +169,14 @@ fn check_revocation(rig: &mut Rig) -> anyhow::Result<()> {
     rig.until("node to stop", |rig| {
         Ok(rig.kubectl.run(&["get", "--raw=/livez", "--request-timeout=10s"]).err())
     })?;
-    rig.cluster.machine(0).order("device_del", json!({"id": "A1"}))?;
+    rig.cluster.machine(0).run_qmp("device_del", json!({"id": "A1"}))?;
     plug_serial(rig, "C3", 3)?;
     rig.until("the revocation", |rig| {
         let log = rig.kubectl.run(&["logs", "stop"])?;
         ensure!(log.contains("revoked"), "{log}");
         Ok(Some(()))
     })?;
-    rig.cluster.machine(0).order("device_del", json!({"id": "C3"}))?;
+    rig.cluster.machine(0).run_qmp("device_del", json!({"id": "C3"}))?;
     plug_serial(rig, "A1", 3)?;
     exchange_bytes(rig)
 }
@@ -218,8 +218,8 @@ fn check_disks(rig: &mut Rig) -> anyhow::Result<()> {
     let machine = rig.cluster.machine(0);
     let drive =
         json!({"driver": "null-co", "node-name": "stick", "size": 1 << 20, "read-zeroes": true});
-    machine.order("blockdev-add", drive)?;
-    machine.order(
+    machine.run_qmp("blockdev-add", drive)?;
+    machine.run_qmp(
         "device_add",
         json!({"driver": "usb-storage", "drive": "stick", "serial": "S1", "port": "4"}),
     )?;
@@ -239,7 +239,7 @@ fn check_added_nic(rig: &mut Rig) -> anyhow::Result<()> {
     std::fs::copy(config, rig.cluster.layout().machine_config())?;
     let machine = rig.cluster.machine(0);
     ensure!(machine.shut_down(WAIT_TIMEOUT)?, "the machine did not power off");
-    (machine.board.nics, machine.board.connected_nic) = (2, 2);
+    (machine.hardware.nics, machine.hardware.connected_nic) = (2, 2);
     machine.power_on()?;
     rig.wait_for_line(0, &["fixed addresses"])?;
     rig.wait_ready()?;
@@ -259,8 +259,8 @@ fn added_hardware_reaches_only_the_pods_that_request_it() -> anyhow::Result<()> 
     arguments.push(image.display().to_string());
     podium(&arguments)?;
     let extra_devices = &["qemu-xhci", "virtio-gpu-pci"];
-    let board = Board { bus: Bus::Sata, extra_devices, ..Board::default() };
-    Rig::boot(&ClusterOptions { image, board, ..blank("vm-devices")? })?.run(&[
+    let board = VirtualHardware { bus: Bus::Sata, extra_devices, ..VirtualHardware::default() };
+    Rig::boot(&ClusterOptions { image, hardware: board, ..blank("vm-devices")? })?.run(&[
         ("configured devices become resources", configure),
         ("a restricted pod exchanges bytes with a serial adapter", check_serial),
         ("the running pod follows replugging", check_replugging),

@@ -424,8 +424,10 @@ mod native {
             ("a damaged layer, and its repair", a_damaged_layer_and_its_repair),
             ("a pod that fits no node", a_pod_that_fits_no_node),
         ];
-        let options =
-            ClusterOptions { adjust: strange_authority, ..native_options("native-errors", 1)? };
+        let options = ClusterOptions {
+            edit_config: strange_authority,
+            ..native_options("native-errors", 1)?
+        };
         Rig::boot(&options)?.run(&scenarios)
     }
 }

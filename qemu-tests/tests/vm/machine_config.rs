@@ -119,7 +119,7 @@ fn a_machine_is_set_up_changed_and_reset() -> anyhow::Result<()> {
     disk.as_file().set_len(2 << 30)?;
     let extra_disks = vec![disk.path().to_owned()];
     let mut rig = Rig::prepare(&ClusterOptions { extra_disks, ..blank("vm-settings")? })?;
-    rig.cluster.machine(0).board.offers_config = false;
+    rig.cluster.machine(0).hardware.offers_config = false;
     rig.cluster.power_on()?;
     rig.run(&SCENARIOS)
 }
@@ -128,7 +128,7 @@ fn a_machine_is_set_up_changed_and_reset() -> anyhow::Result<()> {
 fn disk_image_started_by_uefi_accepts_its_first_config() -> anyhow::Result<()> {
     let options = ClusterOptions { firmware: Firmware::Uefi, ..blank("vm-setup-uefi")? };
     let mut rig = Rig::prepare(&options)?;
-    rig.cluster.machine(0).board.offers_config = false;
+    rig.cluster.machine(0).hardware.offers_config = false;
     rig.cluster.power_on()?;
     let [address, fingerprint] = rig.wait_for_fingerprint(0, "setup")?;
     let file = rig.config_with("")?;

@@ -162,7 +162,7 @@ mod native {
         fn patch_reaches_absent_and_new_machines_and_a_bad_one_stops() -> anyhow::Result<()> {
             let probe = ServiceProbe::listen()?;
             let rig = &mut Rig::prepare(&ClusterOptions {
-                outside: vec![probe.port()],
+                outside_ports: vec![probe.port()],
                 ..native_options("machine-patch", 6)?
             })?;
             (0..5).try_for_each(|machine| rig.cluster.machine(machine).power_on())?;
@@ -209,7 +209,7 @@ fn reboot_of_all_machines_fails_no_request() -> anyhow::Result<()> {
     let probe = ServiceProbe::listen()?;
     let rig = &mut Rig::boot(&ClusterOptions {
         machines: 3,
-        outside: vec![probe.port()],
+        outside_ports: vec![probe.port()],
         ..blank("reboot-all")?
     })?;
     probe.deploy(rig, Duration::from_millis(500))?;
@@ -254,7 +254,7 @@ fn cluster_returns_from_a_shutdown_with_its_replicas_in_sync() -> anyhow::Result
 fn disks_generated_from_one_file_form_a_cluster() -> anyhow::Result<()> {
     let mut options =
         ClusterOptions { machines: 3, firmware: Firmware::Uefi, ..blank("generated")? };
-    options.board.offers_config = false;
+    options.hardware.offers_config = false;
     let rig = &mut Rig::prepare(&options)?;
     let machines = [0, 1, 2].map(|machine| json!({"name": machine_name(machine), "address": format!("{}/24", rig.cluster.address(machine))}));
     let credentials = rig.cluster.layout().cluster();

@@ -194,7 +194,7 @@ fn pod_cleanup_preserves_disk_mounted_in_pod_directory() -> anyhow::Result<()> {
     let options = ClusterOptions {
         extra_disks: vec![disk],
         // With several disks, the config must name the one for STATE.
-        adjust: |config| {
+        edit_config: |config| {
             let state = State { disk: Some("/dev/vda".to_owned()), encryption: None };
             config.machine = Some(Machine { state: Some(state), ..Machine::default() });
         },

@@ -59,8 +59,8 @@ fn compare(seed: u64) -> anyhow::Result<(usize, u64)> {
     let workers = rng.below(3) as u16;
     let mut options = native_options(&format!("plan-{seed}"), 3 + workers)?;
     options.expect = Some(3);
-    options.adjust = |config| config.cluster.voters = Some(3);
-    options.adjust_one =
+    options.edit_config = |config| config.cluster.voters = Some(3);
+    options.edit_machine_config =
         |machine, config| config.cluster.expect = Some(if machine < 3 { 3 } else { 0 });
     let mut rig = Rig::boot(&options)?;
     rig.wait_for_voters(&[0, 1, 2])?;

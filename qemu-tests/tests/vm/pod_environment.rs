@@ -402,8 +402,10 @@ mod native {
             ("links go with their pods", links_go_with_their_pods),
         ];
         let port = OutsidePort { port: OUTSIDE_PORT, target: outside()? };
-        let options =
-            ClusterOptions { outside: vec![port], ..native_options("native-pod-network", 1)? };
+        let options = ClusterOptions {
+            outside_ports: vec![port],
+            ..native_options("native-pod-network", 1)?
+        };
         Rig::boot(&options)?.run(&scenarios)
     }
 }

@@ -27,7 +27,7 @@ mod native {
     #[test]
     fn services_policies_and_gateway_route_traffic() -> anyhow::Result<()> {
         let mut options = native_options("native-traffic", 2)?;
-        options.wiring.ipv6 = true;
+        options.topology.ipv6 = true;
         let mut rig = Rig::boot(&options)?;
         rig.cluster.set_source_check(true)?;
         rig.apply(&client_on("client", "n1"))?;

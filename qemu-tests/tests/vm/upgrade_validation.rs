@@ -192,7 +192,7 @@ fn bad_upgrades_are_refused_and_nothing_is_written(rig: &mut Rig) -> anyhow::Res
 fn machine_rejects_invalid_upgrade_images() -> anyhow::Result<()> {
     let options = ClusterOptions {
         firmware: Firmware::Uefi,
-        adjust: |config| {
+        edit_config: |config| {
             config.cluster.upgrade_keys = vec![STANDARD.encode(key().public_key())];
         },
         ..blank("vm-refusals")?

@@ -89,7 +89,7 @@ impl Cluster {
 
     /// Returns an admin client that connects to any responsive API server.
     pub fn api(&mut self) -> anyhow::Result<HttpsClient> {
-        self.api_at(self.api_front())
+        self.api_at(self.api_balancer())
     }
 
     /// Returns an admin client for one machine's API server.
@@ -100,7 +100,7 @@ impl Cluster {
     /// Writes the admin kubeconfig, which connects to any responsive API server, and returns its path.
     pub fn write_kubeconfig(&mut self) -> anyhow::Result<PathBuf> {
         let path = self.layout().kubeconfig();
-        self.write_kubeconfig_for(self.api_front(), path)
+        self.write_kubeconfig_for(self.api_balancer(), path)
     }
 
     /// Writes an admin kubeconfig for one machine's API server and returns its path.
@@ -121,7 +121,7 @@ impl Cluster {
     }
 
     /// Fetches the cluster CA in PEM from one machine, bypassing the cache. Fails unless the machine holds the token.
-    pub fn authority_of(&self, index: u16) -> anyhow::Result<String> {
+    pub fn fetch_ca(&self, index: u16) -> anyhow::Result<String> {
         cluster_authority(self.api_address(index), self.credentials.token())
     }
 

@@ -11,7 +11,7 @@ impl ClusterOptions {
     /// More machines are expected than can take part in forming it.
     pub fn with_single_cluster(self) -> anyhow::Result<Self> {
         let mut founders: Vec<_> =
-            (0..self.machines).filter(|index| !self.wiring.is_behind_nat(*index)).collect();
+            (0..self.machines).filter(|index| !self.topology.is_behind_nat(*index)).collect();
         let expected = self.expected() as usize;
         let available = founders.len();
         ensure!(available > 0, "--nat: at least one machine must not be behind NAT");
@@ -48,7 +48,7 @@ mod tests {
                 expect,
                 ..ClusterOptions::new(layout.clone(), "".into())
             };
-            options.wiring.subnets.push(Subnet { machines: nat.to_vec(), nat: true });
+            options.topology.subnets.push(Subnet { machines: nat.to_vec(), nat: true });
             options.with_single_cluster().map(|it| it.join_only)
         };
         assert_eq!(join_only(2, Some(1), &[])?, [1]);

@@ -67,7 +67,7 @@ pub(super) fn create(
         let folder = options.layout.machine(index);
         vms.push(Vm::new(
             vm_options,
-            options.board.clone(),
+            options.hardware.clone(),
             image.clone(),
             folder,
             sockets.to_owned(),

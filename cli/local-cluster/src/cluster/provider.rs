@@ -47,7 +47,7 @@ impl Cluster {
         (0..self.machine_count()).try_for_each(|machine| {
             let has_fault = self
                 .links
-                .bad()
+                .list_faulty()
                 .any(|(from, to, _)| from != LinkEnd::Host && to == LinkEnd::Machine(machine));
             host.network
                 .set_through_switch(machine, has_fault || self.is_capturing || self.checks_sources)

@@ -10,7 +10,7 @@ use super::reject;
 use super::rootfs::Rootfs;
 use crate::ClusterOptions;
 use crate::boot::{Firmware, OsImage};
-use crate::vm::Board;
+use crate::vm::VirtualHardware;
 
 /// The kernel of Debian 12. Older ones are untested.
 const KERNEL_MIN: (u32, u32) = (6, 1);
@@ -33,7 +33,7 @@ impl Host {
         reject(options.volatile_cache, "volatile disk caches")?;
         reject(options.panic_store, "kernel panic records")?;
         reject(
-            options.board != Board::default() || options.clock.is_some(),
+            options.hardware != VirtualHardware::default() || options.clock.is_some(),
             "virtual hardware options",
         )?;
         reject(!options.forward_delay.is_zero(), "--forward-delay")?;
@@ -53,7 +53,7 @@ impl Host {
             .context("create the machines' network (the kernel needs bridge, veth and tun)")?;
         ensure!(
             network.fallback_overlay.is_none()
-                || !options.wiring.subnets.iter().any(|subnet| subnet.nat),
+                || !options.topology.subnets.iter().any(|subnet| subnet.nat),
             "--nat needs WireGuard, which the host's kernel lacks; use --provider qemu"
         );
         let can_resize = held.contains(CapabilitySet::SYS_RESOURCE);

@@ -25,13 +25,13 @@ impl Vm {
     /// Returns the command that starts the machine. The order of devices determines their PCI addresses, on which
     /// snapshots depend.
     pub(super) fn qemu(&self) -> anyhow::Result<Command> {
-        self.board.check()?;
+        self.hardware.check()?;
         let mut command = Command::new(platform::program(self.architecture));
         command.args(["-nodefaults", "-no-user-config"]);
         command.args(self.options.accelerator.arguments(self.architecture));
-        let board = self.board.arguments(self.architecture, &self.socket("tpm"));
+        let hardware = self.hardware.arguments(self.architecture, &self.socket("tpm"));
         let groups =
-            [self.base(), self.nics(), self.drives(), board, self.hypervisor(), self.boot()?];
+            [self.base(), self.nics(), self.drives(), hardware, self.hypervisor(), self.boot()?];
         for (name, value) in groups.into_iter().flatten() {
             command.arg(name).arg(value);
         }
@@ -40,10 +40,10 @@ impl Vm {
 
     /// Takes the carrier from the NICs that have no cable. QEMU has no option for that.
     pub(super) fn unplug_spare_nics(&mut self) -> anyhow::Result<()> {
-        let connected = self.board.connected_nic;
-        let mut spare = (1..=self.board.nics).filter(|position| *position != connected);
+        let connected = self.hardware.connected_nic;
+        let mut spare = (1..=self.hardware.nics).filter(|position| *position != connected);
         spare.try_for_each(|position| {
-            self.order("set_link", json!({"name": format!("spare{position}"), "up": false}))
+            self.run_qmp("set_link", json!({"name": format!("spare{position}"), "up": false}))
         })
     }
 
@@ -79,7 +79,7 @@ impl Vm {
     fn console_device(&self) -> Option<String> {
         let [log, socket] =
             [self.console(), self.socket("console")].map(|path| path.display().to_string());
-        match self.board.serial {
+        match self.hardware.serial {
             Serial::File => Some(format!("file,id=console,append=on,path={log}")),
             Serial::Socket => Some(format!(
                 "socket,id=console,server=on,wait=off,path={socket},logappend=on,logfile={log}"
@@ -91,11 +91,11 @@ impl Vm {
     /// QEMU's arguments for the NICs, in PCI order. The optional management NIC has position 0. One NIC is connected to
     /// the cluster's switch, and each remaining one to an empty hub.
     fn nics(&self) -> Arguments {
-        let board = &self.board;
+        let hardware = &self.hardware;
         let mut arguments = Vec::new();
-        let first_position = u8::from(!board.management_nic);
-        for position in first_position..=board.nics {
-            let is_connected = position == board.connected_nic;
+        let first_position = u8::from(!hardware.management_nic);
+        for position in first_position..=hardware.nics {
+            let is_connected = position == hardware.connected_nic;
             let mut mac = MacAddress::of_vm(self.options.index);
             let (id, backend) = if is_connected {
                 let [guest, switch] =
@@ -116,13 +116,17 @@ impl Vm {
                 properties += &format!(",id=spare{position}");
             }
             // Without its iPXE ROM, a NIC boots from the network as it does with server firmware.
-            if board.netboot.is_some() || !is_connected || self.architecture != Architecture::Amd64
+            if hardware.netboot.is_some()
+                || !is_connected
+                || self.architecture != Architecture::Amd64
             {
                 properties += ",romfile=";
             }
             arguments.push(("-netdev", format!("{backend},id={id}")));
-            arguments
-                .push(("-device", format!("{},netdev={id},mac={mac}{properties}", board.card)));
+            arguments.push((
+                "-device",
+                format!("{},netdev={id},mac={mac}{properties}", hardware.nic_model),
+            ));
         }
         arguments
     }
@@ -130,7 +134,7 @@ impl Vm {
     /// QEMU's arguments for the disks. Index 0 is the system disk, to which alone the write log, throttling and the
     /// choice of bus apply.
     fn drives(&self) -> Arguments {
-        let Self { options, board, .. } = self;
+        let Self { options, hardware, .. } = self;
         let system_disk = self.disk();
         let mut arguments = Vec::new();
         for (index, disk) in std::iter::once(&system_disk).chain(&options.extra_disks).enumerate() {
@@ -141,15 +145,15 @@ impl Vm {
                 // Without unmap, the inode tables that ext4 zeroes would take space on the host.
                 format!("file={},format=raw,discard=unmap", disk.display())
             };
-            let throttling = match (index, board.stalled_disk, board.disk_iops) {
+            let throttling = match (index, hardware.stalled_disk, hardware.disk_iops) {
                 (0, true, _) => STALL.to_owned(),
                 (0, false, Some(iops)) => format!(",throttling.iops-total={iops}"),
                 _ => String::new(),
             };
             arguments.push(("-drive", format!("if=none,id=disk{index},{drive}{throttling}")));
             let features = if is_logged { write_cache::DEVICE_PROPERTIES } else { "" };
-            let bus = if index == 0 { board.bus } else { Bus::Virtio };
-            let properties = board.sector_properties() + features;
+            let bus = if index == 0 { hardware.bus } else { Bus::Virtio };
+            let properties = hardware.sector_properties() + features;
             let devices = bus.devices(&format!("disk{index}"), false, &properties);
             arguments.extend(devices.into_iter().map(|device| ("-device", device)));
         }
@@ -159,11 +163,11 @@ impl Vm {
     /// The information that the hypervisor passes to the guest.
     fn hypervisor(&self) -> Arguments {
         let mut arguments = Vec::new();
-        if self.board.offers_config {
+        if self.hardware.offers_config {
             let file = self.options.config.display();
             arguments.push(("-fw_cfg", format!("name=opt/podium/config,file={file}")));
         }
-        if self.board.guest_agent {
+        if self.hardware.guest_agent {
             let path = self.socket("agent").display().to_string();
             arguments.extend([
                 ("-chardev", format!("socket,id=agent,server=on,wait=off,path={path}")),
@@ -197,7 +201,7 @@ impl Vm {
             ]);
         }
         if self.has_uefi() {
-            let code = platform::uefi_firmware(self.architecture, self.board.secure_boot)?.code;
+            let code = platform::uefi_firmware(self.architecture, self.hardware.secure_boot)?.code;
             let variables = self.folder.join(UEFI_VARIABLES);
             arguments.extend([
                 (

@@ -10,14 +10,14 @@ use podium_init::slots::SectorSize;
 use super::hardware_faults::{CARD, DATA, DATA_FILE, SLOT, UNSUPPORTED_NIC};
 use crate::process::Child;
 
-/// The most NICs that [`Board::nics`] may specify.
+/// The most NICs that [`VirtualHardware::nics`] may specify.
 pub const NICS_MAX: u8 = 8;
 
 /// A machine's virtual hardware. It can be changed while the machine is off.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Board {
+pub struct VirtualHardware {
     /// The QEMU device name of the NIC.
-    pub card: &'static str,
+    pub nic_model: &'static str,
     /// The number of NICs, without the management NIC. Only one has a cable.
     pub nics: u8,
     /// The position of the NIC with the cable, counted from 1.
@@ -50,7 +50,7 @@ pub struct Board {
     /// Whether the machine has a slot for NIC hotplug.
     pub slot: bool,
     /// Whether the machine has a NIC for which the image has no driver.
-    pub strange_card: bool,
+    pub has_unsupported_nic: bool,
     /// The file of a second disk, which can be made to fail.
     pub data_disk: Option<PathBuf>,
     /// Further values for QEMU's `-device`.
@@ -94,10 +94,10 @@ pub enum Netboot {
     Http,
 }
 
-impl Default for Board {
+impl Default for VirtualHardware {
     fn default() -> Self {
         Self {
-            card: "virtio-net-pci",
+            nic_model: "virtio-net-pci",
             nics: 1,
             connected_nic: 1,
             management_nic: false,
@@ -113,7 +113,7 @@ impl Default for Board {
             secure_boot: false,
             tpm: None,
             slot: false,
-            strange_card: false,
+            has_unsupported_nic: false,
             data_disk: None,
             extra_devices: &[],
             serial: Serial::File,
@@ -141,7 +141,7 @@ impl Bus {
     }
 }
 
-impl Board {
+impl VirtualHardware {
     /// Rejects hardware that QEMU cannot emulate.
     pub fn check(&self) -> anyhow::Result<()> {
         ensure!(
@@ -168,7 +168,7 @@ impl Board {
     }
 
     /// Returns the QEMU arguments for everything except the NIC, disks and firmware. `tpm` is the socket of
-    /// [`Board::start_tpm`].
+    /// [`VirtualHardware::start_tpm`].
     pub(super) fn arguments(
         &self,
         architecture: Architecture,
@@ -219,7 +219,7 @@ impl Board {
         if self.slot {
             arguments.push(("-device", format!("pcie-root-port,id={SLOT},chassis=1")));
         }
-        if self.strange_card {
+        if self.has_unsupported_nic {
             let bus = if self.slot { SLOT } else { "pcie.0" };
             arguments.push(("-device", format!("{UNSUPPORTED_NIC},id={CARD},bus={bus},romfile=")));
         }
@@ -251,17 +251,17 @@ mod tests {
 
     #[test]
     fn impossible_hardware_is_rejected_with_its_flag() {
-        let plain = Board::default;
-        assert!(Board { nics: 3, connected_nic: 3, ..plain() }.check().is_ok());
-        for (board, flag) in [
-            (Board { nics: 0, ..plain() }, "--nics:"),
-            (Board { nics: 2, connected_nic: 3, ..plain() }, "--connected-nic:"),
+        let plain = VirtualHardware::default;
+        assert!(VirtualHardware { nics: 3, connected_nic: 3, ..plain() }.check().is_ok());
+        for (hardware, flag) in [
+            (VirtualHardware { nics: 0, ..plain() }, "--nics:"),
+            (VirtualHardware { nics: 2, connected_nic: 3, ..plain() }, "--connected-nic:"),
             (
-                Board { bus: Bus::Sata, sector_size: SectorSize::Bytes4096, ..plain() },
+                VirtualHardware { bus: Bus::Sata, sector_size: SectorSize::Bytes4096, ..plain() },
                 "--sector-size:",
             ),
         ] {
-            assert!(board.check().expect_err(flag).to_string().starts_with(flag));
+            assert!(hardware.check().expect_err(flag).to_string().starts_with(flag));
         }
     }
 }

@@ -15,14 +15,14 @@ pub(super) const DATA: &str = "data";
 pub(super) const DATA_FILE: &str = "data-file";
 
 impl Vm {
-    /// Makes every read, write and flush of the [second disk](super::Board::data_disk) fail until power-off.
+    /// Makes every read, write and flush of the [second disk](super::VirtualHardware::data_disk) fail until power-off.
     pub fn break_data_disk(&mut self) -> anyhow::Result<()> {
         // The event `none` happens once, when the layer is opened.
         let always = json!([{"event": "none", "errno": 5}]);
         let layer = json!({"driver": "blkdebug", "node-name": "broken", "image": DATA_FILE, "inject-error": always});
-        self.order("blockdev-add", layer)?;
+        self.run_qmp("blockdev-add", layer)?;
         let above = json!({"driver": "raw", "node-name": DATA, "file": "broken"});
-        self.order("blockdev-reopen", json!({"options": [above]}))
+        self.run_qmp("blockdev-reopen", json!({"options": [above]}))
     }
 
     /// Makes the system disk stop responding after its next request, until [`Self::release_disk`].
@@ -30,7 +30,7 @@ impl Vm {
         let limits = json!({
             "device": "disk0", "bps": 1, "bps_rd": 0, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0,
         });
-        self.order("block_set_io_throttle", limits)
+        self.run_qmp("block_set_io_throttle", limits)
     }
 
     /// Limits the system disk's IOPS until power-off. `None` removes the limit.
@@ -39,7 +39,7 @@ impl Vm {
             "device": "disk0", "iops": requests.unwrap_or(0),
             "iops_rd": 0, "iops_wr": 0, "bps": 0, "bps_rd": 0, "bps_wr": 0,
         });
-        self.order("block_set_io_throttle", limits)
+        self.run_qmp("block_set_io_throttle", limits)
     }
 
     /// Returns the bytes written to the system disk since power-on.
@@ -57,21 +57,21 @@ impl Vm {
     /// Attaches or detaches the unsupported NIC: immediately if the machine is running and has a hotplug slot,
     /// otherwise at the next boot.
     pub fn set_unsupported_nic(&mut self, is_attached: bool) -> anyhow::Result<()> {
-        if self.board.strange_card != is_attached && self.board.slot && self.is_on() {
+        if self.hardware.has_unsupported_nic != is_attached && self.hardware.slot && self.is_on() {
             if is_attached {
                 let card =
                     json!({"driver": UNSUPPORTED_NIC, "id": CARD, "bus": SLOT, "romfile": ""});
-                self.order("device_add", card)?;
+                self.run_qmp("device_add", card)?;
             } else {
-                self.order("device_del", json!({"id": CARD}))?;
+                self.run_qmp("device_del", json!({"id": CARD}))?;
             }
         }
-        self.board.strange_card = is_attached;
+        self.hardware.has_unsupported_nic = is_attached;
         Ok(())
     }
 
     /// Runs a QMP command.
-    pub fn order(&mut self, command: &str, arguments: Value) -> anyhow::Result<()> {
+    pub fn run_qmp(&mut self, command: &str, arguments: Value) -> anyhow::Result<()> {
         let name = self.name();
         let running = self.running.as_mut().with_context(|| format!("{name} is off"))?;
         running.qmp.command(command, arguments).map(drop)

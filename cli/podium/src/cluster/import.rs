@@ -33,7 +33,7 @@ use serde_json::json;
 use super::object_restore::{Client, NoData, RunArgs, plan};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
-use classes::{Choices, Takeover};
+use classes::{ImportChoices, Takeover};
 use findings::{Findings, Verdict};
 
 const SYSTEM_PREFIX: &str = "kube-system/";
@@ -88,7 +88,7 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     .context("cannot read the source cluster")?;
     let existing = source::read_destination(&destination, &whole_namespaces)?;
     let mut findings = Findings::default();
-    let choices = Choices { skip: &run.skip, take_over: &arguments.serve_class };
+    let choices = ImportChoices { skip: &run.skip, take_over: &arguments.serve_class };
     let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
     let takeovers = prepare(&mut contents, &existing, choices, &mut findings);
 
@@ -205,7 +205,7 @@ fn connect(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<[Api; 2]> {
 fn prepare(
     source_contents: &mut source::Contents,
     existing: &Objects,
-    user_choices: Choices<'_>,
+    user_choices: ImportChoices<'_>,
     findings: &mut Findings,
 ) -> Vec<Takeover> {
     let takeovers = classes::choose_controllers(source_contents, existing, user_choices, findings);

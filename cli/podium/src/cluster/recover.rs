@@ -121,7 +121,7 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
         let path = format!("{PATH}?{LOST_PARAMETER}={discarded_voters}&machine={node}");
         let response = parse_report(server.send("POST", &path, &Value::Null)?)?;
         if response.here.contains(node) {
-            wait_until_led(server, node)?;
+            wait_for_leader(server, node)?;
         } else {
             progress::note(format!("{node} is now a worker."));
         }
@@ -174,7 +174,7 @@ fn is_healthy(server: &Api) -> bool {
     server.read(PATH).and_then(parse_report).is_ok_and(|report| !report.diverged)
 }
 
-fn wait_until_led(server: &Api, voter: &str) -> anyhow::Result<()> {
+fn wait_for_leader(server: &Api, voter: &str) -> anyhow::Result<()> {
     let find_leader = || {
         let Ok(report) = read_machine_report(server, voter) else { return Ok(None) };
         let is_repaired = !report.diverged && !report.damaged.contains(&report.node);

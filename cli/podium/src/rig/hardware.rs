@@ -9,7 +9,7 @@ use clap::{Args, ValueEnum};
 use podium_init::slots::SectorSize;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::links::{machine_name, parse_machine};
-use podium_local_cluster::vm::{Board, Bus, Serial};
+use podium_local_cluster::vm::{Bus, Serial, VirtualHardware};
 
 use crate::duration;
 
@@ -69,7 +69,7 @@ enum DiskBus {
 
 impl Hardware {
     pub(super) fn apply(&self, options: ClusterOptions) -> ClusterOptions {
-        let board = Board {
+        let board = VirtualHardware {
             serial: if self.no_serial { Serial::None } else { Serial::File },
             nics: self.nics,
             connected_nic: self.connected_nic,
@@ -85,12 +85,12 @@ impl Hardware {
             random_disk: self.random_disk,
             disk_iops: self.disk_iops,
             guest_agent: self.guest_agent,
-            ..Board::default()
+            ..VirtualHardware::default()
         };
         let machine_images = self.machine_images.clone();
         let clock = self.clock.clone();
         let forward_delay = self.forward_delay;
-        ClusterOptions { machine_images, board, clock, forward_delay, ..options }
+        ClusterOptions { machine_images, hardware: board, clock, forward_delay, ..options }
     }
 
     /// Returns the arguments that pass these options to the supervisor.

@@ -150,10 +150,10 @@ impl Options {
         let options = ClusterOptions {
             provider: self.provider.unwrap_or_else(|| Provider::of(&layout)),
             outbound,
-            outside,
+            outside_ports: outside,
             machine,
             disk_mebibytes: disk::prepare(&layout, self.nodes, self.disk)?,
-            wiring: Topology { subnets, ipv6: self.ipv6 },
+            topology: Topology { subnets, ipv6: self.ipv6 },
             machines: self.nodes,
             memory_mebibytes: self.memory,
             processors: self.cpus,

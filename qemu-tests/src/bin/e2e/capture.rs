@@ -79,7 +79,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     application::apply(rig, PODS)?;
     let failed = "--for=jsonpath={.status.phase}=Failed";
     rig.kubectl.run(&["wait", failed, POD_LIMIT, "pod/failed", "pod/tiny"])?;
-    let mut report = json!({"ca": rig.cluster.authority_of(0)?});
+    let mut report = json!({"ca": rig.cluster.fetch_ca(0)?});
     if release.has_backups() {
         application::deploy_extensions(rig)?;
         let create = ["create", "token", "robot"];

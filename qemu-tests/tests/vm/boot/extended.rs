@@ -23,7 +23,7 @@ fn serves_and_shuts_down_without_a_reset(rig: &mut Rig) -> anyhow::Result<()> {
 #[test]
 fn machine_without_a_serial_port_becomes_ready() -> anyhow::Result<()> {
     let mut rig = Rig::prepare(&blank("vm-boot-no-serial")?)?;
-    rig.cluster.machine(0).board.serial = Serial::None;
+    rig.cluster.machine(0).hardware.serial = Serial::None;
     rig.cluster.power_on()?;
     serves_and_shuts_down_without_a_reset(&mut rig)
 }
@@ -32,7 +32,7 @@ fn machine_without_a_serial_port_becomes_ready() -> anyhow::Result<()> {
 fn machine_with_a_blocked_console_becomes_ready() -> anyhow::Result<()> {
     let mut rig = Rig::prepare(&blank("vm-boot-blocked-console")?)?;
     let vm = rig.cluster.machine(0);
-    vm.board.serial = Serial::Socket;
+    vm.hardware.serial = Serial::Socket;
     vm.add_to_command_line("podium.log=debug");
     vm.power_on()?;
     let _unread = vm.connect_console()?;
@@ -45,7 +45,7 @@ fn machine_with_a_blocked_console_becomes_ready() -> anyhow::Result<()> {
 #[test]
 fn machine_with_a_disk_slower_than_the_watchdog_becomes_ready() -> anyhow::Result<()> {
     let mut rig = Rig::prepare(&blank("vm-boot-slow-disk")?)?;
-    rig.cluster.machine(0).board.stalled_disk = true;
+    rig.cluster.machine(0).hardware.stalled_disk = true;
     // The kernel scans for partitions while the driver loads, so both boots block there.
     for state in ["made on /dev/vda1", "found on /dev/vda1"] {
         rig.cluster.power_on()?;

@@ -6,7 +6,7 @@ use podium_image::derive::{Change, faulty};
 use podium_init::slots::BootCounter;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::Firmware;
-use podium_local_cluster::vm::{Board, Bus};
+use podium_local_cluster::vm::{Bus, VirtualHardware};
 use podium_qemu_tests::scenario::{Rig, image, podium};
 
 use super::{ONE_TRY, original};
@@ -59,8 +59,11 @@ fn installed_disk_boots_the_same_version_with_either_firmware() -> anyhow::Resul
     podium(&["image", "iso", &out, "--image", &image, "--config", &config])?;
     let machine = rig.cluster.machine(0);
     machine.empty_disk()?;
-    machine.board =
-        Board { offers_config: false, medium: Some((iso, Bus::Sata)), ..Board::default() };
+    machine.hardware = VirtualHardware {
+        offers_config: false,
+        medium: Some((iso, Bus::Sata)),
+        ..VirtualHardware::default()
+    };
     machine.power_on()?;
     rig.wait_for_line(0, &["rebooting: installed to"])?;
     rig.wait_ready()?;
@@ -73,7 +76,7 @@ fn move_disk(rig: &mut Rig) -> anyhow::Result<()> {
     for firmware in [Firmware::Uefi, Firmware::Bios] {
         let machine = rig.cluster.machine(0);
         machine.cut_power()?;
-        machine.board.medium = None;
+        machine.hardware.medium = None;
         machine.change_firmware(firmware)?;
         machine.power_on()?;
         let slots = format!("{} is blessed; {} rests", original.next(), original.version);

@@ -9,7 +9,7 @@ use podium_init::slots::SectorSize;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_local_cluster::disk::{fill_holes, partition};
-use podium_local_cluster::vm::{Board, Bus};
+use podium_local_cluster::vm::{Bus, VirtualHardware};
 use podium_qemu_tests::scenario::{Rig, blank, image};
 use podium_qemu_tests::versions::NextVersion;
 use serde_json::json;
@@ -36,7 +36,12 @@ fn image_boots_and_upgrades_on_random_disks_with_4096_byte_sectors() -> anyhow::
     let sector_size = SectorSize::Bytes4096;
     let mut rig = Rig::boot(&ClusterOptions {
         firmware: Firmware::Uefi,
-        board: Board { bus: Bus::Nvme, sector_size, random_disk: true, ..Board::default() },
+        hardware: VirtualHardware {
+            bus: Bus::Nvme,
+            sector_size,
+            random_disk: true,
+            ..VirtualHardware::default()
+        },
         extra_disks: vec![kept.to_owned(), wiped.to_owned()],
         machine: Some(serde_json::from_value(machine)?),
         registry: false,

@@ -10,7 +10,7 @@ use podium_qemu_tests::scenario::{Rig, Scenario, blank};
 
 /// Whether the machine's API answers a client on the host, through the switch.
 fn answers(cluster: &Cluster, machine: u16) -> bool {
-    cluster.authority_of(machine).is_ok()
+    cluster.fetch_ca(machine).is_ok()
 }
 
 fn wait_for_answers(rig: &mut Rig, machine: u16) -> anyhow::Result<()> {

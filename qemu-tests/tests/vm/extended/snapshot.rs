@@ -53,7 +53,7 @@ fn save() -> anyhow::Result<Snapshot> {
 
 /// Checks that two restored clusters have independent disks, memory and APIs.
 fn side_by_side(one: &mut Rig, other: &mut Rig) -> anyhow::Result<()> {
-    ensure!(one.cluster.api_front() != other.cluster.api_front(), "one API for both");
+    ensure!(one.cluster.api_balancer() != other.cluster.api_balancer(), "one API for both");
     one.exec(&["sh", "-c", "echo changed >/tmp/word"])?;
     one.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: only-here}}")?;
     ensure!(other.exec(&["cat", "/tmp/word"])? == "kept\n", "the pods share a disk");

@@ -54,7 +54,7 @@ fn read_disk(rig: &mut Rig, machine: u16) -> anyhow::Result<View> {
 fn running_voter_gets_no_new_key_and_its_credentials_are_refused() -> anyhow::Result<()> {
     let probe = ServiceProbe::listen()?;
     let rig = &mut Rig::boot(&ClusterOptions {
-        outside: vec![probe.port()],
+        outside_ports: vec![probe.port()],
         ..native_options("stolen-voter", 3)?
     })?;
     rig.wait_for_voters(&[0, 1, 2])?;

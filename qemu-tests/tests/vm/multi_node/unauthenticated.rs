@@ -57,7 +57,7 @@ fn start(
         let api = rig.cluster.api_address(machine);
         let peers = SocketAddrV4::new(rig.cluster.address(machine), PEER_PORT);
         let ports = [api, rig.cluster.switch().forward(0, peers)?];
-        let server = HttpsClient::new(api, "127.0.0.1", &rig.cluster.authority_of(machine)?)?;
+        let server = HttpsClient::new(api, "127.0.0.1", &rig.cluster.fetch_ca(machine)?)?;
         let slow = server.clone();
         strangers.extend([
             ("silent connections", std::thread::spawn(move || Ok(hold(&ports, until)))),

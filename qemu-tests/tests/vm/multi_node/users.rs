@@ -34,7 +34,7 @@ fn a_person_is_let_in_and_out_at_every_machine(rig: &mut Rig) -> anyhow::Result<
     let mut all = Vec::new();
     for machine in ALL {
         let (address, authority) =
-            (rig.cluster.api_address(machine), rig.cluster.authority_of(machine)?);
+            (rig.cluster.api_address(machine), rig.cluster.fetch_ca(machine)?);
         all.push(HttpsClient::with_client(
             address,
             "127.0.0.1",

@@ -41,7 +41,7 @@ spec:
 fn cluster_is_restored_from_minio_with_object_lock() -> anyhow::Result<()> {
     let minio = Minio::start(&format!("IP:127.0.0.1,IP:{GATEWAY}"));
     let mut options = blank("vm-minio")?;
-    options.outside.push(OutsidePort { port: S3_PORT, target: minio.address });
+    options.outside_ports.push(OutsidePort { port: S3_PORT, target: minio.address });
     let mut rig = Rig::boot(&options)?;
     let key = rig.cluster.layout().cluster().join("backup.key").display().to_string();
     rig.apply(DATABASE)?;

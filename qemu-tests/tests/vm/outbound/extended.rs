@@ -28,7 +28,7 @@ fn image_missing_from_the_mirror_is_pulled_from_its_registry() -> anyhow::Result
     options.outbound = Some(Outbound { nameservers: vec![dns], stand_ins, ..Outbound::default() });
     options.machine =
         Some(Machine { certificates: Some(hub.ca_pem().to_owned()), ..Machine::default() });
-    options.wiring.subnets.push(Subnet { machines: vec![0], nat: false });
+    options.topology.subnets.push(Subnet { machines: vec![0], nat: false });
     let rig = Rig::boot(&options)?;
     run_pod(&rig.kubectl, "client", "only-on-hub")?;
     fetch(&rig.kubectl, "client", HUB, 80)?;

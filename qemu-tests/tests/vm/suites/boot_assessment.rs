@@ -87,14 +87,14 @@ fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
         registry: false,
         panic_store: true,
         // A single machine waits for no peers, so it uses the default timings.
-        adjust: |config| config.timings = None,
+        edit_config: |config| config.timings = None,
         ..blank(name)?
     };
     if case.around == ExtraFault::CableIsCut {
         (options.machines, options.expect) = (2, Some(1));
-        options.adjust = |config| config.cluster.voters = Some(1);
+        options.edit_config = |config| config.cluster.voters = Some(1);
         // Prevent the second machine from bootstrapping its own cluster.
-        options.adjust_one = |machine, config| {
+        options.edit_machine_config = |machine, config| {
             if machine > 0 {
                 config.cluster.expect = Some(2);
             }

@@ -22,7 +22,7 @@ fn patch_and_reboot_complete_during_an_upgrade() -> anyhow::Result<()> {
         machines: 3,
         memory_mebibytes: 768,
         firmware: Firmware::Uefi,
-        outside: vec![probe.port()],
+        outside_ports: vec![probe.port()],
         ..blank("planned-work")?
     };
     let rig = &mut Rig::boot(&options)?;

@@ -67,7 +67,7 @@ fn three_machines_upgrade_under_load() -> anyhow::Result<()> {
     let options = ClusterOptions {
         machines: 3,
         firmware: Firmware::Uefi,
-        outside: vec![probe.port()],
+        outside_ports: vec![probe.port()],
         ..blank("vm-upgrade")?
     };
     let mut rig = Rig::boot(&options)?;

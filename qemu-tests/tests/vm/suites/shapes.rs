@@ -14,7 +14,7 @@ use podium_init::os_image::Manifest;
 use podium_init::slots::SectorSize;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::{Firmware, OsImage};
-use podium_local_cluster::vm::{Board, Bus, Serial};
+use podium_local_cluster::vm::{Bus, Serial, VirtualHardware};
 use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, image, podium};
 use serde_json::json;
@@ -45,7 +45,7 @@ const CLOCK_ERROR_SECONDS_MAX: i64 = 1200;
 
 /// The hardware of one case.
 struct Shape {
-    board: Board,
+    board: VirtualHardware,
     medium: Bus,
     processors: u32,
     clock: Option<&'static str>,
@@ -58,8 +58,8 @@ impl Shape {
         let bus = supported(rng, &DISK_BUSES, drivers);
         let nics = pick(rng, &[1, 2, 4]);
         let sector_size = pick(rng, &SectorSize::ALL);
-        let board = Board {
-            card: supported(rng, &CARDS, drivers),
+        let board = VirtualHardware {
+            nic_model: supported(rng, &CARDS, drivers),
             nics,
             connected_nic: pick(rng, &Vec::from_iter(1..=nics)),
             management_nic: pick(rng, &[false, true]),
@@ -71,7 +71,7 @@ impl Shape {
             screen: pick(rng, &[false, false, true]),
             guest_agent: pick(rng, &[false, true]),
             offers_config: false,
-            ..Board::default()
+            ..VirtualHardware::default()
         };
         Self {
             board,
@@ -86,7 +86,7 @@ impl Shape {
 impl fmt::Display for Shape {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { board, medium, processors, clock, forward_delay_seconds } = self;
-        let Board { card, nics, connected_nic, bus, sector_size, .. } = board;
+        let VirtualHardware { nic_model: card, nics, connected_nic, bus, sector_size, .. } = board;
         write!(out, "{processors} CPU, {card} {connected_nic} of {nics}, ")?;
         write!(out, "{medium:?} medium, {bus:?} disk with {sector_size}-byte sectors")?;
         let features = [
@@ -153,7 +153,7 @@ fn install(shape: &Shape, version: &str) -> anyhow::Result<()> {
     let [out, folder] = [&iso, &image()?].map(|path| path.display().to_string());
     podium(&["image", "iso", &out, "--image", &folder, "--config", &config])?;
     let machine = rig.cluster.machine(0);
-    machine.board = Board { medium: Some((iso, shape.medium)), ..shape.board.clone() };
+    machine.hardware = VirtualHardware { medium: Some((iso, shape.medium)), ..shape.board.clone() };
     machine.empty_disk()?;
     machine.power_on()?;
     rig.wait_ready()?;
@@ -164,7 +164,7 @@ fn install(shape: &Shape, version: &str) -> anyhow::Result<()> {
 /// Powers the machine off through its guest agent, if it has the port.
 fn check_guest_agent(rig: &mut Rig) -> anyhow::Result<()> {
     let machine = rig.cluster.machine(0);
-    if machine.board.guest_agent {
+    if machine.hardware.guest_agent {
         let mut port = machine.connect_guest_agent()?;
         port.write_all(b"{\"execute\": \"guest-shutdown\"}\n")?;
         ensure!(machine.wait_off(WAIT_TIMEOUT)?, "the machine ignored guest-shutdown");

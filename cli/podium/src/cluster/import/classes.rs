@@ -21,7 +21,7 @@ const SOURCE_RULES: [&str; 3] =
 
 /// What the user has chosen.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Choices<'a> {
+pub(super) struct ImportChoices<'a> {
     pub(super) skip: &'a [Selector],
     /// The classes that the gateway serves even if it cannot do so in full.
     pub(super) take_over: &'a [String],
@@ -42,13 +42,13 @@ pub(super) struct Takeover {
 struct Planner<'a> {
     contents: &'a Contents,
     existing: &'a Objects,
-    choices: Choices<'a>,
+    choices: ImportChoices<'a>,
     findings: &'a mut Findings,
     /// The classes to import.
     classes: Objects,
 }
 
-impl Choices<'_> {
+impl ImportChoices<'_> {
     pub(super) fn skips(&self, key: &ObjectKey) -> bool {
         self.skip.iter().any(|selector| selector.matches(key))
     }
@@ -60,7 +60,7 @@ impl Choices<'_> {
 pub(super) fn choose_controllers(
     source: &mut Contents,
     existing: &Objects,
-    user_choices: Choices<'_>,
+    user_choices: ImportChoices<'_>,
     findings: &mut Findings,
 ) -> Vec<Takeover> {
     assign_default_class(source);

@@ -7,7 +7,7 @@ use podium_types::{ObjectKey, kinds, object};
 use serde_json::Value;
 
 use super::checks::GATEWAY_KINDS;
-use super::classes::{Choices, Takeover, find_gateway_class, list_gateways};
+use super::classes::{ImportChoices, Takeover, find_gateway_class, list_gateways};
 use super::controller::{
     Controller, Software, find_private_annotation, has_private_word, read_controller,
     restricts_all_clients,
@@ -29,7 +29,7 @@ const NETWORK_RULES: [&str; 5] = [
 pub(super) fn check(
     contents: &Contents,
     existing: &Objects,
-    choices: Choices<'_>,
+    choices: ImportChoices<'_>,
     takeovers: &[Takeover],
     findings: &mut Findings,
 ) {
@@ -68,7 +68,7 @@ pub(super) fn check(
 struct Checker<'a> {
     contents: &'a Contents,
     existing: &'a Objects,
-    choices: Choices<'a>,
+    choices: ImportChoices<'a>,
     takeovers: &'a [Takeover],
     /// The objects of all kinds that Podium does not implement.
     policies: Vec<(&'a ObjectKey, &'a Value)>,

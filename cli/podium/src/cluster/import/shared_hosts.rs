@@ -10,7 +10,7 @@ use podium_types::kinds::networking::ingress::class_of;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
-use super::classes::{Choices, Takeover};
+use super::classes::{ImportChoices, Takeover};
 use super::controller::{TRAEFIK_GROUPS, read_controller};
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
@@ -74,7 +74,7 @@ pub(super) fn share(
 pub(super) fn check(
     contents: &Contents,
     existing: &Objects,
-    choices: Choices<'_>,
+    choices: ImportChoices<'_>,
     takeovers: &[Takeover],
     findings: &mut Findings,
 ) {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::findings::Findings;
 use super::source::Contents;
-use super::{Choices, earlier, prepare, system_workload};
+use super::{ImportChoices, earlier, prepare, system_workload};
 
 const BUILT_IN: &str =
     "ingressclasses.networking.k8s.io /podium: {spec: {controller: podium.dev/gateway},
@@ -40,7 +40,7 @@ fn import(source: &[&str], existing: &str) -> (Value, String) {
     let mut contents = Contents::select(all, &["shop".to_owned()], &parts);
     let mut findings = Findings::default();
     let existing = parse(&format!("{BUILT_IN}\n{existing}"));
-    let takeovers = prepare(&mut contents, &existing, Choices::default(), &mut findings);
+    let takeovers = prepare(&mut contents, &existing, ImportChoices::default(), &mut findings);
     let refusals: Vec<String> =
         takeovers.iter().filter_map(|takeover| takeover.conclude(&mut findings)).collect();
     (

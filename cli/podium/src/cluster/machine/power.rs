@@ -113,7 +113,7 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
     if action == Action::Shutdown && options.selection.all {
         shut_down_cluster(dir, options, &api, &nodes)?;
     } else {
-        power.roll(&nodes, options.confirmation)?;
+        power.apply_one_at_a_time(&nodes, options.confirmation)?;
         state = action.final_state();
     }
     output::print_result(
@@ -197,7 +197,11 @@ impl Power<'_> {
     }
 
     /// Drains and reboots or shuts down the machines one at a time. All must be Ready.
-    fn roll(&self, nodes: &[Value], confirmation: Confirmation) -> anyhow::Result<()> {
+    fn apply_one_at_a_time(
+        &self,
+        nodes: &[Value],
+        confirmation: Confirmation,
+    ) -> anyhow::Result<()> {
         if let Some(node) = nodes.iter().find(|node| !is_ready(node)) {
             return Err(ExitReason::Trouble.because(format!(
                 "nothing was changed: {} is not Ready. Repair it, or name the other machines",

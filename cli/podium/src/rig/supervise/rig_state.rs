@@ -143,12 +143,12 @@ impl RigState {
 
     fn status(&mut self) -> RigStatus {
         self.read_consoles();
-        let links = self.cluster.links().bad();
+        let links = self.cluster.links().list_faulty();
         let links = links.map(|(from, to, link)| format!("{from} → {to}: {}", describe(&link)));
         let links = links.collect();
         let machines =
             (0..).take(self.machines.len()).map(|index| self.read_machine_status(index)).collect();
-        RigStatus { machines, links, api: self.cluster.api_front() }
+        RigStatus { machines, links, api: self.cluster.api_balancer() }
     }
 
     fn read_machine_status(&mut self, index: u16) -> MachineStatus {

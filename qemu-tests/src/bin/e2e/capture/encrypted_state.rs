@@ -32,7 +32,7 @@ pub(super) fn capture(release: &Release, out: &Path) -> anyhow::Result<()> {
         machine: Some(serde_json::from_value(machine)?),
         ..options
     })?;
-    rig.cluster.machine(0).board.tpm = Some(tpm.clone());
+    rig.cluster.machine(0).hardware.tpm = Some(tpm.clone());
     rig.cluster.power_on()?;
     rig.wait_ready()?;
     rig.cluster.shut_down(SHUTDOWN_TIMEOUT)?;

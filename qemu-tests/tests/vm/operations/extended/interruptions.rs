@@ -31,7 +31,7 @@ impl Fixture {
     fn start(mut options: ClusterOptions, mebibytes: u64) -> anyhow::Result<Self> {
         let minio = Minio::start_plain();
         let proxy = Proxy::start(minio.address);
-        options.outside.push(OutsidePort { port: S3_PORT, target: proxy.address });
+        options.outside_ports.push(OutsidePort { port: S3_PORT, target: proxy.address });
         let mut rig = Rig::boot(&options)?;
         let key = rig.cluster.layout().cluster().join("backup.key").display().to_string();
         rig.podium(&["backup", "key", &key])?;

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::disk::partition;
 use podium_local_cluster::fault::Fault;
-use podium_local_cluster::vm::{Board, Bus};
+use podium_local_cluster::vm::{Bus, VirtualHardware};
 use podium_qemu_tests::scenario::{Rig, podium};
 
 use super::{Metal, to_ready};
@@ -33,7 +33,8 @@ fn the_disk_of_a_voter_with_a_tpm_opens_no_secret() -> anyhow::Result<()> {
     let medium = Some((metal.iso(&rig, Some(&rig.config_with(&machine)?))?, Bus::Sata));
     let (vm, tpm) = (rig.cluster.machine(0), Some(folder.join("tpm")));
     vm.empty_disk()?;
-    vm.board = Board { offers_config: false, medium, tpm, ..Board::default() };
+    vm.hardware =
+        VirtualHardware { offers_config: false, medium, tpm, ..VirtualHardware::default() };
     to_ready(&mut rig, 0, "a CD, encrypted", |_| Ok(()))?;
     rig.kubectl.run(&["create", "secret", "generic", SECRET, "--from-literal=it=is-secret"])?;
     let said = rig.podium(&["rotate", "store-keys"])?;
@@ -47,7 +48,7 @@ fn the_disk_of_a_voter_with_a_tpm_opens_no_secret() -> anyhow::Result<()> {
     for secret in [SECRET, token.trim()] {
         ensure!(vm.flip_bits(secret.as_bytes())? == 0, "the disk shows a secret");
     }
-    (vm.board.medium, vm.board.tpm) = (None, Some(folder.join("the-thiefs-tpm")));
+    (vm.hardware.medium, vm.hardware.tpm) = (None, Some(folder.join("the-thiefs-tpm")));
     vm.power_on()?;
     println!("in the thief's machine: {}", rig.wait_for_line(0, &["state", "locked"])?.trim());
     Ok(())

@@ -7,7 +7,7 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::boot::OsImage;
 use podium_local_cluster::cluster::GATEWAY;
-use podium_local_cluster::vm::{Board, Bus};
+use podium_local_cluster::vm::{Bus, VirtualHardware};
 use podium_local_cluster::{ClusterOptions, debian};
 use podium_qemu_tests::scenario::{Rig, blank, image, podium, project, refused};
 use podium_switch::OutsidePort;
@@ -34,7 +34,7 @@ fn both_images_are_weighed() -> anyhow::Result<()> {
         let mut convert = Command::new("qemu-img");
         convert.args(["convert", "-O", "raw", &qcow2]).arg(rig.cluster.machine(0).disk());
         debian::run(convert)?;
-        rig.cluster.machine(0).board.offers_config = false;
+        rig.cluster.machine(0).hardware.offers_config = false;
         to_ready(&mut rig, 0, &format!("{name}, from its disk image"), |_| Ok(()))?;
         let look = "run look --image=busybox --restart=Never -- grep MemAvailable /proc/meminfo";
         rig.kubectl.run(&look.split(' ').collect::<Vec<_>>())?;
@@ -62,13 +62,13 @@ fn media_install_it() -> anyhow::Result<()> {
     let medium = Some((metal.iso(&rig, Some(&config))?, Bus::Sata));
     let first = rig.cluster.machine(0);
     first.empty_disk()?;
-    first.board = Board {
-        card: "e1000e",
+    first.hardware = VirtualHardware {
+        nic_model: "e1000e",
         bus: Bus::Nvme,
         offers_config: false,
         medium,
         screen: true,
-        ..Board::default()
+        ..VirtualHardware::default()
     };
     to_ready(&mut rig, 0, "a CD with a config, to NVMe, e1000e", |rig| {
         // The CD stays in its drive.
@@ -78,7 +78,7 @@ fn media_install_it() -> anyhow::Result<()> {
     rig.cluster.machine(0).screenshot(&project().join("docs/images/console.png"))?;
 
     rig.cluster.machine(0).cut_power()?;
-    rig.cluster.machine(0).board.medium = None;
+    rig.cluster.machine(0).hardware.medium = None;
     to_ready(&mut rig, 0, "from the disk, without the CD", |_| Ok(()))?;
     a_stick_installs_a_second(metal, &mut rig)
 }
@@ -87,8 +87,13 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
     let medium = Some((metal.iso(rig, None)?, Bus::Usb));
     let second = rig.cluster.machine(1);
     second.empty_disk()?;
-    second.board =
-        Board { card: "vmxnet3", bus: Bus::Sata, offers_config: false, medium, ..Board::default() };
+    second.hardware = VirtualHardware {
+        nic_model: "vmxnet3",
+        bus: Bus::Sata,
+        offers_config: false,
+        medium,
+        ..VirtualHardware::default()
+    };
     let disk = second.disk();
     let mut foreign = Command::new("/usr/sbin/mke2fs");
     foreign.args(["-q", "-F", "-t", "ext4"]).arg(&disk);
@@ -120,7 +125,7 @@ fn a_stick_installs_a_second(metal: &Metal, rig: &mut Rig) -> anyhow::Result<()>
     })?;
     let second = rig.cluster.machine(1);
     second.cut_power()?;
-    (second.board.medium, second.board.bus) = (None, Bus::Usb);
+    (second.hardware.medium, second.hardware.bus) = (None, Bus::Usb);
     to_ready(rig, 1, "the same disk by USB, without the stick", |_| Ok(()))?;
     rig.podium(&["reset", "n2", "--all"])?;
     rig.wait_for_line(1, &["/dev/sda is blank"]).map(drop)
@@ -138,7 +143,8 @@ fn configs_come_from_disks_and_servers() -> anyhow::Result<()> {
     make.args(["-graft-points", &format!("user-data={}", rig.config_with("")?)]);
     debian::run(make)?;
     let medium = Some((iso.into(), Bus::Sata));
-    rig.cluster.machine(0).board = Board { offers_config: false, medium, ..Board::default() };
+    rig.cluster.machine(0).hardware =
+        VirtualHardware { offers_config: false, medium, ..VirtualHardware::default() };
     to_ready(&mut rig, 0, "a NoCloud disk", |rig| {
         rig.wait_for_line(0, &["from a NoCloud disk"]).map(drop)
     })?;
@@ -146,10 +152,10 @@ fn configs_come_from_disks_and_servers() -> anyhow::Result<()> {
 
     let server = TcpListener::bind("127.0.0.1:0")?;
     let outside = vec![OutsidePort { port: 80, target: server.local_addr()? }];
-    let mut rig = Rig::prepare(&ClusterOptions { outside, ..blank("metal-url")? })?;
+    let mut rig = Rig::prepare(&ClusterOptions { outside_ports: outside, ..blank("metal-url")? })?;
     let config = std::fs::read_to_string(rig.config_with("")?)?;
     let machine = rig.cluster.machine(0);
-    machine.board.offers_config = false;
+    machine.hardware.offers_config = false;
     machine.add_to_command_line(&format!("podium.config=http://{GATEWAY}/{{mac}}"));
     // The first response is not a config. The machine must retry instead of entering unauthenticated setup.
     let serving = std::thread::spawn(move || {

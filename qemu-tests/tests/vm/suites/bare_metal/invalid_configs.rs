@@ -89,7 +89,9 @@ fn bad_ones_are_undone() -> anyhow::Result<()> {
     let metal = &Metal::build()?;
     let mut rig = Rig::boot(&ClusterOptions {
         firmware: Firmware::Direct,
-        adjust_one: |machine, config| config.cluster.expect = Some((machine != WORKER).into()),
+        edit_machine_config: |machine, config| {
+            config.cluster.expect = Some((machine != WORKER).into());
+        },
         ..metal.options("configs", 2)?
     })?;
     // Base the changes on the worker's config.
@@ -111,7 +113,7 @@ fn all_are_undone(rig: &mut Rig) -> anyhow::Result<()> {
     let text = std::fs::read_to_string(&file)?;
     let (head, rest) = text.split_once("registries:").context("no registries")?;
     let url = rest.split("url: ").nth(1).and_then(|it| it.lines().next()).context("no mirror")?;
-    let ca = rig.cluster.authority_of(0)?;
+    let ca = rig.cluster.fetch_ca(0)?;
     let timings = &rest[rest.find("timings:").context("no timings")?..];
     let registries =
         format!("registries: [{{host: docker.io, mirrors: [{{url: {url}, ca: {ca:?}}}]}}]");

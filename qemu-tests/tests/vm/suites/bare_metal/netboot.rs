@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use podium_local_cluster::links::machine_name;
-use podium_local_cluster::vm::{Board, Netboot};
+use podium_local_cluster::vm::{Netboot, VirtualHardware};
 use podium_qemu_tests::scenario::{Rig, refused};
 
 use super::{Metal, to_ready};
@@ -20,7 +20,11 @@ fn a_cluster_boots_its_next_machines() -> anyhow::Result<()> {
     for (machine, how) in [(1, Netboot::Pxe), (2, Netboot::Http)] {
         let vm = rig.cluster.machine(machine);
         vm.empty_disk()?;
-        vm.board = Board { offers_config: false, netboot: Some(how), ..Board::default() };
+        vm.hardware = VirtualHardware {
+            offers_config: false,
+            netboot: Some(how),
+            ..VirtualHardware::default()
+        };
         to_ready(&mut rig, machine, &format!("{how:?}, approved, installed"), |rig| {
             approve(rig, machine)
         })?;

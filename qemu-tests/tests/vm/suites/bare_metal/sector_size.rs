@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use podium_init::slots::SectorSize;
-use podium_local_cluster::vm::{Board, Bus};
+use podium_local_cluster::vm::{Bus, VirtualHardware};
 use podium_qemu_tests::scenario::{Rig, podium};
 
 use super::{Metal, to_ready};
@@ -20,13 +20,13 @@ fn encrypted_state_works_on_4096_byte_sectors() -> anyhow::Result<()> {
     ))?;
     let medium = Some((metal.iso(&rig, Some(&config))?, Bus::Usb));
     let machine = rig.cluster.machine(0);
-    machine.board = Board {
+    machine.hardware = VirtualHardware {
         bus: Bus::Nvme,
         sector_size: SectorSize::Bytes4096,
         offers_config: false,
         medium,
         tpm: Some(folder.join("tpm")),
-        ..Board::default()
+        ..VirtualHardware::default()
     };
     machine.empty_disk()?;
     to_ready(&mut rig, 0, "a stick, to 4096-byte sectors, encrypted", |rig| {

@@ -8,7 +8,7 @@ use podium_image::secure_boot::Signer;
 use podium_init::slots::BootCounter;
 use podium_local_cluster::boot::OsImage;
 use podium_local_cluster::fault::Fault;
-use podium_local_cluster::vm::{Board, Bus};
+use podium_local_cluster::vm::{Bus, VirtualHardware};
 use podium_qemu_tests::scenario::{Rig, podium, refused};
 use podium_qemu_tests::versions::{BaseImage, NextVersion};
 
@@ -33,12 +33,18 @@ fn only_our_image_opens_state() -> anyhow::Result<()> {
     ));
     let (vm, tpm) = (rig.cluster.machine(0), Some(folder.join("tpm")));
     vm.empty_disk()?;
-    vm.board = Board { offers_config: false, medium, secure_boot: true, tpm, ..Board::default() };
+    vm.hardware = VirtualHardware {
+        offers_config: false,
+        medium,
+        secure_boot: true,
+        tpm,
+        ..VirtualHardware::default()
+    };
     // STATE is sealed before the firmware has keys and opened after: PCR 7 differs.
     to_ready(&mut rig, 0, "a CD, encrypted, keys enrolled", |rig| is_opened(rig).map(drop))?;
     rig.wait_blessed(env!("CARGO_PKG_VERSION"))?;
     rig.until("a write", |rig| Ok(rig.write(0, MARK)?.then_some(())))?;
-    rig.cluster.machine(0).board.medium = None;
+    rig.cluster.machine(0).hardware.medium = None;
 
     let steps = an_upgrade_opens_it(metal, &mut rig)
         .and_then(|()| a_changed_image_does_not_boot(metal, &mut rig))
@@ -88,7 +94,7 @@ fn a_changed_image_does_not_boot(metal: &Metal, rig: &mut Rig) -> anyhow::Result
 }
 
 fn another_firmware_opens_it(rig: &mut Rig) -> anyhow::Result<()> {
-    rig.cluster.machine(0).board.secure_boot = false;
+    rig.cluster.machine(0).hardware.secure_boot = false;
     to_ready(rig, 0, "another firmware, encrypted", |rig| is_opened(rig).map(drop))
 }
 
@@ -96,7 +102,7 @@ fn another_machine_needs_the_key(rig: &mut Rig, folder: &Path, key: &str) -> any
     let other = folder.join("other.key").display().to_string();
     podium(&["machine", "recovery-key", &other])?;
     rig.cluster.inject(&Fault::PowerOff(0))?;
-    rig.cluster.machine(0).board.tpm = Some(folder.join("another-tpm"));
+    rig.cluster.machine(0).hardware.tpm = Some(folder.join("another-tpm"));
     to_ready(rig, 0, "another machine, with the recovery key", |rig| {
         let [address, fingerprint] = rig.wait_for_fingerprint(0, "unlock")?;
         println!("{}", rig.wait_for_line(0, &["state", "locked"])?);

@@ -43,18 +43,18 @@ impl Fixture {
             Registry::start_private(&layout.cache(), &layout.registry(), GATEWAY, &users)?;
         let mut options = ClusterOptions {
             machines: 3,
-            outside: vec![OutsidePort { port: PRIVATE_PORT, target: private.address() }],
-            adjust: trust_the_registries,
+            outside_ports: vec![OutsidePort { port: PRIVATE_PORT, target: private.address() }],
+            edit_config: trust_the_registries,
             ..options
         };
         if real_timings {
-            options.adjust = |config| {
+            options.edit_config = |config| {
                 trust_the_registries(config);
                 config.timings = None;
             };
         }
         let mut rig = Rig::prepare(&options)?;
-        rig.cluster.machines().iter_mut().for_each(|vm| vm.board.slot = true);
+        rig.cluster.machines().iter_mut().for_each(|vm| vm.hardware.slot = true);
         rig.cluster.power_on()?;
         rig.wait_ready()?;
         rig.wait_for_answers(&ALL)?;

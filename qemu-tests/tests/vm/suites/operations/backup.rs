@@ -106,7 +106,7 @@ struct Baseline {
 fn backup_restores_a_destroyed_cluster() -> anyhow::Result<()> {
     let bucket = s3::Server::start()?;
     let mut options = blank("years-backup")?.with_workers(1);
-    options.outside.push(OutsidePort { port: S3_PORT, target: bucket.address });
+    options.outside_ports.push(OutsidePort { port: S3_PORT, target: bucket.address });
     let mut rig = Rig::boot(&options)?;
     let key = rig.cluster.layout().cluster().join("backup.key").display().to_string();
     let before = run_shop(&mut rig)?;
@@ -129,7 +129,7 @@ fn backup_restores_a_destroyed_cluster() -> anyhow::Result<()> {
     rig.cluster.power_on()?;
     rig.wait_ready()?;
     print_time(&rig, "blank machines are a cluster", begun);
-    ensure!(rig.cluster.authority_of(0)? != before.authority, "the machines were not blank");
+    ensure!(rig.cluster.fetch_ca(0)? != before.authority, "the machines were not blank");
     restore(&mut rig, &bucket, &key, &before)?;
     print_time(&rig, "restored", begun);
     is_back(&mut rig, &before)?;
@@ -158,7 +158,7 @@ fn run_shop(rig: &mut Rig) -> anyhow::Result<Baseline> {
     Ok(Baseline {
         sums: rig.strict_shell(NAMESPACE, "db-0", &format!("{fill}; {SUMS}"))?,
         node: rig.field(NAMESPACE, "pod/db-0", ".spec.nodeName")?,
-        authority: rig.cluster.authority_of(0)?,
+        authority: rig.cluster.fetch_ca(0)?,
         token: rig.kubectl_in(NAMESPACE, &["create", "token", "default"])?.trim().to_owned(),
         revision: rig.field(NAMESPACE, "pod/db-0", ".metadata.resourceVersion")?.parse()?,
     })
@@ -239,7 +239,7 @@ fn restore(rig: &mut Rig, bucket: &s3::Server, key: &str, before: &Baseline) -> 
 }
 
 fn is_back(rig: &mut Rig, before: &Baseline) -> anyhow::Result<()> {
-    ensure!(rig.cluster.authority_of(0)? == before.authority, "the authority is another");
+    ensure!(rig.cluster.fetch_ca(0)? == before.authority, "the authority is another");
     serves(rig)?;
     ensure!(
         rig.strict_shell(NAMESPACE, "db-0", SUMS)? == before.sums,

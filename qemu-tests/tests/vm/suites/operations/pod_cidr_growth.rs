@@ -16,7 +16,7 @@ httpd -p 0.0.0.0:8080 -h /www </dev/null >/dev/null 2>&1";
 #[test]
 fn a_full_pod_network_grows_under_its_pods() -> anyhow::Result<()> {
     let mut rig = Rig::prepare(&ClusterOptions {
-        adjust: |config| {
+        edit_config: |config| {
             config.cluster.voters = Some(1);
             config.cluster.pod_cidr = Some("10.244.0.0/23".to_owned());
         },

@@ -17,7 +17,7 @@ pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
     application::deploy_core(&mut rig)?;
     application::deploy_extensions(&mut rig)?;
     application::deploy_volumes(&mut rig)?;
-    let (ca, data) = (rig.cluster.authority_of(0)?, application::read_volumes(&mut rig)?);
+    let (ca, data) = (rig.cluster.fetch_ca(0)?, application::read_volumes(&mut rig)?);
     let objects = Objects::list(&mut rig)?.without(&PER_POD).without(&PER_MACHINE);
     old.run_on(&rig, &["backup", "key", &key])?;
     old.run_on(&rig, &["backup", "save", &file, "--key", &key])?;
@@ -28,11 +28,11 @@ pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
     drop(rig);
 
     let mut rig = Rig::boot(&ClusterOptions { image: new.image.clone(), ..options })?;
-    ensure!(rig.cluster.authority_of(0)? != ca, "the disks were not blank");
+    ensure!(rig.cluster.fetch_ca(0)? != ca, "the disks were not blank");
     rig.podium(&["restore", &file, "--key", &key])?;
     rig.cluster.forget_authority();
     rig.wait_ready()?;
-    ensure!(rig.cluster.authority_of(0)? == ca, "the CA was not restored");
+    ensure!(rig.cluster.fetch_ca(0)? == ca, "the CA was not restored");
     ensure!(application::read_volumes(&mut rig)? == data, "the volumes hold different data");
     application::wait_for_replicas(&mut rig)?;
     application::verify_core(&mut rig)?;

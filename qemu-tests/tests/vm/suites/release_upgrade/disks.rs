@@ -12,9 +12,9 @@ pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
     let mut options = ClusterOptions { machines: 3, ..old.new_cluster("upgrade-disks")? };
     let mut rig = Rig::boot(&options)?;
     application::deploy_core(&mut rig)?;
-    let (ca, objects) = (rig.cluster.authority_of(0)?, Objects::list(&mut rig)?);
+    let (ca, objects) = (rig.cluster.fetch_ca(0)?, Objects::list(&mut rig)?);
     let mut rig = reboot_into(rig, new, &mut options)?;
-    ensure!(rig.cluster.authority_of(0)? == ca, "the cluster has a different CA");
+    ensure!(rig.cluster.fetch_ca(0)? == ca, "the cluster has a different CA");
     application::verify_core(&mut rig)?;
     objects.verify(&mut rig)?;
 

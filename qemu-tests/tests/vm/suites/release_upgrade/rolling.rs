@@ -31,7 +31,7 @@ pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
         machines: 3,
         memory_mebibytes: 768,
         firmware: Firmware::Uefi,
-        outside: vec![probe.port()],
+        outside_ports: vec![probe.port()],
         ..base
     })?;
     application::deploy_core(rig)?;

@@ -29,7 +29,7 @@ cut -d ' ' -f 1 /proc/uptime
 fn replicated_volume_overhead() -> anyhow::Result<()> {
     let mut options =
         ClusterOptions { machines: 3, image: drbd::image()?, ..blank("replicated-figures")? };
-    options.adjust =
+    options.edit_config =
         |config| config.machine.get_or_insert_default().modules.push(drbd::MODULE.to_owned());
     let mut rig = Rig::boot(&options)?;
     measure(&mut rig).with_context(|| rig.cluster.consoles())

@@ -39,7 +39,7 @@ fn a_database_under_strain() -> anyhow::Result<()> {
 #[test]
 fn disks_break_under_a_database() -> anyhow::Result<()> {
     let mut options = ClusterOptions { machines: 3, ..blank("replicated-disks")? };
-    options.adjust = |config| {
+    options.edit_config = |config| {
         let machine = config.machine.get_or_insert_default();
         let disks = json!([{"name": "data", "disk": {"path": "/dev/vdb"}, "volumes": true}]);
         machine.disks = serde_json::from_value(disks).expect("a list of disks");
@@ -49,7 +49,7 @@ fn disks_break_under_a_database() -> anyhow::Result<()> {
     for vm in rig.cluster.machines() {
         let file = vm.disk().with_file_name("data.raw");
         std::fs::File::create(&file)?.set_len(2 << 30)?;
-        vm.board.data_disk = Some(file);
+        vm.hardware.data_disk = Some(file);
     }
     rig.cluster.power_on()?;
     rig.wait_ready()?;

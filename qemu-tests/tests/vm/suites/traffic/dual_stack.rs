@@ -16,7 +16,7 @@ const SCENARIOS: [Scenario; 2] = [
 #[test]
 fn a_network_changes_under_way() -> anyhow::Result<()> {
     let mut options = blank("traffic-changing")?;
-    (options.machines, options.wiring.ipv6) = (2, true);
+    (options.machines, options.topology.ipv6) = (2, true);
     let mut rig = Rig::boot(&options)?;
     rig.kubectl = rig.kubectl_of(0)?;
     rig.add_ipv6()?;
@@ -99,7 +99,7 @@ fn with_ipv6_alone(machine: u16, config: &mut Document) {
 #[test]
 fn a_machine_has_ipv6_alone() -> anyhow::Result<()> {
     let mut options = blank("traffic-ipv6-alone")?;
-    (options.machines, options.expect, options.adjust_one) = (2, Some(1), with_ipv6_alone);
+    (options.machines, options.expect, options.edit_machine_config) = (2, Some(1), with_ipv6_alone);
     // The usual readiness check identifies machines by IPv4 address.
     let mut rig = Rig::prepare(&options)?;
     rig.cluster.power_on()?;

@@ -167,9 +167,9 @@ fn a_node_in_a_cloud_with_a_router() -> anyhow::Result<()> {
     let bird = Bird::start()?;
     let mut options = blank("traffic-cloud")?;
     options
-        .outside
+        .outside_ports
         .push(OutsidePort { port: 179, target: (Ipv4Addr::LOCALHOST, bird.port).into() });
-    options.adjust = |config| {
+    options.edit_config = |config| {
         config.cluster.cloud_provider = Some("external".to_owned());
         config.cluster.api_names = vec!["api.example.com".to_owned()];
     };

@@ -90,7 +90,7 @@ fn reached(rig: &Rig, number: usize, servers: &[IpAddr]) -> anyhow::Result<BTree
 #[test]
 fn random_policies_on_two_machines() -> anyhow::Result<()> {
     let mut options = blank("traffic-policies")?.with_workers(1);
-    options.wiring.ipv6 = true;
+    options.topology.ipv6 = true;
     let mut rig = Rig::boot(&options)?;
     ensure!(rig.voters()?.len() == 1, "one of the machines is a worker");
     let addresses = start_pods(&mut rig)?;

@@ -27,7 +27,7 @@ const SCENARIOS: [Scenario; 4] = [
 fn four_machines_on_three_subnets() -> anyhow::Result<()> {
     let mut options = blank("traffic-subnets")?;
     options.machines = 4;
-    options.wiring.subnets = vec![
+    options.topology.subnets = vec![
         Subnet { machines: vec![NARROW], nat: false },
         Subnet { machines: vec![HIDDEN], nat: true },
     ];

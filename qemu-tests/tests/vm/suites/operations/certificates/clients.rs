@@ -89,7 +89,7 @@ impl Client {
     pub(super) fn administrator(rig: &Rig) -> anyhow::Result<Self> {
         let secrets = Credentials::open(&rig.cluster.layout().cluster())?;
         let login = Login::Pair(secrets.certificate_pem()? + &secrets.key_pem()?);
-        Ok(Self { name: "administrator", roots: rig.cluster.authority_of(0)?, login })
+        Ok(Self { name: "administrator", roots: rig.cluster.fetch_ca(0)?, login })
     }
 
     /// Creates a user and returns the kubeconfig.

@@ -115,7 +115,7 @@ fn without_its_leader(rig: &mut Rig) -> anyhow::Result<()> {
         Ok(keys.iter().all(|key| key["id"] != *old).then_some(()))
     })?;
     print_time(rig, "without its leader, the old root is dropped", begun);
-    let roots = rig.cluster.authority_of(other)?;
+    let roots = rig.cluster.fetch_ca(other)?;
     let newest = roots.split_inclusive("-----END CERTIFICATE-----").next().context("no root")?;
     let mut knows_only_it = administrator;
     knows_only_it.roots = newest.to_owned();

@@ -86,7 +86,7 @@ impl Server {
 fn an_nfs_server_goes_away_and_comes_back() -> anyhow::Result<()> {
     let mut server = Server::new()?;
     let mut options = blank("disks-nfs")?;
-    options.outside.push(OutsidePort { port: 2049, target: server.address });
+    options.outside_ports.push(OutsidePort { port: 2049, target: server.address });
     let mut rig = Rig::boot(&options)?;
     server.start(&mut rig)?;
     tell(&mut rig, &mut server).with_context(|| rig.cluster.consoles())
