@@ -27,6 +27,7 @@ use super::drops::{self, DropReason};
 use super::matches::{AddressField, Chain, ConntrackState, ICMPV6, Match, address_type, table_of};
 use super::{NetworkRanges, Ports};
 use crate::ip_family::octets;
+use crate::nft::expression::Operator::{Equal, NotEqual};
 use crate::nft::expression::{Register, Verdict};
 use crate::nft::message::Kind;
 use crate::nft::transaction::{DataType, Hook, SetType, Transaction, Value, data_type};
@@ -132,7 +133,7 @@ impl BaseChains<'_> {
         chain.then(Verdict::Jump("server"), |rule| {
             rule.address_in_range(AddressField::Server, node_pods).address(
                 AddressField::Server,
-                false,
+                NotEqual,
                 &octets(node_address(node_pods)),
             );
         });
@@ -172,7 +173,7 @@ impl BaseChains<'_> {
         });
         for service in metadata_services {
             chain.then(Verdict::Jump("to-metadata"), |rule| {
-                rule.address(AddressField::Server, true, &octets(service));
+                rule.address(AddressField::Server, Equal, &octets(service));
             });
         }
         chain
@@ -215,14 +216,14 @@ impl BaseChains<'_> {
                 });
                 chain.then(Verdict::Drop, |rule| {
                     rule.address_in_range(AddressField::Source, range)
-                        .transport_protocol(true, ICMPV6);
+                        .transport_protocol(Equal, ICMPV6);
                 });
             }
         }
         chain.otherwise(DropReason::Source.verdict());
         self.change.base_chain("arriving", "filter", Hook::Prerouting, BEFORE_CONNTRACK);
         self.chain("arriving").then(Verdict::Goto("from-pod"), |rule| {
-            rule.input_interface(true, LINK_PREFIX);
+            rule.input_interface(Equal, LINK_PREFIX);
         });
         let Some(port) = self.networks.overlay.port() else { return };
         self.change.base_chain("leaving", "filter", Hook::Output, BEFORE_CONNTRACK);
@@ -244,7 +245,7 @@ impl BaseChains<'_> {
         let tunnel = networks.overlay.link();
         for link in [LINK_PREFIX, "lo\0"].into_iter().chain(tunnel) {
             chain.then(Verdict::Accept, |rule| {
-                rule.input_interface(true, link);
+                rule.input_interface(Equal, link);
             });
         }
         if tunnel.is_none() {
@@ -310,7 +311,7 @@ impl BaseChains<'_> {
             });
         }
         chain.then(Verdict::Accept, |rule| {
-            rule.input_interface(false, LINK_PREFIX);
+            rule.input_interface(NotEqual, LINK_PREFIX);
         });
         chain.then(Verdict::Accept, |rule| {
             rule.reply_direction();
@@ -396,7 +397,7 @@ impl BaseChains<'_> {
         for service in metadata_services {
             for user in [DNS_USER, DOWNLOAD_USER] {
                 chain.then(Verdict::Jump("to-metadata"), |rule| {
-                    rule.address(AddressField::Destination, true, &octets(service)).sent_by(user);
+                    rule.address(AddressField::Destination, Equal, &octets(service)).sent_by(user);
                 });
             }
         }
@@ -411,7 +412,7 @@ impl BaseChains<'_> {
                     rule.sent_by(user).address_in_range(AddressField::Destination, range);
                     rule.address(
                         AddressField::Destination,
-                        false,
+                        NotEqual,
                         &octets(node_address(node_pods)),
                     );
                     rule.expressions

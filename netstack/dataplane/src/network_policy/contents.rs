@@ -16,6 +16,7 @@ use super::drops::DropReason;
 use super::matches::{AddressField, Chain, LINK_BYTES, address_type, next_address, table_of};
 use super::{AllowList, AllowRule, Group, Member, NetworkRanges, Peers, Ports, Rules};
 use crate::ip_family::octets;
+use crate::nft::expression::Operator::Equal;
 use crate::nft::expression::Verdict;
 use crate::nft::message::Kind;
 use crate::nft::transaction::{DataType, SetType, Transaction, Value, data_type};
@@ -322,7 +323,7 @@ impl TableDiff<'_> {
                 // Cluster DNS queries bypass conntrack.
                 AllowRule::Dns(protocol) if Family::from_address(dns) == family => {
                     chain.then(Verdict::Return, |rule| {
-                        rule.address(AddressField::Destination, true, &octets(dns))
+                        rule.address(AddressField::Destination, Equal, &octets(dns))
                             .destination_port(*protocol, DNS_PORT);
                     });
                 }

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::matches::{AddressField, Chain, Match, address_type, table_of};
+use crate::nft::expression::Operator::{Equal, NotEqual};
 use crate::nft::expression::{Header, Register, Verdict};
 use crate::nft::failed;
 use crate::nft::message::{self, Kind, attribute, attributes};
@@ -215,11 +216,11 @@ pub(super) fn write(change: &mut Transaction, family: Family) {
         let mut chain = Chain { change: &mut *change, family, name: reason.chain() };
         // Record the flow: with its destination port if the protocol has ports, and otherwise without.
         for protocol in with_ports {
-            chain.rule(|rule| record(rule.transport_protocol(true, protocol), reason, true));
+            chain.rule(|rule| record(rule.transport_protocol(Equal, protocol), reason, true));
         }
         chain.rule(|rule| {
             for protocol in with_ports {
-                rule.transport_protocol(false, protocol);
+                rule.transport_protocol(NotEqual, protocol);
             }
             record(rule, reason, false);
         });

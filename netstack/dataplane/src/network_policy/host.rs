@@ -9,6 +9,7 @@ use podium_link::Cidr;
 use super::Ports;
 use super::matches::{AddressField, Chain, address_type};
 use crate::ip_family::octets;
+use crate::nft::expression::Operator::Equal;
 use crate::nft::expression::Verdict;
 use crate::nft::failed;
 use crate::nft::socket::NftSocket;
@@ -79,7 +80,7 @@ fn write_allowed(
     });
     for prefix in ["lo\0", LINK_PREFIX, WIREGUARD_LINK, VXLAN_LINK] {
         chain.then(Verdict::Accept, |rule| {
-            rule.input_interface(true, prefix);
+            rule.input_interface(Equal, prefix);
         });
     }
     for network in pods {

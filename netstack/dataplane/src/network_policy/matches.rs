@@ -11,6 +11,7 @@ use podium_link::Cidr;
 
 use super::Ports;
 use crate::ip_family::octets;
+use crate::nft::expression::Operator::{self, Equal, NotEqual};
 use crate::nft::expression::ct::{self, ORIGINAL, REPLY};
 use crate::nft::expression::{Expressions, Header, Register, Verdict};
 use crate::nft::transaction::{DataType, TableId, Transaction, data_type};
@@ -125,17 +126,17 @@ impl Match<'_, '_> {
     pub(super) fn address(
         &mut self,
         field: AddressField,
-        equal: bool,
+        operator: Operator,
         address: &[u8],
     ) -> &mut Self {
-        self.load(field, FIRST).compare(equal, address)
+        self.load(field, FIRST).compare(operator, address)
     }
 
     pub(super) fn address_in_range(&mut self, field: AddressField, range: Cidr) -> &mut Self {
         let network = octets(range.network().address);
         let bits = u128::MAX.checked_shl(128 - u32::from(range.prefix_length)).unwrap_or(0);
         self.load(field, FIRST).expressions.mask(FIRST, &bits.to_be_bytes()[..network.len()]);
-        self.compare(true, &network)
+        self.compare(Equal, &network)
     }
 
     /// Matches the first host address of any node's pod CIDR. Assumes that the address is in the cluster CIDR and that
@@ -145,7 +146,7 @@ impl Match<'_, '_> {
         let host_mask = u128::MAX.checked_shr(node_pods.prefix_length.into()).unwrap_or(0);
         self.load(field, FIRST).expressions.mask(FIRST, &host_mask.to_be_bytes()[..address_bytes]);
         let first_host = 1u128.to_be_bytes();
-        self.compare(true, &first_host[first_host.len() - address_bytes..])
+        self.compare(Equal, &first_host[first_host.len() - address_bytes..])
     }
 
     pub(super) fn address_in_set(&mut self, field: AddressField, set: &str) -> &mut Self {
@@ -158,16 +159,16 @@ impl Match<'_, '_> {
         self.load(field, FIRST).expressions.verdict_by_map(map, FIRST);
     }
 
-    /// Matches if the input interface's name starts with `prefix`; negated if `equal` is false.
-    pub(super) fn input_interface(&mut self, equal: bool, prefix: &str) -> &mut Self {
+    /// Matches if the input interface's name starts with `prefix`; negated by `NotEqual`.
+    pub(super) fn input_interface(&mut self, operator: Operator, prefix: &str) -> &mut Self {
         self.expressions.meta(FIRST, meta::IIFNAME);
-        self.compare(equal, prefix.as_bytes())
+        self.compare(operator, prefix.as_bytes())
     }
 
     /// Matches if the output interface's name starts with `prefix`.
     pub(super) fn output_interface(&mut self, prefix: &str) -> &mut Self {
         self.expressions.meta(FIRST, meta::OIFNAME);
-        self.compare(true, prefix.as_bytes())
+        self.compare(Equal, prefix.as_bytes())
     }
 
     /// Matches if `set` contains the pair of input interface and address.
@@ -179,28 +180,28 @@ impl Match<'_, '_> {
 
     pub(super) fn sent_by(&mut self, user: u32) -> &mut Self {
         self.expressions.meta(FIRST, meta::SKUID);
-        self.compare(true, &user.to_ne_bytes())
+        self.compare(Equal, &user.to_ne_bytes())
     }
 
     /// Matches the packet's transport protocol.
-    pub(super) fn transport_protocol(&mut self, equal: bool, protocol: u8) -> &mut Self {
+    pub(super) fn transport_protocol(&mut self, operator: Operator, protocol: u8) -> &mut Self {
         self.expressions.protocol(FIRST);
-        self.compare(equal, &[protocol])
+        self.compare(operator, &[protocol])
     }
 
     /// Matches the packet's protocol and destination port.
     pub(super) fn destination_port(&mut self, protocol: Protocol, port: u16) -> &mut Self {
-        self.transport_protocol(true, protocol.number()).expressions.payload(
+        self.transport_protocol(Equal, protocol.number()).expressions.payload(
             FIRST,
             Header::Transport,
             2,
             2,
         );
-        self.compare(true, &port.to_be_bytes())
+        self.compare(Equal, &port.to_be_bytes())
     }
 
     pub(super) fn destination_ports(&mut self, ports: Ports) -> &mut Self {
-        self.transport_protocol(true, ports.protocol.number()).expressions.payload(
+        self.transport_protocol(Equal, ports.protocol.number()).expressions.payload(
             FIRST,
             Header::Transport,
             2,
@@ -211,24 +212,24 @@ impl Match<'_, '_> {
 
     /// Matches the packet's protocol and source port.
     pub(super) fn source_port(&mut self, protocol: Protocol, port: u16) -> &mut Self {
-        self.transport_protocol(true, protocol.number()).expressions.payload(
+        self.transport_protocol(Equal, protocol.number()).expressions.payload(
             FIRST,
             Header::Transport,
             0,
             2,
         );
-        self.compare(true, &port.to_be_bytes())
+        self.compare(Equal, &port.to_be_bytes())
     }
 
     /// Matches neighbour solicitations and advertisements (RFC 4861).
     pub(super) fn neighbour_discovery(&mut self) -> &mut Self {
-        self.transport_protocol(true, ICMPV6).expressions.payload(FIRST, Header::Transport, 0, 1);
+        self.transport_protocol(Equal, ICMPV6).expressions.payload(FIRST, Header::Transport, 0, 1);
         self.between(&[135], &[136])
     }
 
     /// Matches the connection's protocol and server port.
     pub(super) fn served_at(&mut self, ports: Ports) -> &mut Self {
-        self.connection(FIRST, ct::PROTOCOL, None).compare(true, &[ports.protocol.number()]);
+        self.connection(FIRST, ct::PROTOCOL, None).compare(Equal, &[ports.protocol.number()]);
         self.connection(FIRST, ct::PROTO_SRC, Some(REPLY));
         self.between(&ports.first.to_be_bytes(), &ports.last.to_be_bytes())
     }
@@ -247,16 +248,16 @@ impl Match<'_, '_> {
         self.connection(FIRST, ct::STATE, None)
             .expressions
             .mask(FIRST, &(state as u32).to_ne_bytes());
-        self.compare(false, &[0; 4])
+        self.compare(NotEqual, &[0; 4])
     }
 
     /// Matches packets in the reply direction.
     pub(super) fn reply_direction(&mut self) -> &mut Self {
-        self.connection(FIRST, ct::DIRECTION, None).compare(true, &[REPLY])
+        self.connection(FIRST, ct::DIRECTION, None).compare(Equal, &[REPLY])
     }
 
     pub(super) fn marked(&mut self, generation: u32) -> &mut Self {
-        self.connection(FIRST, ct::MARK, None).compare(true, &generation.to_ne_bytes())
+        self.connection(FIRST, ct::MARK, None).compare(Equal, &generation.to_ne_bytes())
     }
 
     /// Sets the conntrack mark.
@@ -271,8 +272,8 @@ impl Match<'_, '_> {
         self
     }
 
-    fn compare(&mut self, equal: bool, value: &[u8]) -> &mut Self {
-        self.expressions.compare(FIRST, equal, value);
+    fn compare(&mut self, operator: Operator, value: &[u8]) -> &mut Self {
+        self.expressions.compare(FIRST, operator, value);
         self
     }
 

@@ -44,6 +44,13 @@ impl Register {
     }
 }
 
+/// The operator of a comparison, numbered as in `nft_cmp_ops`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Operator {
+    Equal = 0,
+    NotEqual = 1,
+}
+
 /// The header from which a payload offset is counted.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Header {
@@ -170,8 +177,9 @@ impl Expressions<'_> {
     /// Matches connections that have a status bit, or that lack it if `is_set` is false. Overwrites the register.
     pub(crate) fn has_status(&mut self, register: Register, bit: u32, is_set: bool) -> &mut Self {
         self.connection(register, ct::STATUS, None);
+        let to_zero = if is_set { Operator::NotEqual } else { Operator::Equal };
         // The conntrack status is in host byte order.
-        self.mask(register, &bit.to_ne_bytes()).compare(register, !is_set, &[0; 4])
+        self.mask(register, &bit.to_ne_bytes()).compare(register, to_zero, &[0; 4])
     }
 
     /// Matches connections that underwent DNAT. Overwrites the register.
@@ -181,7 +189,11 @@ impl Expressions<'_> {
 
     /// Matches packets that travel in this direction of their connection. Overwrites the register.
     pub(crate) fn in_direction(&mut self, register: Register, direction: u8) -> &mut Self {
-        self.connection(register, ct::DIRECTION, None).compare(register, true, &[direction])
+        self.connection(register, ct::DIRECTION, None).compare(
+            register,
+            Operator::Equal,
+            &[direction],
+        )
     }
 
     /// Sets bits of the packet mark. Overwrites the register.
@@ -212,10 +224,15 @@ impl Expressions<'_> {
         })
     }
 
-    /// Matches if the register starts with `value`; negated if `equal` is false.
-    pub(crate) fn compare(&mut self, register: Register, equal: bool, value: &[u8]) -> &mut Self {
+    /// Matches if the register starts with `value`; negated by [`Operator::NotEqual`].
+    pub(crate) fn compare(
+        &mut self,
+        register: Register,
+        operator: Operator,
+        value: &[u8],
+    ) -> &mut Self {
         self.push("cmp", |attributes| {
-            attributes.number(1, register.number()).number(2, u32::from(!equal)).data(3, value);
+            attributes.number(1, register.number()).number(2, operator as u32).data(3, value);
         })
     }
 

@@ -25,6 +25,7 @@ use super::packet::AddressField::{Destination, Source};
 use super::packet::Packet;
 use super::{HAIRPIN, NODES};
 use crate::ip_family::{Family, FamilyConfig, octets};
+use crate::nft::expression::Operator::{Equal, NotEqual};
 use crate::nft::expression::{Expressions, Header, Register, Verdict, ct};
 use crate::nft::transaction::{DataType, Hook, SetType, Transaction};
 use crate::overlay::{UNDERLAY_MARK, VXLAN_LINK, WIREGUARD_LINK};
@@ -98,7 +99,7 @@ fn write_dnat(transaction: &mut Transaction, config: &FamilyConfig) {
         });
         if matches!(hook, Hook::Prerouting) {
             transaction.rule(chain, |rule| {
-                packet.match_range(rule, Source, config.cluster_pods, false);
+                packet.match_range(rule, Source, config.cluster_pods, NotEqual);
                 go_to_endpoint_chain(rule, ClientScope::Outside);
             });
         }
@@ -126,16 +127,17 @@ fn write_snat(transaction: &mut Transaction, config: &FamilyConfig) {
     // A pod cannot reply to a loopback address.
     if family == Family::V4 {
         transaction.rule(CHAIN, |rule| {
-            packet.match_range(rule.redirected(FIRST), Source, LOOPBACK, true);
+            packet.match_range(rule.redirected(FIRST), Source, LOOPBACK, Equal);
             snat_to_node(rule);
         });
     }
     // Replies must return through this node, which reverses the DNAT.
     for to_pod in [true, false] {
         transaction.rule(CHAIN, |rule| {
-            packet.match_range(rule.redirected(FIRST), Source, config.node_pods, false);
-            packet.match_range(rule, Destination, config.node_pods, false);
-            packet.match_range(rule, Destination, config.cluster_pods, to_pod);
+            packet.match_range(rule.redirected(FIRST), Source, config.node_pods, NotEqual);
+            packet.match_range(rule, Destination, config.node_pods, NotEqual);
+            let operator = if to_pod { Equal } else { NotEqual };
+            packet.match_range(rule, Destination, config.cluster_pods, operator);
             if to_pod {
                 snat_to_node(rule);
             } else {
@@ -147,7 +149,7 @@ fn write_snat(transaction: &mut Transaction, config: &FamilyConfig) {
     for tunnel in [WIREGUARD_LINK, VXLAN_LINK] {
         transaction.rule(CHAIN, |rule| {
             rule.meta(FIRST, META_OIFNAME)
-                .compare(FIRST, true, tunnel.as_bytes())
+                .compare(FIRST, Equal, tunnel.as_bytes())
                 .verdict(Verdict::Accept);
         });
     }
@@ -156,8 +158,8 @@ fn write_snat(transaction: &mut Transaction, config: &FamilyConfig) {
         rule.in_set(NODES, FIRST).verdict(Verdict::Accept);
     });
     transaction.rule(CHAIN, |rule| {
-        packet.match_range(rule, Source, config.node_pods, true);
-        packet.match_range(rule, Destination, config.cluster_pods, false);
+        packet.match_range(rule, Source, config.node_pods, Equal);
+        packet.match_range(rule, Destination, config.cluster_pods, NotEqual);
         rule.masquerade();
     });
 }
@@ -171,12 +173,12 @@ fn mark_underlay(transaction: &mut Transaction, config: &FamilyConfig) {
     transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -150);
     let packet = Packet(config.family());
     transaction.rule(CHAIN, |rule| {
-        packet.match_range(rule, Source, config.node_pods, true);
+        packet.match_range(rule, Source, config.node_pods, Equal);
         rule.in_direction(FIRST, ct::REPLY).has_status(FIRST, ct::DESTINATION_NAT, true);
         rule.set_mark_bits(FIRST, UNDERLAY_MARK);
     });
     transaction.rule(CHAIN, |rule| {
-        packet.match_range(rule, Source, config.node_pods, true);
+        packet.match_range(rule, Source, config.node_pods, Equal);
         rule.in_direction(FIRST, ct::ORIGINAL).has_status(FIRST, ct::SOURCE_NAT, true);
         // Conntrack also changes only the source port, if two connections would clash.
         packet.is_masqueraded_outside(rule, config.node_pods);
@@ -194,8 +196,8 @@ fn write_rejects(
     let packet = Packet(family);
     // The hairpin set holds each existing pod's address twice, so it also tells whether a pod exists.
     let match_deleted_pod = |rule: &mut Expressions<'_>| {
-        packet.match_range(rule, Destination, config.node_pods, true);
-        packet.match_address(rule, Destination, config.node_address(), false);
+        packet.match_range(rule, Destination, config.node_pods, Equal);
+        packet.match_address(rule, Destination, config.node_address(), NotEqual);
         packet.address(rule, Destination, Register(packet.address_registers()));
         rule.not_in_set(HAIRPIN, FIRST);
     };
@@ -203,9 +205,9 @@ fn write_rejects(
         transaction.base_chain(chain, "filter", hook, 0);
         for services in [&config.services].into_iter().chain(additional_services) {
             transaction.rule(chain, |rule| {
-                packet.match_range(rule, Destination, *services, true);
+                packet.match_range(rule, Destination, *services, Equal);
                 if let Some(dns) = config.dns {
-                    packet.match_address(rule, Destination, dns, false);
+                    packet.match_address(rule, Destination, dns, NotEqual);
                 }
                 rule.reject(family.number());
             });
@@ -231,18 +233,22 @@ fn refuse_other_dns_ports(transaction: &mut Transaction, config: &FamilyConfig) 
     let packet = Packet(family);
     transaction.base_chain(CHAIN, "filter", Hook::Input, 0);
     transaction.rule(CHAIN, |rule| {
-        packet.match_address(rule, Destination, dns, false);
+        packet.match_address(rule, Destination, dns, NotEqual);
         rule.verdict(Verdict::Accept);
     });
     // The machine's own queries come from the DNS address, and their answers return to it.
     transaction.rule(CHAIN, |rule| {
-        rule.meta(FIRST, META_IIF).compare(FIRST, true, &LOOPBACK_LINK.to_ne_bytes());
+        rule.meta(FIRST, META_IIF).compare(FIRST, Equal, &LOOPBACK_LINK.to_ne_bytes());
         rule.verdict(Verdict::Accept);
     });
     for protocol in [Protocol::Udp, Protocol::Tcp] {
         transaction.rule(CHAIN, |rule| {
-            rule.protocol(FIRST).compare(FIRST, true, &[protocol.number()]);
-            rule.payload(FIRST, Header::Transport, 2, 2).compare(FIRST, true, &53u16.to_be_bytes());
+            rule.protocol(FIRST).compare(FIRST, Equal, &[protocol.number()]);
+            rule.payload(FIRST, Header::Transport, 2, 2).compare(
+                FIRST,
+                Equal,
+                &53u16.to_be_bytes(),
+            );
             rule.verdict(Verdict::Accept);
         });
     }
@@ -260,9 +266,9 @@ fn exempt_dns_from_conntrack(transaction: &mut Transaction, config: &FamilyConfi
         // Cluster DNS queries and responses.
         for (field, port_offset) in [(Destination, 2), (Source, 0)] {
             transaction.rule(chain, |rule| {
-                Packet(config.family()).match_address(rule, field, dns, true);
+                Packet(config.family()).match_address(rule, field, dns, Equal);
                 rule.payload(FIRST, Header::Transport, port_offset, 2);
-                rule.compare(FIRST, true, &53u16.to_be_bytes()).no_track();
+                rule.compare(FIRST, Equal, &53u16.to_be_bytes()).no_track();
             });
         }
     }
@@ -285,17 +291,17 @@ fn translate_dns_port(transaction: &mut Transaction, config: &FamilyConfig) {
             [(TCP, Some(TCP_CHECKSUM)), (UDP, None), (UDP, Some(UDP_CHECKSUM))]
         {
             transaction.rule(chain, |rule| {
-                Packet(config.family()).match_address(rule, field, dns, true);
-                rule.protocol(FIRST).compare(FIRST, true, &[protocol]);
+                Packet(config.family()).match_address(rule, field, dns, Equal);
+                rule.protocol(FIRST).compare(FIRST, Equal, &[protocol]);
                 rule.payload(FIRST, Header::Transport, port_offset, 2).compare(
                     FIRST,
-                    true,
+                    Equal,
                     &from.to_be_bytes(),
                 );
                 if checksum_offset.is_none() {
                     // Zero means that the datagram has no checksum.
                     rule.payload(FIRST, Header::Transport, UDP_CHECKSUM, 2)
-                        .compare(FIRST, true, &[0; 2]);
+                        .compare(FIRST, Equal, &[0; 2]);
                 }
                 rule.constant(FIRST, &to.to_be_bytes()).set_port(
                     FIRST,
@@ -314,9 +320,9 @@ fn protect_loopback(transaction: &mut Transaction) {
     transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -300);
     for field in [Source, Destination] {
         transaction.rule(CHAIN, |rule| {
-            Packet(Family::V4).match_range(rule, field, LOOPBACK, true);
+            Packet(Family::V4).match_range(rule, field, LOOPBACK, Equal);
             rule.meta(FIRST, META_IIF)
-                .compare(FIRST, false, &LOOPBACK_LINK.to_ne_bytes())
+                .compare(FIRST, NotEqual, &LOOPBACK_LINK.to_ne_bytes())
                 .verdict(Verdict::Drop);
         });
     }

@@ -13,6 +13,7 @@ use podium_link::Cidr;
 
 use super::elements::ClientScope;
 use crate::ip_family::{Family, octets};
+use crate::nft::expression::Operator::{self, Equal, NotEqual};
 use crate::nft::expression::{Expressions, Header, Register, ct};
 use crate::services::Protocol;
 
@@ -76,7 +77,7 @@ impl Packet {
         let key = if self.0 == Family::V4 { ct::DST_IP } else { ct::DST_IP6 };
         rule.connection(Self::FIRST, key, Some(ct::REPLY));
         self.keep_prefix(rule, range.prefix_length, Self::FIRST);
-        rule.compare(Self::FIRST, false, &octets(range.network().address));
+        rule.compare(Self::FIRST, NotEqual, &octets(range.network().address));
     }
 
     /// Loads the key of the packet's destination Service.
@@ -98,10 +99,10 @@ impl Packet {
         rule: &mut Expressions<'_>,
         field: AddressField,
         range: Cidr,
-        inside: bool,
+        operator: Operator,
     ) {
         self.network(rule, field, range.prefix_length, Self::FIRST);
-        rule.compare(Self::FIRST, inside, &octets(range.network().address));
+        rule.compare(Self::FIRST, operator, &octets(range.network().address));
     }
 
     /// Matches an address field against one address, optionally negated.
@@ -110,14 +111,14 @@ impl Packet {
         rule: &mut Expressions<'_>,
         field: AddressField,
         address: IpAddr,
-        equal: bool,
+        operator: Operator,
     ) {
         self.address(rule, field, Self::FIRST);
-        rule.compare(Self::FIRST, equal, &octets(address));
+        rule.compare(Self::FIRST, operator, &octets(address));
     }
 
     /// Rejects TCP with a reset, which unlike ICMP is not rate-limited.
     pub(super) fn reset(rule: &mut Expressions<'_>) {
-        rule.protocol(Self::FIRST).compare(Self::FIRST, true, &[Protocol::Tcp.number()]).reset();
+        rule.protocol(Self::FIRST).compare(Self::FIRST, Equal, &[Protocol::Tcp.number()]).reset();
     }
 }

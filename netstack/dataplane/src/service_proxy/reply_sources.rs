@@ -19,6 +19,7 @@ use super::packet::AddressField::{Destination, Source};
 use super::packet::Packet;
 use crate::Protocol;
 use crate::ip_family::{Family, FamilyConfig};
+use crate::nft::expression::Operator::Equal;
 use crate::nft::expression::{Expressions, Header, Register, Verdict, ct};
 use crate::nft::transaction::{Hook, SetType, Transaction, data_type};
 
@@ -62,7 +63,7 @@ fn write_protocol(
     ] {
         transaction.base_chain(chain, "filter", hook, AFTER_FILTERS);
         transaction.rule(chain, |rule| {
-            packet.match_range(match_protocol(rule, protocol), client, config.cluster_pods, true);
+            packet.match_range(match_protocol(rule, protocol), client, config.cluster_pods, Equal);
             rule.in_direction(FIRST, direction).verdict(Verdict::Goto(&remember));
         });
     }
@@ -70,7 +71,7 @@ fn write_protocol(
     let [client_port, server_port, server] = registers(packet);
     transaction.base_chain(&source, "filter", Hook::Output, BEFORE_CONNTRACK);
     transaction.rule(&source, |rule| {
-        packet.match_address(match_protocol(rule, protocol), Source, config.node_address(), true);
+        packet.match_address(match_protocol(rule, protocol), Source, config.node_address(), Equal);
         packet.address(rule, Destination, FIRST);
         rule.payload(client_port, Header::Transport, 2, 2).payload(
             server_port,
@@ -129,5 +130,5 @@ fn match_protocol<'a, 'b>(
     rule: &'a mut Expressions<'b>,
     protocol: Protocol,
 ) -> &'a mut Expressions<'b> {
-    rule.protocol(FIRST).compare(FIRST, true, &[protocol.number()])
+    rule.protocol(FIRST).compare(FIRST, Equal, &[protocol.number()])
 }
