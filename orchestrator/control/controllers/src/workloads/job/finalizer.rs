@@ -35,7 +35,7 @@ impl Controller for JobPodRelease {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let pod = cache.get::<Pod>(key).filter(|pod| is_orphaned(cache, pod));
-        Plan::from_steps(pod.map(|pod| set_tracking_finalizer(pod, false)).into_iter().collect())
+        Plan::from_steps(pod.map(|pod| remove_tracking_finalizer(pod)).into_iter().collect())
     }
 }
 
@@ -43,15 +43,25 @@ pub(super) fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.has_finalizer(TRACKING)
 }
 
-/// The step that adds or removes the tracking finalizer, conditional on the pod's resourceVersion.
-pub(super) fn set_tracking_finalizer(pod: &Pod, tracked: bool) -> Step {
+/// The step that adds the tracking finalizer, conditional on the pod's resourceVersion.
+pub(super) fn add_tracking_finalizer(pod: &Pod) -> Step {
+    patch_finalizers(pod, Some(TRACKING))
+}
+
+/// The step that removes the tracking finalizer, conditional on the pod's resourceVersion.
+pub(super) fn remove_tracking_finalizer(pod: &Pod) -> Step {
+    patch_finalizers(pod, None)
+}
+
+/// Sets a pod's finalizers to those of other controllers, followed by `tracking`.
+fn patch_finalizers(pod: &Pod, tracking: Option<&str>) -> Step {
     let others = pod
         .metadata
         .finalizers
         .iter()
         .map(String::as_str)
         .filter(|finalizer| *finalizer != TRACKING);
-    let all: Vec<&str> = others.chain(tracked.then_some(TRACKING)).collect();
+    let all: Vec<&str> = others.chain(tracking).collect();
     let patch = json!({"metadata": {
         "uid": pod.metadata.uid, "resourceVersion": pod.revision.to_string(),
         "finalizers": Some(all).filter(|all| !all.is_empty()),

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::JobSync;
 use super::failure_policy::{INDEX, JobPod, Outcome, indexes};
-use super::finalizer::{TRACKING, is_tracked, set_tracking_finalizer};
+use super::finalizer::{TRACKING, add_tracking_finalizer, is_tracked, remove_tracking_finalizer};
 use super::pod_tracking::PodTracker;
 use crate::plan::Plan;
 use crate::pod::{DeletionRank, Pod, remaining_delay};
@@ -47,7 +47,7 @@ impl JobSync<'_> {
             if has_work && kept < desired {
                 kept += 1;
                 if !is_tracked(pod) {
-                    plan.steps.push(set_tracking_finalizer(pod, true));
+                    plan.steps.push(add_tracking_finalizer(pod));
                 }
             } else if plan.steps.len() < BURST {
                 self.delete_uncounted(pod, plan);
@@ -81,7 +81,7 @@ impl JobSync<'_> {
     /// Deletes a pod without counting it as succeeded or failed.
     fn delete_uncounted(&self, pod: &Pod, plan: &mut Plan) {
         if is_tracked(pod) {
-            plan.steps.push(set_tracking_finalizer(pod, false));
+            plan.steps.push(remove_tracking_finalizer(pod));
         }
         self.workload.delete(pod, plan);
     }

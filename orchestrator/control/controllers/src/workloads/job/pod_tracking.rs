@@ -18,7 +18,7 @@ use podium_types::kinds::batch::job::Indexes;
 
 use super::JobSync;
 use super::failure_policy::{JobPod, Outcome, indexes};
-use super::finalizer::{is_tracked, set_tracking_finalizer};
+use super::finalizer::{is_tracked, remove_tracking_finalizer};
 use crate::plan::Plan;
 use crate::planted_bugs::{self, Bug};
 use crate::workload::counts::{nonzero, size};
@@ -103,7 +103,7 @@ impl<'a> PodTracker<'a> {
                 && (tracker.holds_index_failure_count(job_pod, &finished_indexes)
                     || job.delays_replacement(job_pod, &tracker, plan));
             if !is_still_needed {
-                plan.push(set_tracking_finalizer(job_pod.pod, false));
+                plan.push(remove_tracking_finalizer(job_pod.pod));
             }
         }
         tracker
