@@ -83,7 +83,7 @@ pub(super) struct TopologySpread {
     /// The number of included nodes in each domain; empty if the cache's counts apply.
     nodes: Vec<u32>,
     /// Matching pods per domain.
-    pods: Vec<u32>,
+    pods_by_domain: Vec<u32>,
     /// Histogram: the number of domains with each pod count.
     histogram: BTreeMap<usize, usize>,
     /// `maxSkew`; `None` for a soft constraint.
@@ -197,7 +197,7 @@ impl TopologySpread {
             topology,
             excluded_nodes: Vec::new(),
             nodes: Vec::new(),
-            pods: Vec::new(),
+            pods_by_domain: Vec::new(),
             histogram: BTreeMap::new(),
             max_skew: None,
             min_domains: 0,
@@ -205,54 +205,57 @@ impl TopologySpread {
         }
     }
 
-    /// Counts the domains and their matching pods, including this cycle's placements.
+    /// Counts the matching pods in each topology domain, including this cycle's placements, and builds the histogram of
+    /// these counts.
     fn with_counts(mut self, candidates: &Candidates<'_>) -> Self {
-        let domain_slots = match &self.topology {
+        let domain_index_limit = match &self.topology {
             Topology::Known(label_index) => {
                 candidates.cache.nodes().domains()[*label_index].index_limit()
             }
             Topology::Label(domains) => domains.len(),
         };
-        self.pods = vec![0; domain_slots];
+        self.pods_by_domain = vec![0; domain_index_limit];
         let domain_count = self.count_nodes(candidates);
+        let mut occupied_domains = Vec::new();
+        for (node, pods_on_node) in self.count_matching_pods(candidates) {
+            let Some(domain) = self.domain(candidates, node) else { continue };
+            let pods_in_domain = &mut self.pods_by_domain[domain.index()];
+            if *pods_in_domain == 0 {
+                occupied_domains.push(domain);
+            }
+            *pods_in_domain = pods_in_domain.saturating_add(pods_on_node as u32);
+        }
+        // The histogram maps a pod count to the number of domains that have it.
+        let empty_domains = domain_count - occupied_domains.len();
+        if empty_domains > 0 {
+            self.histogram.insert(0, empty_domains);
+        }
+        for domain in occupied_domains {
+            *self.histogram.entry(self.pods_by_domain[domain.index()] as usize).or_default() += 1;
+        }
+        self
+    }
+
+    /// Returns `(node index, pod count)` for the pods that the selector matches, whether cached or placed in this
+    /// cycle. A node may appear several times.
+    fn count_matching_pods(&self, candidates: &Candidates<'_>) -> Vec<(usize, usize)> {
         let is_counted = |pod_class: &PodClass| self.selector.includes(pod_class);
         let cache = candidates.cache;
         let mut pods_by_node: Vec<(usize, usize)> = candidates.placed_pods(is_counted).collect();
         match &self.selector {
             SpreadSelector::Owned(pod_class) => {
-                let pod_groups = cache.pod_counts_of(&pod_class.namespace, &pod_class.controller);
-                pods_by_node.extend(
-                    candidates.pod_locations(pod_groups.map(|(_, group_counts)| group_counts)),
-                );
+                let groups = cache.pod_counts_of(&pod_class.namespace, &pod_class.controller);
+                pods_by_node.extend(candidates.pod_locations(groups.map(|(_, counts)| counts)));
             }
             SpreadSelector::Selected { namespace, selector } => {
-                let pod_groups =
-                    cache.pod_counts_matching(namespace, selector.match_labels.as_ref());
-                let pod_groups = pod_groups.filter(|(pod_class, _)| is_counted(pod_class));
-                pods_by_node.extend(
-                    candidates.pod_locations(pod_groups.map(|(_, group_counts)| group_counts)),
-                );
+                let groups = cache.pod_counts_matching(namespace, selector.match_labels.as_ref());
+                let groups = groups.filter(|(pod_class, _)| is_counted(pod_class));
+                pods_by_node.extend(candidates.pod_locations(groups.map(|(_, counts)| counts)));
             }
         }
+        // Account for this work in the cycle's number of examined nodes and pods.
         candidates.add_examined(pods_by_node.len());
-        let mut occupied = Vec::new();
-        for (node, pods) in pods_by_node {
-            let Some(domain) = self.domain(candidates, node) else { continue };
-            let count = &mut self.pods[domain.index()];
-            if *count == 0 {
-                occupied.push(domain);
-            }
-            *count = count.saturating_add(pods as u32);
-        }
-        // The histogram maps a pod count to the number of domains that have it.
-        let empty_domains = domain_count - occupied.len();
-        if empty_domains > 0 {
-            self.histogram.insert(0, empty_domains);
-        }
-        for domain in occupied {
-            *self.histogram.entry(self.pods[domain.index()] as usize).or_default() += 1;
-        }
-        self
+        pods_by_node
     }
 
     /// Counts the nodes per domain, unless the cache has the counts. Returns the number of non-empty domains.
@@ -263,7 +266,7 @@ impl TopologySpread {
             return candidates.cache.nodes().domains()[label_index].count();
         }
         candidates.add_examined(candidates.nodes.len());
-        let mut nodes = vec![0_u32; self.pods.len()];
+        let mut nodes = vec![0_u32; self.pods_by_domain.len()];
         for domain in (0..candidates.nodes.len()).filter_map(|node| self.domain(candidates, node)) {
             nodes[domain.index()] = nodes[domain.index()].saturating_add(1);
         }
@@ -298,7 +301,7 @@ impl TopologySpread {
             Some(domain) if self.nodes_in(candidates, domain) > LARGE_DOMAIN => {
                 NodeDomain::In(domain)
             }
-            Some(domain) => NodeDomain::With(self.pods[domain.index()] as usize),
+            Some(domain) => NodeDomain::With(self.pods_by_domain[domain.index()] as usize),
             None if self.label(candidates, node).is_none() => NodeDomain::Unlabelled,
             None => NodeDomain::Uncounted,
         }
@@ -315,21 +318,21 @@ impl TopologySpread {
             return;
         }
         let Some(domain) = self.domain(candidates, node) else { return };
-        let pods = self.pods[domain.index()] as usize;
+        let pods = self.pods_by_domain[domain.index()] as usize;
         if let Some(domains) = self.histogram.get_mut(&pods) {
             *domains -= 1;
             if *domains == 0 {
                 self.histogram.remove(&pods);
             }
         }
-        self.pods[domain.index()] = self.pods[domain.index()].saturating_add(1);
+        self.pods_by_domain[domain.index()] = self.pods_by_domain[domain.index()].saturating_add(1);
         *self.histogram.entry(pods + 1).or_default() += 1;
     }
 
     fn matching_pods(&self, location: NodeDomain) -> usize {
         match location {
             NodeDomain::Unlabelled | NodeDomain::Uncounted => 0,
-            NodeDomain::In(domain) => self.pods[domain.index()] as usize,
+            NodeDomain::In(domain) => self.pods_by_domain[domain.index()] as usize,
             NodeDomain::With(pods) => pods,
         }
     }

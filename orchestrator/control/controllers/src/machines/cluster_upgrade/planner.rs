@@ -230,6 +230,15 @@ pub(super) struct Rollout<'a> {
     read_drain_state: &'a DrainLookup<'a>,
 }
 
+/// How far a machine is told to go with its target release.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OrderKind {
+    /// Write the release to the inactive slot, without rebooting.
+    Stage,
+    /// Stage the release and reboot into it.
+    Boot,
+}
+
 /// The machines that may start upgrading.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextMachines<'a> {
@@ -404,15 +413,21 @@ impl Rollout<'_> {
                 && machine.member.order.is_some_and(|order| order.boot);
             if starts && (machine.has_image() || has_free_source) {
                 transfers.fetching += usize::from(!machine.has_image());
-                decision.orders.extend(self.build_order(machine, false));
+                decision.orders.extend(self.build_order(machine, OrderKind::Stage));
             } else if declined_reboot {
-                decision.orders.extend(self.build_order(machine, false));
+                decision.orders.extend(self.build_order(machine, OrderKind::Stage));
             }
         }
     }
 
-    fn build_order(&self, machine: &UpgradingMachine<'_>, boot: bool) -> Option<(String, OsOrder)> {
+    /// Returns a machine's name and the order for its target release, or `None` if it has no target.
+    fn build_order(
+        &self,
+        machine: &UpgradingMachine<'_>,
+        kind: OrderKind,
+    ) -> Option<(String, OsOrder)> {
         let OsRelease { version, image } = machine.target?.clone();
+        let boot = kind == OrderKind::Boot;
         let order = OsOrder { version, image, boot, generation: self.generation };
         Some((machine.member.name.to_owned(), order))
     }
@@ -480,7 +495,7 @@ impl Rollout<'_> {
             if machine.member.is_leader && next == NextMachines::All && self.others_are_due() {
                 continue;
             }
-            if let Err(reason) = self.check_quorum(machine.member, &started) {
+            if let Err(reason) = self.check_quorum_with(machine.member, &started) {
                 waits.add(format!("{name}: {reason}"), None);
                 continue;
             }
@@ -500,7 +515,8 @@ impl Rollout<'_> {
         }
     }
 
-    /// Evicts a machine's pods, then instructs it to boot the release.
+    /// Evicts a machine's pods. Once none remain and the quorum tolerates its reboot, orders it to boot its target
+    /// release.
     fn drain(
         &self,
         machine: &UpgradingMachine<'_>,
@@ -517,9 +533,12 @@ impl Rollout<'_> {
             }
             return;
         }
-        match self.check_quorum(member, &[]) {
-            Ok(()) => decision.orders.extend(self.build_order(machine, true)),
-            Err(reason) => waits.add(format!("{}: {reason}", member.name), None),
+        if let Err(reason) = self.check_quorum(member) {
+            waits.add(format!("{}: {reason}", member.name), None);
+            return;
+        }
+        if let Some(order) = self.build_order(machine, OrderKind::Boot) {
+            decision.orders.push(order);
         }
     }
 
@@ -532,8 +551,13 @@ impl Rollout<'_> {
         others.any(|machine| machine.is_pending && machine.phase != MachinePhase::FellBack)
     }
 
-    /// Checks that quorum tolerates a machine's reboot. Machines in `going_down` or cordoned count as unavailable.
-    fn check_quorum(&self, member: &Member<'_>, going_down: &[&str]) -> Result<(), String> {
+    /// Checks that quorum tolerates a machine's reboot. Voters that the upgrade has cordoned count as unavailable.
+    fn check_quorum(&self, member: &Member<'_>) -> Result<(), String> {
+        self.check_quorum_with(member, &[])
+    }
+
+    /// Like [`Self::check_quorum`], but the machines in `going_down` count as unavailable too.
+    fn check_quorum_with(&self, member: &Member<'_>, going_down: &[&str]) -> Result<(), String> {
         if planted_bugs::active(Bug::TakeTwoVoters) {
             return Ok(());
         }

@@ -81,30 +81,33 @@ fn has_surplus(cache: &Cache, volume: &ReplicatedVolume) -> bool {
     available_replicas(cache, volume).count() > volume.spec.replicas as usize
 }
 
-/// Lists the candidate machines with their replica counts, least loaded first. Requeues `plan` for when a machine that
-/// has recently become Ready is one too.
+/// Lists the machines that may receive a replica, as `(replica count, node)`, least loaded first.
+///
+/// Each zone contributes only its [`CANDIDATES_PER_ZONE`] least loaded machines, which bounds the search for a move. A
+/// machine that has been Ready for less than [`PROBATION`] is left out, and `plan` is requeued for the end of that
+/// time.
 fn list_targets<'a>(cache: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a NodeInfo)> {
-    let mut zones: BTreeMap<Option<&str>, Vec<(usize, &NodeInfo)>> = BTreeMap::new();
+    let mut nodes_by_zone: BTreeMap<Option<&str>, Vec<(usize, &NodeInfo)>> = BTreeMap::new();
     for (_, node_info) in cache.nodes().all().filter(|(_, node_info)| node_info.is_schedulable) {
-        match node_info.node.as_deref().and_then(|node| remaining_probation(node, now)) {
-            Some(remaining) => plan.wake(remaining),
-            None => {
-                zones
-                    .entry(node_info.label(ZONE))
-                    .or_default()
-                    .push((count_replicas(cache, &node_info.name), node_info));
-            }
+        if let Some(node) = node_info.node.as_deref()
+            && let Some(remaining) = remaining_probation(node, now)
+        {
+            plan.wake(remaining);
+            continue;
         }
+        let replica_count = count_replicas(cache, &node_info.name);
+        nodes_by_zone.entry(node_info.label(ZONE)).or_default().push((replica_count, node_info));
     }
-    let emptiest = zones.into_values().flat_map(|mut nodes| {
-        nodes.sort_by_key(|(copies, _)| *copies);
-        nodes.into_iter().take(CANDIDATES_PER_ZONE)
-    });
-    let mut candidates: Vec<_> = emptiest.collect();
-    candidates.sort_by_key(|(copies, _)| *copies);
-    candidates
+    let mut targets = Vec::new();
+    for mut nodes in nodes_by_zone.into_values() {
+        nodes.sort_by_key(|(replica_count, _)| *replica_count);
+        targets.extend(nodes.into_iter().take(CANDIDATES_PER_ZONE));
+    }
+    targets.sort_by_key(|(replica_count, _)| *replica_count);
+    targets
 }
 
+/// Returns the time until a node has been Ready for [`PROBATION`], if that is still ahead.
 fn remaining_probation(node: &Node, now: Now) -> Option<Duration> {
     remaining_delay(PROBATION, condition::ready(node)?.last_transition_time.as_ref()?.0, now)
 }
