@@ -216,7 +216,7 @@ impl Deletions {
                 && !self.objects.contains_key(&entry.id)
         };
         let related: Vec<&Entry> = usable.into_iter().filter(is_related).collect();
-        self.note_related(&related, &selection);
+        self.record_related_deletions(&related, &selection);
         Ok(selection)
     }
 
@@ -282,19 +282,23 @@ impl Deletions {
         Ok(())
     }
 
-    /// Records the related deletions that stay in the trash, and their claims that belong to a restored namespace.
-    fn note_related(&mut self, related: &[&Entry], selection: &Selection) {
-        let has_volume = |entry: &&&Entry| {
-            entry.keys.iter().any(|key| key.resource == resources::PERSISTENT_VOLUMES)
-        };
-        for entry in related.iter().filter(has_volume) {
-            let claims = entry.list_claims().filter(|key| {
-                selection.requested.contains(&ObjectKey::of_namespace(&key.namespace))
-                    && !selection.objects.contains_key(key)
-            });
-            self.leftovers.extend(
-                claims.map(|key| Leftover::Claim { key: key.clone(), id: entry.id.clone() }),
-            );
+    /// Records for the final report the `related` deletions: those that the same user made at about the same time, and
+    /// that stay in the trash. Their PVCs in a namespace that the user asked to restore are listed one by one, because
+    /// that namespace comes back without their data.
+    fn record_related_deletions(&mut self, related: &[&Entry], selection: &Selection) {
+        for entry in related {
+            // A deletion without a PersistentVolume holds no data.
+            if !entry.keys.iter().any(|key| key.resource == resources::PERSISTENT_VOLUMES) {
+                continue;
+            }
+            for claim in entry.list_claims() {
+                let namespace = ObjectKey::of_namespace(&claim.namespace);
+                let is_claim_restored = selection.objects.contains_key(claim);
+                if selection.requested.contains(&namespace) && !is_claim_restored {
+                    self.leftovers
+                        .push(Leftover::Claim { key: claim.clone(), id: entry.id.clone() });
+                }
+            }
         }
         if !related.is_empty() {
             self.leftovers.push(Leftover::Related(related.len()));

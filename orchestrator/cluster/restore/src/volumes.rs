@@ -263,20 +263,29 @@ fn request_new_volume(claim: &mut Value) {
     }
 }
 
-/// Returns the name of a claim's PersistentVolume if the claim's removal would erase its data.
+/// Returns the name of a claim's PersistentVolume if the claim's removal would erase its data, because neither the
+/// reclaim policy nor the trash keeps it.
 pub(crate) fn find_unprotected<'a>(observed: &'a Observation, key: &ObjectKey) -> Option<&'a str> {
     let claim = observed.objects.get(key)?;
-    let volume = observed
-        .objects
-        .get(&volume_key(key, claim)?)
-        .filter(|volume| is_bound_to(volume, claim))?;
-    // The trash may have been off when the deletion began.
-    let is_kept = trash::find_erased_storage(volume).is_some_and(|storage| {
-        !is_terminating(claim)
-            || observed
-                .objects
-                .get(&storage)
-                .is_none_or(|storage| object::label(storage, trash::VOLUME_LABEL).is_some())
-    });
-    (!is_kept && !trash::is_retained(volume)).then(|| object::name(volume))
+    let volume = observed.objects.get(&volume_key(key, claim)?)?;
+    if !is_bound_to(volume, claim)
+        || trash::is_retained(volume)
+        || trash_keeps_data(observed, claim, volume)
+    {
+        return None;
+    }
+    Some(object::name(volume))
+}
+
+/// Whether the trash keeps a volume's data when its claim is removed.
+fn trash_keeps_data(observed: &Observation, claim: &Value, volume: &Value) -> bool {
+    // The trash keeps only storage that Podium has provisioned on the machines' disks.
+    let Some(storage_key) = trash::find_erased_storage(volume) else { return false };
+    if !is_terminating(claim) {
+        return true;
+    }
+    // The trash labels the storage when the claim's deletion begins. Storage without the label is not kept: the trash
+    // may have been off at that time.
+    let storage = observed.objects.get(&storage_key);
+    storage.is_none_or(|storage| object::label(storage, trash::VOLUME_LABEL).is_some())
 }
