@@ -60,6 +60,29 @@ struct VoterRow<'a> {
     zone: &'a str,
 }
 
+impl VoterRow<'_> {
+    fn is_voter(&self) -> bool {
+        self.role != "worker"
+    }
+
+    /// Whether `spec.voting` asks the cluster to replace this machine, if it is a voter.
+    fn should_stop_voting(&self) -> bool {
+        matches!(self.voting, "Reserve" | "Denied")
+    }
+
+    /// Whether `spec.voting` lets the cluster promote this machine.
+    fn is_eligible(&self) -> bool {
+        matches!(self.voting, "Preferred" | "Allowed" | "Reserve")
+    }
+
+    /// Whether the machine is Ready, and neither expelled nor cordoned.
+    fn is_available(&self, nodes: &[Node]) -> bool {
+        let is_cordoned =
+            nodes.iter().any(|node| node.name() == self.name && node.spec.unschedulable);
+        self.ready && self.voting != "Expelled" && !is_cordoned
+    }
+}
+
 /// Prints the voters and each machine's eligibility.
 pub(crate) fn list(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
     let api = cluster.api(dir)?;
@@ -89,54 +112,54 @@ pub(super) fn find_quorum_loss(api: &Api, name: &str) -> anyhow::Result<Option<u
     let machines = list_machines(api)?;
     let nodes = list_nodes(api)?;
     let report = build_report(&machines, &nodes, "", read_quorum(api)?.as_ref());
-    let is_voter = report.machines.iter().any(|row| row.name == name && row.role != "worker");
+    let is_voter = report.machines.iter().any(|row| row.name == name && row.is_voter());
     let others = report
         .machines
         .iter()
-        .filter(|row| row.name != name && row.role != "worker" && row.ready)
+        .filter(|row| row.name != name && row.is_voter() && row.ready)
         .count();
     Ok((is_voter && others <= report.voters / 2).then_some(report.voters))
 }
 
-/// Says what the replacement of a voter waits for, if one is missing or is to leave. The text is empty if no voter
-/// needs a replacement, or the quorum is lost.
+/// Says what the replacement of a voter waits for, if one is deleted, is to leave or is not Ready. The text is empty if
+/// no voter needs a replacement, or the quorum is lost.
 fn explain_wait(report: &VoterReport<'_>, nodes: &[Node]) -> String {
     let has_quorum = report.may_fail.is_some();
     if !has_quorum {
         return String::new();
     }
-    let (workers, voters): (Vec<_>, Vec<_>) =
-        report.machines.iter().partition(|row| row.role == "worker");
-    let leaving = voters.iter().find(|row| ["Reserve", "Denied"].contains(&row.voting));
+    let (voters, mut workers): (Vec<_>, Vec<_>) =
+        report.machines.iter().partition(|row| row.is_voter());
+    // A deleted Machine has no row, but is still a Raft member.
     let is_deleted = voters.len() < report.voters;
-    let voter = match leaving.or(voters.iter().find(|row| !row.ready)) {
-        _ if is_deleted => "a deleted voter",
-        Some(row) => row.name,
-        None => return String::new(),
+    let leaving = voters.iter().find(|row| row.should_stop_voting());
+    let unready = voters.iter().find(|row| !row.ready);
+    let voter = if is_deleted {
+        "a deleted voter"
+    } else if let Some(row) = leaving.or(unready) {
+        row.name
+    } else {
+        return String::new();
     };
-    let is_cordoned =
-        |name: &str| nodes.iter().any(|node| node.name() == name && node.spec.unschedulable);
-    let available_workers = || {
-        workers.iter().filter(|row| row.ready && row.voting != "Expelled" && !is_cordoned(row.name))
-    };
-    let eligible_worker =
-        available_workers().find(|row| ["Preferred", "Allowed", "Reserve"].contains(&row.voting));
-    match (eligible_worker.map(|row| row.name), available_workers().next().map(|row| row.name)) {
-        (Some(worker), _) if is_deleted || leaving.is_some() => {
-            format!("{worker} can replace {voter} once it has copied the store, if it is healthy and not behind NAT.\n")
+    workers.retain(|row| row.is_available(nodes));
+    if let Some(VoterRow { name: worker, .. }) = workers.iter().find(|row| row.is_eligible()) {
+        if is_deleted || leaving.is_some() {
+            format!(
+                "{worker} can replace {voter} once it has copied the store, if it is healthy and not behind NAT.\n"
+            )
+        } else {
+            format!(
+                "{voter} is replaced after ten minutes, or an hour if it is cordoned. `podium machine replace {voter}` does it now.\n"
+            )
         }
-        (Some(_), _) => {
-            format!("{voter} is replaced after ten minutes, or an hour if it is cordoned. `podium machine replace {voter}` does it now.\n")
-        }
-        (None, Some(worker)) => {
-            format!("No eligible machine can replace {voter}: run `podium machine promote {worker}`.\n")
-        }
-        (None, None) if is_deleted => {
-            "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned()
-        }
-        (None, None) => {
-            format!("No machine can replace {voter}: add one, or power it off and run `podium machine replace {voter} --reinstall`.\nCheck `podium why` first: it may have data that the others lack.\n")
-        }
+    } else if let Some(VoterRow { name: worker, .. }) = workers.first() {
+        format!("No eligible machine can replace {voter}: run `podium machine promote {worker}`.\n")
+    } else if is_deleted {
+        "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned()
+    } else {
+        format!(
+            "No machine can replace {voter}: add one, or power it off and run `podium machine replace {voter} --reinstall`.\nCheck `podium why` first: it may have data that the others lack.\n"
+        )
     }
 }
 
@@ -177,7 +200,7 @@ fn build_report<'a>(
 ) -> VoterReport<'a> {
     let rows: Vec<VoterRow<'a>> =
         machines.iter().map(|machine| build_row(machine, nodes, leader, quorum)).collect();
-    let voter_rows = rows.iter().filter(|row| row.role != "worker");
+    let voter_rows = rows.iter().filter(|row| row.is_voter());
     let voters = quorum
         .map_or(voter_rows.clone().count(), |quorum| quorum.here.len() + quorum.missing.len());
     let ready_voters = voter_rows.filter(|row| row.ready).count();

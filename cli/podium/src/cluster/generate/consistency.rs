@@ -7,6 +7,9 @@ use anyhow::{bail, ensure};
 use podium_init::config::MachineConfig;
 use podium_init::config::diff::list_shared;
 
+/// The largest number of voters, and so of initial members, that a machine config allows.
+const VOTERS_MAX: usize = 7;
+
 /// Fails if the configs differ in a shared setting, repeat an address, lock a machine out, or disagree on
 /// `cluster.expect`.
 pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
@@ -16,11 +19,7 @@ pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
     let mut machine_by_address = BTreeMap::new();
     for (name, config) in machines {
         let (first, first_config) = &machines[0];
-        let pairs = list_shared(config).into_iter().zip(list_shared(first_config));
-        if let Some((setting, other)) = pairs
-            .into_iter()
-            .find(|(setting, other)| setting != other && !setting.starts_with("cluster.firewall"))
-        {
+        if let Some((setting, other)) = find_shared_difference(config, first_config) {
             bail!("{name} has {setting}, but {first} has {other}; set the field in common");
         }
         for address in list_addresses(config) {
@@ -37,7 +36,24 @@ pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
             );
         }
     }
-    for (name, config) in &initial_voters {
+    check_expect(&initial_voters)
+}
+
+/// Returns the first shared setting in which two configs differ, as `FIELD=VALUE` of each. The firewall's settings may
+/// differ; [`admits`] checks that the machines can still join.
+fn find_shared_difference(
+    config: &MachineConfig,
+    other: &MachineConfig,
+) -> Option<(String, String)> {
+    let is_firewall = |setting: &str| setting.starts_with("cluster.firewall");
+    let mut pairs = list_shared(config).into_iter().zip(list_shared(other));
+    pairs.find(|(setting, other_setting)| setting != other_setting && !is_firewall(setting))
+}
+
+/// Checks that the voters that bootstrap the cluster agree on `cluster.expect`, and that it is a majority of them.
+/// Voters beyond [`VOTERS_MAX`] do not raise that majority.
+fn check_expect(initial_voters: &[&(&str, MachineConfig)]) -> anyhow::Result<()> {
+    for (name, config) in initial_voters {
         let expect = config.cluster.expect as usize;
         let count = initial_voters.len();
         let (first, first_config) = initial_voters[0];
@@ -50,7 +66,7 @@ pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
             "cluster.expect: {name} would wait for {expect} voters, and the file has {count}"
         );
         ensure!(
-            2 * expect > count.min(7),
+            2 * expect > count.min(VOTERS_MAX),
             "cluster.expect: with {expect}, the {count} voters could found several clusters"
         );
     }

@@ -64,9 +64,19 @@ impl<'a> Helpers<'a> {
         })
     }
 
+    /// Builds a helper pod that mounts the claim read-only.
+    pub(super) fn build_reader_pod(&self, claim: &Value) -> Value {
+        self.build_pod(claim, true)
+    }
+
+    /// Builds a helper pod that can write to the claim.
+    pub(super) fn build_writer_pod(&self, claim: &Value) -> Value {
+        self.build_pod(claim, false)
+    }
+
     /// Builds an idle pod that mounts the claim at `/data`. The claim is its controller, so that a leftover pod is not
     /// imported itself.
-    pub(super) fn build_pod(&self, claim: &Value, is_read_only: bool) -> Value {
+    fn build_pod(&self, claim: &Value, is_read_only: bool) -> Value {
         let name = object::name(claim);
         let uid = object::uid(claim);
         json!({

@@ -145,7 +145,7 @@ impl<'a> Copier<'a> {
 
     /// Starts a pod that only reads, on the node of the pod that uses the claim, if any.
     fn start_reader(&self, api: &'a Api, claim: &Value) -> anyhow::Result<Helper<'_, 'a>> {
-        let mut reader = self.helpers.build_pod(claim, true);
+        let mut reader = self.helpers.build_reader_pod(claim);
         reader["spec"]["nodeName"] =
             find_user(api, claim)?.unwrap_or_default()["spec"]["nodeName"].clone();
         reader["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
@@ -155,7 +155,7 @@ impl<'a> Copier<'a> {
     /// Builds the pod that writes the copy. It decides where the volume is created, so it goes where the claim's
     /// workload will run.
     fn build_writer(&self, item: &Item, claim: &Value) -> anyhow::Result<Value> {
-        let mut writer = self.helpers.build_pod(claim, false);
+        let mut writer = self.helpers.build_writer_pod(claim);
         let workload = &self.placement.templates.get(&item.key).unwrap_or(&Value::Null)["spec"];
         writer["spec"]["nodeSelector"] = workload["nodeSelector"].clone();
         writer["spec"]["tolerations"] = workload["tolerations"].clone();

@@ -53,7 +53,7 @@ fn check_claim(copier: &Copier<'_>, claim: &Item, items: &[Item]) -> anyhow::Res
     }
     let path = format!("{}?dryRun=All", format_collection("pods", &claim.original));
     if let Err(error) =
-        copier.source.send("POST", &path, &copier.helpers.build_pod(&claim.original, true))
+        copier.source.send("POST", &path, &copier.helpers.build_reader_pod(&claim.original))
     {
         bail!(
             "the source rejects the temporary pod: {error:#}. {}",
@@ -74,7 +74,7 @@ fn check_destination_admission(
         else {
             continue;
         };
-        let mut pod = copier.helpers.build_pod(&claim.original, false);
+        let mut pod = copier.helpers.build_writer_pod(&claim.original);
         remove_fields(&mut pod, "/metadata", &["ownerReferences"]);
         pod["metadata"]["name"] = json!("podium-import");
         let objects =
