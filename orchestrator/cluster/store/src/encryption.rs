@@ -65,28 +65,28 @@ pub struct KeyStatus {
 
 /// An encryption key, initialised for use.
 pub(crate) struct Key {
-    written: v3::Key,
+    stored: v3::Key,
     cipher: LessSafeKey,
     next_nonce: Mutex<u128>,
 }
 
 impl fmt::Debug for Key {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.written.fmt(formatter)
+        self.stored.fmt(formatter)
     }
 }
 
 impl Key {
-    fn new(written: v3::Key, encryption: &Encryption) -> io::Result<Arc<Self>> {
+    fn new(stored: v3::Key, encryption: &Encryption) -> io::Result<Arc<Self>> {
         let mut first = [0; 16];
         (encryption.random)(&mut first)?;
-        let key = UnboundKey::new(&CHACHA20_POLY1305, &written.secret);
+        let key = UnboundKey::new(&CHACHA20_POLY1305, &stored.secret);
         let cipher = LessSafeKey::new(key.expect("a key of this cipher has 32 bytes"));
-        Ok(Arc::new(Self { written, cipher, next_nonce: Mutex::new(u128::from_le_bytes(first)) }))
+        Ok(Arc::new(Self { stored, cipher, next_nonce: Mutex::new(u128::from_le_bytes(first)) }))
     }
 
     pub(crate) fn number(&self) -> u64 {
-        self.written.number
+        self.stored.number
     }
 
     fn nonce(&self) -> [u8; NONCE_LEN] {
@@ -96,30 +96,38 @@ impl Key {
         std::array::from_fn(|at| bytes[at])
     }
 
-    /// Encrypts `clear` with `place` as associated data, and appends the result to `out`.
-    pub(crate) fn encrypt(&self, place: &[u8], clear: &[u8], out: &mut Vec<u8>) {
+    /// Encrypts `plaintext`, authenticates it with `associated_data`, and appends the result to `out`.
+    pub(crate) fn encrypt(&self, associated_data: &[u8], plaintext: &[u8], out: &mut Vec<u8>) {
         let nonce = self.nonce();
-        out.reserve(clear.len() + OVERHEAD_BYTES);
+        out.reserve(plaintext.len() + OVERHEAD_BYTES);
         out.extend_from_slice(&nonce);
         let start = out.len();
-        out.extend_from_slice(clear);
-        let (nonce, place) = (Nonce::assume_unique_for_key(nonce), Aad::from(place));
-        let tag = self.cipher.seal_in_place_separate_tag(nonce, place, &mut out[start..]);
+        out.extend_from_slice(plaintext);
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        let associated_data = Aad::from(associated_data);
+        let tag = self.cipher.seal_in_place_separate_tag(nonce, associated_data, &mut out[start..]);
         out.extend_from_slice(tag.expect("a frame is far below 256 GiB").as_ref());
     }
 
-    /// Decrypts in place. Returns `None` if authentication with this key and the associated data `place` fails.
-    pub(crate) fn decrypt<'a>(&self, place: &[u8], bytes: &'a mut [u8]) -> Option<&'a [u8]> {
+    /// Decrypts in place. Returns `None` if authentication with this key and `associated_data` fails.
+    pub(crate) fn decrypt<'a>(
+        &self,
+        associated_data: &[u8],
+        bytes: &'a mut [u8],
+    ) -> Option<&'a [u8]> {
         let (nonce, rest) = bytes.split_first_chunk_mut()?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
-        self.cipher.open_in_place(nonce, Aad::from(place), rest).ok().map(|clear| &*clear)
+        self.cipher
+            .open_in_place(nonce, Aad::from(associated_data), rest)
+            .ok()
+            .map(|plaintext| &*plaintext)
     }
 
     /// Encrypts the content of a log entry.
     pub(crate) fn encrypt_entry(&self, content: &v3::Content) -> Bytes {
-        let clear = postcard::to_extend(content, Vec::new());
+        let plaintext = postcard::to_extend(content, Vec::new());
         let mut out = Vec::new();
-        self.encrypt(ENTRY, &clear.expect("writing to memory does not fail"), &mut out);
+        self.encrypt(ENTRY, &plaintext.expect("writing to memory does not fail"), &mut out);
         out.into()
     }
 }
@@ -131,68 +139,70 @@ const ENTRY: &[u8] = b"entry";
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     encryption: Option<Encryption>,
-    held: Mutex<Option<KeyState>>,
+    state: Mutex<Option<KeyState>>,
     /// The key file, locked while the keys change.
     file: futures::lock::Mutex<Option<Arc<dyn DiskFile>>>,
 }
 
 #[derive(Debug, Clone)]
 struct KeyState {
-    written: v3::Keys,
+    stored: v3::Keys,
     current: Arc<Key>,
-    former: Option<Arc<Key>>,
+    previous: Option<Arc<Key>>,
 }
 
 impl KeyState {
-    fn new(written: v3::Keys, encryption: &Encryption) -> io::Result<Self> {
-        let former = match &written.former {
+    fn new(stored: v3::Keys, encryption: &Encryption) -> io::Result<Self> {
+        let previous = match &stored.former {
             v3::PreviousKey::Key(key) => Some(Key::new(key.clone(), encryption)?),
             v3::PreviousKey::Gone | v3::PreviousKey::Clear => None,
         };
-        Ok(Self { current: Key::new(written.current.clone(), encryption)?, former, written })
+        Ok(Self { current: Key::new(stored.current.clone(), encryption)?, previous, stored })
     }
 }
 
 impl Keys {
-    /// Loads the keys and repairs the key file.
+    /// Loads the key ring from the key file. A crash or corruption may have left one of the file's two copies stale or
+    /// damaged, so that copy is rewritten from the newest one.
     pub(crate) async fn open(
         disk: &dyn Disk,
         encryption: Option<Encryption>,
     ) -> Result<Self, StoreError> {
         let Some(encryption) = encryption else { return Ok(Self::default()) };
-        let (file, written) =
-            two_slot_file::open(disk, NAME, |keys: &v3::Keys| keys.sequence).await?;
-        let keys = Self { encryption: Some(encryption), ..Self::default() };
-        if let Some(written) = written {
-            let failed = |error| StoreError::disk("repairing the key file", error);
-            two_slot_file::repair(&*file, place(&written)).await.map_err(failed)?;
-            *keys.held() = Some(KeyState::new(written, &encryption).map_err(failed)?);
+        let (file, stored) =
+            two_slot_file::open(disk, NAME, |stored: &v3::Keys| stored.sequence).await?;
+        let key_ring = Self { encryption: Some(encryption), ..Self::default() };
+        if let Some(stored) = stored {
+            let repair_error = |error| StoreError::disk("repairing the key file", error);
+            two_slot_file::repair(&*file, encode_slot(&stored)).await.map_err(repair_error)?;
+            let state = KeyState::new(stored, &encryption).map_err(repair_error)?;
+            *key_ring.lock_state() = Some(state);
         }
-        *keys.file.lock().await = Some(file);
-        Ok(keys)
+        *key_ring.file.lock().await = Some(file);
+        Ok(key_ring)
     }
 
-    fn held(&self) -> MutexGuard<'_, Option<KeyState>> {
-        self.held.lock_unpoisoned()
+    fn lock_state(&self) -> MutexGuard<'_, Option<KeyState>> {
+        self.state.lock_unpoisoned()
     }
 
     /// Returns the key for new writes.
     pub(crate) fn current(&self) -> Option<Arc<Key>> {
-        self.held().as_ref().map(|held| held.current.clone())
+        self.lock_state().as_ref().map(|state| state.current.clone())
     }
 
     pub(crate) fn status(&self) -> Option<KeyStatus> {
-        self.held().as_ref().map(|KeyState { written, .. }| KeyStatus {
-            number: written.current.number,
-            made_seconds: written.current.made_seconds,
-            alone: written.former == v3::PreviousKey::Gone,
+        self.lock_state().as_ref().map(|KeyState { stored, .. }| KeyStatus {
+            number: stored.current.number,
+            made_seconds: stored.current.made_seconds,
+            alone: stored.former == v3::PreviousKey::Gone,
         })
     }
 
     fn numbered(&self, number: u64) -> Option<Arc<Key>> {
-        let held = self.held();
-        let held = held.as_ref()?;
-        held.former.iter().chain([&held.current]).find(|key| key.number() == number).cloned()
+        let state = self.lock_state();
+        let state = state.as_ref()?;
+        state.previous.iter().chain([&state.current]).find(|key| key.number() == number).cloned()
     }
 
     /// Decrypts a log entry, or returns `None` if no local key can.
@@ -213,7 +223,7 @@ impl Keys {
         let (Some(file), Some(encryption)) = (&*file, &self.encryption) else {
             return Err(io::Error::other("encryption is not configured for this member"));
         };
-        let stored_keys = self.held().as_ref().map(|held| held.written.clone());
+        let stored_keys = self.lock_state().as_ref().map(|state| state.stored.clone());
         let (sequence, next_number, former) = match stored_keys {
             // This is the first key, so any existing files are in plaintext.
             None => {
@@ -234,32 +244,32 @@ impl Keys {
     /// Erases the previous key. No file may still need it.
     pub(crate) async fn erase_previous(&self) -> io::Result<()> {
         let file = self.file.lock().await;
-        let written = self.held().as_ref().map(|held| held.written.clone());
-        let (Some(file), Some(encryption), Some(written)) = (&*file, &self.encryption, written)
+        let stored = self.lock_state().as_ref().map(|state| state.stored.clone());
+        let (Some(file), Some(encryption), Some(stored)) = (&*file, &self.encryption, stored)
         else {
             return Ok(());
         };
-        self.persist(&**file, v3::Keys { former: v3::PreviousKey::Gone, ..written }, encryption)
+        self.persist(&**file, v3::Keys { former: v3::PreviousKey::Gone, ..stored }, encryption)
             .await
     }
 
     async fn persist(
         &self,
         file: &dyn DiskFile,
-        mut written: v3::Keys,
+        mut stored: v3::Keys,
         encryption: &Encryption,
     ) -> io::Result<()> {
-        written.sequence = written.sequence.saturating_add(1);
-        let held = KeyState::new(written, encryption)?;
-        two_slot_file::save(file, place(&held.written)).await?;
-        *self.held() = Some(held);
+        stored.sequence = stored.sequence.saturating_add(1);
+        let state = KeyState::new(stored, encryption)?;
+        two_slot_file::save(file, encode_slot(&state.stored)).await?;
+        *self.lock_state() = Some(state);
         Ok(())
     }
 }
 
 /// Encodes the keys, padded to fill a slot of the key file, so that no part of an earlier, longer frame survives.
-fn place(written: &v3::Keys) -> Bytes {
-    let mut frame = format::to_vec(written);
+fn encode_slot(stored: &v3::Keys) -> Bytes {
+    let mut frame = format::to_vec(stored);
     frame.resize(SLOT_BYTES as usize, 0);
     frame.into()
 }

@@ -19,7 +19,7 @@ pub(crate) fn keys(disk: &MemoryDisk) -> Arc<Keys> {
 }
 
 fn secret(keys: &Keys) -> [u8; 32] {
-    keys.current().unwrap().written.secret
+    keys.current().unwrap().stored.secret
 }
 
 fn has(disk: &MemoryDisk, secret: [u8; 32]) -> bool {
