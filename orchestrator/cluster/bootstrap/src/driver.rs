@@ -67,8 +67,16 @@ pub struct ReconcileResult {
     /// A warning if another cluster with the same token is reachable.
     pub conflict: Option<String>,
     report: String,
-    proposals: Option<(MemberSet, Vec<Fingerprint>)>,
-    join: Vec<Fingerprint>,
+    proposal: Option<Proposal>,
+    /// The machines to ask to join their cluster, in order.
+    join_candidates: Vec<Fingerprint>,
+}
+
+/// A set of initial members, and the peers to propose it to.
+#[derive(Debug)]
+struct Proposal {
+    members: MemberSet,
+    recipients: Vec<Fingerprint>,
 }
 
 impl Bootstrapper {
@@ -120,17 +128,20 @@ impl Bootstrapper {
             let last_error = join_error.take().or_else(|| peers.last_error());
             let last_error = last_error.map(|text| format!("; {text}")).unwrap_or_default();
             peers.report_problem(Some(reconcile.report + &last_error));
-            if !reconcile.join.is_empty() {
-                join_error =
-                    self.join(peers, &reconcile.join).await?.err().map(|error| error.to_string());
+            if !reconcile.join_candidates.is_empty() {
+                join_error = self
+                    .join(peers, &reconcile.join_candidates)
+                    .await?
+                    .err()
+                    .map(|error| error.to_string());
                 if join_error.is_none() {
                     continue;
                 }
             }
-            if let Some((set, recipients)) = reconcile.proposals {
+            if let Some(Proposal { members, recipients }) = reconcile.proposal {
                 for to in recipients {
                     if pending_proposals.insert(to) {
-                        proposing.push(self.propose_to(peers, to, set.clone()));
+                        proposing.push(self.propose_to(peers, to, members.clone()));
                     }
                 }
             }
@@ -193,7 +204,8 @@ impl Bootstrapper {
         select(changed, pause).await;
     }
 
-    /// Runs one reconcile pass and executes its local actions. Fails on disk or store errors.
+    /// Decides the next bootstrap step from the peers' status messages (hellos), and applies the local part of it.
+    /// Returns the requests that the caller must send to peers. Fails on disk or store errors.
     pub async fn reconcile(&self) -> Result<ReconcileResult, FormError> {
         let mut state = self.state.lock().await;
         loop {
@@ -201,43 +213,46 @@ impl Bootstrapper {
             let inputs = self.inputs(&state, &hellos)?;
             let decision = decision::decide(&inputs);
             let conflict = decision::conflict(&inputs);
-            let mut proposals = None;
-            let mut join = Vec::new();
-            let mut next = None;
+            let mut recipients = Vec::new();
+            let mut join_candidates = Vec::new();
+            let mut next_state = None;
             for intent in decision.intents {
                 match intent {
-                    Intent::Accept(set) => {
-                        self.config.files.accept(&set).await?;
-                        tracing::info!(cluster = %set.cluster, "proposing a cluster");
-                        next = Some(BootstrapState::Blank { accepted: Some(set) });
+                    Intent::Accept(members) => {
+                        self.config.files.accept(&members).await?;
+                        tracing::info!(cluster = %members.cluster, "proposing a cluster");
+                        next_state = Some(BootstrapState::Blank { accepted: Some(members) });
                     }
                     Intent::Release => {
                         self.config.files.release().await?;
-                        next = Some(BootstrapState::Blank { accepted: None });
+                        next_state = Some(BootstrapState::Blank { accepted: None });
                     }
-                    Intent::Initialise => next = self.initialise(&state.bootstrap_state).await?,
-                    Intent::Propose(to) => {
-                        if let BootstrapState::Blank { accepted: Some(set) } =
-                            &state.bootstrap_state
-                        {
-                            proposals.get_or_insert((set.clone(), Vec::new())).1.push(to);
-                        }
+                    Intent::Initialise => {
+                        next_state = self.initialise(&state.bootstrap_state).await?;
                     }
-                    Intent::Join { through, .. } => join = through,
+                    Intent::Propose(peer) => recipients.push(peer),
+                    Intent::Join { through: candidates, .. } => join_candidates = candidates,
                 }
             }
-            // Decide again after each state change. Proposals and joins are left to the caller.
-            if let Some(next) = next {
-                state.bootstrap_state = next;
+            // Decide again after each state change.
+            if let Some(next_state) = next_state {
+                state.bootstrap_state = next_state;
                 continue;
             }
+            // A machine proposes only the member set that it has accepted itself.
+            let proposal = match &state.bootstrap_state {
+                BootstrapState::Blank { accepted: Some(members) } if !recipients.is_empty() => {
+                    Some(Proposal { members: members.clone(), recipients })
+                }
+                _ => None,
+            };
             let hello = self.hello(&state, decision.reachable_peers, decision.candidate_members);
             return Ok(ReconcileResult {
                 hello,
                 conflict,
                 report: decision.report,
-                proposals,
-                join,
+                proposal,
+                join_candidates,
             });
         }
     }
@@ -245,15 +260,15 @@ impl Bootstrapper {
     fn hello(
         &self,
         state: &State,
-        sees: BTreeMap<Fingerprint, String>,
-        choice: Option<BTreeSet<Fingerprint>>,
+        reachable_peers: BTreeMap<Fingerprint, String>,
+        candidate_members: Option<BTreeSet<Fingerprint>>,
     ) -> Hello {
         Hello {
             machine: self.config.local_machine.clone(),
             expect: expected(state, self.config.expect),
             standing: state.bootstrap_state.clone(),
-            sees,
-            choice,
+            sees: reachable_peers,
+            choice: candidate_members,
         }
     }
 
@@ -261,10 +276,10 @@ impl Bootstrapper {
     async fn join(
         &self,
         peers: &dyn BootstrapPeers,
-        through: &[Fingerprint],
+        candidates: &[Fingerprint],
     ) -> Result<Result<(), PeerRequestError>, FormError> {
         let mut last_error = PeerRequestError::NoSession;
-        for to in through {
+        for to in candidates {
             match peers.join(*to, self.config.local_machine.clone()).await {
                 Ok(joined) => {
                     let mut state = self.state.lock().await;
