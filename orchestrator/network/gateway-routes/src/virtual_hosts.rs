@@ -158,50 +158,81 @@ fn build_port(by_host: &BTreeMap<String, HostEntries>) -> Port {
 /// Returns `None` if no listener covers the host.
 fn build_virtual_host(by_host: &BTreeMap<String, HostEntries>, host: &str) -> Option<VirtualHost> {
     let exact = by_host.get(host)?;
+    let namespaces = list_serving_namespaces(host, exact);
+    // The host itself and the wildcards that cover it, most specific first.
+    let matching: Vec<&HostEntries> =
+        covering(host).filter_map(|host| by_host.get(&*host)).collect();
+    let mut listeners: Vec<&Listener> = matching
+        .iter()
+        .flat_map(|matching_host| &matching_host.listeners)
+        .filter(|listener| namespaces.contains(&listener.owner.namespace))
+        .collect();
+    let Some(tls_listener) = choose_tls_listener(host, &exact.entries, &listeners) else {
+        // An empty virtual host keeps requests from reaching another namespace's catch-all rules. On a TLS port it
+        // rejects connections.
+        let is_covered = matching.iter().any(|matching_host| !matching_host.listeners.is_empty());
+        return is_covered.then(|| VirtualHost { tls_mode: TlsMode::Plain, rules: Vec::new() });
+    };
+    let tls_mode = &tls_listener.tls_mode;
+    // No namespace owns the catch-all host, but its certificate belongs to one.
+    if host.is_empty() && *tls_mode != TlsMode::Plain {
+        listeners.retain(|listener| listener.owner.namespace == tls_listener.owner.namespace);
+    }
+    let rules = matching
+        .iter()
+        .flat_map(|matching_host| &matching_host.entries)
+        .filter(|entry| rule_applies(entry, &listeners, tls_mode))
+        .map(|entry| entry.rank.rule)
+        .collect();
+    Some(VirtualHost { tls_mode: tls_mode.clone(), rules })
+}
+
+/// Returns the namespaces that may serve a host: those with a rule or a listener for it, and the one that owns it
+/// through another port. For the catch-all (the empty host), listeners count only if it has no rules.
+fn list_serving_namespaces<'a>(host: &str, exact: &'a HostEntries) -> BTreeSet<&'a String> {
     let mut namespaces: BTreeSet<&String> =
         exact.entries.iter().map(|entry| &entry.owner.namespace).collect();
-    if !host.is_empty() || namespaces.is_empty() {
+    let is_catch_all_with_rules = host.is_empty() && !exact.entries.is_empty();
+    if !is_catch_all_with_rules {
         namespaces.extend(exact.listeners.iter().map(|listener| &listener.owner.namespace));
     }
     namespaces.extend(&exact.owning_namespace);
-    let wider: Vec<&HostEntries> = covering(host).filter_map(|host| by_host.get(&*host)).collect();
-    let listeners = wider.iter().flat_map(|wider_host| &wider_host.listeners);
-    let mut listeners: Vec<_> =
-        listeners.filter(|listener| namespaces.contains(&listener.owner.namespace)).collect();
-    let Some(&first) = listeners.first() else {
-        // An empty virtual host keeps requests from reaching another namespace's catch-all rules. On a TLS port it
-        // rejects connections.
-        let is_covered = wider.iter().any(|wider_host| !wider_host.listeners.is_empty());
-        return is_covered.then(|| VirtualHost { tls_mode: TlsMode::Plain, rules: Vec::new() });
+    namespaces
+}
+
+/// Returns the listener that decides a host's TLS mode: the first of `listeners`, which are ordered from most to least
+/// specific. If only TLSRoutes name the host, their passthrough listener precedes an equally specific HTTPS listener of
+/// an older Gateway.
+fn choose_tls_listener<'a>(
+    host: &str,
+    host_rules: &[Entry],
+    listeners: &[&'a Listener],
+) -> Option<&'a Listener> {
+    let most_specific = *listeners.first()?;
+    if host.is_empty() || host_rules.is_empty() {
+        return Some(most_specific);
+    }
+    let is_attached = |rule: &Entry, listener: &Listener| {
+        rule.owner == listener.owner && rule.listener.as_ref() == Some(&listener.host)
     };
-    // If only TLSRoutes name the host, their listener precedes an equally specific HTTPS listener of an older Gateway.
-    let has_all_rules = |listener: &&Listener| {
-        let is_attached = |entry: &Entry| {
-            entry.owner == listener.owner && entry.listener.as_ref() == Some(&listener.host)
-        };
-        !host.is_empty() && !exact.entries.is_empty() && exact.entries.iter().all(is_attached)
-    };
-    let mut passthrough = listeners
+    let passthrough = listeners
         .iter()
         .copied()
-        .filter(|listener| listener.tls_mode == TlsMode::Pass && listener.host == first.host);
-    let first = passthrough.find(has_all_rules).unwrap_or(first);
-    // The catch-all host has no owner, but its certificate belongs to one namespace.
-    if host.is_empty() && first.tls_mode != TlsMode::Plain {
-        listeners.retain(|listener| listener.owner.namespace == first.owner.namespace);
-    }
-    // A rule applies if it is attached to its owner's most specific listener, and that has the same kind of TLS mode.
-    let applies = |entry: &&Entry| {
-        listeners.iter().find(|listener| listener.owner == entry.owner).is_some_and(|narrowest| {
-            entry.listener.as_ref().is_none_or(|host| *host == narrowest.host)
-                && discriminant(&narrowest.tls_mode) == discriminant(&first.tls_mode)
+        .filter(|listener| {
+            listener.tls_mode == TlsMode::Pass && listener.host == most_specific.host
         })
+        .find(|listener| host_rules.iter().all(|rule| is_attached(rule, listener)));
+    Some(passthrough.unwrap_or(most_specific))
+}
+
+/// Whether a rule is attached to the most specific of its Gateway's `listeners`, and that listener has the same kind of
+/// TLS mode as the host. An Ingress rule names no listener, and counts as attached.
+fn rule_applies(rule: &Entry, listeners: &[&Listener], host_tls_mode: &TlsMode) -> bool {
+    let Some(listener) = listeners.iter().find(|listener| listener.owner == rule.owner) else {
+        return false;
     };
-    let entries = wider.iter().flat_map(|wider_host| &wider_host.entries).filter(applies);
-    Some(VirtualHost {
-        tls_mode: first.tls_mode.clone(),
-        rules: entries.map(|entry| entry.rank.rule).collect(),
-    })
+    let is_attached = rule.listener.as_ref().is_none_or(|host| *host == listener.host);
+    is_attached && discriminant(&listener.tls_mode) == discriminant(host_tls_mode)
 }
 
 /// A restricted Ingress precedes a route with the same path, even if that also matches on the method, headers or query.
