@@ -57,6 +57,8 @@ pub enum ErrorKind {
         "claim {0} exists, but does not belong to this stack; to use it, declare a volume with `external: true` and `name: {0}`"
     )]
     ForeignClaim(String),
+    #[error("claim {claim} has an invalid annotation {annotation}: {cause}. {remedy}")]
+    InvalidAnnotation { claim: String, annotation: &'static str, cause: Box<str>, remedy: Box<str> },
     #[error(
         "claim {0} is a copy of a volume whose layout is unknown. Give this volume `x-podium: {{directory: data}}` if that volume was a \
          stack's, or `x-podium: {{directory: .}}` to mount the whole claim"

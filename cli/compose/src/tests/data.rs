@@ -362,3 +362,50 @@ fn external_volume_of_an_inactive_service_is_known() {
     let compose = "volumes: {db: {external: true}}\nservices:\n  web: {image: a}\n  tool: {image: a, profiles: [x], volumes: ['db:/db']}";
     assert_eq!(Fixture::new(compose).deploy().external_claims, ["db".to_owned()].into());
 }
+
+/// Sets or removes an annotation of the first existing claim, and returns that claim's name.
+fn annotate_claim(fixture: &mut Fixture, key: &str, value: Option<&str>) -> String {
+    let metadata = &mut fixture.settings.existing.as_mut().unwrap().claims[0].metadata;
+    let annotations = metadata.annotations.as_mut().unwrap();
+    match value {
+        Some(value) => annotations.insert(key.to_owned(), value.to_owned()),
+        None => annotations.remove(key),
+    };
+    metadata.name.clone().unwrap()
+}
+
+#[test]
+fn invalid_targets_are_refused_until_they_are_removed() {
+    const KEY: &str = "podium.dev/stack-targets";
+    for value in ["", "{\"data\":", "[]", "{\"data\":\"/data\"}"] {
+        for volume in ["'./old:/data'", "'./renamed:/data'"] {
+            let mut fixture = Fixture::new(&mounting("'./old:/data'"));
+            fixture.deploy();
+            let claim = annotate_claim(&mut fixture, KEY, Some(value));
+            fixture = fixture.with("compose.yaml", &mounting(volume));
+            let error = fixture.error();
+            assert_eq!(error.lines().count(), 1, "{error}");
+            assert!(error.contains(&format!("claim {claim} has an invalid annotation {KEY}")));
+            assert!(error.contains(&format!("`kubectl annotate -n shop pvc {claim} {KEY}-`")));
+            annotate_claim(&mut fixture, KEY, None);
+            fixture.deploy();
+        }
+    }
+}
+
+#[test]
+fn invalid_source_or_file_hashes_do_not_replace_data_with_the_projects_files() {
+    let shared = "'./certs:/certs', './certs/site.pem:/site.pem:ro'";
+    for (key, volumes) in
+        [("podium.dev/stack-files", shared), ("podium.dev/stack-source", "'./certs:/certs:ro'")]
+    {
+        let mut fixture = Fixture::new(&mounting(shared)).with("certs/site.pem", "first");
+        fixture.deploy();
+        let claim = annotate_claim(&mut fixture, key, Some("damaged"));
+        let error = fixture.with("compose.yaml", &mounting(volumes)).error();
+        assert!(
+            error.contains(&format!("claim {claim} has an invalid annotation {key}")),
+            "{error}"
+        );
+    }
+}

@@ -9,6 +9,7 @@
 
 mod checks;
 mod external;
+mod records;
 mod shared_files;
 mod targets;
 
@@ -73,6 +74,7 @@ impl Claims {
     /// Decides which PersistentVolumeClaims the project needs: one for each named volume, anonymous volume and writable
     /// local path. Reports changes after which a service would lose its data.
     pub(super) fn plan(context: &Context<'_>, mounts: &Mounts<'_>) -> Self {
+        records::check_sources(context);
         let mut claims = Self::default();
         for (key, node) in context.project.root.entries_at("volumes") {
             claims.add_volume(context, key, &Section::new("volume", node, &context.report));

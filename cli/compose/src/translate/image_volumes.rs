@@ -70,6 +70,7 @@ fn runs_image(template: &PodTemplateSpec, image: &str) -> bool {
     containers.any(|container| container.image.as_deref() == Some(image))
 }
 
+/// An invalid value can count as unknown, because the node starts no container whose `VOLUME`s lack their mounts.
 fn read_annotation(template: &PodTemplateSpec) -> Option<BTreeSet<String>> {
     let text = template.metadata.as_ref()?.annotations.as_ref()?.get(IMAGE_VOLUMES)?;
     serde_json::from_str(text).ok()

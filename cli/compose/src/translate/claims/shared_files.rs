@@ -5,13 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Claims, find_existing, is_configuration_file, read_annotation};
+use super::records::{FileHashes, read_hashes};
+use super::{Claims, find_existing, is_configuration_file};
 use crate::files::path_text;
 use crate::translate::mounts::{Mount, Source};
 use crate::translate::{Context, names};
-
-/// The hash that each file had when its claim was created, by its path in the claim.
-type FileHashes = BTreeMap<String, String>;
 
 impl Claims {
     /// Finds the text files that are mounted read-only from a directory with a PVC, and that the user has changed or
@@ -28,11 +26,11 @@ impl Claims {
             let path_in_claim = path_text(&root.to_path_in_claim(path));
             // The file has just been read.
             let hash = names::hash(&context.files.read(path).unwrap_or_default());
-            if self.claims[&root.claim].is_new {
+            let Some(existing) = find_existing(context, &root.claim) else {
                 new_hashes.entry(root.claim.clone()).or_default().insert(path_in_claim, hash);
-            } else if read_hashes(context, &root.claim).unwrap_or_default().get(&path_in_claim)
-                != Some(&hash)
-            {
+                continue;
+            };
+            if read_hashes(context, existing).get(&path_in_claim) != Some(&hash) {
                 self.project_files.insert(path.clone());
             }
         }
@@ -42,10 +40,4 @@ impl Claims {
             }
         }
     }
-}
-
-/// Without a readable record, the files come from the project, with a warning.
-fn read_hashes(context: &Context<'_>, claim: &str) -> Option<FileHashes> {
-    let text = read_annotation(find_existing(context, claim)?, names::FILES)?;
-    serde_json::from_str(text).ok()
 }

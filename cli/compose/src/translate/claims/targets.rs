@@ -1,17 +1,13 @@
 //! Records where the directories of each claim are mounted, and refuses to put an unused directory where data was.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use podium_types::k8s::api::core::v1::PersistentVolumeClaim;
-
+use super::records::{Targets, read_targets};
 use super::{Claims, DATA, find_existing, read_annotation};
 use crate::error::{ErrorKind, Location};
 use crate::translate::mounts::Mount;
 use crate::translate::{Context, archive, names};
-
-/// The value of [`names::TARGETS`]: the paths in containers, by the directory of the claim.
-type Targets = BTreeMap<String, BTreeSet<String>>;
 
 /// A directory of a claim at a path of a container.
 struct MountedDirectory {
@@ -25,7 +21,7 @@ impl Claims {
     /// mounted for the first time where an earlier deployment had data that no service uses any more.
     pub(super) fn record_targets(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
         let mut targets: BTreeMap<String, Targets> = BTreeMap::new();
-        let mut first_uses = Vec::new();
+        let mut own_mounts = Vec::new();
         for mount in mounts {
             for claim_mount in self.list_claim_mounts(mount) {
                 let mounted = MountedDirectory {
@@ -39,17 +35,20 @@ impl Claims {
                     .or_default()
                     .insert(mounted.target.clone());
                 let is_external = claim_mount.claim.object.is_none();
-                let was_mounted = find_existing(context, &mounted.claim)
-                    .is_some_and(|claim| read_targets(claim).contains_key(&mounted.directory));
-                if !is_external && !was_mounted {
-                    first_uses.push((mounted, &mount.location));
+                if !is_external {
+                    own_mounts.push((mounted, &mount.location));
                 }
             }
         }
         if !context.settings.allows_empty_volumes {
             let dropped = list_dropped(context, &targets);
-            for (mounted, location) in &first_uses {
-                check_first_use(context, mounted, location, &dropped);
+            for (mounted, location) in &own_mounts {
+                let was_mounted = find_existing(context, &mounted.claim).is_some_and(|claim| {
+                    read_targets(context, claim).contains_key(&mounted.directory)
+                });
+                if !was_mounted {
+                    check_first_use(context, mounted, location, &dropped);
+                }
             }
         }
         // A claim that nothing mounts keeps its record.
@@ -77,12 +76,6 @@ impl MountedDirectory {
     }
 }
 
-/// A damaged record counts as none, since no deployment could ever repair it otherwise.
-fn read_targets(claim: &PersistentVolumeClaim) -> Targets {
-    let text = read_annotation(claim, names::TARGETS).unwrap_or_default();
-    serde_json::from_str(text).unwrap_or_default()
-}
-
 /// Lists the mounts that earlier deployments recorded on existing PVCs, for the directories that no service will use
 /// any more. `targets` has the project's mounts by PVC.
 fn list_dropped(
@@ -95,7 +88,7 @@ fn list_dropped(
         if is_used_by_inactive_service(context, name) {
             continue;
         }
-        for (directory, earlier_targets) in read_targets(claim) {
+        for (directory, earlier_targets) in read_targets(context, claim) {
             if targets.get(name).is_some_and(|of_claim| of_claim.contains_key(&directory)) {
                 continue;
             }
