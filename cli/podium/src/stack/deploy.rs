@@ -125,8 +125,8 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         ports::wait_for_addresses(&namespace)?
     };
     let endpoints = ports::list_endpoints(&services, &namespace.list_labelled(&["Pod"])?);
-    let mut lines =
-        vec![format!("stack {name} is {}", if options.detach { "deployed" } else { "running" })];
+    let unchecked = &deployment.images.unchecked;
+    let mut lines = vec![format_result(name, options.detach, unchecked)];
     if !endpoints.is_empty() {
         lines.push(ports::format_endpoints(&endpoints));
         if options.target.at.rig(dir).is_some() {
@@ -136,7 +136,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         }
     }
     output::print_result(
-        &json!({"stack": name, "changes": changes, "ports": endpoints}),
+        &json!({"stack": name, "changes": changes, "ports": endpoints, "uncheckedServices": unchecked}),
         lines.join("\n"),
     )
 }
@@ -365,6 +365,18 @@ fn store_logins(namespace: &Namespace<'_>, checked: &Checked) -> anyhow::Result<
     }
 }
 
+/// Returns the first line of the result. `unchecked` has the services whose image could not be compared with its tag.
+fn format_result(stack: &str, is_detached: bool, unchecked: &BTreeSet<String>) -> String {
+    let state = if is_detached { "deployed" } else { "running" };
+    if unchecked.is_empty() {
+        return format!("stack {stack} is {state}");
+    }
+    let services = unchecked.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+    format!(
+        "stack {stack} is {state}, but the images of these services were not checked and may be outdated: {services}"
+    )
+}
+
 fn report_image_volumes(service: &str, paths: &BTreeSet<String>) {
     let message = if paths.is_empty() {
         format!("the image of {service} no longer needs a volume")
@@ -410,4 +422,18 @@ fn print_plan(plan: &Plan) -> anyhow::Result<()> {
         .collect();
     let words = if lines.is_empty() { "nothing would change".to_owned() } else { lines.join("\n") };
     output::print_result(&json!({"changes": changes}), words)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn result_names_the_services_whose_images_were_not_checked() {
+        assert_eq!(format_result("shop", false, &BTreeSet::new()), "stack shop is running");
+        assert_eq!(
+            format_result("shop", true, &["web", "db"].map(str::to_owned).into()),
+            "stack shop is deployed, but the images of these services were not checked and may be outdated: db, web"
+        );
+    }
 }

@@ -34,6 +34,8 @@ pub(super) struct ImageReports {
     pub(super) volumes: BTreeMap<String, BTreeSet<String>>,
     /// The last run of each workload whose image name now leads to another digest.
     outdated: BTreeMap<String, Run>,
+    /// The workloads with an image that could not be compared with its tag.
+    pub(super) unchecked: BTreeSet<String>,
 }
 
 struct Check<'a> {
@@ -71,6 +73,7 @@ pub(super) fn check_all(
         .collect();
     namespace.delete(&leftovers, deadline)?;
     let removes_workloads = plan.obsolete.iter().any(|object| WORKLOADS.contains(&kind_of(object)));
+    let mut reports = ImageReports::default();
     let mut checks = Vec::new();
     for (workload, change) in stack.workloads.iter().zip(&plan.workloads) {
         let mut targets =
@@ -86,13 +89,15 @@ pub(super) fn check_all(
                     checks.push(Check { workload, run, pod });
                 }
                 Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
-                    warn_of_skip(workload, &format!("{error:#}"));
+                    reports.skip(workload, run.as_ref(), &format!("{error:#}"));
                 }
                 Err(error) => return Err(error).with_context(|| workload.location.to_string()),
             }
         }
     }
-    let reports = progress::during("checking the images", || collect(namespace, &checks, deadline));
+    let result = progress::during("checking the images", || {
+        collect(namespace, &checks, &mut reports, deadline)
+    });
     for check in &checks {
         let path = namespace.path("Pod", name_of(&check.pod));
         let deletion = namespace.api.send("DELETE", &path, &json!({"gracePeriodSeconds": 0}));
@@ -100,14 +105,7 @@ pub(super) fn check_all(
             warn(&format!("cannot delete {}: {error:#}", describe(&check.pod)));
         }
     }
-    reports
-}
-
-fn warn_of_skip(workload: &Workload, cause: &str) {
-    warn(&format!(
-        "{}: cannot check the image in advance, so a moved tag is not deployed: {cause}",
-        workload.location
-    ));
+    result.map(|()| reports)
 }
 
 /// Returns a pod with the workload's new image and only the settings that pulls and Pod Security need. It runs on the
@@ -153,10 +151,10 @@ fn build_pod(workload: &Value, index: usize, beside: Option<&Value>) -> Value {
 fn collect(
     namespace: &Namespace<'_>,
     checks: &[Check<'_>],
+    reports: &mut ImageReports,
     deadline: Instant,
-) -> anyhow::Result<ImageReports> {
+) -> anyhow::Result<()> {
     let started = Instant::now();
-    let mut reports = ImageReports::default();
     for check in checks {
         let path = namespace.path("Pod", name_of(&check.pod));
         let location = &check.workload.location;
@@ -170,10 +168,18 @@ fn collect(
                     bail!("{location}: {}", output::sanitize(message))
                 }
                 CheckState::Rejected => {
-                    break warn_of_skip(check.workload, text(&pod, "/status/message"));
+                    break reports.skip(
+                        check.workload,
+                        check.run.as_ref(),
+                        text(&pod, "/status/message"),
+                    );
                 }
                 CheckState::Unreported if started.elapsed() >= FIRST_STATUS_TIMEOUT => {
-                    break warn_of_skip(check.workload, "no node has started the check");
+                    break reports.skip(
+                        check.workload,
+                        check.run.as_ref(),
+                        "no node has started the check",
+                    );
                 }
                 _ if Instant::now() >= deadline => {
                     return Err(ExitReason::Late
@@ -183,7 +189,7 @@ fn collect(
             }
         }
     }
-    Ok(reports)
+    Ok(())
 }
 
 fn read_state(pod: &Value) -> CheckState<'_> {
@@ -212,6 +218,17 @@ impl ImageReports {
         {
             progress::note(format!("the image of {service} has changed"));
         }
+    }
+
+    /// Records a check that could not be made. Only a workload that has a `run` can be behind its tag.
+    fn skip(&mut self, workload: &Workload, run: Option<&Run>, cause: &str) {
+        let mut consequence = "";
+        if run.is_some() {
+            self.unchecked.insert(workload.object.name().to_owned());
+            consequence = ", so a moved tag is not deployed";
+        }
+        let location = &workload.location;
+        warn(&format!("{location}: cannot check the image in advance{consequence}: {cause}"));
     }
 
     /// Returns a text for each workload with a moved tag, which differs from that of any earlier move.
