@@ -1,6 +1,7 @@
 //! `podium stack deploy`: translate, check, build, check the images, apply, wait and prune.
 //!
-//! Nothing changes until the checks and builds have passed. Every step can be repeated, so an interrupted deployment is finished by the next.
+//! Nothing changes until the checks and builds have passed, except the registry logins that the image checks need. Every
+//! step can be repeated, so an interrupted deployment is finished by the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -114,9 +115,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let deadline = Instant::now() + options.timeout;
     let has_new_logins = store_logins(&namespace, &checked)?;
     deployment.images = images::check_all(&namespace, &checked.stack, &checked.plan, deadline)
-        .context("the stack was not changed")?;
+        .with_context(|| describe_refusal(has_new_logins))?;
     if has_new_logins || !deployment.images.volumes.is_empty() {
-        checked = deployment.check().context("the stack was not changed")?;
+        checked = deployment.check().with_context(|| describe_refusal(has_new_logins))?;
     }
     let changes = deployment.apply(checked, deadline)?;
     let services = if options.detach {
@@ -365,6 +366,18 @@ fn store_logins(namespace: &Namespace<'_>, checked: &Checked) -> anyhow::Result<
     }
 }
 
+/// Describes the state in which a refusal leaves the stack after [`store_logins`].
+fn describe_refusal(has_new_logins: bool) -> String {
+    if has_new_logins {
+        format!(
+            "the stack was not changed, except that secret/{} now has this host's registry logins",
+            registry::SECRET
+        )
+    } else {
+        "the stack was not changed".to_owned()
+    }
+}
+
 /// Returns the first line of the result. `unchecked` has the services whose image could not be compared with its tag.
 fn format_result(stack: &str, is_detached: bool, unchecked: &BTreeSet<String>) -> String {
     let state = if is_detached { "deployed" } else { "running" };
@@ -427,6 +440,15 @@ fn print_plan(plan: &Plan) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refusal_mentions_stored_logins() {
+        assert_eq!(describe_refusal(false), "the stack was not changed");
+        assert_eq!(
+            describe_refusal(true),
+            "the stack was not changed, except that secret/stack-registry-auth now has this host's registry logins"
+        );
+    }
 
     #[test]
     fn result_names_the_services_whose_images_were_not_checked() {
