@@ -45,6 +45,13 @@ struct Check<'a> {
     pod: Value,
 }
 
+/// A strategic merge patch of one object.
+struct Patch<'a> {
+    kind: &'static str,
+    name: &'a str,
+    body: Value,
+}
+
 #[derive(Debug, PartialEq, Eq)]
 enum CheckState<'a> {
     /// The node has not seen the pod.
@@ -236,24 +243,64 @@ impl ImageReports {
         self.outdated.iter().map(|(service, run)| (service.clone(), run.uid.clone())).collect()
     }
 
-    /// Gives the ReplicaSet that a Deployment has just left the digest that it ran. A rollback to it would otherwise get
-    /// the new image too.
-    pub(super) fn pin_previous_image(
+    /// Gives a Deployment's current ReplicaSet the digest that it runs, if its tag has moved. A rollback to it would
+    /// otherwise get the new image too. The Deployment is then paused, and its update must follow to resume it.
+    pub(super) fn pin_running_image(
         &self,
         namespace: &Namespace<'_>,
         service: &str,
     ) -> anyhow::Result<()> {
-        let Some(Run { replica_set: Some(name), image_id, .. }) = self.outdated.get(service) else {
-            return Ok(());
-        };
-        let template = json!({"spec": {"containers": [{"name": service, "image": image_id}]}});
-        namespace.patch("ReplicaSet", name, &json!({"spec": {"template": template}}))
+        let Some(run) = self.outdated.get(service) else { return Ok(()) };
+        for Patch { kind, name, body } in plan_pin(service, run) {
+            namespace.patch(kind, name, &body)?;
+        }
+        Ok(())
     }
+}
+
+/// Returns the writes that pin a run's image, in their order.
+///
+/// The pinned ReplicaSet no longer matches the Deployment, whose controller would replace it at once unless it is
+/// paused. The pods and the Deployment's template stay, so after an interruption the next check finds the same run.
+fn plan_pin<'a>(service: &'a str, run: &'a Run) -> Vec<Patch<'a>> {
+    let Some(replica_set) = &run.replica_set else { return Vec::new() };
+    let template = json!({"spec": {"containers": [{"name": service, "image": run.image_id}]}});
+    vec![
+        Patch { kind: "Deployment", name: service, body: json!({"spec": {"paused": true}}) },
+        Patch {
+            kind: "ReplicaSet",
+            name: replica_set,
+            body: json!({"spec": {"template": template}}),
+        },
+    ]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pin_pauses_the_deployment_first_and_is_repeated_after_an_interruption() {
+        // After an interruption, the pinned ReplicaSet may have replaced a pod with one that names the digest.
+        for image in ["app", "app@1"] {
+            let deployment = json!({"metadata": {"name": "web"}, "spec": {"paused": true}});
+            let pods = [json!({
+                "metadata": {"labels": {names::SERVICE: "web"}, "ownerReferences": [{"kind": "ReplicaSet", "name": "web-1"}]},
+                "spec": {"containers": [{"image": image}]},
+                "status": {"containerStatuses": [{"imageID": "app@1"}]},
+            })];
+            let run = runs::list_targets(&deployment, &pods).remove(0).run.expect("a run");
+            assert!(run.is_outdated_by("app", "app@2"));
+            let [pause, pin] = &plan_pin("web", &run)[..] else { panic!("two writes") };
+            assert_eq!((pause.kind, pause.name), ("Deployment", "web"));
+            assert_eq!(pause.body, json!({"spec": {"paused": true}}));
+            assert_eq!((pin.kind, pin.name), ("ReplicaSet", "web-1"));
+            assert_eq!(
+                pin.body["spec"]["template"]["spec"]["containers"],
+                json!([{"name": "web", "image": "app@1"}])
+            );
+        }
+    }
 
     #[test]
     fn state_follows_the_containers_status() {

@@ -154,10 +154,10 @@ impl Rollout<'_> {
         if change.action == Action::Replace {
             self.namespace.delete(&Vec::from_iter(&change.live), self.deadline)?;
         }
-        change.apply(self.namespace)?;
         if change.action == Action::Update {
-            self.images.pin_previous_image(self.namespace, service.name())?;
+            self.images.pin_running_image(self.namespace, service.name())?;
         }
+        change.apply(self.namespace)?;
         super::deploy::report_change(change);
         service.is_applied = true;
         Ok(())
