@@ -21,7 +21,7 @@ use super::namespace::{
 };
 use super::plan::{self, Action, Change, Plan, Planner};
 use super::ports::{self, Pool};
-use super::project::{self, HostFiles, ProjectArgs};
+use super::project::{self, HostFiles, ProjectArgs, Warnings};
 use super::rollout::{Outcome, Rollout};
 use super::{StackArgs, neighbours, obsolete, registry, remove};
 use crate::cluster::objects::{MACHINES, text};
@@ -73,6 +73,7 @@ struct Deployment<'a> {
     images: ImageReports,
     /// The workloads that have been created or updated.
     applied: BTreeSet<String>,
+    warnings: Warnings,
 }
 
 /// The result of the checks.
@@ -99,6 +100,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         built_images: BTreeMap::new(),
         images: ImageReports::default(),
         applied: BTreeSet::new(),
+        warnings: Warnings::default(),
     };
     let mut checked = deployment.check().context("nothing was changed")?;
     project::print_warnings(&checked.stack.warnings);
@@ -177,12 +179,16 @@ impl Deployment<'_> {
         neighbours::check_ports(self.namespace, &stack.ports)?;
         self.pool.check_new_ports(&live, &stack.ports)?;
         neighbours::check_external_networks(self.namespace, &stack.external_networks)?;
-        let secret = self.options.with_registry_auth.then(|| registry::build_secret(&stack, name));
+        let secret = self
+            .options
+            .with_registry_auth
+            .then(|| registry::build_secret(&stack, name, &self.warnings));
         let planner = Planner {
             namespace: self.namespace,
             dry_run_namespace: if has_namespace { name } else { "default" },
             live: &live,
             applied: &self.applied,
+            warnings: &self.warnings,
             removed_services: plan::list_removed_services(
                 &live,
                 &stack,

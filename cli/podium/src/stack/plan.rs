@@ -11,6 +11,7 @@ use super::namespace::{
     if_permitted, is_terminating, kind_of, label, name_of,
 };
 use super::obsolete::holds_node_port;
+use super::project::Warnings;
 use super::state::has_condition;
 use crate::cluster::objects::{list, text};
 use crate::connect::api;
@@ -59,6 +60,7 @@ pub(super) struct Planner<'a> {
     pub(super) applied: &'a BTreeSet<String>,
     /// The result of [`list_removed_services`].
     pub(super) removed_services: Vec<Value>,
+    pub(super) warnings: &'a Warnings,
 }
 
 impl Planner<'_> {
@@ -113,7 +115,7 @@ impl Planner<'_> {
             .filter(|name| mounted.contains(name))
             .collect();
         if !lost.is_empty() {
-            super::project::warn(&format!(
+            self.warnings.warn(&format!(
                 "the volume {} was deleted, and starts anew; `podium trash list` shows whether its data is still there",
                 lost.join(", ")
             ));
@@ -204,7 +206,7 @@ impl Planner<'_> {
         if change.live.as_ref().is_some_and(|live| try_pod(live).is_err())
             && !self.namespace.list(&["ResourceQuota"])?.is_empty()
         {
-            super::project::warn(&format!(
+            self.warnings.warn(&format!(
                 "cannot check the new pods of {}: {error:#}",
                 name_of(&change.desired)
             ));

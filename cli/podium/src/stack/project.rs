@@ -1,5 +1,7 @@
 //! The options that select a Compose project, and its files on this host.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -36,6 +38,25 @@ pub(super) struct ProjectArgs {
 /// This host's file system, in which the file `-` of the working directory is standard input.
 pub(super) struct HostFiles {
     input: Option<(PathBuf, Vec<u8>)>,
+}
+
+/// Prints each warning once, although a deployment repeats its checks.
+#[derive(Default)]
+pub(super) struct Warnings {
+    printed: RefCell<BTreeSet<String>>,
+}
+
+impl Warnings {
+    pub(super) fn warn(&self, message: &str) {
+        if self.record(message) {
+            warn(message);
+        }
+    }
+
+    /// Returns whether the message is new.
+    fn record(&self, message: &str) -> bool {
+        self.printed.borrow_mut().insert(message.to_owned())
+    }
 }
 
 impl ProjectArgs {
@@ -128,5 +149,17 @@ impl Files for HostFiles {
 
     fn list(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_warning_is_printed_once() {
+        let warnings = Warnings::default();
+        let printed = ["lost", "quota", "lost"].map(|message| warnings.record(message));
+        assert_eq!(printed, [true, true, false]);
     }
 }

@@ -6,12 +6,13 @@ use podium_compose::{Stack, names};
 use podium_images::Reference;
 use serde_json::{Map, Value, json};
 
+use super::project::Warnings;
 use crate::cluster::load_image;
 use crate::cluster::objects::text;
 
 pub(super) const SECRET: &str = "stack-registry-auth";
 
-pub(super) fn build_secret(stack: &Stack, namespace: &str) -> Value {
+pub(super) fn build_secret(stack: &Stack, namespace: &str, warnings: &Warnings) -> Value {
     let mut logins = Map::new();
     for workload in &stack.workloads {
         let object = workload.object.to_json();
@@ -28,7 +29,7 @@ pub(super) fn build_secret(stack: &Stack, namespace: &str) -> Value {
         }
     }
     if logins.is_empty() {
-        super::project::warn(
+        warnings.warn(
             "this host has no login for the registries of the stack's images; run `docker login`",
         );
     }
