@@ -67,6 +67,14 @@ fn writable_directory_is_copied_only_once() {
 }
 
 #[test]
+fn missing_path_becomes_a_directory_with_one_warning() {
+    let mut fixture = Fixture::new(&mounting("'./app.conf:/app.conf'"));
+    let warnings = fixture.deploy().warnings();
+    assert!(warnings.contains("./app.conf does not exist, so it becomes an empty directory"));
+    assert_eq!(fixture.deploy().warnings(), "");
+}
+
+#[test]
 fn read_only_directory_follows_the_project() {
     let mut fixture = Fixture::new(&mounting("'./site:/site:ro'")).with("site/index.html", "old");
     let first = fixture.deploy();

@@ -318,7 +318,8 @@ impl Claims {
             if self.find_claimed_path(path).is_some() || is_configuration_file(context, path) {
                 continue;
             }
-            if *must_exist && matches!(context.files.info(path), Ok(None)) {
+            let is_missing = matches!(context.files.info(path), Ok(None));
+            if *must_exist && is_missing {
                 context
                     .report
                     .fail(read_error(&mount.location, path)(std::io::ErrorKind::NotFound.into()));
@@ -345,6 +346,12 @@ impl Claims {
                 // The user may expect a path outside the project to be one on the machines.
                 None if !portable.starts_with('.') => {
                     context.report.warn(&mount.location, format!("{portable} becomes the new, empty claim {name}, not a path on the machines"));
+                }
+                None if is_missing => {
+                    let message = format!(
+                        "{portable} does not exist, so it becomes an empty directory in the new claim {name}"
+                    );
+                    context.report.warn(&mount.location, message);
                 }
                 None => {}
             }
