@@ -7,6 +7,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use http::Request;
+use http::header::{CONTENT_LENGTH, EXPECT};
 use podium_image::cpio::Tree;
 use podium_image::derive::{self, Change};
 use podium_init::os_image::OsVersion;
@@ -99,21 +101,17 @@ impl NextVersion {
 
     /// Uploads the image to one machine, which validates it and shares it with the others.
     pub fn upload(&self, rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
-        let mut session = rig.cluster.api()?.session()?;
-        let head = format!(
-            "POST {MACHINES}/{}/image?digest={} HTTP/1.1\r\nHost: podium\r\n\
-             Content-Length: {}\r\nExpect: 100-continue\r\n\r\n",
-            machine_name(machine),
-            self.digest,
-            self.image.len()
-        );
-        session.send_raw(head.as_bytes())?;
-        let mut answer = session.answer()?;
-        if answer.status == 100 {
-            session.send_raw(&self.image)?;
-            answer = session.answer()?;
-        }
-        answer.json().map(drop)
+        let path = format!("{MACHINES}/{}/image?digest={}", machine_name(machine), self.digest);
+        let head = Request::post(path)
+            .header(CONTENT_LENGTH, self.image.len())
+            .header(EXPECT, "100-continue")
+            .body(())?;
+        let mut upload = match rig.cluster.api()?.session()?.begin(head)?.wait_for_continue()? {
+            Ok(upload) => upload,
+            Err(response) => return response.json().map(drop),
+        };
+        upload.write(self.image.clone())?;
+        upload.finish()?.json().map(drop)
     }
 
     /// Requests a cluster upgrade to this version.

@@ -15,6 +15,8 @@ use rustls::{ClientConfig, RootCertStore};
 use serde_json::Value;
 
 mod ca_discovery;
+mod exchange;
+mod request_body;
 mod session;
 #[cfg(test)]
 mod tests;
@@ -22,6 +24,7 @@ mod transport;
 mod verifier;
 
 pub use ca_discovery::cluster_authority;
+pub use exchange::Exchange;
 pub use session::{AbortHandle, Events, Session};
 
 /// An emulated machine can take seconds to respond while it boots.

@@ -26,7 +26,9 @@ use crate::{cluster_name, progress, rig};
 
 pub(crate) mod api;
 mod login;
+mod request;
 mod servers;
+mod upload;
 
 pub(crate) use api::Api;
 pub(crate) use servers::PORT;

@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use http::Request;
+use http::header::{CONTENT_LENGTH, EXPECT};
 use podium_client::https::{HttpResponse, HttpsClient};
 use podium_init::config::LEVEL;
 use podium_init::os_image::{HEAD_BYTES, STORE_LEVEL, signed_line};
@@ -58,21 +60,21 @@ fn sign(key: &Ed25519KeyPair, sha256: [u8; 32]) -> String {
 
 /// Uploads an image, sending the body only if the server asks for it. An early rejection requires a new request.
 fn send(api: &HttpsClient, offer: &ImageUpload) -> anyhow::Result<HttpResponse> {
-    let mut session = api.session()?;
     let ImageUpload { body, length, digest, signature } = offer;
     let signature = signature.as_deref().unwrap_or_default();
     let signature = signature.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D");
-    let head = format!(
-        "POST /apis/podium.dev/v1/machines/n1/image?digest={digest}&signature={signature} HTTP/1.1\r\n\
-         Host: n1\r\nContent-Length: {length}\r\nExpect: 100-continue\r\n\r\n"
-    );
-    session.send_raw(head.as_bytes())?;
-    let answer = session.answer()?;
-    if answer.status != 100 {
-        return Ok(answer);
-    }
-    session.send_raw(body)?;
-    session.answer()
+    let path =
+        format!("/apis/podium.dev/v1/machines/n1/image?digest={digest}&signature={signature}");
+    let head = Request::post(path)
+        .header(CONTENT_LENGTH, *length)
+        .header(EXPECT, "100-continue")
+        .body(())?;
+    let mut upload = match api.session()?.begin(head)?.wait_for_continue()? {
+        Ok(upload) => upload,
+        Err(response) => return Ok(response),
+    };
+    upload.write(body.clone())?;
+    upload.finish()
 }
 
 /// Returns the names of the checks that rejected an image.

@@ -6,31 +6,28 @@ use std::io::{self, BufRead as _, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use hyper::body::{Body as _, Bytes, Incoming};
 use hyper::client::conn::http1::SendRequest;
-use hyper::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, HOST, TRANSFER_ENCODING};
+use hyper::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, TRANSFER_ENCODING};
 use hyper::{Request, Response, StatusCode};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 
+use super::request_body::RequestBody;
 use super::transport::Transport;
 use super::{HttpResponse, HttpsClient, RESPONSE_TIMEOUT};
 
-type ResponseFuture =
+pub(super) type ResponseFuture =
     Pin<Box<dyn Future<Output = hyper::Result<Response<Incoming>>> + Send + Sync>>;
 
 /// A connection that is kept open between requests.
 pub struct Session {
-    transport: Transport,
-    sender: SendRequest<String>,
-    /// The final response to a raw request, while the caller handles its `100 Continue`.
-    continued: Option<ResponseFuture>,
+    pub(super) transport: Transport,
+    sender: SendRequest<RequestBody>,
     host: String,
     /// Size limit for one response or one line.
     bytes_max: usize,
@@ -60,7 +57,6 @@ impl HttpsClient {
         Ok(Session {
             transport,
             sender,
-            continued: None,
             host: self.address.to_string(),
             bytes_max: usize::MAX,
             stale_warning: None,
@@ -110,43 +106,23 @@ impl Session {
         path: &str,
         body: &Value,
     ) -> anyhow::Result<HttpResponse> {
-        let response = self.send(method, path, body)?;
+        self.send(build_json_request(method, path, body)?)
+    }
+
+    /// Like [`Self::request`], for any request. It adds `Content-Length`, and `Host` if that is missing.
+    pub fn send(&mut self, request: Request<Vec<u8>>) -> anyhow::Result<HttpResponse> {
+        let response = self.fetch_head(request)?;
         self.read_body(response)
     }
 
     /// Starts a watch. A status other than 200 is returned as the inner error.
     pub fn watch(mut self, path: &str) -> anyhow::Result<Result<Events, u16>> {
-        let response = self.send("GET", path, &Value::Null)?;
+        let response = self.fetch_head(build_json_request("GET", path, &Value::Null)?)?;
         if response.status() != StatusCode::OK {
             return Ok(Err(response.status().as_u16()));
         }
         ensure!(is_chunked(&response), "the watch response is not chunked");
         Ok(Ok(self.into_events(response)))
-    }
-
-    /// Sends raw bytes: a request or part of one. [`Self::answer`] or [`Self::events`] reads the response.
-    pub fn send_raw(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        self.write_all(bytes)?;
-        Ok(self.flush()?)
-    }
-
-    /// Reads the next response to a raw request. After status 100, send the body and call this again.
-    pub fn answer(&mut self) -> anyhow::Result<HttpResponse> {
-        match self.read_raw_response()? {
-            Some(response) => self.read_body(response),
-            None => Ok(HttpResponse { status: StatusCode::CONTINUE.as_u16(), body: Vec::new() }),
-        }
-    }
-
-    /// Reads the headers of a streaming response to a raw request. A fixed-length or non-200 response is returned as
-    /// the inner error.
-    pub fn events(mut self) -> anyhow::Result<Result<Events, HttpResponse>> {
-        let response = self.read_raw_response()?.context("unexpected 100 Continue")?;
-        if response.status() == StatusCode::OK && is_chunked(&response) {
-            Ok(Ok(self.into_events(response)))
-        } else {
-            self.read_body(response).map(Err)
-        }
     }
 
     /// Returns the server's certificate, once the TLS handshake is complete.
@@ -155,66 +131,30 @@ impl Session {
     }
 
     /// Sends a request and reads the response headers.
-    fn send(
-        &mut self,
-        method: &str,
-        path: &str,
-        body: &Value,
-    ) -> anyhow::Result<Response<Incoming>> {
-        let body = if body.is_null() { String::new() } else { body.to_string() };
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(HOST, &self.host)
-            .header(ACCEPT, "application/json")
-            .header(CONTENT_TYPE, "application/json")
-            .header(CONTENT_LENGTH, body.len())
-            .body(body)
-            .with_context(|| format!("invalid request: {method} {path:?}"))?;
-        let mut response = self.enqueue(request)?;
+    fn fetch_head(&mut self, request: Request<Vec<u8>>) -> anyhow::Result<Response<Incoming>> {
+        let (mut head, content) = request.into_parts();
+        head.headers.insert(CONTENT_LENGTH, content.len().into());
+        let body = RequestBody::default();
+        body.push(content.into());
+        body.finish();
+        let mut response = self.enqueue(Request::from_parts(head, body))?;
         self.transport.block_on(|context| response.as_mut().poll(context))
     }
 
-    fn enqueue(&mut self, request: Request<String>) -> anyhow::Result<ResponseFuture> {
+    pub(super) fn enqueue(
+        &mut self,
+        mut request: Request<RequestBody>,
+    ) -> anyhow::Result<ResponseFuture> {
+        request.headers_mut().entry(HOST).or_insert(HeaderValue::from_str(&self.host)?);
         self.transport.block_on(|context| self.sender.poll_ready(context))?;
         Ok(Box::pin(self.sender.send_request(request)))
     }
 
-    /// Reads the response headers for a raw request. Returns `None` for `100 Continue`.
-    fn read_raw_response(&mut self) -> anyhow::Result<Option<Response<Incoming>>> {
-        let may_continue = Arc::new(AtomicBool::new(false));
-        let mut pending = match self.continued.take() {
-            Some(pending) => pending,
-            None => self.expect_response(Arc::clone(&may_continue))?,
-        };
-        let response = self.transport.block_on(|context| {
-            if may_continue.load(Ordering::Relaxed) {
-                return Poll::Ready(Ok(None));
-            }
-            pending.as_mut().poll(context).map_ok(Some)
-        })?;
-        if response.is_none() {
-            self.continued = Some(pending);
-        }
-        Ok(response)
-    }
-
-    /// Makes hyper read the response to a raw request, and set `may_continue` on `100 Continue`. hyper only reads
-    /// responses to its own requests, so it gets a placeholder that is not sent.
-    fn expect_response(&mut self, may_continue: Arc<AtomicBool>) -> anyhow::Result<ResponseFuture> {
-        let mut placeholder = Request::new(String::new());
-        hyper::ext::on_informational(&mut placeholder, move |response| {
-            if response.status() == StatusCode::CONTINUE {
-                may_continue.store(true, Ordering::Relaxed);
-            }
-        });
-        let pending = self.enqueue(placeholder)?;
-        self.transport.discard_request();
-        Ok(pending)
-    }
-
     /// Reads the whole body, up to the size limit, and updates `stale_warning`.
-    fn read_body(&mut self, response: Response<Incoming>) -> anyhow::Result<HttpResponse> {
+    pub(super) fn read_body(
+        &mut self,
+        response: Response<Incoming>,
+    ) -> anyhow::Result<HttpResponse> {
         let (head, mut incoming) = response.into_parts();
         let warning = head.headers.get("podium-stale");
         self.stale_warning =
@@ -242,13 +182,24 @@ impl Session {
         Ok(())
     }
 
-    fn into_events(self, response: Response<Incoming>) -> Events {
+    pub(super) fn into_events(self, response: Response<Incoming>) -> Events {
         Events { session: self, body: response.into_body(), unread: Bytes::new() }
     }
 }
 
+fn build_json_request(method: &str, path: &str, body: &Value) -> anyhow::Result<Request<Vec<u8>>> {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    Request::builder()
+        .method(method)
+        .uri(path)
+        .header(ACCEPT, "application/json")
+        .header(CONTENT_TYPE, "application/json")
+        .body(body.into_bytes())
+        .with_context(|| format!("invalid request: {method} {path:?}"))
+}
+
 /// Whether the body is chunked, which lets the client tell the end of a stream from a lost connection.
-fn is_chunked(response: &Response<Incoming>) -> bool {
+pub(super) fn is_chunked(response: &Response<Incoming>) -> bool {
     let coding = response.headers().get(TRANSFER_ENCODING);
     coding.is_some_and(|coding| coding.as_bytes().eq_ignore_ascii_case(b"chunked"))
 }

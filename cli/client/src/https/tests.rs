@@ -4,6 +4,8 @@ use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::net::TcpListener;
 use std::sync::mpsc::{self, Receiver, Sender};
 
+use hyper::Request;
+use hyper::header::{CONNECTION, CONTENT_LENGTH, EXPECT, UPGRADE};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::json;
 
@@ -11,6 +13,7 @@ use super::*;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi";
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
+const CONTINUE: &str = "HTTP/1.1 100 Continue\r\n\r\n";
 /// In a script: read a request and send nothing.
 const NO_RESPONSE: &str = "";
 
@@ -75,13 +78,28 @@ fn serve(
     Ok(())
 }
 
-/// Reads lines up to an empty one, and the body if there is a length. Returns the first line.
+/// Reads lines up to an empty one, and the body if there is a length and no `Expect`. Returns the first line. The
+/// text of a deferred body counts as the next request, and is returned whole.
 fn read_request(stream: &mut BufReader<impl Read>) -> Option<String> {
     let lines = stream.by_ref().lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    let Some(first_line) = head.first()?.strip_suffix(" HTTP/1.1") else {
+        return Some(head.join("|"));
+    };
     let length = head.iter().find_map(|line| line.strip_prefix("content-length: "));
-    stream.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())]).ok()?;
-    Some(head.first()?.trim_end_matches(" HTTP/1.1").to_owned())
+    if !head.iter().any(|line| line == "expect: 100-continue") {
+        stream.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())]).ok()?;
+    }
+    Some(first_line.to_owned())
+}
+
+/// Sends the headers of an upload, which is chunked if it has no length.
+fn begin_upload(server: &Server, length: Option<u64>) -> Result<Exchange, HttpResponse> {
+    let mut head = Request::post("/file").header(EXPECT, "100-continue");
+    if let Some(length) = length {
+        head = head.header(CONTENT_LENGTH, length);
+    }
+    server.connect().begin(head.body(()).unwrap()).unwrap().wait_for_continue().unwrap()
 }
 
 #[test]
@@ -197,29 +215,71 @@ fn open_stream_yields_lines_until_it_is_aborted() {
 #[test]
 fn truncated_download_is_an_error() {
     let server = Server::start(&[&[&format!("{CHUNKED}2\r\nhi\r\n")]]);
-    let mut session = server.connect();
-    session.send_raw(b"GET / HTTP/1.1\r\n\r\n").unwrap();
+    let exchange = server.connect().begin(Request::new(())).unwrap();
     let mut copy = Vec::new();
-    session.events().unwrap().unwrap().copy_to(&mut copy).unwrap_err();
+    exchange.events().unwrap().unwrap().copy_to(&mut copy).unwrap_err();
     assert_eq!(copy, b"hi");
 }
 
 #[test]
-fn raw_requests_get_continue_and_stale_warnings() {
+fn stale_warning_is_that_of_the_last_response() {
     let stale = "HTTP/1.1 200 OK\r\nPodium-Stale: no leader\r\nContent-Length: 0\r\n\r\n";
-    let server = Server::start(&[&[stale, "HTTP/1.1 100 Continue\r\n\r\n", OK, OK]]);
+    let server = Server::start(&[&[stale, OK]]);
     let mut session = server.connect();
-    for (text, status, warning) in [
-        ("GET /a", 200, Some("no leader")),
-        ("POST /b", 100, Some("no leader")),
-        ("body", 200, None),
-        ("GET /c", 200, None),
-    ] {
-        session.send_raw(format!("{text}\r\n\r\n").as_bytes()).unwrap();
-        assert_eq!(session.answer().unwrap().status, status);
+    for warning in [Some("no leader"), None] {
+        session.send(Request::new(Vec::new())).unwrap();
         assert_eq!(session.stale_warning.as_deref(), warning);
     }
-    assert_eq!(server.received(), ["0: GET /a", "0: POST /b", "0: body", "0: GET /c"]);
+}
+
+#[test]
+fn upload_with_a_length_is_sent_as_it_is_written() {
+    let server = Server::start(&[&[CONTINUE, NO_RESPONSE, OK]]);
+    let mut upload = begin_upload(&server, Some(10)).unwrap();
+    upload.write(b"one\n\n".to_vec()).unwrap();
+    for expected in ["0: POST /file", "0: one"] {
+        assert_eq!(server.requests.recv_timeout(RESPONSE_TIMEOUT).unwrap(), expected);
+    }
+    upload.write(b"two\n\n".to_vec()).unwrap();
+    upload.write(b"excess".to_vec()).unwrap_err();
+    assert_eq!(upload.finish().unwrap().body, b"hi");
+    assert_eq!(server.received(), ["0: two"]);
+}
+
+#[test]
+fn upload_without_a_length_is_chunked() {
+    let server = Server::start(&[&[CONTINUE, OK]]);
+    let mut upload = begin_upload(&server, None).unwrap();
+    let large = "x".repeat(1 << 20);
+    for chunk in ["one", "", &large] {
+        upload.write(chunk.into()).unwrap();
+    }
+    assert_eq!(upload.finish().unwrap().body, b"hi");
+    assert!(server.received() == ["0: POST /file", &format!("0: 3|one|100000|{large}|0")]);
+}
+
+#[test]
+fn abandoned_upload_has_no_last_chunk() {
+    let server = Server::start(&[&[CONTINUE, NO_RESPONSE]]);
+    begin_upload(&server, None).unwrap().write(b"one".to_vec()).unwrap();
+    assert_eq!(server.requests.iter().collect::<Vec<_>>(), ["0: POST /file", "0: 3|one"]);
+}
+
+#[test]
+fn upload_that_is_shorter_than_its_length_fails() {
+    let server = Server::start(&[&[CONTINUE, OK]]);
+    let mut upload = begin_upload(&server, Some(10)).unwrap();
+    upload.write(b"one".to_vec()).unwrap();
+    upload.finish().unwrap_err();
+}
+
+#[test]
+fn declined_upload_returns_the_response() {
+    let refusal = "HTTP/1.1 422 No\r\nConnection: close\r\nContent-Length: 4\r\n\r\nfull";
+    for text in [refusal, &format!("{CONTINUE}{refusal}")] {
+        let response = begin_upload(&Server::start(&[&[text]]), Some(10)).unwrap_err();
+        assert_eq!((response.status, response.body.as_slice()), (422, &b"full"[..]));
+    }
 }
 
 #[test]
@@ -227,10 +287,11 @@ fn upgrade_keeps_the_bytes_after_the_headers() {
     let early = "x".repeat(12_000);
     let upgrade = format!("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\r\n{early}");
     let server = Server::start(&[&[&upgrade, "late"]]);
-    let mut session = server.connect();
-    session.send_raw(b"GET / HTTP/1.1\r\n\r\n").unwrap();
-    assert_eq!(session.answer().unwrap().status, 101);
-    session.send_raw(b"frame\r\n\r\n").unwrap();
+    let head = Request::get("/").header(CONNECTION, "Upgrade").header(UPGRADE, "websocket");
+    let exchange = server.connect().begin(head.body(()).unwrap()).unwrap();
+    let mut session = exchange.upgrade().unwrap().unwrap();
+    session.write_all(b"frame\r\n\r\n").unwrap();
+    session.flush().unwrap();
     let mut received = vec![0; early.len() + 4];
     session.read_exact(&mut received).unwrap();
     assert!(received == format!("{early}late").as_bytes());

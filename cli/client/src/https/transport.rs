@@ -17,6 +17,8 @@ use hyper::rt::ReadBufCursor;
 use podium_std_ext::MutexExt as _;
 use rustls::{ClientConnection, StreamOwned};
 
+use super::request_body::RequestBody;
+
 /// The maximum plaintext size of a TLS record.
 const READ_BYTES: usize = 16 << 10;
 const CLOSED: &str = "the server closed the connection";
@@ -27,14 +29,16 @@ pub(super) type TlsStream = StreamOwned<ClientConnection, TcpStream>;
 pub(super) struct Transport {
     pub(super) stream: TlsStream,
     /// `None` once the connection is closed or upgraded.
-    http: Option<http1::Connection<SharedBuffers, String>>,
+    http: Option<http1::Connection<SharedBuffers, RequestBody>>,
     buffers: SharedBuffers,
     woken: Arc<WakeFlag>,
 }
 
 impl Transport {
     /// Returns the transport and the handle that queues requests on it. Performs no I/O.
-    pub(super) fn new(stream: TlsStream) -> anyhow::Result<(Self, http1::SendRequest<String>)> {
+    pub(super) fn new(
+        stream: TlsStream,
+    ) -> anyhow::Result<(Self, http1::SendRequest<RequestBody>)> {
         let mut transport =
             Self { stream, http: None, buffers: SharedBuffers::default(), woken: Arc::default() };
         let mut handshake = pin!(http1::handshake(transport.buffers.clone()));
@@ -61,10 +65,13 @@ impl Transport {
         }
     }
 
-    /// Drops the request that was just queued, after hyper has encoded it. hyper then expects a response.
-    pub(super) fn discard_request(&mut self) {
+    /// Sends what hyper has of the current request, without waiting for input.
+    pub(super) fn send_pending(&mut self) -> anyhow::Result<()> {
         self.poll_http(&mut Context::from_waker(Waker::noop()));
-        self.buffers.lock().output.clear();
+        if self.buffers.lock().output.is_empty() {
+            return Ok(());
+        }
+        self.transfer()
     }
 
     fn poll_http(&mut self, context: &mut Context<'_>) {

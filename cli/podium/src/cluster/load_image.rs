@@ -29,8 +29,6 @@ mod pull;
 
 pub(crate) use pull::credentials as find_credentials;
 
-/// Read buffer size.
-const BUFFER_BYTES: usize = 256 * 1024;
 /// Number of concurrent uploads. All of them pass through one API server.
 const CONCURRENT_UPLOADS: usize = 16;
 /// Response timeout. A machine sends nothing while it unpacks, which takes minutes per gigabyte under emulation.
@@ -348,21 +346,7 @@ fn request_all<T: Send>(
 
 /// Uploads an image archive to a machine's API `path`, and returns the images that the machine has loaded from it.
 fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<LoadedImages> {
-    let bytes = file.metadata()?.len();
-    // Lets the machine reject the upload for lack of space before the body is sent.
-    let headers = format!("Content-Length: {bytes}\r\nExpect: 100-continue\r\n");
-    let mut session = api.begin("POST", path, &headers, Some(RESPONSE_TIMEOUT))?;
-    let mut response = session.answer()?;
-    if response.status == 100 {
-        let mut buffer = vec![0; BUFFER_BYTES];
-        let mut offset = 0;
-        while let length @ 1.. = file.read_at(&mut buffer, offset)? {
-            session.send_raw(&buffer[..length])?;
-            offset += length as u64;
-        }
-        ensure!(offset == bytes, "the file changed during the upload");
-        response = session.answer()?;
-    }
+    let response = api.upload(path, file, RESPONSE_TIMEOUT)?;
     api::decode(&api::json(&response)?)
 }
 

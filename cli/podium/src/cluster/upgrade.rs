@@ -4,7 +4,6 @@
 //! of its architecture, which verifies it and shares it with the others, bypassing the store.
 
 use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -33,8 +32,6 @@ const UPGRADE: &str = "/apis/podium.dev/v1/clusterupgrades/cluster";
 const ASKED: &str = "podium.dev/asked";
 /// Annotation with the digests that the last `--rollback` has requested.
 const ROLLBACK_TO: &str = "podium.dev/rollback-to";
-/// Read buffer size.
-const BUFFER_BYTES: usize = 256 * 1024;
 /// An emulated machine writes an image, and reads it back, in a minute or two.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the API may be unavailable while machines reboot.
@@ -264,22 +261,11 @@ fn upload(
     digest: &str,
     signature: Option<&str>,
 ) -> anyhow::Result<()> {
-    let mut image = File::open(file).with_context(|| file.display().to_string())?;
-    let bytes = image.metadata()?.len();
+    let image = File::open(file).with_context(|| file.display().to_string())?;
     let signature =
         signature.map(|signature| format!("&signature={}", escaped(signature))).unwrap_or_default();
     let path = format!("{MACHINES}/{machine}/image?digest={digest}{signature}");
-    // Lets the machine reject the upload before the body is sent.
-    let headers = format!("Content-Length: {bytes}\r\nExpect: 100-continue\r\n");
-    let mut session = api.begin("POST", &path, &headers, Some(IMAGE_TIMEOUT))?;
-    let mut response = session.answer()?;
-    if response.status == 100 {
-        let mut buffer = vec![0; BUFFER_BYTES];
-        while let length @ 1.. = image.read(&mut buffer)? {
-            session.send_raw(&buffer[..length])?;
-        }
-        response = session.answer()?;
-    }
+    let response = api.upload(&path, &image, IMAGE_TIMEOUT)?;
     check_upload_response(machine, &response)
 }
 

@@ -7,15 +7,18 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::Context as _;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, Method, Request};
 use podium_client::exit::ExitReason;
-use podium_client::https::{Events, HttpResponse, HttpsClient, Session};
+use podium_client::https::{Events, Exchange, HttpResponse, HttpsClient, Session};
 use podium_client::kubeconfig::Context;
 use podium_std_ext::MutexExt as _;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::login::ClientAuth;
+use super::request::RequestHead;
 use super::servers::{self, Server};
 use crate::progress;
 
@@ -51,6 +54,13 @@ struct IdleConnection {
     server: usize,
     session: Session,
     since: Instant,
+}
+
+/// A request, and the connection on which to send it.
+struct PreparedRequest {
+    server: usize,
+    session: Session,
+    request: Request<()>,
 }
 
 impl Api {
@@ -184,8 +194,9 @@ impl Api {
         media_type: &str,
         body: &[u8],
     ) -> anyhow::Result<HttpResponse> {
-        let headers = format!("Content-Type: {media_type}\r\nContent-Length: {}\r\n", body.len());
-        let send = || progress::during(WAITING, || self.exchange(method, path, &headers, body));
+        let headers = HeaderMap::from_iter([(CONTENT_TYPE, media_type.parse()?)]);
+        let head = RequestHead::new(method, path, headers)?;
+        let send = || progress::during(WAITING, || self.exchange(&head, body));
         let response = send()?;
         if response.status != 401 || !ClientAuth::can_change(&self.context) {
             return Ok(response);
@@ -197,7 +208,7 @@ impl Api {
 
     /// Starts a streaming request without a timeout. A fixed-length or failed response is the inner error.
     pub(crate) fn follow(&self, path: &str) -> anyhow::Result<Result<Events, HttpResponse>> {
-        progress::during(WAITING, || self.begin("GET", path, "", None)?.events())
+        progress::during(WAITING, || self.begin("GET", path, HeaderMap::new(), None)?.events())
     }
 
     /// Sends the request headers, including the extra ones, and sets the I/O timeout to `limit`.
@@ -205,24 +216,20 @@ impl Api {
         &self,
         method: &str,
         path: &str,
-        headers: &str,
+        headers: HeaderMap,
         limit: Option<Duration>,
-    ) -> anyhow::Result<Session> {
-        self.send_head(method, path, headers, limit).map(|(_, session)| session)
+    ) -> anyhow::Result<Exchange> {
+        let head = RequestHead::new(method, path, headers)?;
+        let PreparedRequest { session, request, .. } = self.prepare(&head, limit)?;
+        session.begin(request).map_err(|error| self.explain_failure(&head.method, &error))
     }
 
-    /// Connects to a server and sends the request headers. Returns the server's index and the connection.
-    fn send_head(
+    /// Connects to a server, and builds the request for it.
+    fn prepare(
         &self,
-        method: &str,
-        path: &str,
-        headers: &str,
+        head: &RequestHead,
         timeout: Option<Duration>,
-    ) -> anyhow::Result<(usize, Session)> {
-        ensure!(
-            path.bytes().all(|byte| byte.is_ascii_graphic()),
-            "invalid characters in the API path {path:?}"
-        );
+    ) -> anyhow::Result<PreparedRequest> {
         let ClientAuth { tls, token } = self.login.lock_unpoisoned().clone();
         let tls_name = self.context.cluster["tls-server-name"].as_str().map(str::to_owned);
         let connect = move |server: &Server| {
@@ -237,34 +244,22 @@ impl Api {
             connection.with_context(|| describe_unreachable(&self.context.name))?;
         self.current.store(index, Ordering::Relaxed);
         session.limit(timeout, RESPONSE_BYTES_MAX)?;
-        let Server { host, prefix, .. } = &self.servers[index];
-        let token =
-            token.map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default();
-        let head = format!(
-            "{method} {prefix}{path} HTTP/1.1\r\nHost: {host}\r\nAccept: application/json\r\nUser-Agent: podium/{}\r\n{token}{headers}\r\n",
-            env!("CARGO_PKG_VERSION")
-        );
-        session.send_raw(head.as_bytes()).map_err(|error| self.explain_failure(method, &error))?;
-        Ok((index, session))
+        let request = head.build(&self.servers[index], token.as_deref())?;
+        Ok(PreparedRequest { server: index, session, request })
     }
 
     /// Sends a request and reads its response. A read moves on to the next server once after a broken connection, and
     /// whenever a server has no leader.
-    fn exchange(
-        &self,
-        method: &str,
-        path: &str,
-        headers: &str,
-        body: &[u8],
-    ) -> anyhow::Result<HttpResponse> {
-        let is_read = method == "GET";
+    fn exchange(&self, head: &RequestHead, body: &[u8]) -> anyhow::Result<HttpResponse> {
+        let is_read = head.method == Method::GET;
         let timeout = if is_read { READ_LIMIT } else { WRITE_LIMIT };
         let mut may_retry = is_read && self.servers.len() > 1;
         let mut untried_servers =
             if is_read && !self.is_stale() { self.servers.len() - 1 } else { 0 };
         loop {
-            let (server, mut session) = self.send_head(method, path, headers, Some(timeout))?;
-            match session.send_raw(body).and_then(|()| session.answer()) {
+            let PreparedRequest { server, mut session, request } =
+                self.prepare(head, Some(timeout))?;
+            match session.send(request.map(|()| body.to_vec())) {
                 Ok(response)
                     if untried_servers > 0
                         && (response.status == 503 || session.stale_warning.is_some()) =>
@@ -285,7 +280,7 @@ impl Api {
                     }
                     return Ok(response);
                 }
-                Err(error) if !may_retry => return Err(self.explain_failure(method, &error)),
+                Err(error) if !may_retry => return Err(self.explain_failure(&head.method, &error)),
                 Err(_) => may_retry = false,
             }
             self.current.fetch_add(1, Ordering::Relaxed);
@@ -293,12 +288,12 @@ impl Api {
     }
 
     /// Converts a connection error into advice for the user, with its exit code.
-    fn explain_failure(&self, method: &str, error: &anyhow::Error) -> anyhow::Error {
+    fn explain_failure(&self, method: &Method, error: &anyhow::Error) -> anyhow::Error {
         if servers::is_certificate_refused(error) {
             return ExitReason::Denied.because(format!("authentication failed: cluster {} refuses your key or certificate, which may have been revoked; ask an administrator for a new kubeconfig", self.context.name));
         }
-        let advice = match method {
-            "GET" => "try again",
+        let advice = match *method {
+            Method::GET => "try again",
             _ => "the request may have been applied, so check before retrying",
         };
         let name = &self.context.name;
@@ -361,7 +356,7 @@ pub(crate) fn text(response: &HttpResponse) -> anyhow::Result<String> {
     })
 }
 
-/// Percent-encodes a query value (RFC 3986, 2.3).
+/// Percent-encodes a path segment or query value (RFC 3986, 2.3).
 pub(crate) fn escaped(value: &str) -> String {
     let escape = |byte: u8| match byte {
         b'-' | b'.' | b'_' | b'~' => char::from(byte).to_string(),

@@ -9,7 +9,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use podium_client::https::HttpsClient;
+use http::Request;
+use http::header::CONTENT_TYPE;
+use podium_client::https::{HttpsClient, Session};
 use podium_init::config::PEER_PORT;
 use podium_qemu_tests::scenario::{Rig, Scenario};
 
@@ -26,7 +28,7 @@ const SLOW: usize = 20;
 const PAUSE: Duration = Duration::from_millis(20);
 /// Body size of a large request.
 const BODY_BYTES: usize = 2_900_000;
-/// Common prefix of the requests.
+/// The start of a request whose headers never end.
 const POST: &str = "POST /api/v1/namespaces/default/configmaps HTTP/1.1\r\nHost: localhost\r\n\
     Content-Type: application/json\r\n";
 /// Request timeout.
@@ -110,14 +112,13 @@ fn babble(ports: &[SocketAddr], until: Instant) -> anyhow::Result<usize> {
 
 /// Sends create requests of nearly the maximum size.
 fn ask_much(server: &HttpsClient, until: Instant) -> anyhow::Result<usize> {
-    let mut request = format!("{POST}Content-Length: {BODY_BYTES}\r\n\r\n").into_bytes();
-    request.resize(request.len() + BODY_BYTES, b' ');
+    let request = Request::post("/api/v1/namespaces/default/configmaps")
+        .header(CONTENT_TYPE, "application/json")
+        .body(vec![b' '; BODY_BYTES])?;
     let mut sent = 0;
     while Instant::now() < until {
-        let answer = server.session_within(LIMIT).and_then(|mut session| {
-            session.send_raw(&request)?;
-            session.answer()
-        });
+        let answer =
+            server.session_within(LIMIT).and_then(|mut session| session.send(request.clone()));
         // The server may close the connection mid-body or reject the request immediately.
         if let Ok(answer) = answer {
             ensure!([401, 429].contains(&answer.status), "a stranger is answered {answer:?}");
@@ -128,19 +129,25 @@ fn ask_much(server: &HttpsClient, until: Instant) -> anyhow::Result<usize> {
     Ok(sent)
 }
 
+/// Writes to the TLS connection, past the HTTP client.
+fn write_raw(session: &mut Session, text: &str) -> std::io::Result<()> {
+    session.write_all(text.as_bytes())?;
+    session.flush()
+}
+
 /// Sends endless request headers, and reconnects when disconnected.
 fn ask_slowly(server: &HttpsClient, until: Instant) -> usize {
     let (mut sent, mut begun) = (0, VecDeque::new());
     while Instant::now() < until {
         if begun.len() < SLOW
             && let Ok(mut session) = server.session_within(LIMIT)
-            && session.send_raw(POST.as_bytes()).is_ok()
+            && write_raw(&mut session, POST).is_ok()
         {
             begun.push_back(session);
             sent += 1;
         }
         if let Some(mut session) = begun.pop_front()
-            && session.send_raw(b"x-more: x\r\n").is_ok()
+            && write_raw(&mut session, "x-more: x\r\n").is_ok()
         {
             begun.push_back(session);
         }

@@ -1,6 +1,7 @@
 //! Tests that a user's client certificate is accepted, and later revoked, at every API server.
 
 use anyhow::{Context as _, ensure};
+use http::Request;
 use podium_client::credentials::NewKey;
 use podium_client::https::{HttpResponse, HttpsClient};
 use podium_qemu_tests::scenario::{Rig, Scenario};
@@ -66,11 +67,5 @@ fn a_person_is_let_in_and_out_at_every_machine(rig: &mut Rig) -> anyhow::Result<
 }
 
 fn certify(api: &HttpsClient, request: &[u8]) -> anyhow::Result<HttpResponse> {
-    let mut session = api.session()?;
-    let head = format!(
-        "POST {PEOPLE}/anna/certificate HTTP/1.1\r\nHost: podium\r\nContent-Length: {}\r\n\r\n",
-        request.len()
-    );
-    session.send_raw(&[head.as_bytes(), request].concat())?;
-    session.answer()
+    api.session()?.send(Request::post(format!("{PEOPLE}/anna/certificate")).body(request.to_vec())?)
 }

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
 use futures::StreamExt as _;
+use http::header::EXPECT;
+use http::{HeaderMap, HeaderValue};
 use podium_backup::bucket::OUTAGE_LIMIT;
 use podium_backup::format::{BackupManifest, CHUNK_BYTES, Volume, VolumeKind};
 use podium_backup::restore::{FirstReplica, FreeSpace, assign_disks, describe_file, place};
@@ -15,7 +17,7 @@ use podium_backup::wire::{
 };
 use podium_backup::{BackupError, Batch, Reader};
 use podium_client::exit::ExitReason;
-use podium_client::https::Session;
+use podium_client::https::Exchange;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -253,44 +255,42 @@ impl VolumeSender<'_> {
     fn send_once(&self, volume: &Volume, delivery: &VolumeDelivery) -> anyhow::Result<()> {
         let path = format_path(self.endpoint, &serde_json::to_string(delivery)?);
         // The machine declines the body if it already has the volume.
-        let headers = "Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n";
+        let headers = HeaderMap::from_iter([(EXPECT, HeaderValue::from_static("100-continue"))]);
         let timeout = if self.can_resume { WRITE_TIMEOUT } else { WHOLE_WRITE_TIMEOUT };
-        let mut session = self.api.begin("POST", &path, headers, Some(timeout))?;
-        let mut response = session.answer().map_err(describe_disconnect)?;
-        if response.status == 100 {
-            let cursor = delivery.resume.as_ref().map_or(0, |resume| resume.cursor);
-            let (sender, receiver) = mpsc::channel(2);
-            let mut batches = self.reader.batches(volume, cursor);
-            let download = async move {
-                let forward = async {
-                    while let Some(batch) = batches.next().await
-                        && sender.send(batch).await.is_ok()
-                    {}
-                };
-                tokio::select! {
-                    () = forward => {}
-                    () = sender.closed() => {}
-                }
+        let request = self.api.begin("POST", &path, headers, Some(timeout))?;
+        let mut upload = match request.wait_for_continue().map_err(describe_disconnect)? {
+            Ok(upload) => upload,
+            Err(response) => return api::json(&response).map(drop),
+        };
+        let cursor = delivery.resume.as_ref().map_or(0, |resume| resume.cursor);
+        let (sender, receiver) = mpsc::channel(2);
+        let mut batches = self.reader.batches(volume, cursor);
+        let download = async move {
+            let forward = async {
+                while let Some(batch) = batches.next().await
+                    && sender.send(batch).await.is_ok()
+                {}
             };
-            let runtime = self.runtime;
-            // The scope passes on a panic of the download, so that it never counts as the end of the data.
-            std::thread::scope(|scope| {
-                scope.spawn(move || runtime.block_on(download));
-                self.send_batches(&mut session, volume, cursor, receiver)
-            })?;
-            send_message(&mut session, &VolumeChunk::End)?;
-            response = session
-                .send_raw(b"0\r\n\r\n")
-                .and_then(|()| session.answer())
-                .map_err(describe_disconnect)?;
-        }
+            tokio::select! {
+                () = forward => {}
+                () = sender.closed() => {}
+            }
+        };
+        let runtime = self.runtime;
+        // The scope passes on a panic of the download, so that it never counts as the end of the data.
+        std::thread::scope(|scope| {
+            scope.spawn(move || runtime.block_on(download));
+            self.send_batches(&mut upload, volume, cursor, receiver)
+        })?;
+        send_message(&mut upload, &VolumeChunk::End)?;
+        let response = upload.finish().map_err(describe_disconnect)?;
         api::json(&response).map(drop)
     }
 
     /// Sends the downloaded batches from `cursor` on, with checkpoints at intervals, and reports the progress.
     fn send_batches(
         &self,
-        session: &mut Session,
+        upload: &mut Exchange,
         volume: &Volume,
         cursor: u64,
         mut batches: mpsc::Receiver<Result<Batch, BackupError>>,
@@ -301,12 +301,12 @@ impl VolumeSender<'_> {
         let mut synced_at = Instant::now();
         while let Some(batch) = batches.blocking_recv() {
             let Batch { chunks, cursor } = batch?;
-            sent_bytes += send_chunks(session, chunks)?;
+            sent_bytes += send_chunks(upload, chunks)?;
             if self.can_resume
                 && (sent_bytes - synced_bytes >= CHECKPOINT_BYTES
                     || synced_at.elapsed() >= CHECKPOINT_INTERVAL)
             {
-                send_message(session, &VolumeChunk::Checkpoint(cursor))?;
+                send_message(upload, &VolumeChunk::Checkpoint(cursor))?;
                 synced_bytes = sent_bytes;
                 synced_at = Instant::now();
             }
@@ -327,7 +327,7 @@ impl VolumeSender<'_> {
 /// Sends the chunks, given by offset, and joins adjacent ones into messages of about [`CHUNK_BYTES`]. Returns their
 /// size.
 fn send_chunks(
-    session: &mut Session,
+    upload: &mut Exchange,
     mut chunks: Vec<(u64, impl Deref<Target = [u8]>)>,
 ) -> anyhow::Result<usize> {
     let mut sent_bytes = 0;
@@ -340,20 +340,17 @@ fn send_chunks(
             let (offset, _) = group[0];
             let data = group.iter().map(|(_, data)| &data[..]).collect::<Vec<_>>().concat();
             sent_bytes += data.len();
-            send_message(session, &VolumeChunk::Bytes(offset, data.into()))?;
+            send_message(upload, &VolumeChunk::Bytes(offset, data.into()))?;
         }
     }
     Ok(sent_bytes)
 }
 
 /// Sends one frame as an HTTP chunk.
-fn send_message(session: &mut Session, message: &VolumeChunk) -> anyhow::Result<()> {
+fn send_message(upload: &mut Exchange, message: &VolumeChunk) -> anyhow::Result<()> {
     let payload = postcard::to_stdvec(message)?;
     let length = u32::try_from(payload.len())?.to_le_bytes();
-    let size_line = format!("{:x}\r\n", length.len() + payload.len());
-    session
-        .send_raw(&[size_line.as_bytes(), &length, &payload, b"\r\n"].concat())
-        .map_err(describe_disconnect)
+    upload.write([&length[..], &payload].concat()).map_err(describe_disconnect)
 }
 
 fn describe_disconnect(error: anyhow::Error) -> anyhow::Error {

@@ -5,6 +5,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use http::header::{
+    CONNECTION, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION, UPGRADE,
+};
+use http::{HeaderMap, HeaderValue};
 use podium_client::https::Session;
 use serde_json::Value;
 use tungstenite::protocol::Role;
@@ -53,12 +57,16 @@ impl Exec {
         getrandom::fill(&mut nonce).ok().context("no random numbers")?;
         let key = STANDARD.encode(nonce);
         // Only version 5 of the protocol can close stdin.
-        let version = if input == Input::Closed { 5 } else { 4 };
+        let protocol =
+            if input == Input::Closed { "v5.channel.k8s.io" } else { "v4.channel.k8s.io" };
         let has_input = input != Input::None;
-        let headers = format!(
-            "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n\
-             Sec-WebSocket-Protocol: v{version}.channel.k8s.io\r\n"
-        );
+        let headers = HeaderMap::from_iter([
+            (CONNECTION, HeaderValue::from_static("Upgrade")),
+            (UPGRADE, HeaderValue::from_static("websocket")),
+            (SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13")),
+            (SEC_WEBSOCKET_KEY, HeaderValue::try_from(key)?),
+            (SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol)),
+        ]);
         let command = format!(
             "command=sh&command=-c&command={}",
             escaped(&format!("{HEARTBEAT}; ({script}); code=$?; kill $heartbeat; exit $code"))
@@ -66,12 +74,13 @@ impl Exec {
         let path = format!(
             "{pod_path}/exec?container=copy&stdin={has_input}&stdout=true&stderr=true&{command}"
         );
-        let mut session = api.begin("GET", &path, &headers, Some(SILENCE_MAX))?;
-        let response = session.answer()?;
-        if response.status != 101 {
-            api::text(&response)?;
-            bail!("the API server did not open a WebSocket");
-        }
+        let session = match api.begin("GET", &path, headers, Some(SILENCE_MAX))?.upgrade()? {
+            Ok(session) => session,
+            Err(response) => {
+                api::text(&response)?;
+                bail!("the API server did not open a WebSocket");
+            }
+        };
         Ok(Self {
             socket: WebSocket::from_raw_socket(session, Role::Client, None),
             stderr: Vec::new(),

@@ -8,6 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use http::Request;
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use podium_client::credentials::Credentials;
 use podium_client::https::HttpsClient;
 use podium_qemu_tests::scenario::Rig;
@@ -143,17 +145,16 @@ impl Client {
         let asked = || {
             let mut session = HttpsClient::with_config(server, "127.0.0.1", self.tls(ahead)?)?
                 .session_within(ANSWER)?;
-            let token = match &self.login {
-                Login::Token(token) => format!("Authorization: Bearer {token}\r\n"),
-                Login::Pair(_) => String::new(),
-            };
+            let (method, path) = line.split_once(' ').context("expected a method and a path")?;
+            let mut request = Request::builder()
+                .method(method)
+                .uri(path)
+                .header(CONTENT_TYPE, "application/json");
+            if let Login::Token(token) = &self.login {
+                request = request.header(AUTHORIZATION, format!("Bearer {token}"));
+            }
             let body = if body.is_null() { String::new() } else { body.to_string() };
-            let head = format!(
-                "Host: podium\r\n{token}Content-Type: application/json\r\nContent-Length: {}",
-                body.len()
-            );
-            session.send_raw(format!("{line} HTTP/1.1\r\n{head}\r\n\r\n{body}").as_bytes())?;
-            session.answer()?.json()
+            session.send(request.body(body.into_bytes())?)?.json()
         };
         asked().with_context(|| format!("{}: {line}", self.name))
     }
