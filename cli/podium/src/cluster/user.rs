@@ -357,7 +357,7 @@ fn build_bindings(
     if namespaces.is_empty() {
         return vec![(format!("{RBAC}/clusterrolebindings"), binding("ClusterRoleBinding"))];
     }
-    let path = |namespace| format!("{RBAC}/namespaces/{namespace}/rolebindings");
+    let path = |namespace| format!("{RBAC}/namespaces/{}/rolebindings", escaped(namespace));
     namespaces.iter().map(|namespace| (path(namespace), binding("RoleBinding"))).collect()
 }
 

@@ -13,6 +13,7 @@ use podium_types::kinds::podium::replicated_volume::health::{ReplicaHealth, Volu
 use podium_types::kinds::podium::replicated_volume::{AcceptedLoss, CopyOrder, ReplicatedVolume};
 use serde_json::json;
 
+use super::target::format_claim_path;
 use super::{State, VOLUMES};
 use crate::confirm::Confirmation;
 use crate::connect::ClusterArgs;
@@ -79,7 +80,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = &options.claim;
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
     // A retained volume still names its old PVC, and a new PVC may have reused that name.
-    let claim = api.read(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}"));
+    let claim = api.read(&format_claim_path(namespace, name));
     let handle =
         claim.as_ref().ok().and_then(|claim| claim["spec"]["volumeName"].as_str()).unwrap_or(name);
     let volume =

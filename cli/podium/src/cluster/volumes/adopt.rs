@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use super::VOLUMES;
 use crate::cluster::objects::MACHINES;
+use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
@@ -68,7 +69,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let mut missing = Vec::new();
     for (collection, mut request) in build_objects(file, files.len(), namespace, claim) {
         object::set_annotation(&mut request, ADOPTED_FOR, Some(&claim_name));
-        if let Some(live) = api.find(&format!("{collection}/{}", object::name(&request)))? {
+        if let Some(live) =
+            api.find(&format!("{collection}/{}", escaped(object::name(&request))))?
+        {
             let is_from_earlier_run = object::annotation(&live, ADOPTED_FOR) == Some(&claim_name)
                 && live["spec"]["volumeName"] == request["spec"]["volumeName"];
             ensure!(
@@ -216,7 +219,7 @@ fn build_objects(
             "storageClassName": file.class, "volumeName": file.name,
         },
     });
-    let claims = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims");
+    let claims = format!("/api/v1/namespaces/{}/persistentvolumeclaims", escaped(namespace));
     [
         (collection.to_owned(), storage),
         (PERSISTENT_VOLUMES.to_owned(), volume),

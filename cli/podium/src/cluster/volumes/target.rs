@@ -6,6 +6,7 @@ use podium_types::kind::resources;
 use podium_types::trash;
 
 use super::VOLUMES;
+use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 
 #[derive(Debug, Args)]
@@ -32,8 +33,7 @@ impl ClaimArgs {
     pub(super) fn resolve(&self, api: &Api) -> anyhow::Result<Target> {
         let namespace = self.namespace.as_deref().unwrap_or(api.namespace()).to_owned();
         let claim = self.claim.trim_start_matches("pvc/").to_owned();
-        let object =
-            api.read(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))?;
+        let object = api.read(&format_claim_path(&namespace, &claim))?;
         let (Some("Bound"), Some(volume)) =
             (object["status"]["phase"].as_str(), object["spec"]["volumeName"].as_str())
         else {
@@ -50,5 +50,22 @@ impl ClaimArgs {
         let is_replicated = key.resource == resources::REPLICATED_VOLUMES;
         let collection = if is_replicated { VOLUMES } else { "/apis/podium.dev/v1/allotments" };
         Ok(Target { namespace, claim, path: format!("{collection}/{}", key.name), is_replicated })
+    }
+}
+
+pub(super) fn format_claim_path(namespace: &str, name: &str) -> String {
+    format!("/api/v1/namespaces/{}/persistentvolumeclaims/{}", escaped(namespace), escaped(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claim_path_keeps_each_name_in_its_segment() {
+        assert_eq!(
+            format_claim_path("a/b", "data?x#y"),
+            "/api/v1/namespaces/a%2Fb/persistentvolumeclaims/data%3Fx%23y"
+        );
     }
 }
