@@ -399,16 +399,24 @@ impl MirroredVolume<'_> {
         dropped
     }
 
-    /// Drops all RAID members, and returns the first error. Pending writes may be acknowledged, so all processes that
-    /// use the volume must have been killed.
+    /// Drops all RAID members, and returns the first error. A pending write that one replica has completed may be
+    /// acknowledged, so all processes that use the volume must have been killed.
     pub fn abandon(&self) -> Result<(), DiskError> {
-        let results: Vec<_> = self
-            .runtime_state
-            .member_ids()
-            .into_iter()
-            .map(|member_id| self.give_up(member_id))
-            .collect();
+        // The members that hold the writes back go last. Otherwise the array would accept new writes without them
+        // until the working members are dropped too.
+        let mut member_ids = self.runtime_state.member_ids();
+        member_ids.sort_by_cached_key(|&member_id| self.is_failing(member_id));
+        let results: Vec<_> =
+            member_ids.into_iter().map(|member_id| self.give_up(member_id)).collect();
         results.into_iter().collect()
+    }
+
+    /// Whether a member's I/O is being queued, or its state cannot be read.
+    fn is_failing(&self, member_id: u32) -> bool {
+        match self.observe_member(&self.array(), member_id) {
+            Ok(member) => member.is_some_and(|member| member.state == RaidMemberState::Held),
+            Err(_) => true,
+        }
     }
 
     /// Sets the number of RAID slots. Fails if there are more members than that, or during a resync.
