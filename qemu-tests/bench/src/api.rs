@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use podium_qemu_tests::scenario::Rig;
 use serde_json::Value;
 
-use crate::comparison::{Goal, Rounds, Row};
+use crate::comparison::{Better, Rounds, Row};
 use crate::kubernetes::Kubernetes;
 use crate::statistics::quantile;
 use crate::{Bench, native};
@@ -90,7 +90,7 @@ async fn measure_kind(
         rows.push(client_go::measure(bench, servers[0])?);
     }
     let watch = async |connections: &[Connection], round| fan_out(connections, kind, round).await;
-    rows.push(pair.compare(format!("watch events, {name}"), Goal::AtLeast(4.0), watch).await?);
+    rows.push(pair.compare(format!("watch events, {name}"), watch).await?);
     Ok(())
 }
 
@@ -107,7 +107,7 @@ impl Pair<'_> {
         clients: usize,
         calls: impl Fn(usize) -> anyhow::Result<Vec<Call>>,
     ) -> anyhow::Result<Row> {
-        self.compare(label, Goal::AtLeast(5.0), async |all, round| {
+        self.compare(label, async |all, round| {
             client::run(&all[..CONNECTIONS], clients, &calls(round)?).await
         })
         .await
@@ -117,7 +117,6 @@ impl Pair<'_> {
     async fn compare(
         &self,
         label: String,
-        goal: Goal,
         load: impl AsyncFn(&[Connection], usize) -> anyhow::Result<Vec<f64>>,
     ) -> anyhow::Result<Row> {
         let (mut rates, mut p99) = (Rounds::default(), Rounds::default());
@@ -129,7 +128,8 @@ impl Pair<'_> {
                 p99[side].push(quantile(&latencies, 0.99));
             }
         }
-        Ok(Row::beside(label, "per CPU-second", "Kubernetes", &rates, goal).with_p99(&p99))
+        Ok(Row::beside(label, "per CPU-second", "Kubernetes", &rates, Better::Higher)
+            .with_p99(&p99))
     }
 }
 

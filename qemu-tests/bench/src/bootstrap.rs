@@ -8,7 +8,7 @@ use podium_local_cluster::{Cluster, ClusterOptions};
 
 use super::Bench;
 use super::boot::{BaselineVm, follow};
-use super::comparison::{Goal, Row};
+use super::comparison::{Better, Row};
 use super::single_node::LIMIT;
 
 const ROUNDS: usize = 3;
@@ -37,7 +37,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         "s",
         "kernels at PID 1",
         &[all, bare],
-        Goal::AtMost(2.7),
+        Better::Lower,
     )])
 }
 

@@ -6,10 +6,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, ensure};
 
 use super::Bench;
-use super::comparison::{Goal, Row};
+use super::comparison::{Better, Row};
 
-/// Each operation, and its goal as a multiple of crun's time.
-const OPERATIONS: [(&str, f64); 3] = [("container", 1.0), ("new pod", 1.3), ("exec", 1.0)];
+const OPERATIONS: [&str; 3] = ["container", "new pod", "exec"];
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let mut command = Command::new(bench.programs.join("start_times"));
@@ -17,7 +16,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let output = command.output().context("running start_times")?;
     ensure!(output.status.success(), "start_times has failed");
     let times: BTreeMap<String, Vec<f64>> = serde_json::from_slice(&output.stdout)?;
-    let row = |(what, goal): (&str, f64)| {
+    let row = |what: &str| {
         let of = |runtime: &str| {
             times.get(&format!("{runtime} {what}")).cloned().context("a measurement is missing")
         };
@@ -26,7 +25,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             "ms",
             "crun",
             &[of("shim")?, of("crun")?],
-            Goal::AtMost(goal),
+            Better::Lower,
         ))
     };
     OPERATIONS.into_iter().map(row).collect()

@@ -11,7 +11,7 @@ use podium_qemu_tests::scenario::Rig;
 
 use crate::api::client::{self, Server};
 use crate::api::objects::Kind;
-use crate::comparison::{Goal, Rounds, Row};
+use crate::comparison::{Better, Rounds, Row};
 use crate::statistics::{median, quantile};
 use crate::{Bench, api, etcd, native};
 
@@ -43,7 +43,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             "ms per write",
             "etcd",
             &latency,
-            Goal::AtMost(1.15),
+            Better::Lower,
         );
         let [rate, _, loaded_p99] = write(&server, "listed", 64)?;
         let loaded = Row::beside(
@@ -51,7 +51,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             "writes per second",
             "etcd",
             &rate,
-            Goal::AtLeast(0.9),
+            Better::Higher,
         );
         Ok(vec![alone.with_p99(&p99), loaded.with_p99(&loaded_p99)])
     })

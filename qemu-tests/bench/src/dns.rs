@@ -12,7 +12,7 @@ use podium_local_cluster::debian;
 use podium_local_cluster::process::Child;
 
 use super::Bench;
-use super::comparison::{Goal, Rounds, Row};
+use super::comparison::{Better, Rounds, Row};
 use super::statistics::processor_seconds;
 
 /// Unbound and its less common libraries. They are unpacked, because installing them would start a service on the host.
@@ -47,7 +47,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             "per CPU-second",
             "Unbound",
             &rates,
-            Goal::AtLeast(1.0),
+            Better::Higher,
         ));
     }
     Ok(rows)

@@ -10,7 +10,7 @@ use podium_local_cluster::debian;
 use podium_local_cluster::process::Child;
 
 use super::Bench;
-use super::comparison::{Goal, Rounds, Row};
+use super::comparison::{Better, Rounds, Row};
 use super::statistics::processor_seconds;
 
 const ROUNDS: usize = 5;
@@ -43,8 +43,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
         }
         let label = format!("gateway, {} KiB, {}", bytes >> 10, scheme.to_uppercase());
         rows.push(
-            Row::beside(label, "per CPU-second", "nginx", &rates, Goal::AtLeast(1.0))
-                .with_p99(&p99),
+            Row::beside(label, "per CPU-second", "nginx", &rates, Better::Higher).with_p99(&p99),
         );
     }
     Ok(rows)

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::Bench;
 use crate::api::client::{self, Call};
 use crate::api::objects;
-use crate::comparison::{Goal, Row};
+use crate::comparison::{Better, Row};
 use crate::kubernetes::Kubernetes;
 
 const NODES: usize = 1000;
@@ -39,15 +39,13 @@ impl Report {
 
 pub(crate) fn large_cluster(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let report = Report::run(bench, "--nodes=10000 --pods=30000 --stories=idle,pods,busy")?;
-    let row = |label, unit, value, bound| {
-        Row::alone(format!("10,000 nodes: {label}"), unit, value, Goal::AtMost(bound))
-    };
+    let row = |label, unit, value| Row::alone(format!("10,000 nodes: {label}"), unit, value);
     Ok(vec![
-        row("heartbeats", "% of a core", report.get("idle", "processor"), 25.0),
-        row("all connect", "s", report.get("connect", "wall_seconds"), 40.0),
-        row("a pod until Running", "CPU ms", report.get("pods", "beyond_rest"), 1.5),
-        row("marked down while 30,000 pods start", "nodes", report.get("pods", "doubted"), 0.0),
-        row("marked down with a core busy", "nodes", report.get("busy", "doubted"), 0.0),
+        row("heartbeats", "% of a core", report.get("idle", "processor")),
+        row("all connect", "s", report.get("connect", "wall_seconds")),
+        row("a pod until Running", "CPU ms", report.get("pods", "beyond_rest")),
+        row("marked down while 30,000 pods start", "nodes", report.get("pods", "doubted")),
+        row("marked down with a core busy", "nodes", report.get("busy", "doubted")),
     ])
 }
 
@@ -78,7 +76,7 @@ pub(crate) fn scheduling(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             unit,
             "Kubernetes",
             &[vec![ours], vec![theirs]],
-            Goal::AtMost(0.1),
+            Better::Lower,
         )
     };
     Ok(vec![row("time", "s", seconds, peer_seconds), row("CPU", "CPU-seconds", cpu, peer_cpu)])

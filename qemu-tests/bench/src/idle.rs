@@ -8,7 +8,7 @@ use podium_qemu_tests::tools::Tool;
 use serde_json::{Value, json};
 
 use crate::api::client::Server;
-use crate::comparison::{Goal, Rounds, Row};
+use crate::comparison::{Better, Rounds, Row};
 use crate::kubernetes::Kubernetes;
 use crate::{Bench, api};
 
@@ -59,7 +59,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             unit,
             "Kubernetes",
             rounds,
-            Goal::AtMost(0.1),
+            Better::Lower,
         )
     };
     Ok(vec![

@@ -14,7 +14,7 @@ use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT};
 use serde_json::{Value, json};
 
 use crate::api::client::{self, Call, Connection, JSON};
-use crate::comparison::{Goal, Rounds, Row};
+use crate::comparison::{Better, Rounds, Row};
 use crate::containerd::{self, Containerd};
 use crate::{Bench, api, native};
 
@@ -53,7 +53,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             })
         })?;
     }
-    let row = |label, rounds| Row::beside(label, "s", "containerd", rounds, Goal::AtMost(1.0));
+    let row = |label, rounds| Row::beside(label, "s", "containerd", rounds, Better::Lower);
     Ok(vec![
         row("pull a 500 MB image and start it", &pulls),
         row("start 100 pods at once", &starts),

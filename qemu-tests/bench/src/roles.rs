@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use podium_local_cluster::links::machine_name;
 
 use super::Bench;
-use super::comparison::{Goal, Row};
+use super::comparison::Row;
 use super::failover::{self, VOTERS};
 use super::memory;
 use super::single_node::LIMIT;
@@ -19,9 +19,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let worker = rig.ready_nodes()?.into_iter().find(|name| !voters.contains(name));
     let leader = machine_name(rig.leader()?);
     let mut rows = Vec::new();
-    for (role, name, goal) in
-        [("leader", leader, 40.0), ("worker", worker.context("no worker")?, 28.0)]
-    {
+    for (role, name) in [("leader", leader), ("worker", worker.context("no worker")?)] {
         let used = memory::measure(&rig.kubectl, &name)?;
         eprintln!(
             "{role}: {:.1} MiB of anonymous memory in node, {:.1} MiB in use on the machine",
@@ -32,7 +30,6 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
             format!("idle memory, {role} (emulated)"),
             "MiB",
             Some(used.together()),
-            Goal::AtMost(goal),
         ));
     }
     rig.cluster.shut_down(LIMIT)?;

@@ -9,7 +9,7 @@ use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 use serde_json::Value;
 
 use super::Bench;
-use super::comparison::{Goal, Rounds, Row};
+use super::comparison::{Better, Rounds, Row};
 use super::single_node::LIMIT;
 use super::statistics::{Table, median, spread};
 
@@ -24,25 +24,23 @@ const PODS: [(&str, u16, bool); 4] = [
     ("host-client", 1, true),
 ];
 
-/// An overlay mode, its goal, and the config change that selects it.
-type Overlay = (&'static str, f64, fn(&mut Document));
+/// An overlay mode, and the config change that selects it.
+type Overlay = (&'static str, fn(&mut Document));
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<Vec<Row>> {
     let overlays: [Overlay; 2] = [
-        ("routes", 0.95, |config| config.cluster.overlay = Some("routes".to_owned())),
-        ("VXLAN", 0.85, |config| config.cluster.overlay = Some("vxlan".to_owned())),
+        ("routes", |config| config.cluster.overlay = Some("routes".to_owned())),
+        ("VXLAN", |config| config.cluster.overlay = Some("vxlan".to_owned())),
     ];
-    let row = |(name, goal, adjust): Overlay| {
-        let rounds = rounds(&ClusterOptions {
-            edit_config: adjust,
-            ..bench.native_options("bench-throughput", 2)?
-        })?;
+    let row = |(name, edit_config): Overlay| {
+        let options = bench.native_options("bench-throughput", 2)?;
+        let rounds = rounds(&ClusterOptions { edit_config, ..options })?;
         Ok(Row::beside(
             format!("pod to pod, {name}"),
             "Mbit/s",
             "host network",
             &rounds,
-            Goal::AtLeast(goal),
+            Better::Higher,
         ))
     };
     overlays.into_iter().map(row).collect()

@@ -10,7 +10,7 @@ use podium_local_cluster::process::Child;
 
 use super::client::{JSON, PROTOBUF, Server};
 use crate::Bench;
-use crate::comparison::{Goal, Rounds, Row};
+use crate::comparison::{Better, Rounds, Row};
 use crate::kubernetes::write_kubeconfig;
 use crate::statistics::processor_seconds;
 
@@ -26,7 +26,7 @@ pub(super) fn measure(bench: &Bench, server: &Server) -> anyhow::Result<Row> {
         "client CPU ms",
         "JSON",
         &rounds,
-        Goal::AtMost(0.5),
+        Better::Lower,
     ))
 }
 
