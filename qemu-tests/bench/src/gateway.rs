@@ -1,4 +1,4 @@
-//! Gateway benchmark against nginx: the same hosts and headers, pinned to one CPU, with wrk and the backend on another.
+//! Gateway benchmark against nginx: the same hosts, headers and access log, pinned to one CPU, with wrk and the backend on another.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;
@@ -54,7 +54,7 @@ fn nginx(folder: &Path, processor: &str, http: &str) -> anyhow::Result<Child> {
     let (at, file) = (folder.display(), folder.join(format!("{processor}.conf")));
     let config = format!(
         "daemon off; master_process off; pid {at}/{processor}.pid; events {{ worker_connections 4096; }}
-         http {{ access_log off; keepalive_requests 100000000; {http} }}"
+         http {{ keepalive_requests 100000000; {http} }}"
     );
     std::fs::write(&file, config)?;
     let mut command = Command::new("taskset");
@@ -72,7 +72,7 @@ fn start(programs: &Path, folder: &Path) -> anyhow::Result<[Child; 3]> {
     }
     let (at, [ours, theirs]) = (folder.display(), PORTS);
     let serving = format!(
-        "open_file_cache max=8; sendfile on; server {{ listen 127.0.0.1:{BACKEND}; root {at}; }}"
+        "access_log off; open_file_cache max=8; sendfile on; server {{ listen 127.0.0.1:{BACKEND}; root {at}; }}"
     );
     let mut podium = Command::new("taskset");
     podium.args(["--cpu-list", "0"]).arg(programs.join("serve_routes"));
@@ -80,7 +80,8 @@ fn start(programs: &Path, folder: &Path) -> anyhow::Result<[Child; 3]> {
     podium.args([folder.join("chain"), folder.join("key")]);
     let hosts: Vec<String> = (0..999).map(|number| format!("{number}.example.org")).collect();
     let passing = format!(
-        "server_names_hash_max_size 8192; upstream web {{ server 127.0.0.1:{BACKEND}; keepalive 256; keepalive_requests 100000000; }}
+        "access_log {at}/access.log combined buffer=64k;
+         server_names_hash_max_size 8192; upstream web {{ server 127.0.0.1:{BACKEND}; keepalive 256; keepalive_requests 100000000; }}
          server {{ listen 127.0.0.1:{theirs}; listen 127.0.0.1:{} ssl; server_name localhost {};
            ssl_protocols TLSv1.3; ssl_certificate {at}/chain; ssl_certificate_key {at}/key;
            location / {{ proxy_pass http://web; proxy_http_version 1.1; proxy_buffers 8 16k; proxy_max_temp_file_size 0;
