@@ -51,6 +51,12 @@ impl Tool {
         Ok(Self { program, kubeconfig: kubeconfig.to_owned(), minor, verifies_server: true })
     }
 
+    /// The path of the binary.
+    #[must_use]
+    pub fn program(&self) -> &Path {
+        &self.program
+    }
+
     /// Makes kubectl accept any server certificate, for a cluster whose clock is years from the host's.
     pub fn skip_server_verification(&mut self) {
         self.verifies_server = false;

@@ -1,8 +1,7 @@
 //! Certificate expiry test: the NTP time of a voter and a worker advances week by week, and then both are off for two years.
 //!
 //! A machine polls again immediately after a clock jump, so only the first week takes up to a minute. The clients run on the host and
-//! verify certificates by the cluster's time. kubectl and `podium` cannot be given that time, so kubectl only sets up the test, without
-//! verification, and keys are rotated through the API.
+//! verify certificates by the cluster's time. kubectl and `podium` do so in a pod; the host's kubectl only controls the test.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,8 +13,8 @@ use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank};
 use serde_json::{Value, json};
 
 use super::clients::{Client, MAPS, start_pod};
+use super::cluster_time;
 
-const ROTATION: &str = "/podium/v1/rotation";
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 const WEEKS_ON: u32 = 156;
 const WEEKS_OFF: u32 = 105;
@@ -38,15 +37,20 @@ spec:
 
 #[test]
 fn three_years_without_a_restart_and_two_years_off() -> anyhow::Result<()> {
-    let mut rig = Rig::boot(&blank("years-ageing")?.with_workers(1))?;
+    let mut options = blank("years-ageing")?.with_workers(1);
+    options.application.image_archives = vec![cluster_time::write_image(&options.layout)?];
+    let mut rig = Rig::boot(&options)?;
     rig.kubectl.skip_server_verification();
     start_pod(&mut rig, "n2")?;
     rig.apply(YEARLY)?;
-    let old = [Client::administrator(&rig)?, Client::person(&Client::add_person(&rig)?)?];
+    let kubeconfig = Client::add_person(&rig)?;
+    cluster_time::store_credentials(&rig, &kubeconfig)?;
+    let old = [Client::administrator(&rig)?, Client::person(&kubeconfig)?];
     let boots = |rig: &Rig| rig.field("default", "nodes", ".items[*].status.nodeInfo.bootID");
     let before = boots(&rig)?;
     week_by_week(&mut rig, &old)?;
     all_connect(&mut rig, &old, WEEKS_ON)?;
+    check_first_kubeconfig(&mut rig)?;
     ensure!(boots(&rig)? == before, "a machine has booted");
     let restarts =
         rig.field("default", "pod/holder", ".status.containerStatuses[0].restartCount")?;
@@ -62,11 +66,13 @@ fn three_years_without_a_restart_and_two_years_off() -> anyhow::Result<()> {
         rig.until(client.name, |_| client.ask(at, &format!("GET {MAPS}"), &Value::Null).map(Some))?;
     }
     println!("two years off: people get in after {:.1}s", begun.elapsed().as_secs_f64());
+    check_first_kubeconfig(&mut rig)?;
     // The worker misses more CA rotations than the certificate chain covers.
     for _ in 0..5 {
-        rotate_now(&mut rig, "authority")?;
+        cluster_time::run_podium(&mut rig, "key rotate ca --now")?;
     }
-    rotate_now(&mut rig, "tokens")?;
+    cluster_time::run_podium(&mut rig, "key rotate service-account --now")?;
+    rig.cluster.forget_authority();
     rig.cluster.inject(&Fault::PowerOn(1))?;
     rig.wait_ready()?;
     start_pod(&mut rig, "n2")?;
@@ -141,21 +147,11 @@ fn all_connect(rig: &mut Rig, clients: &[Client], weeks: u32) -> anyhow::Result<
     rig.wait_for_ready(&[0, 1])
 }
 
-/// Rotates the keys of this kind without overlap, and waits until the new key is the only one.
-fn rotate_now(rig: &mut Rig, kind: &str) -> anyhow::Result<()> {
-    let read_keys = |rig: &mut Rig| -> anyhow::Result<Vec<Value>> {
-        rig.cluster.forget_authority();
-        let status = rig.cluster.api()?.get(ROTATION)?.json()?;
-        status[kind]["keys"].as_array().cloned().context("the status has no keys")
-    };
-    let old_keys = read_keys(rig)?;
-    let path = format!("{ROTATION}/{kind}?now=true");
-    rig.cluster.api()?.session()?.request("POST", &path, &Value::Null)?.json()?;
-    let is_new = |key: &Value| old_keys.iter().all(|old| old["id"] != key["id"]);
-    rig.until(&format!("the rotation of the {kind}"), |rig| {
-        let keys = read_keys(rig)?;
-        Ok(matches!(&keys[..], [key] if is_new(key)).then_some(()))
-    })
+/// Checks that kubectl still verifies the server, and is accepted, with the kubeconfig of the first week.
+fn check_first_kubeconfig(rig: &mut Rig) -> anyhow::Result<()> {
+    let output = cluster_time::run_kubectl(rig, "get configmap/person-1 --output name")?;
+    ensure!(output.trim() == "configmap/person-1", "{output}");
+    Ok(())
 }
 
 fn set_week(rig: &mut Rig, week: u32) -> anyhow::Result<()> {
