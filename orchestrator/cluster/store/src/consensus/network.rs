@@ -320,7 +320,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
     {
         let connection = &*self;
         let requests = input.map(move |rpc| connection.prepare_append(&rpc, &option));
-        Box::pin(ready(Ok(append_pipeline::send(requests.boxed()))))
+        Box::pin(ready(Ok(append_pipeline::send::<R, _>(requests.boxed()))))
     }
 
     async fn vote(

@@ -56,6 +56,24 @@ async fn consecutive_writes_on_the_leader_take_one_round_trip_each() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn concurrent_writes_on_the_leader_take_little_more_than_one_round_trip() {
+    let round_trip = Duration::from_millis(40);
+    let cluster = Cluster::start_as(3, LogLimits::default(), Config::new).await;
+    *cluster.network.latency.lock().unwrap() = round_trip / 2;
+    let leader = cluster.leader().await;
+    let writes = (0..600).map(async |number| {
+        sleep(Duration::from_millis(number)).await;
+        let began = tokio::time::Instant::now();
+        write(&leader, &format!("/{number}"), "x").await;
+        began.elapsed()
+    });
+    let latencies = join_all(writes).await;
+    // The leader has measured the round trip by then.
+    let slowest = latencies[300..].iter().max().unwrap();
+    assert!(*slowest <= round_trip * 5 / 4, "{slowest:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn snapshot_is_installed_although_that_outlasts_every_timeout() {
     let cluster = Cluster::start(1, small_log()).await;
     let leader = cluster.leader().await;
