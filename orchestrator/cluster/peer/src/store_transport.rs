@@ -11,12 +11,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::poll;
 use podium_bootstrap::{ClusterId, Fingerprint};
 use podium_std_ext::MutexExt as _;
 use podium_store::{MemberId, Message, MessageKind, Transport, TransportError};
 use tokio::io::{AsyncRead, AsyncWrite, split};
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, unconstrained};
 use tokio::time::timeout;
 
 use crate::frame::{self, FrameError};
@@ -363,6 +364,11 @@ async fn serve_member(
         let mut batch = Vec::new();
         while let Some((number, message)) = reply_queue.recv().await {
             frame::append_numbered(&mut batch, number, &message.bytes);
+            while batch.len() < BATCH_BYTES
+                && let Ok((number, message)) = reply_queue.try_recv()
+            {
+                frame::append_numbered(&mut batch, number, &message.bytes);
+            }
             if let Err(error) = frame::write(&mut outgoing, &batch, time_limit).await {
                 return error;
             }
@@ -391,16 +397,18 @@ async fn serve_member(
             let shared = Arc::clone(shared);
             let replies = replies.clone();
             let is_append = message.kind == MessageKind::Append;
-            tasks.spawn(async move {
+            let mut request = Box::pin(async move {
                 if let Some(reply) = shared.services.store(member, message).await {
                     let _ = replies.send((number, reply)).await;
                 }
                 drop(permit);
             });
-            if is_append {
-                // Tokio runs the newest task first. An append that overtook this one would have to be sent again.
-                tokio::task::yield_now().await;
+            // Tasks start in any order, and an append that overtakes another is sent again with all that follow it.
+            // The first poll hands it to Raft, unless Tokio's cooperative scheduling interrupts it.
+            if is_append && poll!(unconstrained(&mut request)).is_ready() {
+                continue;
             }
+            tasks.spawn(request);
         }
     };
     tokio::select! { error = write => error, error = read => error }

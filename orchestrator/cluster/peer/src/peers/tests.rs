@@ -25,6 +25,7 @@ const LATER: u64 = 1 << 32;
 struct Echo {
     silent: bool,
     from: Mutex<Vec<MemberId>>,
+    received: Mutex<Vec<Message>>,
     nodes: Mutex<Vec<Vec<u8>>>,
     tickets: Mutex<Vec<JoinCredential>>,
     only: Mutex<Option<BTreeSet<Fingerprint>>>,
@@ -58,6 +59,7 @@ impl Services for Echo {
 
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>> {
         self.from.lock().expect("it").push(from);
+        self.received.lock().expect("it").push(message.clone());
         if self.silent {
             return Box::pin(std::future::pending());
         }
@@ -339,7 +341,11 @@ fn pin(nodes: &[(&Node, u64)], cluster: u128) -> PinnedKeys {
 
 /// Returns the smallest store message, a read index request, from the store's golden files.
 fn message() -> Message {
-    let hex = include_str!("../../../store/tests/golden/read-index-request-1.hex").trim();
+    parse_message(include_str!("../../../store/tests/golden/read-index-request-1.hex"))
+}
+
+fn parse_message(hex: &str) -> Message {
+    let hex = hex.trim();
     let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
     let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
     Message::from_bytes(bytes.into()).expect("a message")
@@ -379,6 +385,29 @@ async fn member_calls_follow_a_peer_to_its_new_address() {
     two.peers.pin(pinned);
     two.peers.try_address(one.address());
     until_answered(&one, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn appends_reach_the_store_in_the_order_of_their_calls() {
+    let (one, two) = (node("n1").await, node("n2").await);
+    let pinned = pin(&[(&one, 1), (&two, 2)], 9);
+    one.peers.pin(pinned.clone());
+    two.peers.pin(pinned);
+    one.peers.try_address(two.address());
+    until_answered(&one, 2).await;
+    let append = parse_message(include_str!("../../../store/tests/golden/append-request-1.hex"));
+    let numbered = |number| Message {
+        kind: append.kind,
+        bytes: [&append.bytes[..], &[number]].concat().into(),
+    };
+    let sent: Vec<Message> = (0..30).map(numbered).collect();
+    for _ in 0..20 {
+        two.echo.received.lock().unwrap().clear();
+        let calls =
+            sent.iter().map(|message| one.peers.transport().call(MemberId(2), message.clone()));
+        futures::future::try_join_all(calls).await.unwrap();
+        assert!(*two.echo.received.lock().unwrap() == sent);
+    }
 }
 
 async fn until_refused(node: &Node, to: u64) {
