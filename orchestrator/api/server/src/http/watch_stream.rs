@@ -33,36 +33,13 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Events that are already available are sent together, up to this stored size.
 const BATCH_BYTES: usize = 32 * 1024;
-/// A busy watch collects events, because each send costs a TLS record and a system call. The delay grows by this step
-/// with each batch.
-const DELAY_STEP: Duration = Duration::from_millis(4);
-const DELAY_MAX: Duration = Duration::from_millis(24);
-/// A watch is busy if it has events again within this time.
-const BUSY_INTERVAL: Duration = Duration::from_millis(15);
+/// A busy watch sends its events at this interval, because each send costs a TLS record and a system call. With a
+/// longer one, its events would arrive later than kube-apiserver's.
+const BATCH_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Decides when a watch sends its next batch. Single events and backlogs are never delayed.
-#[derive(Default)]
-struct Pacer {
-    /// When the last delay ended.
-    caught_up: Option<Instant>,
-    delay: Duration,
-}
-
-impl Pacer {
-    /// Records a batch, and returns the time before which no other is sent, if any.
-    fn after_batch(&mut self, bytes: usize, now: Instant) -> Option<Instant> {
-        if bytes >= BATCH_BYTES {
-            return None;
-        }
-        let interval = now.duration_since(self.caught_up.replace(now)?);
-        if interval >= BUSY_INTERVAL {
-            self.delay = Duration::ZERO;
-            return None;
-        }
-        self.delay = self.delay.saturating_add(DELAY_STEP).min(DELAY_MAX);
-        self.caught_up = Some(now.saturating_add(self.delay));
-        self.caught_up
-    }
+/// Returns the time before which no batch follows one of `bytes` that was sent `now`. A backlog is not delayed.
+fn schedule_next_batch(bytes: usize, now: Instant) -> Option<Instant> {
+    (bytes < BATCH_BYTES).then(|| now.saturating_add(BATCH_INTERVAL))
 }
 
 /// State of a watch response.
@@ -78,8 +55,7 @@ struct WatchStream {
     timer: Pin<Box<Sleep>>,
     closing: watch::Receiver<bool>,
     leaderless: futures::future::BoxFuture<'static, ()>,
-    pacer: Pacer,
-    paused_until: Option<Instant>,
+    next_batch_at: Option<Instant>,
     has_ended: bool,
 }
 
@@ -116,8 +92,7 @@ pub(super) fn reply(
         timer: Box::pin(sleep_until(next_wakeup(parameters.bookmarks, deadline))),
         closing,
         leaderless: parameters.leaderless,
-        pacer: Pacer::default(),
-        paused_until: None,
+        next_batch_at: None,
         has_ended: false,
     };
     response::stream(content_type, chunks(Box::new(watch_stream)))
@@ -163,9 +138,6 @@ impl WatchStream {
     /// Waits for the next batch of events or bookmark. Returns `None` when the watch has ended.
     async fn next(&mut self) -> Option<Bytes> {
         while !self.has_ended {
-            if let Some(end) = self.paused_until.take() {
-                sleep_until(end).await;
-            }
             if Instant::now() >= self.deadline || self.watcher.is_over() {
                 self.has_ended = true;
                 return self.bookmark();
@@ -195,6 +167,11 @@ impl WatchStream {
     /// Encodes an event together with those that are ready after it. Returns `None` if no memory is available; the
     /// watch then closes, and the client resumes before these events.
     async fn batch(&mut self, first: Result<WatchEvent, Status>) -> Option<Bytes> {
+        if let Some(due) = self.next_batch_at
+            && Instant::now() < due
+        {
+            sleep_until(due).await;
+        }
         let mut events = Vec::new();
         let mut bytes = 0;
         let mut next = Some(first);
@@ -210,7 +187,7 @@ impl WatchStream {
             next = (bytes < BATCH_BYTES).then(|| self.watcher.next().now_or_never()).flatten();
         };
         let attach_reservation = self.memory.reserve(bytes).await?;
-        self.paused_until = self.pacer.after_batch(bytes, Instant::now());
+        self.next_batch_at = schedule_next_batch(bytes, Instant::now());
         Some(attach_reservation(self.encode(&events, error.as_deref())))
     }
 
@@ -250,15 +227,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_busy_watch_without_a_backlog_is_delayed() {
-        let (mut pacer, start) = (Pacer::default(), Instant::now());
-        let at = |milliseconds| start + Duration::from_millis(milliseconds);
-        assert_eq!(pacer.after_batch(100, at(0)), None);
-        assert_eq!(pacer.after_batch(100, at(1)), Some(at(5)));
-        assert_eq!(pacer.after_batch(BATCH_BYTES, at(5)), None);
-        assert_eq!(pacer.after_batch(100, at(5)), Some(at(13)));
-        assert_eq!(pacer.after_batch(100, at(100)), None);
-        let sends = std::iter::successors(Some(at(101)), |now| pacer.after_batch(100, *now));
-        assert_eq!(sends.take_while(|time| *time < at(1101)).count(), 45);
+    fn only_a_watch_without_a_backlog_is_delayed_and_by_2_ms_at_most() {
+        let now = Instant::now();
+        assert_eq!(schedule_next_batch(100, now), Some(now + Duration::from_millis(2)));
+        assert_eq!(schedule_next_batch(BATCH_BYTES, now), None);
     }
 }
