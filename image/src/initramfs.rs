@@ -206,6 +206,8 @@ mod tests {
             .map(|(path, _)| path.as_str())
             .collect();
         assert_eq!(executables, ["init", "node", "shim"]);
+        // PID 1 takes this entry as proof that the kernel has unpacked all others.
+        assert_eq!(tree.keys().next_back().unwrap(), "var");
         for path in tree.keys() {
             if let Some((folder, _)) = path.rsplit_once('/') {
                 assert!(matches!(tree.get(folder), Some(Node::Folder(_))), "{folder} is missing");

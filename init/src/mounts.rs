@@ -3,12 +3,16 @@
 use std::ffi::CStr;
 use std::fs;
 use std::io;
+use std::path::Path;
 
 use rustix::mount::{MountFlags, mount, mount_bind, mount_change, mount_move, mount_remount};
 
 /// Error setting up an early mount.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountError {
+    /// The kernel stopped unpacking the initramfs, which may take only half of the free memory.
+    #[error("the root file system is incomplete: this machine has too little memory for the image")]
+    Incomplete,
     /// The root could not be made a mount of its own.
     #[error("making the root pivotable: {step}")]
     Root {
@@ -97,6 +101,11 @@ pub(crate) fn pivotable_root() -> Result<(), MountError> {
     mount_move(".", "/").map_err(at("moving it"))?;
     rustix::process::chroot(".").map_err(at("making it the root"))?;
     rustix::process::chdir("/").map_err(at("entering the root"))
+}
+
+/// Checks that the kernel has unpacked the whole initramfs, whose last entry is `/var`.
+pub(crate) fn check_root_is_complete() -> Result<(), MountError> {
+    if Path::new("/var").is_dir() { Ok(()) } else { Err(MountError::Incomplete) }
 }
 
 /// Tries to mount every kernel file system. Returns their number, or the first error.

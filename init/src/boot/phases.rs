@@ -60,6 +60,7 @@ pub(super) enum PhaseError {
 
 pub(super) fn make_root_pivotable(_: &mut Init) -> Outcome {
     mounts::pivotable_root()?;
+    mounts::check_root_is_complete()?;
     Ok("can be pivoted".to_owned())
 }
 
