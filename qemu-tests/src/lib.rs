@@ -4,6 +4,7 @@
 
 pub mod client_compat;
 pub mod docs;
+pub mod growth;
 pub mod image_recipe;
 pub mod linearizability;
 pub mod postgres;

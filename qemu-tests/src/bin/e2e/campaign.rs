@@ -209,7 +209,7 @@ const CAMPAIGNS: [Suite; 39] = [
     },
     Suite {
         name: "stack",
-        case: "an hour of Argo CD, Patroni, Vault, Prometheus and a web application under faults",
+        case: "two hours of Argo CD, Patroni, Vault, Prometheus and a web application under faults",
         round: 1,
         share: 1,
         program: Program::Suite,

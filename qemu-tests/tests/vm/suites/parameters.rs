@@ -94,9 +94,9 @@ pub(super) fn rebuild_mebibytes() -> anyhow::Result<u64> {
     Ok(parse("PODIUM_REBUILD_MIB")?.unwrap_or(1024))
 }
 
-/// The time for which the stack test repeats its faults. Each runs at least three times.
+/// The time for which the stack test repeats its faults. Each runs at least four times.
 pub(super) fn stack_minutes() -> anyhow::Result<u64> {
-    Ok(parse("PODIUM_STACK_MINUTES")?.unwrap_or(60))
+    Ok(parse("PODIUM_STACK_MINUTES")?.unwrap_or(120))
 }
 
 /// The number of machines that run the tutorials.

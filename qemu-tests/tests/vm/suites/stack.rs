@@ -56,7 +56,7 @@ fn applications_survive_faults() -> anyhow::Result<()> {
             break;
         }
         stack.survive(fault)?;
-        samples.take(&mut stack.rig, 0)?;
+        samples.take(&mut stack.rig, 0, began.elapsed())?;
     }
     samples.check_growth(REPEATED_FAULTS.len())
 }

@@ -106,6 +106,9 @@ fn replace(stack: &mut Stack, machine: u16) -> anyhow::Result<()> {
                 &format!("pod/{name}"),
             ],
         )?;
+        // Otherwise a later undelete of the namespace would ask which of the claim's two volumes is meant.
+        let claim = format!("pvc/data-{name}");
+        run_beside(rig, machine, &["trash", "purge", &claim, "--namespace", namespace, "--yes"])?;
     }
     Ok(())
 }

@@ -1,22 +1,32 @@
 //! Checks that the memory and file descriptors of a long-running `node` level off.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, ensure};
+use podium_qemu_tests::growth::{Sample, fit_slope};
 use podium_qemu_tests::scenario::Rig;
 
-/// The first cycle of faults fills the caches, and the last is compared with the second.
-pub(super) const CYCLES_MIN: usize = 3;
-/// The allowed growth between the second cycle of faults and the last.
-const GROWTH_PERCENT_MAX: usize = 15;
+/// The first half of the cycles fills the caches, and a slope needs two more.
+pub(super) const CYCLES_MIN: usize = 4;
+const MEBIBYTES_PER_HOUR_MAX: f64 = 1.0;
+/// A descriptor that leaks once in each cycle of faults exceeds this.
+const DESCRIPTORS_PER_HOUR_MAX: f64 = 5.0;
 
 #[derive(Default)]
 pub(super) struct Samples {
     process: Option<u32>,
-    memory_kib: Vec<usize>,
-    descriptors: Vec<usize>,
+    memory_mebibytes: Vec<Sample>,
+    descriptors: Vec<Sample>,
 }
 
 impl Samples {
-    pub(super) fn take(&mut self, rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
+    /// Samples a machine's `node`. `time` has passed since the start of the run.
+    pub(super) fn take(
+        &mut self,
+        rig: &mut Rig,
+        machine: u16,
+        time: Duration,
+    ) -> anyhow::Result<()> {
         let process = rig.node_process(machine)?;
         ensure!(
             *self.process.get_or_insert(process) == process,
@@ -26,25 +36,29 @@ impl Samples {
         let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
         let memory =
             status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
-        self.memory_kib.push(memory.context("the process has no RssAnon")?.trim().parse()?);
-        self.descriptors.push(std::fs::read_dir(format!("/proc/{process}/fd"))?.count());
+        let kibibytes: f64 = memory.context("the process has no RssAnon")?.trim().parse()?;
+        let mebibytes = kibibytes / 1024.0;
+        let descriptors = std::fs::read_dir(format!("/proc/{process}/fd"))?.count();
+        println!(
+            "after {time:.0?}: {mebibytes:.1} MiB of anonymous memory, {descriptors} descriptors"
+        );
+        self.memory_mebibytes.push(Sample { time, value: mebibytes });
+        self.descriptors.push(Sample { time, value: descriptors as f64 });
         Ok(())
     }
 
-    /// Compares the median of the last cycle with the maximum of the second.
+    /// Checks the slopes of the second half of the samples. The faults repeat after `cycle` samples.
     pub(super) fn check_growth(&self, cycle: usize) -> anyhow::Result<()> {
-        for (name, samples) in
-            [("KiB of anonymous memory", &self.memory_kib), ("file descriptors", &self.descriptors)]
-        {
-            println!("{name} after each fault: {samples:?}");
-            ensure!(samples.len() >= CYCLES_MIN * cycle, "too few samples to measure growth");
-            let early = samples[cycle..2 * cycle].iter().max().context("the cycle is empty")?;
-            let mut last_cycle = samples[samples.len() - cycle..].to_vec();
-            last_cycle.sort_unstable();
-            let late = last_cycle[cycle / 2];
+        for (name, samples, limit) in [
+            ("MiB of anonymous memory", &self.memory_mebibytes, MEBIBYTES_PER_HOUR_MAX),
+            ("file descriptors", &self.descriptors, DESCRIPTORS_PER_HOUR_MAX),
+        ] {
+            let slope = fit_slope(&samples[samples.len() / 2..], cycle)
+                .context("too few samples to measure growth")?;
+            println!("node grows by {slope:.2} {name} per hour");
             ensure!(
-                late * 100 <= early * (100 + GROWTH_PERCENT_MAX),
-                "node grew from {early} to {late} {name}"
+                slope < limit,
+                "node grows by {slope:.2} {name} per hour; the limit is {limit}"
             );
         }
         Ok(())
