@@ -345,7 +345,7 @@ fn message() -> Message {
 }
 
 fn parse_message(hex: &str) -> Message {
-    let hex = hex.trim();
+    let hex: String = hex.split_whitespace().collect();
     let byte = |at: usize| u8::from_str_radix(&hex[at..at + 2], 16).expect("hex");
     let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
     Message::from_bytes(bytes.into()).expect("a message")
