@@ -43,12 +43,12 @@ pub(super) fn load(file: &Path, network: &Network) -> Pins {
         text.lines().filter_map(|line| line.split_once(' ')).collect();
     let mut pins = Pins::new();
     for link in &network.links {
-        let description = describe(link);
-        let position = lines.iter().position(|(_, selector)| *selector == description);
+        let selector = describe(link);
+        let position = lines.iter().position(|(_, stored)| *stored == selector);
         let macs = position.map_or("", |position| lines.remove(position).0);
-        // A link that names a NIC's MAC address takes it from the link that has used it.
-        let is_kept = |mac: &&str| description.contains(mac) || !is_selected_by_mac(network, mac);
-        let kept = macs.split_terminator(',').filter(is_kept);
+        // A NIC that another link's selector now names by its MAC address is no longer pinned to this link.
+        let is_taken = |mac: &str| is_selected_by_mac(network, mac) && !selector.contains(mac);
+        let kept = macs.split_terminator(',').filter(|mac| !is_taken(mac));
         pins.push(kept.map(str::to_owned).collect());
     }
     pins
