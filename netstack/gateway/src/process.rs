@@ -32,6 +32,7 @@ const LAST_ROUNDS: u32 = 15;
 /// The socket cannot be created, or privileges cannot be dropped.
 pub fn run(socket: &Path, user: u32) -> io::Result<()> {
     let listener = service::listen(socket)?;
+    // The sandbox has no files, so the machine's size, which the limits depend on, and the CAs are read first.
     MachineSize::detect()?;
     let workers = sizing::GATEWAY_THREADS.get();
     let memory_bytes = sizing::GATEWAY_BYTES.get();
@@ -49,6 +50,7 @@ pub fn run(socket: &Path, user: u32) -> io::Result<()> {
         address: Ipv6Addr::UNSPECIFIED.into(),
         // A client needs a second descriptor for its backend, and UDP sessions need some too.
         connections: sizing::GATEWAY_CONNECTIONS.get().min(descriptors / 3),
+        // The unit of the client timeouts, which only tests shorten.
         second: Duration::from_secs(1),
     });
     service::report_ready()?;
