@@ -120,18 +120,19 @@ impl Table {
     }
 }
 
-/// The first use of each entry that `object` uses and `old` does not.
+/// Returns a requirement for each entry of the version table that `object` uses and `old` does not, with the path of
+/// its first use. Entries are identified by their address in the table.
 fn find_added_requirements<'a>(
     object: &Value,
     old: Option<&Value>,
-    uses: impl Fn(&Value) -> Uses<'a>,
+    list_uses: impl Fn(&Value) -> Uses<'a>,
 ) -> Vec<Requirement> {
-    let new_uses = uses(object);
+    let new_uses = list_uses(object);
     if new_uses.is_empty() {
         return Vec::new();
     }
     let mut requirements = Vec::new();
-    let mut seen = old.map(uses).unwrap_or_default();
+    let mut seen = old.map(list_uses).unwrap_or_default();
     for (entry, path) in new_uses {
         if !seen.iter().any(|(other, _)| std::ptr::eq(*other, entry)) {
             let subject = path.trim_start_matches('.').to_owned();

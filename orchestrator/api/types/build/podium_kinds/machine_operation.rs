@@ -19,13 +19,14 @@ pub(super) fn definitions() -> [(&'static str, Value); 3] {
         "done": names("The machines that are finished."),
         "blockedSince": text("Since when the next machine could not be spared."),
     });
+    let name_rule = "free";
     [
         (
             "MachineOperation",
             kind(
                 "MachineOperation",
                 description,
-                "free",
+                name_rule,
                 ["The request. Immutable.", "The progress."],
             ),
         ),
