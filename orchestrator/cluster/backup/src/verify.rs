@@ -69,8 +69,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Finds all damage in the state, and in the volume data that was uploaded after the revision `verified`. Older
-    /// packs must be listed.
+    /// Finds all damage in the state, and in the volume data that was uploaded after the revision `verified`; 0
+    /// selects all. Older packs are not read, and only have to be in the bucket's listing.
     pub async fn verify(
         &self,
         root: &BackupManifest,
@@ -78,8 +78,9 @@ impl Reader<'_> {
     ) -> Result<VerifyReport, BackupError> {
         let mut report = VerifyReport::default();
         if let Err(error) = self.verify_state(root, &mut report).await {
+            // The state has no volume handle.
             report.record("", error)?;
-            // Other packs of the state may be damaged too.
+            // Other packs of the state may be damaged too. It is stored like a volume, but has no size limit.
             let state = Volume {
                 pages: root.state.clone(),
                 layout: root.layout,
