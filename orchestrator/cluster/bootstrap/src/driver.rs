@@ -123,28 +123,25 @@ impl Bootstrapper {
                 return Ok(current);
             }
             let changed = self.wait_for_hello();
-            let reconcile = self.reconcile().await?;
-            peers.publish_hello(reconcile.hello);
+            let pass = self.reconcile().await?;
+            peers.publish_hello(pass.hello);
             let last_error = join_error.take().or_else(|| peers.last_error());
             let last_error = last_error.map(|text| format!("; {text}")).unwrap_or_default();
-            peers.report_problem(Some(reconcile.report + &last_error));
-            if !reconcile.join_candidates.is_empty() {
-                join_error = self
-                    .join(peers, &reconcile.join_candidates)
-                    .await?
-                    .err()
-                    .map(|error| error.to_string());
-                if join_error.is_none() {
-                    continue;
+            peers.report_problem(Some(pass.report + &last_error));
+            if !pass.join_candidates.is_empty() {
+                match self.join(peers, &pass.join_candidates).await? {
+                    Ok(()) => continue,
+                    Err(rejection) => join_error = Some(rejection.to_string()),
                 }
             }
-            if let Some(Proposal { members, recipients }) = reconcile.proposal {
+            if let Some(Proposal { members, recipients }) = pass.proposal {
                 for to in recipients {
                     if pending_proposals.insert(to) {
                         proposing.push(self.propose_to(peers, to, members.clone()));
                     }
                 }
             }
+            // Drive the proposals until a peer's hello changes or the next pass is due.
             let mut changed = changed.fuse();
             let mut pause = self.config.host.sleep(self.config.interval).fuse();
             loop {
