@@ -32,14 +32,14 @@ pub(super) struct Comparisons<R: AsyncRuntime> {
     /// The leader that has passed, its term, and the time of its last message.
     leader: Option<(MemberId, u64, R::Instant)>,
     /// The peers in whose summaries this member has found a conflict.
-    found: BTreeSet<MemberId>,
+    conflicts_found: BTreeSet<MemberId>,
     /// The peers that have found one in this member's.
-    reported: BTreeSet<MemberId>,
+    conflicts_reported: BTreeSet<MemberId>,
 }
 
 impl<R: AsyncRuntime> Default for Comparisons<R> {
     fn default() -> Self {
-        Self { leader: None, found: BTreeSet::new(), reported: BTreeSet::new() }
+        Self { leader: None, conflicts_found: BTreeSet::new(), conflicts_reported: BTreeSet::new() }
     }
 }
 
@@ -103,7 +103,7 @@ impl<R: AsyncRuntime> Core<R> {
 
     fn list_conflicts(&self) -> BTreeSet<MemberId> {
         let comparisons = self.lock_comparisons();
-        &comparisons.found | &comparisons.reported
+        &comparisons.conflicts_found | &comparisons.conflicts_reported
     }
 
     /// Checks that a leader's history has not diverged from this member's, before its message is used. The histories
@@ -118,7 +118,7 @@ impl<R: AsyncRuntime> Core<R> {
             .iter()
             .any(|entry| has_other_entry(&self.log.shared.memory(), summarize_entry(entry)));
         if overwrites && !planted_bugs::active(Bug::IgnoreDivergence) {
-            self.lock_comparisons().found.insert(leader);
+            self.lock_comparisons().conflicts_found.insert(leader);
         }
         self.check_no_conflict(leader)?;
         // Raft rejects an earlier term.
@@ -128,6 +128,7 @@ impl<R: AsyncRuntime> Core<R> {
         if self.find_checked_term(leader) != Some(term) {
             Box::pin(self.compare(leader)).await?;
         }
+        // The result holds until the leader's messages pause.
         self.lock_comparisons().leader = Some((leader, term, R::Instant::now()));
         Ok(())
     }
@@ -160,7 +161,7 @@ impl<R: AsyncRuntime> Core<R> {
     /// Answers a peer's history comparison with samples of this member's state hashes and log entries, and records
     /// whether the peer reports a conflict.
     pub(super) fn summarize(&self, from: MemberId, request: &SummaryRequest) -> Summary {
-        set_member(&mut self.lock_comparisons().reported, from, request.has_conflict);
+        set_member(&mut self.lock_comparisons().conflicts_reported, from, request.has_conflict);
         let leadership = standing(&self.raft.server_metrics());
         let applied = self.replica.applied_index();
         let samples = self.replica.with_hashes(|hashes| match request.applied {
@@ -215,7 +216,7 @@ impl<R: AsyncRuntime> Core<R> {
         if last == 0 || planted_bugs::active(Bug::IgnoreDivergence) {
             return Ok(());
         }
-        let has_conflict = self.lock_comparisons().found.contains(&peer);
+        let has_conflict = self.lock_comparisons().conflicts_found.contains(&peer);
         let request = Message::encode(
             MessageKind::Vote,
             &SummaryRequest { applied: applied.index, last, has_conflict },
@@ -243,10 +244,10 @@ impl<R: AsyncRuntime> Core<R> {
             && (has_different_history
                 || (summary.leads && summary.term >= own_term && lacks_applied));
         let mut comparisons = self.lock_comparisons();
-        set_member(&mut comparisons.found, peer, is_conflict);
+        set_member(&mut comparisons.conflicts_found, peer, is_conflict);
         // The result has changed, so discard the peer's report and any cached check of it as the leader.
         if is_conflict != has_conflict {
-            comparisons.reported.remove(&peer);
+            comparisons.conflicts_reported.remove(&peer);
             comparisons.leader.take_if(|(leader, ..)| *leader == peer);
         }
         if is_conflict { Err(HistoryError::Conflict) } else { Ok(()) }
@@ -257,7 +258,7 @@ impl<R: AsyncRuntime> Core<R> {
     async fn compare_all(&self) {
         let membership = self.status().membership;
         // A peer repeats its report in each round.
-        let reported = std::mem::take(&mut self.lock_comparisons().reported);
+        let reported = std::mem::take(&mut self.lock_comparisons().conflicts_reported);
         let mut peers = &self.list_conflicts() | &reported;
         peers.extend(membership.members.keys().filter(|id| **id != self.member()));
         let results = join_all(peers.iter().map(|peer| self.compare(*peer))).await;

@@ -99,8 +99,8 @@ impl<R: AsyncRuntime> Core<R> {
         let followers = recent_heartbeats.map(|(id, _)| *id).filter(|id| {
             matched(id).is_some_and(|matched| matched.index().saturating_add(LAG_MAX) >= last)
         });
-        // An earlier release acknowledges entries of this level, and then stops when it applies them. It must not
-        // become a voter.
+        // `EVENT_REVISIONS` changes no encoding. From that level on, an earlier release acknowledges entries and only
+        // stops when it applies them, so a follower must have announced the cluster's level to become a voter.
         let level = self.replica.level();
         let followers = followers.filter(|id| {
             level < FeatureLevel::EVENT_REVISIONS || self.replica.announced(*id) >= Some(level)
