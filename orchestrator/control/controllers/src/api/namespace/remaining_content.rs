@@ -10,7 +10,7 @@ use crate::object::Object;
 
 const CONTENT_FAILURE: &str = "NamespaceDeletionContentFailure";
 
-/// The conditions of a namespace with this content. The first three are about errors that cannot happen here, and are
+/// The conditions of a namespace with this content. The first two are about errors that cannot happen here, and are
 /// always false; clients look for them.
 pub(super) fn conditions(
     before: Option<&[NamespaceCondition]>,
@@ -33,6 +33,7 @@ pub(super) fn conditions(
         parsed,
         now,
     );
+    // A reported failure to delete content stays until the deletion of every object has begun.
     if !has_failure(&conditions) || content.iter().all(|object| object.terminating()) {
         set_condition(&mut conditions, CONTENT_FAILURE, false, deleted, now);
     }
