@@ -118,8 +118,9 @@ impl VolumeReconciler {
         self.update_record(|_| {}).await
     }
 
-    /// Handles the result of staging or publishing at `path`. After a final error, `forget` takes the step out of the
-    /// record: a driver that does not know the volume would reject the teardown call as well.
+    /// Handles the result of staging or publishing at `path`. After a final error on a path that the driver has never
+    /// set up (an unconfirmed one), `forget` takes the step out of the record: a driver that does not know the volume
+    /// would reject the teardown call as well.
     async fn settle_setup(
         &mut self,
         path: &Path,
