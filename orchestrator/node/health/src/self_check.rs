@@ -167,6 +167,8 @@ impl HealthCheck {
 }
 
 impl HealthSources {
+    /// Probes the cluster state, the API and DNS, and reads whether the Service rules and the overlay are programmed.
+    /// The caller fills in `leaderless`.
     async fn check(&self, probe_timeout: Duration) -> HealthSignals {
         let view = timeout(probe_timeout, self.view());
         let api = timeout(probe_timeout, self.api.is_ready());
