@@ -208,7 +208,9 @@ impl ReconcilePass<'_> {
             self.reconciler.session.peers.entry(id).or_default().hold = Some(hold);
         }
         let should_reconnect = match hold.reconnecting_since {
+            // An attempt that has begun gets its time to finish.
             Some(since) => now < since.saturating_add(timings.reconnect),
+            // After a long hold, reconnecting is cheaper than a resync.
             None => now >= hold.since.saturating_add(timings.long_hold),
         };
         if is_dispensable && !should_reconnect {
