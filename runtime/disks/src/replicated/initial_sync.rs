@@ -137,7 +137,9 @@ fn copy_used(
             offset = offset.saturating_add(bytes);
         } else {
             let bytes = BUFFER_BYTES.min(end.saturating_sub(offset));
+            // Unlike a replica, the array has no header.
             let data = buffer.read(&source, 0, Extent { offset, bytes })?;
+            // Blocks of zeros are not written, and the target may have old data there.
             if sparse_copy::sum(&data.pieces()) < bytes {
                 zero(target, HEADER_BYTES.saturating_add(offset), bytes)?;
             }
