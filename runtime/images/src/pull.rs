@@ -147,7 +147,7 @@ impl Pull<'_> {
         let _layers = self.leases.take(stack.ids());
         self.ensure_layers(remote, layers, &diff_ids, &stack).await?;
         let diff_ids =
-            blocking(move || stack.finish()).await.map_err(|source| self.disk(source))?;
+            blocking(move || stack.finish()).await.map_err(|source| self.disk_error(source))?;
         let record = ImageRecord {
             digest,
             manifest: resolved.manifest_digest,
@@ -157,7 +157,7 @@ impl Pull<'_> {
             diff_ids,
             defaults: configuration.config.unwrap_or_default(),
         };
-        self.store.put_image(&record).map_err(|source| self.disk(source))?;
+        self.store.put_image(&record).map_err(|source| self.disk_error(source))?;
         self.put_name(&record)?;
         Ok(record)
     }
@@ -173,7 +173,7 @@ impl Pull<'_> {
             Some(_) if self.is_cached(image, login) => Ok(()),
             Some(login) => self.store.add_login(image, self.reference.host(), login),
         };
-        recorded.map_err(|source| self.disk(source))
+        recorded.map_err(|source| self.disk_error(source))
     }
 
     /// Whether the image is stored and may be used with these credentials.
@@ -186,7 +186,9 @@ impl Pull<'_> {
     async fn are_intact(&self, diff_ids: &[Digest]) -> Result<bool, PullError> {
         let store = self.store.clone();
         let diff_ids = diff_ids.to_vec();
-        blocking(move || store.are_intact(&diff_ids)).await.map_err(|source| self.disk(source))
+        blocking(move || store.are_intact(&diff_ids))
+            .await
+            .map_err(|source| self.disk_error(source))
     }
 
     /// Points the pulled reference at the image. A loaded image stays pinned if it has not changed.
@@ -196,7 +198,7 @@ impl Pull<'_> {
         let before = self.store.named(&reference);
         let is_loaded = before.is_some_and(|name| name.is_loaded && name.digest == digest);
         let name = NameRecord { reference, digest, is_loaded };
-        self.store.put_name(&name).map_err(|source| self.disk(source))
+        self.store.put_name(&name).map_err(|source| self.disk_error(source))
     }
 
     /// Checks that the manifest and the configuration agree on the layers, and that these are within the limits.
@@ -230,7 +232,7 @@ impl Pull<'_> {
         PullError::Invalid { reference: self.reference.to_string(), reason: reason.into() }
     }
 
-    fn disk(&self, source: StoreError) -> PullError {
+    fn disk_error(&self, source: StoreError) -> PullError {
         PullError::Disk { reference: self.reference.to_string(), source }
     }
 }

@@ -153,7 +153,7 @@ impl Store {
     }
 
     /// The path of a blob download.
-    pub(crate) fn download(&self, digest: &Digest) -> PathBuf {
+    pub(crate) fn download_path(&self, digest: &Digest) -> PathBuf {
         self.root.join("ingest").join(digest.hex())
     }
 

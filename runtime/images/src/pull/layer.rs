@@ -36,8 +36,8 @@ impl Pull<'_> {
             .await
     }
 
-    /// Downloads a layer unless it is stored. The layer's lock is released before waiting for lower layers, because two
-    /// pulls could otherwise deadlock.
+    /// Downloads and opens a layer, or returns `None` if it is stored. The layer's lock ends on return: two pulls
+    /// could deadlock if the caller held it while it waits for lower layers.
     async fn fetch_layer(
         &self,
         remote: &RemoteRepository<'_>,
@@ -47,10 +47,10 @@ impl Pull<'_> {
     ) -> Result<Option<File>, PullError> {
         let _lock = self.layer_locks.hold(&layer.digest).await;
         let stack = stack.clone();
-        if blocking(move || stack.has(index)).await.map_err(|source| self.disk(source))? {
+        if blocking(move || stack.has(index)).await.map_err(|source| self.disk_error(source))? {
             return Ok(None);
         }
-        let path = self.store.download(&layer.digest);
+        let path = self.store.download_path(&layer.digest);
         if !peer_to_peer::download_from_peers(self.peers.unwrap_or_default(), layer, &path).await {
             remote.download(layer, &path).await?;
         }
@@ -58,9 +58,9 @@ impl Pull<'_> {
             // If the link fails, peers fall back to the registry.
             let _ = std::fs::hard_link(&path, self.store.compressed_layer_path(&layer.digest));
         }
-        File::open(&path)
-            .map(Some)
-            .map_err(|error| self.disk(StoreError::from_io("open the download", &path)(error)))
+        File::open(&path).map(Some).map_err(|error| {
+            self.disk_error(StoreError::from_io("open the download", &path)(error))
+        })
     }
 
     /// Unpacks a downloaded layer and deletes the download. Returns the layer's actual diff ID.
@@ -75,7 +75,7 @@ impl Pull<'_> {
         let stack = stack.clone();
         let limits = self.config.limits;
         let size = layer.size;
-        let path = self.store.download(&layer.digest);
+        let path = self.store.download_path(&layer.digest);
         let sandbox_program = self.config.sandbox_program.clone();
         let unpacked = blocking(move || {
             let unpacked = stack.unpack(index, file, size, &limits, sandbox_program.as_deref());
@@ -86,7 +86,7 @@ impl Pull<'_> {
         });
         match unpacked.await {
             Ok(actual) => Ok(actual),
-            Err(LayerRejection::Disk(source)) => Err(self.disk(source)),
+            Err(LayerRejection::Disk(source)) => Err(self.disk_error(source)),
             Err(LayerRejection::Layer(source)) => Err(PullError::Unpack {
                 reference: self.reference.to_string(),
                 layer: layer.digest.clone(),

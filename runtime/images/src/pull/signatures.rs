@@ -53,7 +53,7 @@ impl Pull<'_> {
             rule: rule.images.clone(),
             others: search.others,
         })?;
-        self.store.add_signature(image, signature).map_err(|source| self.disk(source))
+        self.store.add_signature(image, signature).map_err(|source| self.disk_error(source))
     }
 }
 
