@@ -5,9 +5,10 @@ use podium_image::cpio::Node;
 use podium_local_cluster::boot::OsImage;
 use podium_qemu_tests::scenario::image;
 
-/// For each Cargo profile, at most a tenth above the current sizes.
+/// For each Cargo profile, at most a tenth above the current sizes. With a `node` of 59 MiB, the kernel cannot unpack the
+/// root file system on a machine with 256 MiB.
 const RELEASE_MIB: [(&str, f64); 3] = [("init", 5.1), ("node", 47.5), ("shim", 6.8)];
-const DIST_MIB: [(&str, f64); 3] = [("init", 5.6), ("node", 58.0), ("shim", 7.3)];
+const DIST_MIB: [(&str, f64); 3] = [("init", 5.3), ("node", 53.0), ("shim", 6.7)];
 
 #[test]
 fn binaries_stay_within_their_size_budgets() -> anyhow::Result<()> {
