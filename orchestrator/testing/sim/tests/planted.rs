@@ -125,7 +125,7 @@ planted! {
         matches!(violation, Violation::BrokenWatch { .. } | Violation::Contradiction { .. })
     };
     // A reused revision shows as a watch going backward or as conflicting observations.
-    reused_revision: Store 1, |violation| matches!(violation, Violation::BrokenWatch { .. }) || contradiction(violation);
+    reused_revision: Store 2, |violation| matches!(violation, Violation::BrokenWatch { .. }) || contradiction(violation);
     shared_revision: Store 5, |violation| matches!(violation, Violation::BrokenWatch { .. });
     forgotten_transaction_id: Store 1, |violation| matches!(violation, Violation::Repeated { .. });
     skip_guard: Store 1, contradiction;
