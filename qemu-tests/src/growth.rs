@@ -1,31 +1,38 @@
-//! Fits the rate at which a process's use of a resource grows under a repeating cycle of loads.
+//! Fits the rate at which a process's use of a resource grows under changing loads.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The use of a resource after one step of the cycle.
+/// The use of a resource under one load.
 #[derive(Clone, Copy, Debug)]
-pub struct Sample {
+pub struct Sample<Load> {
     /// The time since the start of the run.
     pub time: Duration,
+    pub load: Load,
     pub value: f64,
 }
 
-/// Returns the least-squares slope per hour of samples that repeat `steps` loads in order.
+/// Returns the least-squares slope per hour.
 ///
-/// Each sample is compared only with those of the same step, because the loads leave different amounts in use. Returns
-/// `None` unless every step has two samples.
+/// Each sample is compared only with those of the same load, because the loads leave different amounts in use. Returns
+/// `None` if fewer than half of the samples have another to compare with.
 #[must_use]
-pub fn fit_slope(samples: &[Sample], steps: usize) -> Option<f64> {
-    if steps == 0 || samples.len() < 2 * steps {
+pub fn fit_slope<Load: Ord>(samples: &[Sample<Load>]) -> Option<f64> {
+    let mut by_load: BTreeMap<&Load, Vec<&Sample<Load>>> = BTreeMap::new();
+    for sample in samples {
+        by_load.entry(&sample.load).or_default().push(sample);
+    }
+    by_load.retain(|_, of_load| of_load.len() > 1);
+    let compared: usize = by_load.values().map(Vec::len).sum();
+    if 2 * compared <= samples.len() {
         return None;
     }
-    let hours = |sample: &Sample| sample.time.as_secs_f64() / 3600.0;
+    let hours = |sample: &&Sample<Load>| sample.time.as_secs_f64() / 3600.0;
     let mut covariance = 0.0;
     let mut variance = 0.0;
-    for step in 0..steps {
-        let of_step: Vec<Sample> = samples.iter().copied().skip(step).step_by(steps).collect();
-        let mean_hours = of_step.iter().map(hours).sum::<f64>() / of_step.len() as f64;
-        for sample in &of_step {
+    for of_load in by_load.values() {
+        let mean_hours = of_load.iter().map(hours).sum::<f64>() / of_load.len() as f64;
+        for sample in of_load {
             let offset = hours(sample) - mean_hours;
             covariance += offset * sample.value;
             variance += offset * offset;
@@ -38,26 +45,28 @@ pub fn fit_slope(samples: &[Sample], steps: usize) -> Option<f64> {
 mod tests {
     use super::*;
 
-    /// An hour of three loads that leave 30, 34 and 45 MiB in use. It ends within a cycle.
-    fn simulate(leak_per_hour: f64) -> Vec<Sample> {
-        let sample = |minute: u32| Sample {
-            time: Duration::from_mins(minute.into()),
-            value: [30.0, 34.0, 45.0][minute as usize % 3]
-                + leak_per_hour * f64::from(minute) / 60.0,
+    /// An hour of three loads that leave 30, 34 and 45 MiB in use. The largest occurs only in the second half.
+    fn simulate(leak_per_hour: f64) -> Vec<Sample<u32>> {
+        let sample = |minute: u32| {
+            let load = minute % 2 + minute / 30 % 2;
+            let leaked = leak_per_hour * f64::from(minute) / 60.0;
+            let value = [30.0, 34.0, 45.0][load as usize] + leaked;
+            Sample { time: Duration::from_mins(minute.into()), load, value }
         };
-        (0..=61).map(sample).collect()
+        (0..60).map(sample).collect()
     }
 
     #[test]
     fn slope_is_that_of_the_leak_whatever_the_loads_use() {
         for leak in [0.0, 5.0] {
-            let slope = fit_slope(&simulate(leak), 3).unwrap();
+            let slope = fit_slope(&simulate(leak)).unwrap();
             assert!((slope - leak).abs() < 1e-9, "{slope}");
         }
     }
 
     #[test]
-    fn one_cycle_has_no_slope() {
-        assert_eq!(fit_slope(&simulate(5.0)[..5], 3), None);
+    fn samples_of_different_loads_have_no_slope() {
+        assert_eq!(fit_slope(&simulate(5.0)[..2]), None);
+        assert_eq!(fit_slope::<u32>(&[]), None);
     }
 }

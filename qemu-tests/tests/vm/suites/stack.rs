@@ -56,9 +56,9 @@ fn applications_survive_faults() -> anyhow::Result<()> {
             break;
         }
         stack.survive(fault)?;
-        samples.take(&mut stack.rig, 0, began.elapsed())?;
+        samples.take(&mut stack.rig, 0, number % REPEATED_FAULTS.len(), began.elapsed())?;
     }
-    samples.check_growth(REPEATED_FAULTS.len())
+    samples.check_growth()
 }
 
 impl Stack {

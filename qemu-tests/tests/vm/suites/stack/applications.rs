@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use podium_qemu_tests::image_recipe::Recipe;
 use podium_qemu_tests::scenario::{Rig, project};
 use podium_qemu_tests::tutorial_images::PATRONI;
@@ -72,7 +72,7 @@ pub(super) fn query(rig: &mut Rig, statement: &str) -> anyhow::Result<String> {
     })
 }
 
-pub(super) fn wait_until_healthy(rig: &mut Rig) -> anyhow::Result<()> {
+fn wait_for_standbys(rig: &mut Rig) -> anyhow::Result<()> {
     rig.until("two standbys, one of them synchronous", |rig| {
         let standbys =
             query(rig, "select sync_state from pg_stat_replication where state = 'streaming'")?;
@@ -81,7 +81,35 @@ pub(super) fn wait_until_healthy(rig: &mut Rig) -> anyhow::Result<()> {
             "{standbys:?}"
         );
         Ok(Some(()))
-    })?;
+    })
+}
+
+/// Makes each member on an old timeline copy the database again, as `patronictl reinit` does. Fails if there is none.
+///
+/// Patroni does not rewind a former primary whose log ends one record after the fork.
+fn reinitialize_diverged_members(rig: &mut Rig) -> anyhow::Result<()> {
+    let mut timelines = Vec::new();
+    for member in 0..3 {
+        let api = format!("/api/v1/namespaces/shop/pods/database-{member}:8008/proxy");
+        let status: Value = rig.cluster.api()?.get(&format!("{api}/patroni"))?.json()?;
+        timelines.push((api, status["timeline"].as_u64()));
+    }
+    let newest = timelines.iter().filter_map(|(_, timeline)| *timeline).max();
+    timelines.retain(|(_, timeline)| *timeline < newest);
+    ensure!(!timelines.is_empty(), "all members are on one timeline");
+    for (api, timeline) in timelines {
+        println!("{api} is on timeline {timeline:?}, not {newest:?}; reinitializing it");
+        let path = format!("{api}/reinitialize");
+        rig.kubectl.feed(&["create", "--raw", &path, "-f", "-"], r#"{"force":true}"#)?;
+    }
+    Ok(())
+}
+
+pub(super) fn wait_until_healthy(rig: &mut Rig) -> anyhow::Result<()> {
+    if let Err(timeout) = wait_for_standbys(rig) {
+        reinitialize_diverged_members(rig).context(timeout)?;
+        wait_for_standbys(rig)?;
+    }
     // Patroni fails over only to a standby that it has recorded, which it does some seconds after a promotion.
     rig.until("Patroni to record the synchronous standby", |rig| {
         let actual = query(

@@ -12,21 +12,32 @@ const MEBIBYTES_PER_HOUR_MAX: f64 = 1.0;
 /// A descriptor that leaks once in each cycle of faults exceeds this.
 const DESCRIPTORS_PER_HOUR_MAX: f64 = 5.0;
 
+/// What decides the resource use of a `node` that does not leak.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Load {
+    /// The position of the last fault in the cycle.
+    step: usize,
+    /// Only the leader runs the controllers and the scheduler.
+    is_leader: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Samples {
     process: Option<u32>,
-    memory_mebibytes: Vec<Sample>,
-    descriptors: Vec<Sample>,
+    memory_mebibytes: Vec<Sample<Load>>,
+    descriptors: Vec<Sample<Load>>,
 }
 
 impl Samples {
-    /// Samples a machine's `node`. `time` has passed since the start of the run.
+    /// Samples a machine's `node` after a step of the cycle. `time` has passed since the start of the run.
     pub(super) fn take(
         &mut self,
         rig: &mut Rig,
         machine: u16,
+        step: usize,
         time: Duration,
     ) -> anyhow::Result<()> {
+        let load = Load { step, is_leader: rig.leader()? == machine };
         let process = rig.node_process(machine)?;
         ensure!(
             *self.process.get_or_insert(process) == process,
@@ -39,21 +50,22 @@ impl Samples {
         let kibibytes: f64 = memory.context("the process has no RssAnon")?.trim().parse()?;
         let mebibytes = kibibytes / 1024.0;
         let descriptors = std::fs::read_dir(format!("/proc/{process}/fd"))?.count();
+        let role = if load.is_leader { "leader" } else { "follower" };
         println!(
-            "after {time:.0?}: {mebibytes:.1} MiB of anonymous memory, {descriptors} descriptors"
+            "after {time:.0?}, as {role}: {mebibytes:.1} MiB of anonymous memory, {descriptors} descriptors"
         );
-        self.memory_mebibytes.push(Sample { time, value: mebibytes });
-        self.descriptors.push(Sample { time, value: descriptors as f64 });
+        self.memory_mebibytes.push(Sample { time, load, value: mebibytes });
+        self.descriptors.push(Sample { time, load, value: descriptors as f64 });
         Ok(())
     }
 
-    /// Checks the slopes of the second half of the samples. The faults repeat after `cycle` samples.
-    pub(super) fn check_growth(&self, cycle: usize) -> anyhow::Result<()> {
+    /// Checks the slopes of the second half of the samples.
+    pub(super) fn check_growth(&self) -> anyhow::Result<()> {
         for (name, samples, limit) in [
             ("MiB of anonymous memory", &self.memory_mebibytes, MEBIBYTES_PER_HOUR_MAX),
             ("file descriptors", &self.descriptors, DESCRIPTORS_PER_HOUR_MAX),
         ] {
-            let slope = fit_slope(&samples[samples.len() / 2..], cycle)
+            let slope = fit_slope(&samples[samples.len() / 2..])
                 .context("too few samples to measure growth")?;
             println!("node grows by {slope:.2} {name} per hour");
             ensure!(
