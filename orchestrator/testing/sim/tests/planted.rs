@@ -205,7 +205,7 @@ mod extended {
             rule(" got a vote and may have none")(violation)
                 || matches!(violation, Violation::Stuck(what) if what.contains("is away, or may not"))
         };
-        take_two_voters: Upgrade 1, rule(" told to go down");
+        take_two_voters: Upgrade 4, rule(" told to go down");
         go_on_after_fallback: Upgrade 2, |violation| {
             rule(" a version that serves nowhere")(violation)
                 || matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"))
