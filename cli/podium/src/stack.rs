@@ -16,6 +16,7 @@ mod list;
 mod logs;
 mod namespace;
 mod neighbours;
+mod objects;
 mod obsolete;
 mod plan;
 mod ports;

@@ -11,20 +11,19 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use podium_compose::{Project, Settings, Stack, names};
 use podium_types::version_gate::Version;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use super::build::Builder;
 use super::images::{self, ImageReports};
-use super::namespace::{
-    self, CLAIM, CONTENTS, KEPT_WHILE_USED, Namespace, WORKLOADS, annotation, describe,
-    if_permitted, is_terminating, kind_of, label, may_create, name_of,
-};
+use super::namespace::{self, CONTENTS, KEPT_WHILE_USED, Namespace, if_permitted, may_create};
+use super::objects::{self, CLAIM, Claim, Object, WORKLOADS};
 use super::plan::{self, Action, Change, Plan, Planner};
 use super::ports::{self, Pool};
 use super::project::{self, HostFiles, ProjectArgs, Warnings};
 use super::rollout::{Outcome, Rollout};
 use super::{StackArgs, neighbours, obsolete, registry, remove};
-use crate::cluster::objects::{MACHINES, text};
+use crate::cluster::objects::list_machines;
 use crate::{duration, output, progress};
 
 /// The first release whose nodes know the annotations of a stack.
@@ -82,7 +81,15 @@ struct Checked {
     plan: Plan,
     has_namespace: bool,
     /// The objects in the namespace.
-    live: Vec<Value>,
+    live: Vec<Object>,
+}
+
+/// A change, as the result lists it.
+#[derive(Serialize)]
+struct ChangeRow {
+    action: &'static str,
+    /// `kind/name`.
+    object: String,
 }
 
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -104,7 +111,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     };
     let mut checked = deployment.check().context("nothing was changed")?;
     project::print_warnings(&checked.stack.warnings);
-    neighbours::warn_of_other_policies(&checked.live, &checked.stack, name);
+    neighbours::warn_of_other_policies(&checked.live, &checked.stack, name)?;
     neighbours::warn_of_renamed_stack(&namespace, &checked.live, &checked.stack)?;
     if options.dry_run {
         return print_plan(&checked.plan);
@@ -123,11 +130,11 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     let changes = deployment.apply(checked, deadline)?;
     let services = if options.detach {
-        namespace.list_labelled(&["Service"])?
+        namespace.list_own_services()?
     } else {
         ports::wait_for_addresses(&namespace)?
     };
-    let endpoints = ports::list_endpoints(&services, &namespace.list_labelled(&["Pod"])?);
+    let endpoints = ports::list_endpoints(&services, &namespace.list_own_pods()?);
     let unchecked = &deployment.images.unchecked;
     let mut lines = vec![format_result(name, options.detach, unchecked)];
     if !endpoints.is_empty() {
@@ -148,21 +155,23 @@ impl Deployment<'_> {
     /// Translates the project for the cluster's current state, and has the cluster check the result.
     fn check(&self) -> anyhow::Result<Checked> {
         let Namespace { api, name } = self.namespace;
-        let found = if_permitted(api.find(&format!("/api/v1/namespaces/{name}")))?;
+        let found = if_permitted(api.find_as::<Object>(&format!("/api/v1/namespaces/{name}")))?;
         let has_namespace = found != Some(None);
-        let object = found.flatten().unwrap_or_default();
+        let metadata = found.flatten().map(|object| object.metadata).unwrap_or_default();
         ensure!(
-            !is_terminating(&object),
+            !metadata.is_terminating(),
             "namespace {name} is being deleted; wait until it is gone"
         );
         self.check_versions()?;
         let live = self.namespace.list_all()?;
         let has_pull_secret = self.options.with_registry_auth
-            || live.iter().any(|object| describe(object) == format!("secret/{}", registry::SECRET));
+            || live
+                .iter()
+                .any(|object| object.describe() == format!("secret/{}", registry::SECRET));
         let mut settings = Settings {
             volume_size_bytes: self.options.project.volume_size,
             allows_empty_volumes: self.options.empty_volumes,
-            is_restricted: label(&object, "pod-security.kubernetes.io/enforce") == "restricted",
+            is_restricted: metadata.label("pod-security.kubernetes.io/enforce") == "restricted",
             address_pool: self.pool.choose(&live),
             pull_secret: has_pull_secret.then(|| registry::SECRET.to_owned()),
             prefers_images: self.options.no_build,
@@ -182,7 +191,8 @@ impl Deployment<'_> {
         let secret = self
             .options
             .with_registry_auth
-            .then(|| registry::build_secret(&stack, name, &self.warnings));
+            .then(|| registry::build_secret(&stack, name, &self.warnings))
+            .transpose()?;
         let planner = Planner {
             namespace: self.namespace,
             dry_run_namespace: if has_namespace { name } else { "default" },
@@ -194,7 +204,7 @@ impl Deployment<'_> {
                 &stack,
                 name,
                 &self.project.inactive_services,
-            ),
+            )?,
         };
         let plan = planner.plan(&stack, secret, &self.project.inactive_services)?;
         Ok(Checked { stack, plan, has_namespace, live })
@@ -202,14 +212,14 @@ impl Deployment<'_> {
 
     /// An older node would ignore the annotations, and start a service as the wrong user or with an empty volume.
     fn check_versions(&self) -> anyhow::Result<()> {
-        for machine in if_permitted(self.namespace.api.items(MACHINES))?.unwrap_or_default() {
-            let version = text(&machine, "/status/version");
+        for machine in if_permitted(list_machines(self.namespace.api))?.unwrap_or_default() {
+            let version = &machine.status.version;
             if Version::parse(version)
                 .is_some_and(|version| Some(version) < Version::parse(NODE_VERSION_MIN))
             {
                 bail!(
                     "stacks need Podium {NODE_VERSION_MIN} on every machine, but {} runs {version}; upgrade first",
-                    name_of(&machine)
+                    machine.name()
                 );
             }
         }
@@ -220,12 +230,12 @@ impl Deployment<'_> {
     fn find_running_images(
         &self,
         stack: &Stack,
-        live: &[Value],
+        live: &[Object],
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let mut images = BTreeMap::new();
         for build in &stack.builds {
             let mut running =
-                live.iter().map(|object| text(object, "/spec/template/spec/containers/0/image"));
+                live.iter().filter_map(Object::as_workload).map(objects::Workload::image);
             match running.find(|image| image.starts_with(&format!("{}:", build.repository))) {
                 Some(image) => drop(images.insert(build.service.clone(), image.to_owned())),
                 None => ensure!(
@@ -262,7 +272,7 @@ impl Deployment<'_> {
     }
 
     /// Makes the changes, and returns their list. It translates the project again whenever nodes report an image's `VOLUME`s.
-    fn apply(&mut self, mut checked: Checked, deadline: Instant) -> anyhow::Result<Vec<Value>> {
+    fn apply(&mut self, mut checked: Checked, deadline: Instant) -> anyhow::Result<Vec<ChangeRow>> {
         let mut changes = list_changes(&checked.plan);
         let mut refused_revisions = BTreeSet::new();
         while let Outcome::NeedsVolumes { volumes, applied } = self.roll_out(&checked, deadline)? {
@@ -283,7 +293,7 @@ impl Deployment<'_> {
                 format!("{waiting} cannot start without a volume for the image's VOLUME")
             })?;
             for change in list_changes(&checked.plan) {
-                if !changes.iter().any(|earlier| earlier["object"] == change["object"]) {
+                if !changes.iter().any(|earlier| earlier.object == change.object) {
                     changes.push(change);
                 }
             }
@@ -303,15 +313,14 @@ impl Deployment<'_> {
             let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace.name}});
             namespace.api.send("POST", "/api/v1/namespaces", &object)?;
         }
-        let desired: Vec<&Value> = plan.objects.iter().map(|change| &change.desired).collect();
-        let (in_the_way, mut retained): (Vec<Value>, Vec<Value>) = plan
+        let desired: Vec<&Object> = plan.objects.iter().map(|change| &change.desired).collect();
+        let (in_the_way, mut retained): (Vec<Object>, Vec<Object>) = plan
             .obsolete
             .iter()
             .cloned()
             .partition(|object| obsolete::blocks_services(object, &desired));
         remove::delete_in_order(namespace, &in_the_way, &[&["Service"]], deadline)?;
-        let services = plan.objects.iter().filter(|change| kind_of(&change.desired) == "Service");
-        self.pool.grow(&services.map(|change| change.desired.clone()).collect::<Vec<_>>())?;
+        self.pool.grow(&desired)?;
         for claim in &plan.released {
             namespace.release(claim)?;
         }
@@ -343,11 +352,11 @@ impl Deployment<'_> {
         Checked { stack, plan, .. }: &Checked,
         deadline: Instant,
     ) -> anyhow::Result<()> {
-        for claim in plan.obsolete.iter().filter(|object| kind_of(object) == CLAIM) {
+        for claim in plan.obsolete.iter().filter(|object| object.kind == CLAIM) {
             progress::note(format!(
                 "kept {}, which the project does not use ({})",
-                describe(claim),
-                annotation(claim, names::SOURCE)
+                claim.describe(),
+                claim.metadata.annotation(names::SOURCE)
             ));
         }
         remove::prune_unused(self.namespace, &plan.obsolete, !stack.builds.is_empty(), deadline)?;
@@ -358,7 +367,7 @@ impl Deployment<'_> {
 /// Applies the Secret of `--with-registry-auth`, which the image checks need. Returns whether it has changed.
 fn store_logins(namespace: &Namespace<'_>, checked: &Checked) -> anyhow::Result<bool> {
     let secret = checked.plan.objects.iter().find(|change| {
-        kind_of(&change.desired) == "Secret" && name_of(&change.desired) == registry::SECRET
+        change.desired.kind == "Secret" && change.desired.name() == registry::SECRET
     });
     match secret {
         Some(change)
@@ -408,37 +417,36 @@ fn report_image_volumes(service: &str, paths: &BTreeSet<String>) {
 
 /// Secrets and ConfigMaps are left out: their names are hashes, and the workloads that use them change too.
 pub(super) fn report_change(change: &Change) {
-    if change.action == Action::Keep || CONTENTS.contains(&kind_of(&change.desired)) {
+    if change.action == Action::Keep || change.desired.is_one_of(&CONTENTS) {
         return;
     }
-    let size = text(&change.desired, "/spec/resources/requests/storage");
+    let size = change.desired.as_claim().map_or("", Claim::size);
     let detail = if size.is_empty() { String::new() } else { format!(" ({size})") };
-    progress::note(format!("{}d {}{detail}", change.verb(), describe(&change.desired)));
+    progress::note(format!("{}d {}{detail}", change.verb(), change.desired.describe()));
 }
 
-fn list_changes(plan: &Plan) -> Vec<Value> {
+fn list_changes(plan: &Plan) -> Vec<ChangeRow> {
     let deleted = plan
         .obsolete
         .iter()
-        .filter(|object| kind_of(object) != CLAIM && !KEPT_WHILE_USED.contains(&kind_of(object)));
-    let deleted = deleted.map(|object| json!({"action": "delete", "object": describe(object)}));
+        .filter(|object| object.kind != CLAIM && !object.is_one_of(&KEPT_WHILE_USED));
+    let deleted = deleted.map(|object| ChangeRow { action: "delete", object: object.describe() });
     let changed =
         plan.objects.iter().chain(&plan.workloads).filter(|change| change.action != Action::Keep);
     deleted
         .chain(
-            changed.map(
-                |change| json!({"action": change.verb(), "object": describe(&change.desired)}),
-            ),
+            changed.map(|change| ChangeRow {
+                action: change.verb(),
+                object: change.desired.describe(),
+            }),
         )
         .collect()
 }
 
 fn print_plan(plan: &Plan) -> anyhow::Result<()> {
     let changes = list_changes(plan);
-    let lines: Vec<String> = changes
-        .iter()
-        .map(|change| format!("would {} {}", text(change, "/action"), text(change, "/object")))
-        .collect();
+    let lines: Vec<String> =
+        changes.iter().map(|change| format!("would {} {}", change.action, change.object)).collect();
     let words = if lines.is_empty() { "nothing would change".to_owned() } else { lines.join("\n") };
     output::print_result(&json!({"changes": changes}), words)
 }

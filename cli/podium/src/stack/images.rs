@@ -12,14 +12,13 @@ use podium_compose::{Stack, Workload, names};
 use podium_types::image_volumes::{IMAGE_VOLUMES, Mismatch};
 use serde_json::{Value, json};
 
-use super::namespace::{
-    Namespace, POLL_INTERVAL, WORKLOADS, collection_path, describe, kind_of, label, name_of,
-};
+use super::namespace::{Namespace, POLL_INTERVAL, collection_path};
+use super::objects::{self, Object, Pod, WORKLOADS};
 use super::plan::Plan;
 use super::project::warn;
 use super::runs::{self, Run, Target};
-use super::state::{PULL_FAILURES, container};
-use crate::cluster::objects::text;
+use super::state::PULL_FAILURES;
+use crate::connect::api::decode;
 use crate::{output, progress};
 
 const SUFFIX: &str = "-image-check";
@@ -42,7 +41,7 @@ struct Check<'a> {
     workload: &'a Workload,
     /// What the result is compared with.
     run: Option<Run>,
-    pod: Value,
+    pod: Pod,
 }
 
 /// A strategic merge patch of one object.
@@ -73,28 +72,27 @@ pub(super) fn check_all(
     plan: &Plan,
     deadline: Instant,
 ) -> anyhow::Result<ImageReports> {
-    let pods = namespace.list_labelled(&["Pod"])?;
-    let leftovers: Vec<&Value> = pods
+    let objects: Vec<Object> = namespace.list_labelled(&["Pod"])?;
+    let pods: Vec<Pod> = objects.iter().filter_map(Object::as_pod).cloned().collect();
+    let leftovers: Vec<&Object> = objects
         .iter()
-        .filter(|pod| label(pod, names::SERVICE).is_empty() && name_of(pod).ends_with(SUFFIX))
+        .filter(|pod| pod.metadata.service().is_empty() && pod.name().ends_with(SUFFIX))
         .collect();
     namespace.delete(&leftovers, deadline)?;
-    let removes_workloads = plan.obsolete.iter().any(|object| WORKLOADS.contains(&kind_of(object)));
+    let removes_workloads = plan.obsolete.iter().any(|object| object.is_one_of(&WORKLOADS));
     let mut reports = ImageReports::default();
     let mut checks = Vec::new();
     for (workload, change) in stack.workloads.iter().zip(&plan.workloads) {
-        let mut targets =
-            change.live.as_ref().map(|live| runs::list_targets(live, &pods)).unwrap_or_default();
+        let desired = change.desired.as_workload().context("a service has no workload")?;
+        let live = change.live.as_ref().and_then(Object::as_workload);
+        let mut targets = live.map(|live| runs::list_targets(live, &pods)).unwrap_or_default();
         if targets.is_empty() && change.live.is_none() && removes_workloads {
             targets.push(Target { run: None, beside: None });
         }
         for (index, Target { run, beside }) in targets.into_iter().enumerate() {
-            let pod = build_pod(&change.desired, index, beside);
+            let pod = build_pod(desired, index, beside);
             match namespace.api.send("POST", &collection_path("Pod", Some(namespace.name)), &pod) {
-                Ok(mut pod) => {
-                    pod["kind"] = json!("Pod");
-                    checks.push(Check { workload, run, pod });
-                }
+                Ok(pod) => checks.push(Check { workload, run, pod: decode(&pod)? }),
                 Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
                     reports.skip(workload, run.as_ref(), &format!("{error:#}"));
                 }
@@ -106,10 +104,10 @@ pub(super) fn check_all(
         collect(namespace, &checks, &mut reports, deadline)
     });
     for check in &checks {
-        let path = namespace.path("Pod", name_of(&check.pod));
+        let path = namespace.path("Pod", check.pod.name());
         let deletion = namespace.api.send("DELETE", &path, &json!({"gracePeriodSeconds": 0}));
         if let Err(error) = deletion {
-            warn(&format!("cannot delete {}: {error:#}", describe(&check.pod)));
+            warn(&format!("cannot delete pod/{}: {error:#}", check.pod.name()));
         }
     }
     result.map(|()| reports)
@@ -117,25 +115,25 @@ pub(super) fn check_all(
 
 /// Returns a pod with the workload's new image and only the settings that pulls and Pod Security need. It runs on the
 /// node of the pod `beside`, or else on any that the workload may use.
-fn build_pod(workload: &Value, index: usize, beside: Option<&Value>) -> Value {
-    let spec = &workload["spec"]["template"]["spec"];
-    let container = &spec["containers"][0];
+fn build_pod(workload: &objects::Workload, index: usize, beside: Option<&Pod>) -> Value {
+    let spec = &workload.spec.template.spec;
+    let container = workload.spec.template.container();
     let number = if index == 0 { String::new() } else { format!(".{index}") };
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod",
         "metadata": {
-            "name": format!("{}{number}{SUFFIX}", name_of(workload)),
-            "labels": {names::STACK: label(workload, names::STACK)},
+            "name": format!("{}{number}{SUFFIX}", workload.name()),
+            "labels": {names::STACK: workload.metadata.stack()},
             "annotations": {IMAGE_VOLUMES: json!([UNDECLARED_PATH]).to_string()},
         },
         "spec": {
             "restartPolicy": "Never",
             "automountServiceAccountToken": false,
-            "imagePullSecrets": spec["imagePullSecrets"],
+            "imagePullSecrets": spec.image_pull_secrets,
             "volumes": [{"name": "check", "emptyDir": {}}],
             "containers": [{
                 "name": "check",
-                "image": container["image"],
-                "imagePullPolicy": container["imagePullPolicy"],
+                "image": container.image,
+                "imagePullPolicy": container.image_pull_policy,
                 "command": [UNDECLARED_PATH],
                 "securityContext": {"runAsNonRoot": true, "allowPrivilegeEscalation": false,
                     "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"}},
@@ -144,13 +142,13 @@ fn build_pod(workload: &Value, index: usize, beside: Option<&Value>) -> Value {
         },
     });
     if let Some(other) = beside {
-        pod["spec"]["nodeName"] = other["spec"]["nodeName"].clone();
+        pod["spec"]["nodeName"] = json!(other.spec.node_name);
         // With this owner, the pod does not outlive the service, and stays out of the trash.
-        pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Pod", "name": name_of(other),
-            "uid": other["metadata"]["uid"], "controller": true}]);
+        pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Pod", "name": other.name(),
+            "uid": other.metadata.uid, "controller": true}]);
     } else {
-        pod["spec"]["nodeSelector"] = spec["nodeSelector"].clone();
-        pod["spec"]["affinity"] = json!({"nodeAffinity": spec["affinity"]["nodeAffinity"]});
+        pod["spec"]["nodeSelector"] = spec.node_selector.clone();
+        pod["spec"]["affinity"] = json!({"nodeAffinity": spec.affinity.node_affinity});
     }
     pod
 }
@@ -163,10 +161,10 @@ fn collect(
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     for check in checks {
-        let path = namespace.path("Pod", name_of(&check.pod));
+        let path = namespace.path("Pod", check.pod.name());
         let location = &check.workload.location;
         loop {
-            let pod = namespace.api.read(&path)?;
+            let pod: Pod = namespace.api.read_as(&path)?;
             match read_state(&pod) {
                 CheckState::Done { image_id, volumes } => {
                     break reports.record(check, image_id, volumes);
@@ -175,11 +173,7 @@ fn collect(
                     bail!("{location}: {}", output::sanitize(message))
                 }
                 CheckState::Rejected => {
-                    break reports.skip(
-                        check.workload,
-                        check.run.as_ref(),
-                        text(&pod, "/status/message"),
-                    );
+                    break reports.skip(check.workload, check.run.as_ref(), &pod.status.message);
                 }
                 CheckState::Unreported if started.elapsed() >= FIRST_STATUS_TIMEOUT => {
                     break reports.skip(
@@ -199,16 +193,16 @@ fn collect(
     Ok(())
 }
 
-fn read_state(pod: &Value) -> CheckState<'_> {
-    let status = container(pod);
-    let message = text(status, "/state/waiting/message");
+fn read_state(pod: &Pod) -> CheckState<'_> {
+    let status = pod.container_status();
+    let message = &status.state.waiting.message;
     if let Some(Mismatch { needed }) = Mismatch::parse(message) {
-        CheckState::Done { image_id: text(status, "/imageID"), volumes: needed }
-    } else if PULL_FAILURES.contains(&text(status, "/state/waiting/reason")) {
+        CheckState::Done { image_id: &status.image_id, volumes: needed }
+    } else if status.is_waiting_for(&PULL_FAILURES) {
         CheckState::PullFailed(message)
-    } else if pod["status"]["phase"] == "Failed" {
+    } else if pod.status.phase == "Failed" {
         CheckState::Rejected
-    } else if status.is_null() {
+    } else if pod.status.container_statuses.is_empty() {
         CheckState::Unreported
     } else {
         CheckState::Pulling
@@ -220,7 +214,7 @@ impl ImageReports {
         let service = check.workload.object.name();
         self.volumes.insert(service.to_owned(), volumes);
         if let Some(run) = &check.run
-            && run.is_outdated_by(text(&check.pod, "/spec/containers/0/image"), image_id)
+            && run.is_outdated_by(&check.pod.container().image, image_id)
             && self.outdated.insert(service.to_owned(), run.clone()).is_none()
         {
             progress::note(format!("the image of {service} has changed"));
@@ -284,11 +278,13 @@ mod tests {
         // After an interruption, the pinned ReplicaSet may have replaced a pod with one that names the digest.
         for image in ["app", "app@1"] {
             let deployment = json!({"metadata": {"name": "web"}, "spec": {"paused": true}});
-            let pods = [json!({
+            let pod = json!({
                 "metadata": {"labels": {names::SERVICE: "web"}, "ownerReferences": [{"kind": "ReplicaSet", "name": "web-1"}]},
                 "spec": {"containers": [{"image": image}]},
                 "status": {"containerStatuses": [{"imageID": "app@1"}]},
-            })];
+            });
+            let deployment = decode(&deployment).unwrap();
+            let pods = [decode(&pod).unwrap()];
             let run = runs::list_targets(&deployment, &pods).remove(0).run.expect("a run");
             assert!(run.is_outdated_by("app", "app@2"));
             let [pause, pin] = &plan_pin("web", &run)[..] else { panic!("two writes") };
@@ -304,9 +300,12 @@ mod tests {
 
     #[test]
     fn state_follows_the_containers_status() {
+        let parse = |pod: Value| decode::<Pod>(&pod).unwrap();
         let pod = |reason: &str, message: &str| {
             let waiting = json!({"reason": reason, "message": message});
-            json!({"status": {"containerStatuses": [{"imageID": "id", "state": {"waiting": waiting}}]}})
+            parse(
+                json!({"status": {"containerStatuses": [{"imageID": "id", "state": {"waiting": waiting}}]}}),
+            )
         };
         let volumes = BTreeSet::from(["/data".to_owned()]);
         let mismatch = Mismatch { needed: volumes.clone() }.to_string();
@@ -316,7 +315,10 @@ mod tests {
         );
         assert_eq!(read_state(&pod("ErrImagePull", "gone")), CheckState::PullFailed("gone"));
         assert_eq!(read_state(&pod("ContainerCreating", "")), CheckState::Pulling);
-        assert_eq!(read_state(&json!({"status": {"phase": "Failed"}})), CheckState::Rejected);
-        assert_eq!(read_state(&json!({})), CheckState::Unreported);
+        assert_eq!(
+            read_state(&parse(json!({"status": {"phase": "Failed"}}))),
+            CheckState::Rejected
+        );
+        assert_eq!(read_state(&parse(json!({}))), CheckState::Unreported);
     }
 }

@@ -4,17 +4,45 @@ use std::collections::BTreeSet;
 
 use podium_client::exit::ExitReason;
 use podium_compose::{Condition, names};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
-use super::namespace::{
-    CLAIM, Namespace, WORKLOADS, annotation, if_permitted, is_terminating, kind_of, label,
-    list_kinds, name_of,
-};
+use super::namespace::{Namespace, if_permitted, list_kinds};
+use super::objects::{CLAIM, Claim, Object, Pod, WORKLOADS};
 use super::ports;
-use super::state::{ServiceState, container, has_condition};
-use crate::cluster::objects::text;
+use super::state::ServiceState;
 use crate::connect::Api;
 use crate::output;
+
+#[derive(Serialize)]
+struct StackRow<'a> {
+    name: &'a str,
+    services: usize,
+    ready: usize,
+    volumes: usize,
+}
+
+/// A pod, or a service that has none.
+#[derive(Default, Serialize)]
+struct PodRow<'a> {
+    service: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pod: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    image: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    machine: Option<&'a str>,
+    state: &'a str,
+    restarts: u64,
+}
+
+#[derive(Serialize)]
+struct VolumeRow<'a> {
+    claim: &'a str,
+    source: &'a str,
+    size: &'a str,
+    state: &'a str,
+}
 
 pub(super) fn not_found(stack: &str) -> anyhow::Error {
     ExitReason::NotFound
@@ -25,36 +53,28 @@ pub(super) fn not_found(stack: &str) -> anyhow::Error {
 pub(super) fn list_stacks(api: &Api) -> anyhow::Result<()> {
     let kinds = [&WORKLOADS[..], &["Pod", CLAIM]].concat();
     let query = format!("?labelSelector={}", names::STACK);
-    let mut objects = match if_permitted(list_kinds(api, &kinds, None, &query))? {
+    let mut objects: Vec<Object> = match if_permitted(list_kinds(api, &kinds, None, &query))? {
         Some(objects) => objects,
         None => list_kinds(api, &kinds, Some(api.namespace()), &query)?,
     };
-    objects.retain(|object| label(object, names::STACK) == text(object, "/metadata/namespace"));
+    objects.retain(|object| object.metadata.stack() == object.metadata.namespace);
     let mut stacks = Vec::new();
-    for name in objects.iter().map(|object| label(object, names::STACK)).collect::<BTreeSet<_>>() {
-        let select = |kinds: &[&str]| -> Vec<Value> {
-            objects
-                .iter()
-                .filter(|object| {
-                    label(object, names::STACK) == name && kinds.contains(&kind_of(object))
-                })
-                .cloned()
-                .collect()
-        };
-        let workloads = select(&WORKLOADS);
-        let pods = select(&["Pod"]);
-        let ready = workloads
-            .iter()
-            .filter(|workload| ServiceState::new(workload, &pods).phase().meets(Condition::Healthy))
-            .count();
-        stacks.push(json!({"name": name, "services": workloads.len(), "ready": ready, "volumes": select(&[CLAIM]).len()}));
+    for name in objects.iter().map(|object| object.metadata.stack()).collect::<BTreeSet<_>>() {
+        let own = objects.iter().filter(|object| object.metadata.stack() == name);
+        let pods = own.clone().filter_map(Object::as_pod);
+        let workloads = own.clone().filter_map(Object::as_workload);
+        let ready = workloads.clone().filter(|workload| {
+            ServiceState::new(workload, pods.clone()).phase().meets(Condition::Healthy)
+        });
+        stacks.push(StackRow {
+            name,
+            services: workloads.count(),
+            ready: ready.count(),
+            volumes: own.filter_map(Object::as_claim).count(),
+        });
     }
-    let row = |stack: &Value| {
-        [
-            text(stack, "/name").to_owned(),
-            format!("{}/{}", stack["ready"], stack["services"]),
-            stack["volumes"].to_string(),
-        ]
+    let row = |StackRow { name, services, ready, volumes }: &StackRow<'_>| {
+        [(*name).to_owned(), format!("{ready}/{services}"), volumes.to_string()]
     };
     output::print_result(
         &json!({"stacks": stacks}),
@@ -64,37 +84,33 @@ pub(super) fn list_stacks(api: &Api) -> anyhow::Result<()> {
 
 pub(super) fn show_stack(api: &Api, name: &str) -> anyhow::Result<()> {
     let namespace = Namespace { api, name };
-    let workloads = namespace.list_labelled(&WORKLOADS)?;
-    let claims = namespace.list_labelled(&[CLAIM])?;
+    let workloads = namespace.list_own_workloads()?;
+    let claims: Vec<Claim> = namespace.list_labelled(&[CLAIM])?;
     if workloads.is_empty() && claims.is_empty() {
         return Err(not_found(name));
     }
-    let pods = namespace.list_labelled(&["Pod"])?;
-    let mut tasks: Vec<Value> = pods.iter().map(describe_pod).collect();
+    let pods = namespace.list_own_pods()?;
+    let mut tasks: Vec<PodRow<'_>> = pods.iter().map(describe_pod).collect();
     let idle = workloads
         .iter()
-        .filter(|workload| !pods.iter().any(|pod| label(pod, names::SERVICE) == name_of(workload)));
-    tasks.extend(
-        idle.map(
-            |workload| json!({"service": name_of(workload), "state": "NoPods", "restarts": 0}),
-        ),
-    );
-    let endpoints = ports::list_endpoints(&namespace.list_labelled(&["Service"])?, &pods);
-    let volumes: Vec<Value> = claims.iter().map(describe_claim).collect();
+        .filter(|workload| !pods.iter().any(|pod| pod.metadata.service() == workload.name()));
+    tasks.extend(idle.map(|workload| PodRow {
+        service: workload.name(),
+        state: "NoPods",
+        ..PodRow::default()
+    }));
+    let endpoints = ports::list_endpoints(&namespace.list_own_services()?, &pods);
+    let volumes: Vec<VolumeRow<'_>> = claims.iter().map(describe_claim).collect();
 
-    let task_row = |task: &Value| {
-        ["service", "pod", "image", "machine", "state", "restarts"]
-            .map(|field| format_field(&task[field]))
-    };
-    let volume_row = |volume: &Value| {
-        ["claim", "source", "size", "state"].map(|field| format_field(&volume[field]))
+    let volume_row = |volume: &VolumeRow<'_>| {
+        [volume.claim, volume.source, volume.size, volume.state].map(str::to_owned)
     };
     let tables = [
         (
             tasks.is_empty(),
             output::format_rows(
                 ["SERVICE", "POD", "IMAGE", "MACHINE", "STATE", "RESTARTS"],
-                tasks.iter().map(task_row),
+                tasks.iter().map(format_pod),
             ),
         ),
         (endpoints.is_empty(), ports::format_endpoints(&endpoints)),
@@ -117,29 +133,63 @@ pub(super) fn show_stack(api: &Api, name: &str) -> anyhow::Result<()> {
     )
 }
 
-fn format_field(value: &Value) -> String {
-    value
-        .as_u64()
-        .map_or_else(|| value.as_str().unwrap_or_default().to_owned(), |number| number.to_string())
+fn format_pod(row: &PodRow<'_>) -> [String; 6] {
+    let [pod, image, machine] = [row.pod, row.image, row.machine].map(Option::unwrap_or_default);
+    [row.service, pod, image, machine, row.state, &row.restarts.to_string()].map(str::to_owned)
 }
 
-fn describe_pod(pod: &Value) -> Value {
-    let status = container(pod);
-    let reason = ["/state/waiting/reason", "/state/terminated/reason"]
-        .iter()
-        .find_map(|pointer| status.pointer(pointer)?.as_str());
-    let state = match (reason, text(pod, "/status/phase")) {
-        _ if is_terminating(pod) => "Terminating",
+fn describe_pod(pod: &Pod) -> PodRow<'_> {
+    let status = pod.container_status();
+    let reason = status.state.waiting.reason.as_ref().or(status.state.terminated.reason.as_ref());
+    let state = match (reason, pod.status.phase.as_str()) {
+        _ if pod.metadata.is_terminating() => "Terminating",
         (Some(reason), _) => reason,
-        (None, "Running") if status["started"] != true => "Starting",
-        (None, "Running") if !has_condition(pod, "Ready") => "Unhealthy",
+        (None, "Running") if status.started != Some(true) => "Starting",
+        (None, "Running") if !pod.status.conditions.is_true("Ready") => "Unhealthy",
         (None, phase) => phase,
     };
-    json!({"service": label(pod, names::SERVICE), "pod": name_of(pod), "image": text(pod, "/spec/containers/0/image"),
-        "machine": text(pod, "/spec/nodeName"), "state": state, "restarts": status["restartCount"].as_u64().unwrap_or(0)})
+    PodRow {
+        service: pod.metadata.service(),
+        pod: Some(pod.name()),
+        image: Some(&pod.container().image),
+        machine: Some(&pod.spec.node_name),
+        state,
+        restarts: status.restart_count,
+    }
 }
 
-fn describe_claim(claim: &Value) -> Value {
-    json!({"claim": name_of(claim), "source": annotation(claim, names::SOURCE), "size": text(claim, "/spec/resources/requests/storage"),
-        "state": text(claim, "/status/phase")})
+fn describe_claim(claim: &Claim) -> VolumeRow<'_> {
+    VolumeRow {
+        claim: &claim.metadata.name,
+        source: claim.metadata.annotation(names::SOURCE),
+        size: claim.size(),
+        state: &claim.status.phase,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::connect::api::decode;
+
+    #[test]
+    fn rows_have_the_fields_of_the_json_output() {
+        let pod = json!({"metadata": {"name": "web-1", "labels": {names::SERVICE: "web"}},
+            "spec": {"nodeName": "n1", "containers": [{"image": "app"}]},
+            "status": {"phase": "Running", "containerStatuses": [{"restartCount": 2, "started": true}]}});
+        assert_eq!(
+            json!(describe_pod(&decode(&pod).unwrap())),
+            json!({"service": "web", "pod": "web-1", "image": "app", "machine": "n1", "state": "Unhealthy", "restarts": 2})
+        );
+        assert_eq!(
+            json!(PodRow { service: "web", state: "NoPods", ..PodRow::default() }),
+            json!({"service": "web", "state": "NoPods", "restarts": 0})
+        );
+        let claim = json!({"metadata": {"name": "data", "annotations": {names::SOURCE: "./data"}},
+            "spec": {"resources": {"requests": {"storage": "2Gi"}}}, "status": {"phase": "Bound"}});
+        assert_eq!(
+            json!(describe_claim(&decode(&claim).unwrap())),
+            json!({"claim": "data", "source": "./data", "size": "2Gi", "state": "Bound"})
+        );
+    }
 }

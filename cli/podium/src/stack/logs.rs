@@ -8,12 +8,10 @@ use std::time::Duration;
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_compose::names;
-use serde_json::Value;
 
 use super::StackArgs;
-use super::namespace::{Namespace, WORKLOADS, label, name_of};
-use super::state::container;
-use crate::cluster::objects::text;
+use super::namespace::Namespace;
+use super::objects::Pod;
 use crate::connect::{Api, api};
 use crate::{output, progress};
 
@@ -41,14 +39,14 @@ pub(crate) struct Options {
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = Arc::new(options.target.at.api(dir)?);
     let namespace = Namespace { api: &api, name: &options.target.stack };
-    let workloads = namespace.list_labelled(&WORKLOADS)?;
+    let workloads = namespace.list_own_workloads()?;
     if workloads.is_empty() {
         return Err(super::list::not_found(namespace.name));
     }
     if let Some(unknown) = options
         .services
         .iter()
-        .find(|name| !workloads.iter().any(|workload| name_of(workload) == names::service(name)))
+        .find(|name| !workloads.iter().any(|workload| workload.name() == names::service(name)))
     {
         return Err(ExitReason::NotFound
             .because(format!("stack {} has no service {unknown}", namespace.name)));
@@ -59,7 +57,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     for pod in options.list_pods(&namespace)? {
         let log = api::text(&api.get(&options.log_path(&namespace, &pod))?)?;
         let lines: Vec<String> =
-            log.lines().map(|line| format!("{} | {line}", name_of(&pod))).collect();
+            log.lines().map(|line| format!("{} | {line}", pod.name())).collect();
         if !output::log(lines.iter().map(String::as_str))? {
             break;
         }
@@ -69,24 +67,21 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 
 impl Options {
     /// Lists the selected pods that have a log.
-    fn list_pods(&self, namespace: &Namespace<'_>) -> anyhow::Result<Vec<Value>> {
-        let mut pods = namespace.list_labelled(&["Pod"])?;
+    fn list_pods(&self, namespace: &Namespace<'_>) -> anyhow::Result<Vec<Pod>> {
+        let mut pods = namespace.list_own_pods()?;
         pods.retain(|pod| {
             self.services.is_empty()
-                || self
-                    .services
-                    .iter()
-                    .any(|name| names::service(name) == label(pod, names::SERVICE))
+                || self.services.iter().any(|name| names::service(name) == pod.metadata.service())
         });
-        pods.retain(|pod| !text(container(pod), "/containerID").is_empty());
+        pods.retain(|pod| !pod.container_status().container_id.is_empty());
         Ok(pods)
     }
 
-    fn log_path(&self, namespace: &Namespace<'_>, pod: &Value) -> String {
+    fn log_path(&self, namespace: &Namespace<'_>, pod: &Pod) -> String {
         let tail = self.tail.map(|lines| format!("&tailLines={lines}")).unwrap_or_default();
         format!(
             "{}/log?timestamps={}&follow={}{tail}",
-            namespace.path("Pod", name_of(pod)),
+            namespace.path("Pod", pod.name()),
             self.timestamps,
             self.follow
         )
@@ -99,18 +94,18 @@ fn follow(api: &Arc<Api>, namespace: &Namespace<'_>, options: &Options) -> anyho
     let mut followed = BTreeSet::new();
     loop {
         for pod in options.list_pods(namespace)? {
-            if !followed.insert(text(container(&pod), "/containerID").to_owned()) {
+            if !followed.insert(pod.container_status().container_id.clone()) {
                 continue;
             }
             let path = options.log_path(namespace, &pod);
             let api = Arc::clone(api);
             let closed = closed.clone();
-            std::thread::spawn(move || match copy_lines(&api, &path, name_of(&pod)) {
+            std::thread::spawn(move || match copy_lines(&api, &path, pod.name()) {
                 Ok(true) => {}
                 Ok(false) => drop(closed.send(())),
                 Err(error) => super::project::warn(&format!(
                     "cannot follow the log of {}: {error:#}",
-                    name_of(&pod)
+                    pod.name()
                 )),
             });
         }

@@ -3,15 +3,21 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use podium_compose::{ExternalNetwork, Object, PublishedPort, Stack, names};
-use serde_json::Value;
+use podium_compose::{ExternalNetwork, PublishedPort, Stack, names};
+use podium_types::k8s::api::networking::v1::{NetworkPolicyPeer, NetworkPolicySpec};
+use serde::Deserialize;
 
-use super::namespace::{
-    CLAIM, Namespace, POLICY, annotation, belongs_to, describe, if_permitted, kind_of, label,
-    list_kinds, name_of,
-};
+use super::namespace::{Namespace, POLICY, if_permitted, list_kinds};
+use super::objects::{CLAIM, Metadata, Object};
 use super::project::warn;
-use crate::cluster::objects::{list, text};
+use crate::connect::api::decode;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Policy {
+    metadata: Metadata,
+    spec: NetworkPolicySpec,
+}
 
 /// Refuses a port of the machines that another stack or the gateway has.
 pub(super) fn check_ports(
@@ -23,8 +29,8 @@ pub(super) fn check_ports(
     if ports.is_empty() {
         return Ok(());
     }
-    let own = namespace.list_labelled(&["Service", "Pod"])?;
-    let others =
+    let own: Vec<Object> = namespace.list_labelled(&["Service", "Pod"])?;
+    let others: Vec<Object> =
         [namespace.list_in_other_stacks("Service")?, namespace.list_in_other_stacks("Pod")?]
             .concat();
     for port in ports {
@@ -35,21 +41,21 @@ pub(super) fn check_ports(
         let number = port.published.unwrap_or_default();
         // The scheduler keeps two host ports apart.
         let mut rivals =
-            others.iter().filter(|object| !(port.is_host_port && kind_of(object) == "Pod"));
+            others.iter().filter(|object| !(port.is_host_port && object.kind == "Pod"));
         if let Some(rival) = rivals.find(|object| has_port(object, port)) {
             bail!(
                 "{location}: stack {} has port {number}; publish another one",
-                label(rival, names::STACK)
+                rival.metadata.stack()
             );
         }
         if port.protocol == "TCP" && [80, 443].contains(&number) {
-            let routes =
+            let routes: Option<Vec<Object>> =
                 if_permitted(list_kinds(namespace.api, &["Ingress", "Gateway"], None, ""))?;
             if let Some(route) = routes.unwrap_or_default().first() {
                 bail!(
                     "{location}: port {number} of the machines serves {} in namespace {}; publish another port, and add an Ingress for it",
-                    describe(route),
-                    text(route, "/metadata/namespace")
+                    route.describe(),
+                    route.metadata.namespace
                 );
             }
         }
@@ -58,16 +64,18 @@ pub(super) fn check_ports(
 }
 
 /// Whether a stack's Service or pod has taken this port on the machines.
-fn has_port(object: &Value, port: &PublishedPort) -> bool {
-    let (entries, field) = match kind_of(object) {
-        "Pod" => (list(object, "/spec/containers/0/ports"), "hostPort"),
-        _ if annotation(object, names::ADDRESS_POOL).starts_with("stack-") => {
-            (list(object, "/spec/ports"), "port")
-        }
-        _ => return false,
-    };
+fn has_port(object: &Object, port: &PublishedPort) -> bool {
     let number = port.published.unwrap_or_default();
-    entries.iter().any(|entry| entry[field] == number && entry["protocol"] == port.protocol)
+    if let Some(pod) = object.as_pod() {
+        let mut entries = pod.container().ports.iter();
+        return entries
+            .any(|entry| entry.host_port == Some(number) && entry.protocol == port.protocol);
+    }
+    object.as_service().is_some_and(|service| {
+        let mut entries = service.spec.ports.iter();
+        service.address_pool().starts_with("stack-")
+            && entries.any(|entry| entry.port == number && entry.protocol == port.protocol)
+    })
 }
 
 /// Refuses an external network on which another stack admits only its own pods.
@@ -92,58 +100,70 @@ pub(super) fn check_external_networks(
 }
 
 /// Returns a stack that uses a network, and never as an external one. The policies of its old revisions may still exist.
-fn find_closed_stack<'a>(policies: &'a [Value], network_label: &str) -> Option<&'a str> {
+fn find_closed_stack<'a>(policies: &'a [Policy], network_label: &str) -> Option<&'a str> {
     let mut closed = BTreeSet::new();
     let mut open = BTreeSet::new();
     for policy in policies {
-        let peers = list(policy, "/spec/ingress/0/from").iter();
-        for peer in peers.filter(|peer| peer["podSelector"]["matchLabels"][network_label] == "true")
-        {
-            let stacks = if peer["namespaceSelector"].is_null() { &mut closed } else { &mut open };
-            stacks.insert(label(policy, names::STACK));
+        let first_rule = policy.spec.ingress.iter().flatten().take(1);
+        let peers = first_rule.flat_map(|rule| rule.from.iter().flatten());
+        for peer in peers.filter(|peer| selects_network(peer, network_label)) {
+            let stacks = if peer.namespace_selector.is_none() { &mut closed } else { &mut open };
+            stacks.insert(policy.metadata.stack());
         }
     }
     closed.difference(&open).next().copied()
 }
 
+fn selects_network(peer: &NetworkPolicyPeer, network_label: &str) -> bool {
+    let labels = peer.pod_selector.as_ref().and_then(|selector| selector.match_labels.as_ref());
+    labels.and_then(|labels| labels.get(network_label)).is_some_and(|value| value == "true")
+}
+
 /// NetworkPolicies add up, so another one can open what the stack's networks close.
-pub(super) fn warn_of_other_policies(live: &[Value], stack: &Stack, name: &str) {
+pub(super) fn warn_of_other_policies(
+    live: &[Object],
+    stack: &Stack,
+    name: &str,
+) -> anyhow::Result<()> {
     if stack.workloads.len() < 2 {
-        return;
+        return Ok(());
     }
-    for policy in live.iter().filter(|object| kind_of(object) == POLICY) {
-        if !belongs_to(policy, name) && !policy["spec"]["ingress"].is_null() {
+    for object in live.iter().filter(|object| object.kind == POLICY) {
+        let policy: Policy = decode(&object.json)?;
+        if !policy.metadata.belongs_to(name) && policy.spec.ingress.is_some() {
             warn(&format!(
                 "{} also applies, and may connect services that share no network",
-                describe(policy)
+                object.describe()
             ));
         }
     }
+    Ok(())
 }
 
 /// Warns if a new stack looks like a removed one under a new name, because its volumes start empty.
 pub(super) fn warn_of_renamed_stack(
     namespace: &Namespace<'_>,
-    live: &[Value],
+    live: &[Object],
     stack: &Stack,
 ) -> anyhow::Result<()> {
-    let new_claims: Vec<Value> =
-        stack.objects.iter().filter(|object| object.kind() == CLAIM).map(Object::to_json).collect();
-    if new_claims.is_empty() || live.iter().any(|object| kind_of(object) == CLAIM) {
+    let new_claims = stack.objects.iter().filter(|object| object.kind() == CLAIM);
+    let new_claims: Vec<Object> = new_claims.map(Object::from_desired).collect::<Result<_, _>>()?;
+    if new_claims.is_empty() || live.iter().any(|object| object.kind == CLAIM) {
         return Ok(());
     }
-    let other_claims = namespace.list_in_other_stacks(CLAIM)?;
+    let other_claims: Vec<Object> = namespace.list_in_other_stacks(CLAIM)?;
     let mut stacks: BTreeSet<&str> =
-        other_claims.iter().map(|claim| label(claim, names::STACK)).collect();
-    for service in namespace.list_in_other_stacks("Service")? {
-        stacks.remove(label(&service, names::STACK));
+        other_claims.iter().map(|claim| claim.metadata.stack()).collect();
+    for service in namespace.list_in_other_stacks::<Object>("Service")? {
+        stacks.remove(service.metadata.stack());
     }
     for other_stack in stacks {
-        let has_counterpart = |new_claim: &Value| {
+        let has_counterpart = |new_claim: &Object| {
             other_claims.iter().any(|claim| {
-                label(claim, names::STACK) == other_stack
-                    && name_of(claim) == name_of(new_claim)
-                    && annotation(claim, names::SOURCE) == annotation(new_claim, names::SOURCE)
+                claim.metadata.stack() == other_stack
+                    && claim.name() == new_claim.name()
+                    && claim.metadata.annotation(names::SOURCE)
+                        == new_claim.metadata.annotation(names::SOURCE)
             })
         };
         if new_claims.iter().all(has_counterpart) {
@@ -157,7 +177,7 @@ pub(super) fn warn_of_renamed_stack(
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -167,7 +187,7 @@ mod tests {
             let peer = json!({"podSelector": {"matchLabels": {"shared": "true"}}, "namespaceSelector": namespaces});
             json!({"metadata": {"labels": {names::STACK: "proxy"}}, "spec": {"ingress": [{"from": [peer]}]}})
         };
-        let policies = [policy(Value::Null), policy(json!({}))];
+        let policies = [Value::Null, json!({})].map(|selector| decode(&policy(selector)).unwrap());
         assert_eq!(find_closed_stack(&policies[..1], "shared"), Some("proxy"));
         assert_eq!(find_closed_stack(&policies[..1], "other"), None);
         assert_eq!(find_closed_stack(&policies, "shared"), None);

@@ -4,16 +4,12 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
 use podium_compose::{Stack, names};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::namespace::{
-    CLAIM, CONTENTS, Namespace, WORKLOADS, annotation, belongs_to, collection_path, describe,
-    if_permitted, is_terminating, kind_of, label, name_of,
-};
-use super::obsolete::holds_node_port;
+use super::namespace::{CONTENTS, Namespace, collection_path, if_permitted};
+use super::objects::{CLAIM, Object, Reference, Service, WORKLOADS, Workload};
 use super::project::Warnings;
-use super::state::has_condition;
-use crate::cluster::objects::{list, text};
 use crate::connect::api;
 
 const JSON: &str = "application/json";
@@ -34,8 +30,8 @@ pub(super) enum Action {
 }
 
 pub(super) struct Change {
-    pub(super) desired: Value,
-    pub(super) live: Option<Value>,
+    pub(super) desired: Object,
+    pub(super) live: Option<Object>,
     pub(super) action: Action,
     /// An autoscaler sets the replicas.
     is_autoscaled: bool,
@@ -46,21 +42,33 @@ pub(super) struct Plan {
     /// In the order of [`Stack::workloads`].
     pub(super) workloads: Vec<Change>,
     /// The stack's objects that the project no longer has, including claims.
-    pub(super) obsolete: Vec<Value>,
+    pub(super) obsolete: Vec<Object>,
     /// The stack's claims that the project now declares as external. A removal of the stack must not delete them.
-    pub(super) released: Vec<Value>,
+    pub(super) released: Vec<Object>,
 }
 
 pub(super) struct Planner<'a> {
     pub(super) namespace: &'a Namespace<'a>,
     /// A dry run needs a namespace that exists. This is the stack's, or one that stands in for it.
     pub(super) dry_run_namespace: &'a str,
-    pub(super) live: &'a [Value],
+    pub(super) live: &'a [Object],
     /// The workloads that this deployment has applied already. One that has exited since then does not run again.
     pub(super) applied: &'a BTreeSet<String>,
     /// The result of [`list_removed_services`].
-    pub(super) removed_services: Vec<Value>,
+    pub(super) removed_services: Vec<Service>,
     pub(super) warnings: &'a Warnings,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Autoscaler {
+    spec: AutoscalerSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct AutoscalerSpec {
+    scale_target_ref: Reference,
 }
 
 impl Planner<'_> {
@@ -68,33 +76,34 @@ impl Planner<'_> {
     pub(super) fn plan(
         &self,
         stack: &Stack,
-        extra: Option<Value>,
+        extra: Option<Object>,
         inactive: &BTreeSet<String>,
     ) -> anyhow::Result<Plan> {
-        let autoscalers = self.namespace.list(&["HorizontalPodAutoscaler"])?;
+        let autoscalers: Vec<Autoscaler> = self.namespace.list(&["HorizontalPodAutoscaler"])?;
         let objects =
-            extra.into_iter().chain(stack.objects.iter().map(podium_compose::Object::to_json));
+            extra.map(Ok).into_iter().chain(stack.objects.iter().map(Object::from_desired));
         let objects = objects
-            .map(|object| self.plan_change(object, false))
+            .map(|object| self.plan_change(object?, false))
             .collect::<anyhow::Result<Vec<_>>>()?;
         let recreates_claim = self.warn_of_lost_claims(&objects);
         let mut workloads = Vec::new();
         for workload in &stack.workloads {
-            let is_autoscaled = autoscalers.iter().any(|autoscaler| {
-                text(autoscaler, "/spec/scaleTargetRef/name") == workload.object.name()
-            });
+            let is_autoscaled = autoscalers
+                .iter()
+                .any(|autoscaler| autoscaler.spec.scale_target_ref.name == workload.object.name());
             let mut change = self
-                .plan_change(workload.object.to_json(), is_autoscaled)
+                .plan_change(Object::from_desired(&workload.object)?, is_autoscaled)
                 .with_context(|| workload.location.to_string())?;
             let is_applied = self.applied.contains(workload.object.name());
             let stays_complete = workload.must_complete && !recreates_claim;
-            if must_restart(change.live.as_ref(), stays_complete) && !is_applied {
+            let live = change.live.as_ref().and_then(Object::as_workload);
+            if must_restart(live, stays_complete) && !is_applied {
                 change.action = Action::Replace;
             }
             self.check_pod(&change).with_context(|| workload.location.to_string())?;
             workloads.push(change);
         }
-        let desired: Vec<&Value> =
+        let desired: Vec<&Object> =
             objects.iter().chain(&workloads).map(|change| &change.desired).collect();
         let obsolete = find_obsolete(self.live, &desired, self.namespace.name, inactive);
         let released = find_released(self.live, &stack.external_claims, self.namespace.name);
@@ -110,8 +119,8 @@ impl Planner<'_> {
             .filter(|change| change.action == Action::Create)
             .map(|change| &change.desired);
         let lost: Vec<&str> = created
-            .filter(|object| kind_of(object) == CLAIM)
-            .map(name_of)
+            .filter(|object| object.kind == CLAIM)
+            .map(Object::name)
             .filter(|name| mounted.contains(name))
             .collect();
         if !lost.is_empty() {
@@ -124,32 +133,32 @@ impl Planner<'_> {
     }
 
     /// A claim of an unknown class would never be bound, and its service would stop for it.
-    fn check_storage_class(&self, claim: &Value) -> anyhow::Result<()> {
-        let class = text(claim, "/spec/storageClassName");
+    fn check_storage_class(&self, object: &Object) -> anyhow::Result<()> {
+        let class = object.as_claim().map_or("", |claim| &claim.spec.storage_class_name);
         if class.is_empty() {
             return Ok(());
         }
-        let Some(classes) = if_permitted(self.namespace.api.items(STORAGE_CLASSES))? else {
+        let Some(classes) = if_permitted(self.namespace.api.items_as(STORAGE_CLASSES))? else {
             return Ok(());
         };
-        let names: Vec<&str> = classes.iter().map(name_of).collect();
+        let names: Vec<&str> = classes.iter().map(Object::name).collect();
         ensure!(
             names.contains(&class),
             "{}: storage_class {class:?} does not exist; there are {}",
-            describe(claim),
+            object.describe(),
             names.join(", ")
         );
         Ok(())
     }
 
-    fn plan_change(&self, desired: Value, is_autoscaled: bool) -> anyhow::Result<Change> {
+    fn plan_change(&self, desired: Object, is_autoscaled: bool) -> anyhow::Result<Change> {
         let live = self.live.iter().find(|live| is_same(live, &desired)).cloned();
         let mut change = Change { action: Action::Create, desired, live, is_autoscaled };
-        let name = describe(&change.desired);
+        let name = change.desired.describe();
         if let Some(live) = &change.live {
             // The translation has checked what a claim stands for. One that was restored from another stack is adopted.
             ensure!(
-                kind_of(live) == CLAIM || belongs_to(live, self.namespace.name),
+                live.kind == CLAIM || live.metadata.belongs_to(self.namespace.name),
                 "{name} exists, but is not part of the stack; delete it, or rename the service"
             );
             change.action = match choose_action(&change.desired, live) {
@@ -170,33 +179,32 @@ impl Planner<'_> {
         Ok(change)
     }
 
-    fn try_create(&self, object: &Value) -> anyhow::Result<()> {
-        let mut object = object.clone();
-        object["metadata"]["namespace"] = json!(self.dry_run_namespace);
+    fn try_create(&self, object: &Object) -> anyhow::Result<()> {
+        let mut body = object.json.clone();
+        body["metadata"]["namespace"] = json!(self.dry_run_namespace);
         // The Service of a renamed service is deleted before its node ports are taken.
-        for port in
-            object.pointer_mut("/spec/ports").and_then(Value::as_array_mut).into_iter().flatten()
-        {
-            if self.removed_services.iter().any(|service| holds_node_port(service, port)) {
-                port["nodePort"] = Value::Null;
+        let ports = object.as_service().into_iter().flat_map(|service| &service.spec.ports);
+        for (index, port) in ports.enumerate() {
+            if self.removed_services.iter().any(|service| service.holds_node_port(port)) {
+                body["spec"]["ports"][index]["nodePort"] = Value::Null;
             }
         }
         let path =
-            format!("{}{DRY_RUN}", collection_path(kind_of(&object), Some(self.dry_run_namespace)));
+            format!("{}{DRY_RUN}", collection_path(&object.kind, Some(self.dry_run_namespace)));
         let response =
-            self.namespace.api.request("POST", &path, JSON, object.to_string().as_bytes())?;
+            self.namespace.api.request("POST", &path, JSON, body.to_string().as_bytes())?;
         // A name is found to be taken only after validation and admission.
         if response.status == 409 { Ok(()) } else { api::text(&response).map(drop) }
     }
 
     /// Pod Security, limit ranges and quotas apply to pods, so they would otherwise fail only after the old pods have stopped.
     fn check_pod(&self, change: &Change) -> anyhow::Result<()> {
-        let try_pod = |workload: &Value| {
-            let mut pod = workload["spec"]["template"].clone();
+        let try_pod = |workload: &Object| {
+            let mut pod = workload.json["spec"]["template"].clone();
             pod["apiVersion"] = json!("v1");
             pod["kind"] = json!("Pod");
-            pod["metadata"]["name"] = json!(name_of(workload));
-            self.try_create(&pod)
+            pod["metadata"]["name"] = json!(workload.name());
+            self.try_create(&pod.try_into()?)
         };
         if change.action == Action::Keep {
             return Ok(());
@@ -204,11 +212,11 @@ impl Planner<'_> {
         let Err(error) = try_pod(&change.desired) else { return Ok(()) };
         // A quota without room for one more of the running pods says nothing about their replacement.
         if change.live.as_ref().is_some_and(|live| try_pod(live).is_err())
-            && !self.namespace.list(&["ResourceQuota"])?.is_empty()
+            && !self.namespace.list::<Object>(&["ResourceQuota"])?.is_empty()
         {
             self.warnings.warn(&format!(
                 "cannot check the new pods of {}: {error:#}",
-                name_of(&change.desired)
+                change.desired.name()
             ));
             return Ok(());
         }
@@ -229,12 +237,13 @@ impl Plan {
         // The obsolete Services of a service that stays are deleted before its update.
         let deleted = self.obsolete.iter().map(|live| (live, Action::Create));
         for (earlier, action) in updated.chain(deleted) {
-            if kind_of(earlier) != "Service" || label(earlier, names::SERVICE) != service {
+            if earlier.kind != "Service" || earlier.metadata.service() != service {
                 continue;
             }
-            let metadata = &earlier["metadata"];
-            let desired = json!({"apiVersion": "v1", "kind": "Service", "spec": earlier["spec"],
+            let metadata = &earlier.json["metadata"];
+            let desired = json!({"apiVersion": "v1", "kind": "Service", "spec": earlier.json["spec"],
                 "metadata": {"name": metadata["name"], "labels": metadata["labels"], "annotations": metadata["annotations"]}});
+            let desired = desired.try_into()?;
             Change { desired, live: None, action, is_autoscaled: false }.apply(namespace)?;
         }
         Ok(())
@@ -251,12 +260,12 @@ impl Change {
                 .api
                 .send(
                     "POST",
-                    &collection_path(kind_of(&self.desired), Some(namespace.name)),
-                    &self.desired,
+                    &collection_path(&self.desired.kind, Some(namespace.name)),
+                    &self.desired.json,
                 )
                 .map(drop),
         };
-        result.with_context(|| format!("cannot {} {}", self.verb(), describe(&self.desired)))
+        result.with_context(|| format!("cannot {} {}", self.verb(), self.desired.describe()))
     }
 
     pub(super) fn verb(&self) -> &'static str {
@@ -270,10 +279,10 @@ impl Change {
 
     /// Replaces the whole spec, so that nothing of a manual edit or a rollback remains. Returns the object before and after.
     fn update(&self, namespace: &Namespace<'_>, query: &str) -> anyhow::Result<(Value, Value)> {
-        let path = namespace.path(kind_of(&self.desired), name_of(&self.desired));
+        let path = namespace.path(&self.desired.kind, self.desired.name());
         for _ in 0..ATTEMPTS {
             let live = namespace.api.read(&path)?;
-            let body = merge(&self.desired, &live, self.is_autoscaled);
+            let body = merge(&self.desired.json, &live, self.is_autoscaled);
             let response = namespace.api.request(
                 "PUT",
                 &format!("{path}{query}"),
@@ -288,22 +297,28 @@ impl Change {
     }
 }
 
-fn is_same(left: &Value, right: &Value) -> bool {
-    kind_of(left) == kind_of(right) && name_of(left) == name_of(right)
+fn is_same(left: &Object, right: &Object) -> bool {
+    left.kind == right.kind && left.name() == right.name()
 }
 
 /// Returns [`Action::Update`] if only the API server can tell whether the object would change.
-fn choose_action(desired: &Value, live: &Value) -> Action {
-    let revision = |job: &Value| annotation(&job["spec"]["template"], names::REVISION).to_owned();
-    match kind_of(desired) {
+fn choose_action(desired: &Object, live: &Object) -> Action {
+    match desired.kind.as_str() {
         CLAIM => Action::Update,
-        _ if is_terminating(live) => Action::Replace,
-        "Job" if revision(desired) != revision(live) || has_condition(live, "Failed") => {
-            Action::Replace
-        }
-        "Job" => Action::Keep,
+        _ if live.metadata.is_terminating() => Action::Replace,
+        "Job" => match (desired.as_workload(), live.as_workload()) {
+            (Some(desired), Some(live))
+                if desired.revision() == live.revision()
+                    && !live.status.conditions.is_true("Failed") =>
+            {
+                Action::Keep
+            }
+            _ => Action::Replace,
+        },
         "Secret" | "ConfigMap"
-            if desired["data"] == live["data"] && desired["binaryData"] == live["binaryData"] =>
+            if ["data", "binaryData"]
+                .iter()
+                .all(|field| desired.json[field] == live.json[field]) =>
         {
             Action::Keep
         }
@@ -312,11 +327,12 @@ fn choose_action(desired: &Value, live: &Value) -> Action {
 }
 
 /// As in Docker, a service that has exited starts again, unless it is meant to complete.
-fn must_restart(live: Option<&Value>, must_complete: bool) -> bool {
-    !must_complete && live.is_some_and(|live| has_condition(live, "Complete"))
+fn must_restart(live: Option<&Workload>, must_complete: bool) -> bool {
+    !must_complete && live.is_some_and(|live| live.status.conditions.is_true("Complete"))
 }
 
-/// Returns the live object with the desired content. Other clients' labels and annotations stay.
+/// Returns the live object with the desired content. Other clients' labels and annotations stay, and so do the
+/// unknown fields outside that content.
 fn merge(desired: &Value, live: &Value, is_autoscaled: bool) -> Value {
     let mut merged = live.clone();
     if let Some(annotations) =
@@ -329,16 +345,18 @@ fn merge(desired: &Value, live: &Value, is_autoscaled: bool) -> Value {
             merged["metadata"][field][key] = value.clone();
         }
     }
-    match kind_of(desired) {
+    let kind = desired["kind"].as_str().unwrap_or_default();
+    match kind {
         CLAIM => merged["spec"]["resources"] = desired["spec"]["resources"].clone(),
         kind if CONTENTS.contains(&kind) => merged["data"] = desired["data"].clone(),
         _ => merged["spec"] = desired["spec"].clone(),
     }
-    let restarted_at = annotation(&live["spec"]["template"], RESTARTED_AT);
-    if WORKLOADS.contains(&kind_of(desired)) && !restarted_at.is_empty() {
+    let restarted_at = podium_types::object::annotation(&live["spec"]["template"], RESTARTED_AT)
+        .unwrap_or_default();
+    if WORKLOADS.contains(&kind) && !restarted_at.is_empty() {
         merged["spec"]["template"]["metadata"]["annotations"][RESTARTED_AT] = json!(restarted_at);
     }
-    if is_autoscaled && kind_of(desired) == "Deployment" {
+    if is_autoscaled && kind == "Deployment" {
         merged["spec"]["replicas"] = live["spec"]["replicas"].clone();
     }
     merged
@@ -351,52 +369,47 @@ fn differs(before: &Value, after: &Value) -> bool {
 }
 
 pub(super) fn list_mounted_claims<'a>(
-    workloads: impl Iterator<Item = &'a Value>,
+    objects: impl Iterator<Item = &'a Object>,
 ) -> BTreeSet<&'a str> {
-    let volumes = workloads.flat_map(|object| list(object, "/spec/template/spec/volumes"));
-    volumes.map(|volume| text(volume, "/persistentVolumeClaim/claimName")).collect()
+    let workloads = objects.filter_map(Object::as_workload);
+    workloads.flat_map(|workload| workload.spec.template.list_claims()).collect()
 }
 
 /// Returns the stack's claims that the project declares as `external`.
-fn find_released(live: &[Value], external: &BTreeSet<String>, stack: &str) -> Vec<Value> {
+fn find_released(live: &[Object], external: &BTreeSet<String>, stack: &str) -> Vec<Object> {
     let own_claims =
-        live.iter().filter(|object| kind_of(object) == CLAIM && belongs_to(object, stack));
-    own_claims.filter(|claim| external.contains(name_of(claim))).cloned().collect()
+        live.iter().filter(|object| object.kind == CLAIM && object.metadata.belongs_to(stack));
+    own_claims.filter(|claim| external.contains(claim.name())).cloned().collect()
 }
 
 /// Returns the stack's Services that the translation no longer has.
 pub(super) fn list_removed_services(
-    live: &[Value],
+    live: &[Object],
     stack: &Stack,
     name: &str,
     inactive: &BTreeSet<String>,
-) -> Vec<Value> {
-    let desired: Vec<Value> = stack
-        .objects
-        .iter()
-        .filter(|object| object.kind() == "Service")
-        .map(podium_compose::Object::to_json)
-        .collect();
-    let mut removed = find_obsolete(live, &Vec::from_iter(&desired), name, inactive);
-    removed.retain(|object| kind_of(object) == "Service");
-    removed
+) -> anyhow::Result<Vec<Service>> {
+    let desired = stack.objects.iter().filter(|object| object.kind() == "Service");
+    let desired: Vec<Object> = desired.map(Object::from_desired).collect::<Result<_, _>>()?;
+    let removed = find_obsolete(live, &Vec::from_iter(&desired), name, inactive);
+    Ok(removed.iter().filter_map(Object::as_service).cloned().collect())
 }
 
 fn find_obsolete(
-    live: &[Value],
-    desired: &[&Value],
+    live: &[Object],
+    desired: &[&Object],
     stack: &str,
     inactive: &BTreeSet<String>,
-) -> Vec<Value> {
+) -> Vec<Object> {
     let inactive: BTreeSet<String> =
         inactive.iter().map(|service| names::service(service)).collect();
     let inactive_workloads =
-        live.iter().filter(|object| inactive.contains(label(object, names::SERVICE)));
+        live.iter().filter(|object| inactive.contains(object.metadata.service()));
     let mounted = list_mounted_claims(desired.iter().copied().chain(inactive_workloads));
     let unmounted =
-        live.iter().filter(|object| kind_of(object) != CLAIM || !mounted.contains(name_of(object)));
+        live.iter().filter(|object| object.kind != CLAIM || !mounted.contains(object.name()));
     let own = unmounted.filter(|object| {
-        belongs_to(object, stack) && !inactive.contains(label(object, names::SERVICE))
+        object.metadata.belongs_to(stack) && !inactive.contains(object.metadata.service())
     });
     own.filter(|object| !desired.iter().any(|desired| is_same(desired, object))).cloned().collect()
 }
@@ -405,14 +418,20 @@ fn find_obsolete(
 mod tests {
     use super::*;
 
-    fn object(kind: &str, name: &str, stack: &str) -> Value {
-        json!({"kind": kind, "metadata": {"name": name, "labels": {names::STACK: stack, names::SERVICE: name}}})
+    fn object(kind: &str, name: &str, stack: &str) -> Object {
+        parse(
+            json!({"kind": kind, "metadata": {"name": name, "labels": {names::STACK: stack, names::SERVICE: name}}}),
+        )
+    }
+
+    fn parse(json: Value) -> Object {
+        json.try_into().unwrap()
     }
 
     #[test]
     fn only_the_stacks_own_active_objects_are_obsolete() {
         let mut owned = object("ConfigMap", "copy", "shop");
-        owned["metadata"]["ownerReferences"] = json!([{"kind": "ReplicaSet"}]);
+        owned.metadata.owner_references.push(Reference::default());
         let live = [
             object("Deployment", "web", "shop"),
             object("Job", "web", "shop"),
@@ -428,8 +447,10 @@ mod tests {
     #[test]
     fn job_runs_again_only_if_it_changed_or_failed() {
         let job = |revision: &str, condition: &str| {
-            json!({"kind": "Job", "spec": {"template": {"metadata": {"annotations": {names::REVISION: revision}}}},
-                "status": {"conditions": [{"type": condition, "status": "True"}]}})
+            parse(
+                json!({"kind": "Job", "spec": {"template": {"metadata": {"annotations": {names::REVISION: revision}}}},
+                "status": {"conditions": [{"type": condition, "status": "True"}]}}),
+            )
         };
         assert_eq!(choose_action(&job("a", ""), &job("a", "Complete")), Action::Keep);
         assert_eq!(choose_action(&job("a", ""), &job("a", "Failed")), Action::Replace);
@@ -439,9 +460,10 @@ mod tests {
     #[test]
     fn exited_server_starts_again_but_a_finished_task_does_not() {
         let exited = json!({"status": {"conditions": [{"type": "Complete", "status": "True"}]}});
+        let exited = api::decode(&exited).unwrap();
         assert!(must_restart(Some(&exited), false));
         assert!(!must_restart(Some(&exited), true));
-        assert!(!must_restart(Some(&json!({})), false));
+        assert!(!must_restart(Some(&Workload::default()), false));
     }
 
     #[test]
@@ -459,7 +481,8 @@ mod tests {
     fn claim_is_never_replaced_and_keeps_its_volume() {
         let desired = json!({"kind": CLAIM, "spec": {"resources": "larger"}});
         let live = json!({"kind": CLAIM, "metadata": {"deletionTimestamp": "now"}, "spec": {"volumeName": "pv", "resources": "small"}});
-        assert_eq!(choose_action(&desired, &live), Action::Update);
+        let terminating = parse(json!({"kind": CLAIM, "metadata": live["metadata"]}));
+        assert_eq!(choose_action(&object(CLAIM, "data", "shop"), &terminating), Action::Update);
         assert_eq!(
             merge(&desired, &live, false)["spec"],
             json!({"volumeName": "pv", "resources": "larger"})

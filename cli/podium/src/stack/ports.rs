@@ -6,13 +6,13 @@ use std::time::Duration;
 use anyhow::ensure;
 use podium_client::exit::ExitReason;
 use podium_compose::{PublishedPort, names};
+use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::namespace::{
-    Namespace, POLL_INTERVAL, annotation, belongs_to, collection_path, is_terminating, label,
-    may_create, name_of,
-};
-use crate::cluster::objects::{list, text};
+use super::namespace::{Namespace, POLL_INTERVAL, collection_path, may_create};
+use super::objects::{Object, Pod, Service, ServicePort};
+use crate::connect::api::decode;
 use crate::progress;
 
 /// The controller assigns addresses at once, if it can.
@@ -27,6 +27,32 @@ pub(super) struct Pool<'a> {
     is_manageable: bool,
 }
 
+/// A published port.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Endpoint {
+    service: String,
+    port: i32,
+    target_port: IntOrString,
+    protocol: String,
+    /// No addresses means every machine. `None` stands for a machine whose address a pod's status lacks.
+    addresses: Vec<Option<String>>,
+    /// Whether a load balancer has no address yet.
+    pending: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AddressPool {
+    spec: AddressPoolSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AddressPoolSpec {
+    ports: BTreeSet<i32>,
+}
+
 impl<'a> Pool<'a> {
     pub(super) fn new(namespace: &'a Namespace<'a>) -> anyhow::Result<Self> {
         let is_manageable = may_create(namespace.api, "addresspools", "")?;
@@ -34,24 +60,23 @@ impl<'a> Pool<'a> {
     }
 
     /// Returns the pool for Services to request. Without one, they get an address from any pool that serves the namespace.
-    pub(super) fn choose(&self, live: &[Value]) -> Option<String> {
-        let is_requested = live.iter().any(|object| self.is_requested_by(object));
-        let has_other_address = live.iter().any(|object| {
-            belongs_to(object, self.namespace.name)
-                && !list(object, "/status/loadBalancer/ingress").is_empty()
+    pub(super) fn choose(&self, live: &[Object]) -> Option<String> {
+        let services = || live.iter().filter_map(Object::as_service);
+        let is_requested = services().any(|service| service.address_pool() == self.name);
+        let has_other_address = services().any(|service| {
+            service.metadata.belongs_to(self.namespace.name) && service.has_address()
         });
         (is_requested || (self.is_manageable && !has_other_address)).then(|| self.name.clone())
     }
 
-    fn is_requested_by(&self, service: &Value) -> bool {
-        annotation(service, names::ADDRESS_POOL) == self.name
-    }
-
     /// Lists the ports of the Services that request the pool.
-    fn list_requested_ports(&self, objects: &[Value]) -> BTreeSet<i64> {
-        let services = objects.iter().filter(|object| self.is_requested_by(object));
-        let ports = services.flat_map(|service| list(service, "/spec/ports"));
-        ports.filter_map(|port| port["port"].as_i64()).collect()
+    fn list_requested_ports<'o>(
+        &self,
+        objects: impl IntoIterator<Item = &'o Object>,
+    ) -> BTreeSet<i32> {
+        let services = objects.into_iter().filter_map(Object::as_service);
+        let requesting = services.filter(|service| service.address_pool() == self.name);
+        requesting.flat_map(|service| &service.spec.ports).map(|port| port.port).collect()
     }
 
     fn path(&self) -> String {
@@ -59,12 +84,12 @@ impl<'a> Pool<'a> {
     }
 
     /// Creates the pool, or adds the ports that the `desired` Services request. A pool that allows any port stays as it is.
-    pub(super) fn grow(&self, desired: &[Value]) -> anyhow::Result<()> {
-        let requested = self.list_requested_ports(desired);
+    pub(super) fn grow(&self, desired: &[&Object]) -> anyhow::Result<()> {
+        let requested = self.list_requested_ports(desired.iter().copied());
         if !self.is_manageable || requested.is_empty() {
             return Ok(());
         }
-        let Some(pool) = self.namespace.api.find(&self.path())? else {
+        let Some(pool) = self.namespace.api.find_as(&self.path())? else {
             let pool = json!({"apiVersion": "podium.dev/v1", "kind": "AddressPool",
                 "metadata": {"name": self.name, "labels": {names::STACK: self.namespace.name}},
                 "spec": {"nodeAddresses": true, "onRequest": true, "ports": requested,
@@ -72,7 +97,7 @@ impl<'a> Pool<'a> {
             self.namespace.api.send("POST", &collection_path("AddressPool", None), &pool)?;
             return Ok(());
         };
-        let ports = &list_allowed_ports(&pool) | &requested;
+        let ports = &list_allowed_ports(&pool)? | &requested;
         self.set_ports(pool, &ports)
     }
 
@@ -81,11 +106,11 @@ impl<'a> Pool<'a> {
         if !self.is_manageable {
             return Ok(());
         }
-        let Some(pool) = self.namespace.api.find(&self.path())? else { return Ok(()) };
-        if !belongs_to(&pool, self.namespace.name) {
+        let Some(pool) = self.namespace.api.find_as::<Object>(&self.path())? else { return Ok(()) };
+        if !pool.metadata.belongs_to(self.namespace.name) {
             return Ok(());
         }
-        let allowed = list_allowed_ports(&pool);
+        let allowed = list_allowed_ports(&pool)?;
         let mut ports = self.list_requested_ports(&self.namespace.list(&["Service"])?);
         ports.retain(|port| allowed.is_empty() || allowed.contains(port));
         if ports.is_empty() {
@@ -95,11 +120,11 @@ impl<'a> Pool<'a> {
         self.set_ports(pool, &ports)
     }
 
-    fn set_ports(&self, mut pool: Value, ports: &BTreeSet<i64>) -> anyhow::Result<()> {
-        let allowed = list_allowed_ports(&pool);
+    fn set_ports(&self, mut pool: Object, ports: &BTreeSet<i32>) -> anyhow::Result<()> {
+        let allowed = list_allowed_ports(&pool)?;
         if !allowed.is_empty() && allowed != *ports {
-            pool["spec"]["ports"] = json!(ports);
-            self.namespace.api.send("PUT", &self.path(), &pool)?;
+            pool.json["spec"]["ports"] = json!(ports);
+            self.namespace.api.send("PUT", &self.path(), &pool.json)?;
         }
         Ok(())
     }
@@ -107,7 +132,7 @@ impl<'a> Pool<'a> {
     /// Refuses a port that the user cannot add to the pool. Its Service would lose its other ports too.
     pub(super) fn check_new_ports(
         &self,
-        live: &[Value],
+        live: &[Object],
         ports: &[PublishedPort],
     ) -> anyhow::Result<()> {
         let granted = self.list_requested_ports(live);
@@ -117,7 +142,7 @@ impl<'a> Pool<'a> {
         for port in ports.iter().filter(|port| port.needs_load_balancer()) {
             let number = port.published.unwrap_or_default();
             ensure!(
-                granted.contains(&number.into()),
+                granted.contains(&number),
                 "{}: only an administrator can add port {number} to AddressPool {}; have one deploy this file, or publish a port from \
                  30000 to 32767",
                 port.location,
@@ -129,19 +154,17 @@ impl<'a> Pool<'a> {
 }
 
 /// Returns the ports to which a pool is restricted. None means any.
-fn list_allowed_ports(pool: &Value) -> BTreeSet<i64> {
-    list(pool, "/spec/ports").iter().filter_map(Value::as_i64).collect()
+fn list_allowed_ports(pool: &Object) -> anyhow::Result<BTreeSet<i32>> {
+    Ok(decode::<AddressPool>(&pool.json)?.spec.ports)
 }
 
 /// Waits until each of the stack's LoadBalancer Services has an address, and returns all its Services.
-pub(super) fn wait_for_addresses(namespace: &Namespace<'_>) -> anyhow::Result<Vec<Value>> {
-    let is_pending = |service: &Value| {
-        service["spec"]["type"] == "LoadBalancer"
-            && list(service, "/status/loadBalancer/ingress").is_empty()
-    };
+pub(super) fn wait_for_addresses(namespace: &Namespace<'_>) -> anyhow::Result<Vec<Service>> {
+    let is_pending =
+        |service: &Service| service.spec.r#type == "LoadBalancer" && !service.has_address();
     let mut services = Vec::new();
     progress::until(ADDRESS_TIMEOUT, POLL_INTERVAL, || {
-        services = namespace.list_labelled(&["Service"])?;
+        services = namespace.list_own_services()?;
         Ok((!services.iter().any(is_pending)).then_some(()))
     })?;
     let Some(pending) = services.iter().find(|service| is_pending(service)) else {
@@ -149,79 +172,127 @@ pub(super) fn wait_for_addresses(namespace: &Namespace<'_>) -> anyhow::Result<Ve
     };
     let mut lines = vec![format!(
         "the services run, but the ports of {} are not published",
-        label(pending, names::SERVICE)
+        pending.metadata.service()
     )];
-    lines.extend(namespace.diagnose("Service", name_of(pending)));
-    if annotation(pending, names::ADDRESS_POOL).is_empty() {
+    lines.extend(namespace.diagnose("Service", &pending.metadata.name));
+    if pending.address_pool().is_empty() {
         lines.push("  An administrator must create an AddressPool for this namespace, such as one with `nodeAddresses: true`.".to_owned());
     }
     Err(ExitReason::Trouble.because(lines.join("\n")))
 }
 
-/// Lists the published ports of Services and pods, as `{service, port, targetPort, protocol, addresses}`. No addresses means every machine.
-pub(super) fn list_endpoints(services: &[Value], pods: &[Value]) -> Vec<Value> {
+/// Lists the published ports of Services and pods.
+pub(super) fn list_endpoints(services: &[Service], pods: &[Pod]) -> Vec<Endpoint> {
     let mut endpoints = Vec::new();
     for service in services {
-        let field = match text(service, "/spec/type") {
-            "LoadBalancer" => "port",
-            "NodePort" => "nodePort",
+        let is_load_balancer = match service.spec.r#type.as_str() {
+            "LoadBalancer" => true,
+            "NodePort" => false,
             _ => continue,
         };
-        let addresses: Vec<&str> = list(service, "/status/loadBalancer/ingress")
-            .iter()
-            .map(|ingress| text(ingress, "/ip"))
-            .collect();
-        for port in list(service, "/spec/ports") {
-            endpoints.push(json!({"service": label(service, names::SERVICE), "port": port[field], "targetPort": find_target_port(service, port, pods),
-                "protocol": port["protocol"], "addresses": addresses, "pending": field == "port" && addresses.is_empty()}));
+        for port in &service.spec.ports {
+            endpoints.push(Endpoint {
+                service: service.metadata.service().to_owned(),
+                port: if is_load_balancer { port.port } else { port.node_port.unwrap_or_default() },
+                target_port: find_target_port(service, port, pods),
+                protocol: port.protocol.clone(),
+                addresses: service.list_addresses().map(|ip| Some(ip.to_owned())).collect(),
+                pending: is_load_balancer && !service.has_address(),
+            });
         }
     }
-    for pod in pods.iter().filter(|pod| pod["status"]["phase"] == "Running") {
-        for port in
-            list(pod, "/spec/containers/0/ports").iter().filter(|port| !port["hostPort"].is_null())
-        {
-            endpoints.push(json!({"service": label(pod, names::SERVICE), "port": port["hostPort"], "targetPort": port["containerPort"],
-                "protocol": port["protocol"], "addresses": [pod["status"]["hostIP"]], "pending": false}));
+    for pod in pods.iter().filter(|pod| pod.status.phase == "Running") {
+        for port in &pod.container().ports {
+            let Some(host_port) = port.host_port else { continue };
+            endpoints.push(Endpoint {
+                service: pod.metadata.service().to_owned(),
+                port: host_port,
+                target_port: IntOrString::Int(port.container_port),
+                protocol: port.protocol.clone(),
+                addresses: vec![pod.status.host_ip.clone()],
+                pending: false,
+            });
         }
     }
     endpoints
 }
 
 /// Returns the number that a Service's named target port has in its pods, or the name if it has none.
-fn find_target_port<'a>(service: &Value, port: &'a Value, pods: &'a [Value]) -> &'a Value {
-    let own_pods = pods.iter().filter(|pod| {
-        label(pod, names::SERVICE) == label(service, names::SERVICE) && !is_terminating(pod)
+fn find_target_port(service: &Service, port: &ServicePort, pods: &[Pod]) -> IntOrString {
+    let IntOrString::String(name) = &port.target_port else { return port.target_port.clone() };
+    let own_pods = pods.iter().filter(|Pod { metadata, .. }| {
+        metadata.service() == service.metadata.service() && !metadata.is_terminating()
     });
-    let mut container_ports = own_pods.flat_map(|pod| list(pod, "/spec/containers/0/ports"));
-    let named = container_ports.find(|container_port| container_port["name"] == port["targetPort"]);
-    named.map_or(&port["targetPort"], |container_port| &container_port["containerPort"])
+    let mut container_ports = own_pods.flat_map(|pod| &pod.container().ports);
+    match container_ports.find(|container_port| container_port.name.as_ref() == Some(name)) {
+        Some(named) => IntOrString::Int(named.container_port),
+        None => port.target_port.clone(),
+    }
 }
 
-pub(super) fn format_endpoints(endpoints: &[Value]) -> String {
-    let row = |endpoint: &Value| {
-        let port = &endpoint["port"];
-        let all = list(endpoint, "/addresses");
-        let shown = all.iter().filter_map(Value::as_str).take(ADDRESSES_SHOWN);
-        let mut addresses: Vec<String> =
-            shown
-                .map(|ip| {
-                    if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
-                })
-                .collect();
-        match all.len() {
-            0 if endpoint["pending"] == true => addresses.push(format!("port {port} is pending")),
-            0 => addresses.push(format!("port {port} of every machine")),
-            count if count > ADDRESSES_SHOWN => {
-                addresses.push(format!("and {} more", count - ADDRESSES_SHOWN));
-            }
-            _ => {}
+pub(super) fn format_endpoints(endpoints: &[Endpoint]) -> String {
+    crate::output::format_rows(
+        ["SERVICE", "PORT", "PUBLISHED AT"],
+        endpoints.iter().map(format_endpoint),
+    )
+}
+
+fn format_endpoint(endpoint: &Endpoint) -> [String; 3] {
+    let port = endpoint.port;
+    let shown = endpoint.addresses.iter().flatten().take(ADDRESSES_SHOWN);
+    let mut addresses: Vec<String> = shown
+        .map(|ip| if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") })
+        .collect();
+    match endpoint.addresses.len() {
+        0 if endpoint.pending => addresses.push(format!("port {port} is pending")),
+        0 => addresses.push(format!("port {port} of every machine")),
+        count if count > ADDRESSES_SHOWN => {
+            addresses.push(format!("and {} more", count - ADDRESSES_SHOWN));
         }
-        let target = format!(
-            "{}/{}",
-            endpoint["targetPort"].as_u64().map_or_else(|| "-".to_owned(), |port| port.to_string()),
-            text(endpoint, "/protocol").to_ascii_lowercase()
-        );
-        [text(endpoint, "/service").to_owned(), target, addresses.join(", ")]
+        _ => {}
+    }
+    let protocol = endpoint.protocol.to_ascii_lowercase();
+    let target = match endpoint.target_port {
+        IntOrString::Int(number) => format!("{number}/{protocol}"),
+        IntOrString::String(_) => format!("-/{protocol}"),
     };
-    crate::output::format_rows(["SERVICE", "PORT", "PUBLISHED AT"], endpoints.iter().map(row))
+    [endpoint.service.clone(), target, addresses.join(", ")]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_come_from_load_balancers_node_ports_and_host_ports() {
+        let metadata = json!({"labels": {names::SERVICE: "web"}});
+        let service = |r#type: &str, target: Value, ingress: Value| {
+            let ports =
+                json!([{"port": 80, "nodePort": 30080, "protocol": "TCP", "targetPort": target}]);
+            json!({"metadata": metadata, "spec": {"type": r#type, "ports": ports}, "status": {"loadBalancer": {"ingress": ingress}}})
+        };
+        let services = [
+            service("LoadBalancer", json!("http"), json!([{"ip": "fd00::1"}])),
+            service("LoadBalancer", json!("unknown"), Value::Null),
+            service("NodePort", json!(81), Value::Null),
+            service("ClusterIP", json!(81), Value::Null),
+        ];
+        let ports = json!([{"name": "http", "containerPort": 8080}, {"containerPort": 53, "hostPort": 5353, "protocol": "UDP"}]);
+        let pod = json!({"metadata": metadata, "spec": {"containers": [{"ports": ports}]}, "status": {"phase": "Running", "hostIP": "10.0.0.1"}});
+        let services = services.map(|service| decode(&service).unwrap());
+        let endpoints = list_endpoints(&services, &[decode(&pod).unwrap()]);
+        assert_eq!(
+            endpoints.iter().map(format_endpoint).collect::<Vec<_>>(),
+            [
+                ["web", "8080/tcp", "[fd00::1]:80"],
+                ["web", "-/tcp", "port 80 is pending"],
+                ["web", "81/tcp", "port 30080 of every machine"],
+                ["web", "53/udp", "10.0.0.1:5353"],
+            ]
+        );
+        assert_eq!(
+            json!(endpoints[1]).to_string(),
+            r#"{"addresses":[],"pending":true,"port":80,"protocol":"TCP","service":"web","targetPort":"unknown"}"#
+        );
+    }
 }

@@ -9,13 +9,12 @@ use podium_compose::names;
 use serde_json::{Value, json};
 
 use super::StackArgs;
-use super::namespace::{
-    CLAIM, KEPT_WHILE_USED, NETWORKING, Namespace, WORKLOADS, annotation, belongs_to, describe,
-    kind_of, may_create, name_of,
-};
+use super::namespace::{KEPT_WHILE_USED, NETWORKING, Namespace, may_create};
+use super::objects::{CLAIM, Object, WORKLOADS, Workload};
 use super::ports::Pool;
 use crate::cluster::load_image;
 use crate::confirm::Confirmation;
+use crate::connect::api::decode;
 use crate::{duration, output, progress};
 
 #[derive(Debug, Args)]
@@ -38,17 +37,17 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = &options.target.stack;
     let namespace = Namespace { api: &api, name };
     let mut objects = namespace.list_all()?;
-    objects.retain(|object| belongs_to(object, name));
+    objects.retain(|object| object.metadata.belongs_to(name));
     if objects.is_empty() {
         return Err(super::list::not_found(name));
     }
-    let claims: Vec<&Value> = objects.iter().filter(|object| kind_of(object) == CLAIM).collect();
+    let claims: Vec<&Object> = objects.iter().filter(|object| object.kind == CLAIM).collect();
     if options.volumes && !claims.is_empty() {
         for claim in &claims {
             progress::note(format!(
                 "the data of {} ({}) will be deleted",
-                describe(claim),
-                annotation(claim, names::SOURCE)
+                claim.describe(),
+                claim.metadata.annotation(names::SOURCE)
             ));
         }
         options.confirmation.require("Delete these volumes?")?;
@@ -60,7 +59,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     prune_unused(&namespace, &objects, false, deadline)?;
     Pool::new(&namespace)?.shrink()?;
     let kept: Vec<&str> =
-        if options.volumes { Vec::new() } else { claims.into_iter().map(name_of).collect() };
+        if options.volumes { Vec::new() } else { claims.into_iter().map(Object::name).collect() };
     let mut words = format!("stack {name} is removed");
     if !kept.is_empty() {
         words += &format!(
@@ -74,16 +73,15 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 /// Deletes the objects of each group of kinds, and waits for them before the next group.
 pub(super) fn delete_in_order(
     namespace: &Namespace<'_>,
-    objects: &[Value],
+    objects: &[Object],
     groups: &[&[&str]],
     deadline: Instant,
 ) -> anyhow::Result<()> {
     for kinds in groups {
-        let group: Vec<&Value> =
-            objects.iter().filter(|object| kinds.contains(&kind_of(object))).collect();
+        let group: Vec<&Object> = objects.iter().filter(|object| object.is_one_of(kinds)).collect();
         namespace.delete(&group, deadline)?;
         for object in group {
-            progress::note(format!("deleted {}", describe(object)));
+            progress::note(format!("deleted {}", object.describe()));
         }
     }
     Ok(())
@@ -98,12 +96,16 @@ pub(super) fn prune_revisions(
     if refused.is_empty() {
         return Ok(());
     }
-    let revisions = namespace.list_labelled(&["ReplicaSet", "ControllerRevision"])?;
-    let is_refused = |revision: &&Value| {
-        let workload = revision.get("data").unwrap_or(revision);
-        refused.contains(annotation(&workload["spec"]["template"], names::REVISION))
-    };
-    namespace.delete(&revisions.iter().filter(is_refused).collect::<Vec<_>>(), deadline)
+    let revisions: Vec<Object> = namespace.list_labelled(&["ReplicaSet", "ControllerRevision"])?;
+    let mut refused_revisions = Vec::new();
+    for revision in &revisions {
+        // A ControllerRevision has the workload's spec in `data`.
+        let workload: Workload = decode(revision.json.get("data").unwrap_or(&revision.json))?;
+        if refused.contains(workload.revision()) {
+            refused_revisions.push(revision);
+        }
+    }
+    namespace.delete(&refused_revisions, deadline)
 }
 
 /// Deletes those of the `candidates` that are [`KEPT_WHILE_USED`], and unpins the stack's built images, unless something refers to them.
@@ -111,21 +113,21 @@ pub(super) fn prune_revisions(
 /// That includes the old revisions to which a workload can be rolled back, and the claims that have their initial content in a Secret.
 pub(super) fn prune_unused(
     namespace: &Namespace<'_>,
-    candidates: &[Value],
+    candidates: &[Object],
     has_builds: bool,
     deadline: Instant,
 ) -> anyhow::Result<()> {
-    let users = namespace
+    // A name counts as a reference in whichever field it occurs.
+    let users: Vec<Value> = namespace
         .list(&[&WORKLOADS[..], &["ReplicaSet", "ControllerRevision", "Pod", CLAIM]].concat())?;
     let references = Value::from(users).to_string();
-    let contents = candidates.iter().filter(|object| KEPT_WHILE_USED.contains(&kind_of(object)));
-    let unused: Vec<&Value> =
-        contents.filter(|object| !references.contains(name_of(object))).collect();
+    let contents = candidates.iter().filter(|object| object.is_one_of(&KEPT_WHILE_USED));
+    let unused: Vec<&Object> =
+        contents.filter(|object| !references.contains(object.name())).collect();
     namespace.delete(&unused, deadline)?;
     let prefix = format!("localhost/{}/", namespace.name);
-    if (has_builds || Value::from(candidates).to_string().contains(&prefix))
-        && may_create(namespace.api, "machines", "containerimages")?
-    {
+    let had_builds = candidates.iter().any(|object| object.json.to_string().contains(&prefix));
+    if (has_builds || had_builds) && may_create(namespace.api, "machines", "containerimages")? {
         load_image::unload_matching(namespace.api, |image| {
             image.starts_with(&prefix) && is_build_tag(image) && !references.contains(image)
         });

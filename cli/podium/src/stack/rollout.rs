@@ -5,16 +5,14 @@ use std::time::{Duration, Instant};
 
 use podium_client::exit::ExitReason;
 use podium_compose::{Workload, names};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::images::ImageReports;
-use super::namespace::{
-    Namespace, POLL_INTERVAL, WORKLOADS, annotation, belongs_to, kind_of, name_of,
-};
+use super::namespace::{Namespace, POLL_INTERVAL};
+use super::objects::{self, Object, Pod, WORKLOADS};
 use super::plan::{Action, Change, Plan};
-use super::state::{Phase, ServiceState, container};
+use super::state::{Phase, ServiceState};
 use super::{obsolete, remove, runs};
-use crate::cluster::objects::text;
 use crate::connect::api;
 use crate::{output, progress};
 
@@ -75,7 +73,7 @@ impl Rollout<'_> {
     pub(super) fn run(
         &self,
         workloads: &[Workload],
-        retained: &mut Vec<Value>,
+        retained: &mut Vec<Object>,
     ) -> anyhow::Result<Outcome> {
         let Self { namespace, plan, deadline, is_detached, .. } = *self;
         let mut services: Vec<Service<'_>> = workloads
@@ -144,7 +142,7 @@ impl Rollout<'_> {
         }
     }
 
-    fn apply(&self, service: &mut Service<'_>, retained: &mut Vec<Value>) -> anyhow::Result<()> {
+    fn apply(&self, service: &mut Service<'_>, retained: &mut Vec<Object>) -> anyhow::Result<()> {
         let change = service.change;
         if change.action != Action::Keep {
             self.delete_workloads(retained, |workload| {
@@ -165,11 +163,11 @@ impl Rollout<'_> {
 
     fn delete_workloads(
         &self,
-        retained: &mut Vec<Value>,
-        is_chosen: impl Fn(&Value) -> bool,
+        retained: &mut Vec<Object>,
+        is_chosen: impl Fn(&Object) -> bool,
     ) -> anyhow::Result<()> {
-        let chosen: Vec<Value> = retained
-            .extract_if(.., |object| WORKLOADS.contains(&kind_of(object)) && is_chosen(object))
+        let chosen: Vec<Object> = retained
+            .extract_if(.., |object| object.is_one_of(&WORKLOADS) && is_chosen(object))
             .collect();
         remove::delete_in_order(self.namespace, &chosen, &[&WORKLOADS], self.deadline)
     }
@@ -178,20 +176,20 @@ impl Rollout<'_> {
 /// Annotates each Job with the image that its pod has got, so that a moved tag is noticed after the pod is gone.
 fn record_job_images(
     namespace: &Namespace<'_>,
-    workloads: &[Value],
-    pods: &[Value],
+    workloads: &[objects::Workload],
+    pods: &[Pod],
 ) -> anyhow::Result<()> {
     for job in workloads
         .iter()
-        .filter(|workload| kind_of(workload) == "Job" && belongs_to(workload, namespace.name))
+        .filter(|workload| workload.kind == "Job" && workload.metadata.belongs_to(namespace.name))
     {
         let job_pods = ServiceState::new(job, pods).pods;
-        let image_id = job_pods.into_iter().map(runs::read_image_id).find(|id| !id.is_empty());
-        if let Some(image_id) = image_id
-            && annotation(job, runs::IMAGE_ID).is_empty()
+        let mut image_ids = job_pods.into_iter().map(|pod| &pod.container_status().image_id);
+        if let Some(image_id) = image_ids.find(|id| !id.is_empty())
+            && job.metadata.annotation(runs::IMAGE_ID).is_empty()
         {
             let patch = json!({"metadata": {"annotations": {runs::IMAGE_ID: image_id}}});
-            namespace.patch("Job", name_of(job), &patch)?;
+            namespace.patch("Job", job.name(), &patch)?;
         }
     }
     Ok(())
@@ -210,9 +208,9 @@ fn collect_needed_volumes(services: &[Service<'_>]) -> Option<Outcome> {
     Some(Outcome::NeedsVolumes { volumes, applied })
 }
 
-fn observe(namespace: &Namespace<'_>) -> anyhow::Result<(Vec<Value>, Vec<Value>)> {
-    let workloads = namespace.list_labelled(&WORKLOADS)?;
-    Ok((workloads, namespace.list_labelled(&["Pod"])?))
+fn observe(namespace: &Namespace<'_>) -> anyhow::Result<(Vec<objects::Workload>, Vec<Pod>)> {
+    let workloads = namespace.list_own_workloads()?;
+    Ok((workloads, namespace.list_own_pods()?))
 }
 
 fn find_unmet_dependency<'a>(services: &'a [Service<'_>], index: usize) -> Option<&'a str> {
@@ -275,20 +273,20 @@ impl<'a> Service<'a> {
     fn update(
         &mut self,
         namespace: &Namespace<'_>,
-        workloads: &[Value],
-        pods: &[Value],
+        workloads: &[objects::Workload],
+        pods: &[Pod],
     ) -> Option<&'static str> {
         if !self.is_applied {
             return None;
         }
         let found = workloads.iter().find(|object| {
-            kind_of(object) == self.workload.object.kind() && name_of(object) == self.name()
+            object.kind == self.workload.object.kind() && object.name() == self.name()
         });
         let Some(workload) = found else { return Some("was deleted during the deployment") };
         let state = ServiceState::new(workload, pods);
         let rolls_back =
-            annotation(workload, podium_types::feature_annotations::ROLL_BACK) == "true";
-        if state.revision() != self.workload.revision {
+            workload.metadata.annotation(podium_types::feature_annotations::ROLL_BACK) == "true";
+        if workload.revision() != self.workload.revision {
             self.is_rolled_back = rolls_back;
             return Some(if rolls_back {
                 "failed, and was rolled back"
@@ -359,7 +357,7 @@ impl<'a> Service<'a> {
         self.starting_since.values().any(|since| since.elapsed() >= limit)
     }
 
-    fn save_details(&mut self, namespace: &Namespace<'_>, pods: &[Value]) {
+    fn save_details(&mut self, namespace: &Namespace<'_>, pods: &[Pod]) {
         let details = self.describe_pods(namespace, pods);
         if !details.is_empty() {
             self.saved_details = details;
@@ -367,18 +365,19 @@ impl<'a> Service<'a> {
     }
 
     /// Returns the cluster's diagnosis, and the end of the log of a new pod.
-    fn describe_pods(&self, namespace: &Namespace<'_>, pods: &[Value]) -> Vec<String> {
+    fn describe_pods(&self, namespace: &Namespace<'_>, pods: &[Pod]) -> Vec<String> {
         let mut lines =
             Vec::from_iter(namespace.diagnose(self.workload.object.kind(), self.name()));
-        let is_new = |pod: &&Value| annotation(pod, names::REVISION) == self.workload.revision;
+        let is_new =
+            |pod: &&Pod| pod.metadata.annotation(names::REVISION) == self.workload.revision;
         let Some(pod) = pods.iter().rfind(is_new) else { return lines };
-        let path = format!("{}/log?tailLines={LOG_LINES}", namespace.path("Pod", name_of(pod)));
+        let path = format!("{}/log?tailLines={LOG_LINES}", namespace.path("Pod", pod.name()));
         // A container that has not started has no log.
         let log =
             namespace.api.get(&path).and_then(|response| api::text(&response)).unwrap_or_default();
-        lines.extend(log.lines().map(|line| format!("  {} | {line}", name_of(pod))));
-        if container(pod)["lastState"]["terminated"]["exitCode"] == 0
-            && text(pod, "/spec/restartPolicy") == "Always"
+        lines.extend(log.lines().map(|line| format!("  {} | {line}", pod.name())));
+        if pod.container_status().last_state.terminated.exit_code == Some(0)
+            && pod.spec.restart_policy == "Always"
         {
             lines.push(
                 "  If the service is meant to run once, give it `restart: \"no\"`.".to_owned(),
@@ -394,7 +393,7 @@ fn explain(
     services: &[Service<'_>],
     service: &Service<'_>,
     failure: &str,
-    pods: &[Value],
+    pods: &[Pod],
 ) -> String {
     let mut lines = vec![format!("service {} {failure}", service.name())];
     if service.saved_details.is_empty() {

@@ -2,12 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use podium_compose::names;
-use serde_json::Value;
-
-use super::namespace::{annotation, is_terminating, kind_of, label, name_of};
-use super::state::{ServiceState, container};
-use crate::cluster::objects::text;
+use super::objects::{Pod, Workload};
+use super::state::ServiceState;
 
 /// The annotation of a Job with the image ID that it has run. It outlasts the Job's pods.
 pub(super) const IMAGE_ID: &str = "podium.dev/stack-image-id";
@@ -29,17 +25,19 @@ pub(super) struct Target<'a> {
     /// `None` if only the pull is checked.
     pub(super) run: Option<Run>,
     /// A pod on the node that is to make the check. A tag may lead to another image on each node.
-    pub(super) beside: Option<&'a Value>,
+    pub(super) beside: Option<&'a Pod>,
 }
 
 impl Run {
-    fn from_pod(pod: &Value) -> Self {
-        let owner = &pod["metadata"]["ownerReferences"][0];
+    fn from_pod(pod: &Pod) -> Self {
+        let owner = pod.metadata.owner_references.first();
         Self {
-            uid: text(pod, "/metadata/uid").to_owned(),
-            image: read_image(pod).to_owned(),
+            uid: pod.metadata.uid.clone(),
+            image: pod.container().image.clone(),
             image_id: read_image_id(pod).to_owned(),
-            replica_set: (kind_of(owner) == "ReplicaSet").then(|| text(owner, "/name").to_owned()),
+            replica_set: owner
+                .filter(|owner| owner.kind == "ReplicaSet")
+                .map(|owner| owner.name.clone()),
         }
     }
 
@@ -50,18 +48,14 @@ impl Run {
     }
 }
 
-pub(super) fn read_image_id(pod: &Value) -> &str {
-    text(container(pod), "/imageID")
-}
-
-fn read_image(pod: &Value) -> &str {
-    text(pod, "/spec/containers/0/image")
+fn read_image_id(pod: &Pod) -> &str {
+    &pod.container_status().image_id
 }
 
 /// Returns one check for each digest that the current revision of a live workload runs or has run.
-pub(super) fn list_targets<'a>(workload: &'a Value, pods: &'a [Value]) -> Vec<Target<'a>> {
+pub(super) fn list_targets<'a>(workload: &'a Workload, pods: &'a [Pod]) -> Vec<Target<'a>> {
     let current = ServiceState::new(workload, pods).pods;
-    let mut by_image_id: BTreeMap<&str, &Value> =
+    let mut by_image_id: BTreeMap<&str, &Pod> =
         current.into_iter().map(|pod| (read_image_id(pod), pod)).collect();
     by_image_id.remove("");
     if !by_image_id.is_empty() {
@@ -69,41 +63,44 @@ pub(super) fn list_targets<'a>(workload: &'a Value, pods: &'a [Value]) -> Vec<Ta
         return by_image_id.into_values().map(to_target).collect();
     }
     let mut started =
-        pods.iter().filter(|pod| !is_terminating(pod) && !read_image_id(pod).is_empty());
-    let recorded_id = annotation(workload, IMAGE_ID);
+        pods.iter().filter(|pod| !pod.metadata.is_terminating() && !read_image_id(pod).is_empty());
+    let recorded_id = workload.metadata.annotation(IMAGE_ID);
     if recorded_id.is_empty() {
         // Only the pods of an earlier revision have started, as after a failed update.
-        let earlier = started.find(|pod| label(pod, names::SERVICE) == name_of(workload));
+        let earlier = started.find(|pod| pod.metadata.service() == workload.name());
         return Vec::from_iter(earlier.map(|pod| Target { run: None, beside: Some(pod) }));
     }
     let run = Run {
-        uid: text(workload, "/metadata/uid").to_owned(),
-        image: read_image(&workload["spec"]["template"]).to_owned(),
+        uid: workload.metadata.uid.clone(),
+        image: workload.image().to_owned(),
         image_id: recorded_id.to_owned(),
         replica_set: None,
     };
-    let beside = started.find(|pod| read_image(pod) == run.image);
+    let beside = started.find(|pod| pod.container().image == run.image);
     vec![Target { run: Some(run), beside }]
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use podium_compose::names;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::connect::api::decode;
 
     fn workload(kind: &str, name: &str) -> Value {
         json!({"kind": kind, "metadata": {"name": name}, "spec": {"template": {
             "metadata": {"annotations": {names::REVISION: "new"}}, "spec": {"containers": [{"image": "app"}]}}}})
     }
 
-    fn pod(revision: &str, image: &str, image_id: &str) -> Value {
-        json!({"metadata": {"labels": {names::SERVICE: "web"}, "annotations": {names::REVISION: revision}},
-            "spec": {"containers": [{"image": image}]}, "status": {"containerStatuses": [{"imageID": image_id}]}})
+    fn pod(revision: &str, image: &str, image_id: &str) -> Pod {
+        let pod = json!({"metadata": {"labels": {names::SERVICE: "web"}, "annotations": {names::REVISION: revision}},
+            "spec": {"containers": [{"image": image}]}, "status": {"containerStatuses": [{"imageID": image_id}]}});
+        decode(&pod).unwrap()
     }
 
-    fn list_ids(workload: &Value, pods: &[Value]) -> Vec<Option<String>> {
-        list_targets(workload, pods)
+    fn list_ids(workload: &Value, pods: &[Pod]) -> Vec<Option<String>> {
+        list_targets(&decode(workload).unwrap(), pods)
             .into_iter()
             .map(|target| target.run.map(|run| run.image_id))
             .collect()
@@ -123,6 +120,7 @@ mod tests {
     fn job_without_pods_is_checked_beside_a_pod_of_the_same_image() {
         let mut job = workload("Job", "migrate");
         job["metadata"]["annotations"] = json!({IMAGE_ID: "1"});
+        let job = decode(&job).unwrap();
         let pods = [pod("new", "other", "9"), pod("new", "app", "2")];
         let [Target { run: Some(run), beside }] = &list_targets(&job, &pods)[..] else {
             panic!("one run")

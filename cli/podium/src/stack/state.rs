@@ -2,10 +2,8 @@
 
 use podium_compose::{Condition, names};
 use podium_types::image_volumes::Mismatch;
-use serde_json::Value;
 
-use super::namespace::{annotation, is_terminating, kind_of, label, name_of};
-use crate::cluster::objects::{list, text};
+use super::objects::{Pod, Workload};
 
 /// The reasons for which a container waits for an image that the node cannot get.
 pub(super) const PULL_FAILURES: [&str; 4] =
@@ -46,64 +44,51 @@ impl Phase {
 }
 
 pub(super) struct ServiceState<'a> {
-    pub(super) workload: &'a Value,
+    workload: &'a Workload,
     /// The pods of the current revision that are not terminating.
-    pub(super) pods: Vec<&'a Value>,
+    pub(super) pods: Vec<&'a Pod>,
 }
 
 impl<'a> ServiceState<'a> {
-    pub(super) fn new(workload: &'a Value, pods: &'a [Value]) -> Self {
-        let mut state = Self { workload, pods: Vec::new() };
-        let own = pods
-            .iter()
-            .filter(|pod| label(pod, names::SERVICE) == name_of(workload) && !is_terminating(pod));
-        state.pods =
-            own.filter(|pod| annotation(pod, names::REVISION) == state.revision()).collect();
-        state
-    }
-
-    pub(super) fn revision(&self) -> &'a str {
-        annotation(&self.workload["spec"]["template"], names::REVISION)
-    }
-
-    fn count(&self, pointer: &str) -> u64 {
-        self.workload.pointer(pointer).and_then(Value::as_u64).unwrap_or(0)
+    pub(super) fn new(workload: &'a Workload, pods: impl IntoIterator<Item = &'a Pod>) -> Self {
+        let current = pods.into_iter().filter(|Pod { metadata, .. }| {
+            metadata.service() == workload.name()
+                && metadata.annotation(names::REVISION) == workload.revision()
+                && !metadata.is_terminating()
+        });
+        Self { workload, pods: current.collect() }
     }
 
     pub(super) fn phase(&self) -> Phase {
-        let ready = self.pods.iter().filter(|pod| has_condition(pod, "Ready")).count() as u64;
-        let is_observed =
-            self.count("/status/observedGeneration") >= self.count("/metadata/generation");
-        let all_equal = |wanted: u64, pointers: &[&str]| {
-            is_observed
-                && ready >= wanted
-                && pointers.iter().all(|pointer| self.count(pointer) == wanted)
+        let Workload { kind, metadata, spec, status } = self.workload;
+        let ready =
+            self.pods.iter().filter(|pod| pod.status.conditions.is_true("Ready")).count() as u64;
+        let is_observed = status.observed_generation >= metadata.generation;
+        let all_equal = |wanted: u64, counts: &[u64]| {
+            is_observed && ready >= wanted && counts.iter().all(|count| *count == wanted)
         };
-        let is_healthy = match kind_of(self.workload) {
-            "Job" if has_condition(self.workload, "Complete") => return Phase::Completed,
-            "Job" if has_condition(self.workload, "Failed") => return Phase::Failed,
+        let is_healthy = match kind.as_str() {
+            "Job" if status.conditions.is_true("Complete") => return Phase::Completed,
+            "Job" if status.conditions.is_true("Failed") => return Phase::Failed,
             "Job" => ready > 0,
             "DaemonSet" => {
-                let wanted = self.count("/status/desiredNumberScheduled");
+                let wanted = status.desired_number_scheduled;
                 wanted > 0
                     && all_equal(
                         wanted,
-                        &["/status/updatedNumberScheduled", "/status/numberAvailable"],
+                        &[status.updated_number_scheduled, status.number_available],
                     )
             }
             _ => all_equal(
-                self.count("/spec/replicas"),
-                &["/status/replicas", "/status/updatedReplicas", "/status/availableReplicas"],
+                spec.replicas,
+                &[status.replicas, status.updated_replicas, status.available_replicas],
             ),
         };
-        let is_late = list(self.workload, "/status/conditions")
-            .iter()
-            .any(|condition| condition["reason"] == "ProgressDeadlineExceeded");
         if is_healthy {
             Phase::Healthy
-        } else if is_late && is_observed {
+        } else if is_observed && status.conditions.has_reason("ProgressDeadlineExceeded") {
             Phase::Failed
-        } else if self.pods.iter().any(|pod| container(pod)["state"]["running"].is_object()) {
+        } else if self.pods.iter().any(|pod| pod.container_status().is_running()) {
             Phase::Started
         } else {
             Phase::Pending
@@ -111,58 +96,50 @@ impl<'a> ServiceState<'a> {
     }
 
     pub(super) fn restarts(&self) -> u64 {
-        self.pods.iter().filter_map(|pod| container(pod)["restartCount"].as_u64()).sum()
+        self.pods.iter().map(|pod| pod.container_status().restart_count).sum()
     }
 
     /// Identifies the runs of the containers that have not passed their health check yet.
     pub(super) fn list_starting_runs(&self) -> Vec<String> {
         let starting = self.pods.iter().filter(|pod| {
-            container(pod)["state"]["running"].is_object() && container(pod)["started"] == false
+            let status = pod.container_status();
+            status.is_running() && status.started == Some(false)
         });
-        starting.map(|pod| format!("{}/{}", name_of(pod), container(pod)["restartCount"])).collect()
+        starting
+            .map(|pod| format!("{}/{}", pod.name(), pod.container_status().restart_count))
+            .collect()
     }
 
     /// Returns the volumes that the image needs, if a node refuses to start a container without them.
     pub(super) fn find_mismatch(&self) -> Option<Mismatch> {
         self.pods
             .iter()
-            .find_map(|pod| Mismatch::parse(text(container(pod), "/state/waiting/message")))
+            .find_map(|pod| Mismatch::parse(&pod.container_status().state.waiting.message))
     }
 
     pub(super) fn is_unschedulable(&self) -> bool {
-        let mut conditions = self.pods.iter().flat_map(|pod| list(pod, "/status/conditions"));
-        conditions.any(|condition| condition["reason"] == "Unschedulable")
+        self.pods.iter().any(|pod| pod.status.conditions.has_reason("Unschedulable"))
     }
 
     /// Whether the service makes no progress by itself.
     pub(super) fn is_blocked(&self) -> bool {
-        let has_no_machine = kind_of(self.workload) == "DaemonSet"
-            && self.count("/status/desiredNumberScheduled") == 0;
+        let Workload { kind, status, .. } = self.workload;
+        let has_no_machine = kind == "DaemonSet" && status.desired_number_scheduled == 0;
         has_no_machine
-            || has_condition(self.workload, "ReplicaFailure")
-            || self.pods.iter().any(|pod| {
-                let reason = text(container(pod), "/state/waiting/reason");
-                PULL_FAILURES.contains(&reason) || CREATE_FAILURES.contains(&reason)
+            || status.conditions.is_true("ReplicaFailure")
+            || self.pods.iter().map(|pod| pod.container_status()).any(|container| {
+                container.is_waiting_for(&PULL_FAILURES)
+                    || container.is_waiting_for(&CREATE_FAILURES)
             })
     }
 }
 
-/// Returns the status of a pod's container, or null.
-pub(super) fn container(pod: &Value) -> &Value {
-    &pod["status"]["containerStatuses"][0]
-}
-
-pub(super) fn has_condition(object: &Value, kind: &str) -> bool {
-    list(object, "/status/conditions")
-        .iter()
-        .any(|condition| condition["type"] == kind && condition["status"] == "True")
-}
-
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::connect::api::decode;
 
     fn pod(revision: &str, ready: &str) -> Value {
         json!({"metadata": {"labels": {names::SERVICE: "db"}, "annotations": {names::REVISION: revision}},
@@ -174,11 +151,24 @@ mod tests {
         let mut deployment = json!({"kind": "Deployment", "metadata": {"name": "db", "generation": 2},
             "spec": {"replicas": 1, "template": {"metadata": {"annotations": {names::REVISION: "new"}}}},
             "status": {"observedGeneration": 2, "replicas": 1, "updatedReplicas": 1, "availableReplicas": 1}});
-        let phase = |deployment: &Value, pod: Value| ServiceState::new(deployment, &[pod]).phase();
+        let phase = |deployment: &Value, pod: Value| {
+            ServiceState::new(&decode(deployment).unwrap(), &[decode(&pod).unwrap()]).phase()
+        };
         assert_eq!(phase(&deployment, pod("old", "True")), Phase::Pending);
         assert_eq!(phase(&deployment, pod("new", "False")), Phase::Started);
         assert_eq!(phase(&deployment, pod("new", "True")), Phase::Healthy);
         deployment["metadata"]["generation"] = json!(3);
         assert_eq!(phase(&deployment, pod("new", "True")), Phase::Started);
+    }
+
+    #[test]
+    fn daemon_set_is_healthy_once_every_machine_has_an_available_pod() {
+        let pods = [decode(&pod("", "True")).unwrap()];
+        let phase = |available: u64| {
+            let set = json!({"kind": "DaemonSet", "metadata": {"name": "db"},
+                "status": {"desiredNumberScheduled": 1, "updatedNumberScheduled": 1, "numberAvailable": available}});
+            ServiceState::new(&decode(&set).unwrap(), &pods).phase()
+        };
+        assert_eq!([0, 1].map(phase), [Phase::Started, Phase::Healthy]);
     }
 }
