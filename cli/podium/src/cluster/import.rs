@@ -19,6 +19,7 @@ mod system_workload;
 #[cfg(test)]
 mod tests;
 mod tools;
+mod views;
 mod volumes;
 
 use std::path::{Path, PathBuf};

@@ -13,7 +13,9 @@ use serde_json::{Value, json};
 
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
+use super::views::{Subject, describe_undecodable};
 use crate::cluster::objects::{list, text};
+use crate::connect::api::decode;
 
 /// Parts of the finalizers that nothing would remove here.
 const FOREIGN_FINALIZERS: [&str; 4] =
@@ -99,18 +101,17 @@ fn remove_finalizers(object: &mut Value) -> Vec<String> {
     removed.map(|name| format!("it loses the finalizer {}", text(&name, ""))).collect()
 }
 
-/// Removes the subjects that are not imported, because the same name may be another identity here. Describes each
-/// removal.
+/// Removes the subjects that are not imported, because the same name may be another identity here. Also removes those
+/// that cannot be decoded. Describes each removal.
 fn remove_subjects(
     binding: &mut Value,
     namespaces: &BTreeSet<String>,
     accounts: &BTreeSet<ObjectKey>,
 ) -> Vec<String> {
     let own_namespace = object::namespace(binding).to_owned();
-    let is_imported = |subject: &Value| {
-        let name = text(subject, "/name");
-        let namespace = match text(subject, "/kind") {
-            "ServiceAccount" => subject["namespace"].as_str().or(Some(&own_namespace)),
+    let is_imported = |Subject { kind, name, namespace }: &Subject| {
+        let namespace = match kind.as_str() {
+            "ServiceAccount" => namespace.as_deref().or(Some(&own_namespace)),
             "Group" => name.strip_prefix("system:serviceaccounts:"),
             _ => {
                 name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split(':').next())
@@ -124,18 +125,20 @@ fn remove_subjects(
     let Some(subjects) = binding.get_mut("subjects").and_then(Value::as_array_mut) else {
         return Vec::new();
     };
-    let describe = |subject: Value| {
-        let scope = subject["namespace"]
-            .as_str()
-            .map(|namespace| format!("{namespace}/"))
-            .unwrap_or_default();
-        format!(
-            "it grants nothing to the {} {scope}{}, which is not imported",
-            text(&subject, "/kind"),
-            text(&subject, "/name")
-        )
-    };
-    subjects.extract_if(.., |subject| !is_imported(subject)).map(describe).collect()
+    let mut removed = Vec::new();
+    subjects.retain(|subject| {
+        let description = match decode(subject) {
+            Ok(subject) if is_imported(&subject) => return true,
+            Ok(Subject { kind, name, namespace }) => {
+                let scope = namespace.map(|namespace| format!("{namespace}/")).unwrap_or_default();
+                format!("the {kind} {scope}{name}, which is not imported")
+            }
+            Err(error) => describe_undecodable(&format!("the subject {subject}"), &error),
+        };
+        removed.push(format!("it grants nothing to {description}"));
+        false
+    });
+    removed
 }
 
 fn remove_aggregation(role: &mut Value) -> Vec<String> {

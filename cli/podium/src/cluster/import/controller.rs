@@ -7,13 +7,15 @@ mod traefik;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_restore::workload;
+use podium_restore::{format_key, workload};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, namespace, object};
 use serde_json::Value;
 
 use super::source::Contents;
+use super::views::{Container, describe_undecodable};
 use crate::cluster::objects::{list, text};
+use crate::connect::api::decode;
 pub(super) use address::{find_private_annotation, has_private_word};
 pub(super) use traefik::{GROUPS as TRAEFIK_GROUPS, restricts_all_clients};
 
@@ -44,6 +46,7 @@ pub(super) struct Controller<'a> {
     pub(super) key: &'a ObjectKey,
     pub(super) software: Software,
     workload: &'a Value,
+    /// A tree, so that a controller is recognized even if its container cannot be decoded.
     container: &'a Value,
 }
 
@@ -135,12 +138,18 @@ impl<'a> Controller<'a> {
 
     pub(super) fn read_settings(&self, contents: &Contents, class: &str) -> Settings {
         let mut settings = Settings::default();
-        match self.software {
-            Software::Nginx => nginx::read(self, contents, &mut settings),
-            Software::Traefik => traefik::read(self, contents, &mut settings),
+        let read_configuration = match self.software {
+            Software::Nginx => nginx::read,
+            Software::Traefik => traefik::read,
             Software::Envoy => return settings,
-        }
-        address::read(self, contents, class, &mut settings);
+        };
+        let container: Container = decode(self.container).unwrap_or_else(|error| {
+            let name = format!("the settings of {}", format_key(self.key));
+            settings.lost_rules.insert(describe_undecodable(&name, &error));
+            Container::default()
+        });
+        read_configuration(self, &container, contents, &mut settings);
+        address::read(self, &container, contents, class, &mut settings);
         settings
     }
 
@@ -157,10 +166,9 @@ impl<'a> Controller<'a> {
 
     /// Whether its pods take port 80 or 443 of their nodes, or may do so.
     pub(super) fn uses_node_ports(&self) -> bool {
+        let Ok(Container { ports, .. }) = decode(self.container) else { return true };
         workload::find_template(self.workload)["spec"]["hostNetwork"] == true
-            || list(self.container, "/ports")
-                .iter()
-                .any(|port| port["hostPort"] == 80 || port["hostPort"] == 443)
+            || ports.iter().any(|port| [80, 443].contains(&port.host_port))
     }
 
     fn read_flag(&self, flag: &str) -> Option<&'a str> {

@@ -7,15 +7,17 @@ use std::time::Duration;
 use anyhow::Context as _;
 use podium_std_ext::MutexExt as _;
 use podium_types::object;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use super::exec::{Exec, Input};
 use super::tools::{PROGRAM, Tool};
-use crate::cluster::objects::{list, text};
+use crate::cluster::objects::Metadata;
 use crate::connect::Api;
-use crate::connect::api::escaped;
+use crate::connect::api::{decode, escaped};
 use crate::progress;
 
 /// The label of a temporary pod. Its value is the UID of its claim.
@@ -36,6 +38,47 @@ pub(super) struct Helper<'h, 'a> {
     helpers: &'h Helpers<'a>,
     api: &'a Api,
     path: String,
+}
+
+/// The fields of a temporary pod that show whether it starts.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Pod {
+    metadata: Metadata,
+    spec: PodSpec,
+    status: PodStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodSpec {
+    scheduling_gates: Vec<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodStatus {
+    phase: String,
+    conditions: Vec<Message>,
+    container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ContainerStatus {
+    state: ContainerState,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ContainerState {
+    waiting: Message,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Message {
+    message: String,
 }
 
 impl<'a> Helpers<'a> {
@@ -114,23 +157,24 @@ impl<'a> Helpers<'a> {
         deleted.context("the temporary pod of an earlier import does not stop")?;
 
         let mut running = self.lock();
-        let mut pod = api.send("POST", &pods, pod)?;
-        let helper = Helper { helpers: self, api, path: format_path("pods", &pod) };
+        let created = api.send("POST", &pods, pod)?;
+        let helper = Helper { helpers: self, api, path: format_path("pods", &created) };
         running.insert(helper.path.clone(), api);
         drop(running);
-        if !list(&pod, "/spec/schedulingGates").is_empty() {
+        let mut pod: Pod = decode(&created)?;
+        if !pod.spec.scheduling_gates.is_empty() {
             api.send("PATCH", &helper.path, &json!({"spec": {"schedulingGates": null}}))?;
         }
         let started = progress::until(POD_TIMEOUT, POLL_INTERVAL, || {
-            pod = api.read(&helper.path)?;
+            pod = api.read_as(&helper.path)?;
             progress::set_detail(
                 "volume",
-                &format!("starting the pod {} {}", object::name(&pod), describe_delay(&pod)),
+                &format!("starting the pod {} {}", pod.metadata.name, describe_delay(&pod)),
             );
-            Ok((pod["status"]["phase"] != "Pending").then_some(()))
+            Ok((pod.status.phase != "Pending").then_some(()))
         })?;
         started.with_context(|| {
-            format!("the pod {} did not start: {}", object::name(&pod), describe_delay(&pod))
+            format!("the pod {} did not start: {}", pod.metadata.name, describe_delay(&pod))
         })?;
         helper.install_tool()?;
         Ok(helper)
@@ -177,11 +221,11 @@ impl Drop for Helper<'_, '_> {
     }
 }
 
-fn describe_delay(pod: &Value) -> &str {
-    let messages =
-        ["/status/containerStatuses/0/state/waiting/message", "/status/conditions/0/message"]
-            .map(|pointer| text(pod, pointer));
-    messages.into_iter().find(|message| !message.is_empty()).unwrap_or("(see its Events)")
+fn describe_delay(Pod { status, .. }: &Pod) -> &str {
+    let waiting = status.container_statuses.first().map(|container| &container.state.waiting);
+    let details = waiting.into_iter().chain(status.conditions.first());
+    let mut messages = details.map(|detail| detail.message.as_str());
+    messages.find(|message| !message.is_empty()).unwrap_or("(see its Events)")
 }
 
 fn delete_pod(api: &Api, path: &str) {

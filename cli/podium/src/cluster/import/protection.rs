@@ -15,6 +15,7 @@ use super::controller::{
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
 use crate::cluster::objects::{list, text};
+use crate::connect::api::decode;
 
 /// Parts of the kinds with which network plugins and service meshes restrict the traffic of pods.
 const NETWORK_RULES: [&str; 5] = [
@@ -44,10 +45,7 @@ pub(super) fn check(
         } else if !list(object, "/spec/parentRefs").is_empty() {
             checker.check_route(object)
         } else if key.resource == resources::SERVICES {
-            find_private_annotation(object)
-                .map(|name| format!("its annotation {name} kept its address private"))
-                .into_iter()
-                .collect()
+            Vec::from_iter(check_service(object))
         } else {
             Vec::new()
         };
@@ -129,6 +127,18 @@ impl Checker<'_> {
     fn stays_behind(&self, key: &ObjectKey) -> bool {
         (!self.contents.objects.contains_key(key) || self.choices.skips(key))
             && !self.existing.contains_key(key)
+    }
+}
+
+/// Describes how a Service may lose a private address.
+fn check_service(service: &Value) -> Option<String> {
+    match decode(service) {
+        Ok(service) => find_private_annotation(&service)
+            .map(|name| format!("its annotation {name} kept its address private")),
+        Err(error) => Some(format!(
+            "it cannot be decoded ({}), and its address may have been private",
+            error.root_cause()
+        )),
     }
 }
 

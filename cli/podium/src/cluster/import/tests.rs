@@ -120,6 +120,47 @@ fn lost_protection_is_found_in_any_namespace() {
 }
 
 #[test]
+fn undecodable_object_counts_as_a_lost_protection() {
+    let objects = [
+        "services edge/nginx: {spec: {type: LoadBalancer, selector: {app: nginx}, loadBalancerSourceRanges: 10.0.0.0/8}}",
+        "services shop/web: {spec: {type: [LoadBalancer]}}",
+        "networkpolicies.networking.k8s.io edge/lan: {spec: {podSelector: {}, ingress: [{from: {ipBlock: {cidr: 10.0.0.0/8}}}]}}",
+        "deployments.apps edge/other: {spec: {template: {spec: {containers: [{image: ingress-nginx/controller, ports: {hostIP: 10.0.0.1}}]}}}}",
+    ];
+    for object in objects {
+        let controller = if object.starts_with("deployments") { "" } else { NGINX };
+        let (_, report) = import(&[INGRESS, controller, object], "");
+        let is_reported =
+            |row: &str| row.contains("/web unprotected") && row.contains("cannot be decoded");
+        assert!(report.lines().any(is_reported), "{object}: {report}");
+    }
+}
+
+#[test]
+fn policy_that_opens_both_http_ports_is_no_protection() {
+    let controller = NGINX.replace(
+        "args:",
+        "ports: [{name: http, containerPort: 8080}, {name: https, containerPort: 8443}], args:",
+    );
+    for (ports, is_lost) in [("[{port: 8080}, {port: https}]", false), ("[{port: 8080}]", true)] {
+        let policy = format!(
+            "networkpolicies.networking.k8s.io edge/open: {{spec: {{podSelector: {{}}, addedLater: 1, policyTypes: null,
+  ingress: [{{from: [{{ipBlock: {{cidr: 0.0.0.0/0}}}}], ports: {ports}}}]}}}}"
+        );
+        let (_, report) = import(&[INGRESS, &controller, &policy], "");
+        assert_eq!(report.contains("unprotected"), is_lost, "{report}");
+    }
+}
+
+#[test]
+fn undecodable_subject_is_removed() {
+    let binding = "rolebindings.rbac.authorization.k8s.io shop/ci: {subjects: [{kind: ServiceAccount, namespace: [ops], name: ci}]}";
+    let (objects, report) = import(&[binding], "");
+    assert_eq!(objects["ci"]["subjects"], json!([]));
+    assert!(report.contains("cannot be decoded"), "{report}");
+}
+
+#[test]
 fn only_known_controllers_lose_their_classes_and_reclaim_policies_stay() {
     let (objects, report) = import(
         &[

@@ -14,10 +14,11 @@ use super::exec::Input;
 use super::helper::{self, Helper, Helpers, format_collection, format_path};
 use super::simulate::Placement;
 use super::tools::{DEFAULT_IMAGE, LIST_FILES, REMOVE_FILES, TAR_IMAGE, Tool};
+use super::views::{Claim, StorageClass};
 use crate::cluster::object_restore::DataSource;
-use crate::cluster::objects::{NODES, text};
+use crate::cluster::objects::{NODES, Pod};
 use crate::connect::Api;
-use crate::connect::api::escaped;
+use crate::connect::api::{decode, escaped};
 use crate::progress;
 
 /// The annotation of a claim whose volume was empty before the import wrote to it. Its value is the claim's UID.
@@ -62,7 +63,7 @@ impl DataSource for Copier<'_> {
                 return self.keep_reclaim_policy(item, claim);
             }
             // A static volume may be the very share that the source uses.
-            let is_static = item.object["spec"]["volumeName"].is_string();
+            let is_static = decode::<Claim>(&item.object)?.spec.volume_name.is_some();
             ensure!(
                 !is_static && object::annotation(claim, COPY_STARTED) == Some(object::uid(claim)),
                 RestoreError::ForeignFiles
@@ -137,7 +138,7 @@ impl<'a> Copier<'a> {
         {
             bail!(
                 "the pod {} is using it; stop its workload in the source cluster, or pass --allow-running",
-                object::name(&pod)
+                pod.metadata.name
             );
         }
         Ok(())
@@ -146,8 +147,7 @@ impl<'a> Copier<'a> {
     /// Starts a pod that only reads, on the node of the pod that uses the claim, if any.
     fn start_reader(&self, api: &'a Api, claim: &Value) -> anyhow::Result<Helper<'_, 'a>> {
         let mut reader = self.helpers.build_reader_pod(claim);
-        reader["spec"]["nodeName"] =
-            find_user(api, claim)?.unwrap_or_default()["spec"]["nodeName"].clone();
+        reader["spec"]["nodeName"] = json!(find_user(api, claim)?.map(|pod| pod.spec.node_name));
         reader["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
         self.helpers.start(api, &reader)
     }
@@ -160,14 +160,15 @@ impl<'a> Copier<'a> {
         writer["spec"]["nodeSelector"] = workload["nodeSelector"].clone();
         writer["spec"]["tolerations"] = workload["tolerations"].clone();
         writer["spec"]["affinity"] = json!({"nodeAffinity": workload["affinity"]["nodeAffinity"]});
-        let class = self.destination.find(&format!(
+        let Claim { spec } = decode(claim)?;
+        let class: Option<StorageClass> = self.destination.find_as(&format!(
             "/apis/storage.k8s.io/v1/storageclasses/{}",
-            escaped(text(claim, "/spec/storageClassName"))
+            escaped(&spec.storage_class_name)
         ))?;
-        let is_unplaced = claim["spec"]["volumeName"].is_null()
-            && object::annotation(claim, SELECTED_NODE).is_none();
+        let is_unplaced =
+            spec.volume_name.is_none() && object::annotation(claim, SELECTED_NODE).is_none();
         if is_unplaced
-            && class.is_some_and(|class| class["volumeBindingMode"] == "WaitForFirstConsumer")
+            && class.is_some_and(|class| class.volume_binding_mode == "WaitForFirstConsumer")
             && let Some(node) = self.placement.nodes.get(&format_name(claim))
         {
             writer["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": node});
@@ -221,16 +222,15 @@ impl<'a> Copier<'a> {
 
     /// Sets the new volume's reclaim policy to Retain if the original has that.
     fn keep_reclaim_policy(&self, item: &Item, claim: &Value) -> anyhow::Result<()> {
-        let original = ObjectKey::new(
-            resources::PERSISTENT_VOLUMES,
-            "",
-            text(&item.original, "/spec/volumeName"),
-        );
+        let Claim { spec } = decode(&item.original)?;
+        let original =
+            ObjectKey::new(resources::PERSISTENT_VOLUMES, "", spec.volume_name.unwrap_or_default());
         if !self.source_objects.get(&original).is_some_and(trash::is_retained) {
             return Ok(());
         }
-        let bound = self.destination.read(&format_path(CLAIMS, claim))?;
-        let path = format!("/api/v1/persistentvolumes/{}", text(&bound, "/spec/volumeName"));
+        let bound: Claim = self.destination.read_as(&format_path(CLAIMS, claim))?;
+        let path =
+            format!("/api/v1/persistentvolumes/{}", bound.spec.volume_name.unwrap_or_default());
         self.destination
             .send("PATCH", &path, &json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}))
             .map(drop)
@@ -241,11 +241,16 @@ fn format_name(claim: &Value) -> String {
     format!("{}/{}", object::namespace(claim), object::name(claim))
 }
 
-fn find_user(api: &Api, claim: &Value) -> anyhow::Result<Option<Value>> {
+/// Finds a scheduled, unfinished pod that mounts the claim and is not a temporary pod of the import.
+fn find_user(api: &Api, claim: &Value) -> anyhow::Result<Option<Pod>> {
     let key = object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, claim);
-    Ok(api.items(&format_collection("pods", claim))?.into_iter().find(|pod| {
-        let is_active =
-            !text(pod, "/spec/nodeName").is_empty() && !trash::has_finished(&resources::PODS, pod);
-        is_active && workload::uses(pod, &key) && object::label(pod, helper::LABEL).is_none()
-    }))
+    let pods = api.items(&format_collection("pods", claim))?;
+    for pod in pods.iter().filter(|pod| workload::uses(pod, &key)) {
+        let pod: Pod = decode(pod).with_context(|| format!("pod {}", format_name(pod)))?;
+        let is_active = !pod.spec.node_name.is_empty() && !pod.has_terminated();
+        if is_active && pod.metadata.label(helper::LABEL).is_none() {
+            return Ok(Some(pod));
+        }
+    }
+    Ok(None)
 }

@@ -2,13 +2,18 @@
 
 use podium_restore::{format_key, workload};
 use podium_types::gateway::class::{ADDRESS_POOL, ADDRESSES, SERVICE_TYPE, SOURCE_RANGES};
+use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources;
-use podium_types::{LabelSelector, ObjectKey, object};
+use podium_types::{GroupResource, LabelSelector, ObjectKey, object};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::super::protection::is_network_rule;
+use super::super::views::{
+    Container, NetworkPolicy, Peer, PolicyPort, Service, describe_undecodable,
+};
 use super::{Contents, Controller, Settings};
-use crate::cluster::objects::list;
+use crate::connect::api::decode;
 
 /// Words that mark a class, a Gateway or a load balancer as one for a private network.
 const PRIVATE_WORDS: [&str; 7] =
@@ -20,13 +25,14 @@ const ADDRESS_REQUESTS: [&str; 4] =
 /// Adds the class's address settings, and the network restrictions of the controller that the gateway would lose.
 pub(super) fn read(
     controller: &Controller<'_>,
+    container: &Container,
     contents: &Contents,
     class: &str,
     settings: &mut Settings,
 ) {
     read_services(controller, contents, class, settings);
-    read_policies(controller, contents, settings);
-    if list(controller.container, "/ports").iter().any(|port| port["hostIP"].is_string()) {
+    read_policies(controller, container, contents, settings);
+    if container.ports.iter().any(|port| port.host_ip.is_some()) {
         settings.lost_rules.insert("hostIP".to_owned());
     }
 }
@@ -38,6 +44,27 @@ fn list_namespace<'a>(
     contents.iter_all().filter(move |(key, _)| key.namespace == namespace)
 }
 
+/// Decodes the objects of one resource in the controller's namespace. One that cannot be decoded may restrict access to
+/// the controller, and is recorded as a lost rule.
+fn decode_in_namespace<T: DeserializeOwned>(
+    resource: &GroupResource,
+    controller: &Controller<'_>,
+    contents: &Contents,
+    settings: &mut Settings,
+) -> Vec<T> {
+    let mut decoded = Vec::new();
+    let objects = list_namespace(contents, &controller.key.namespace);
+    for (key, object) in objects.filter(|(key, _)| key.resource == *resource) {
+        match decode(object) {
+            Ok(view) => decoded.push(view),
+            Err(error) => {
+                settings.lost_rules.insert(describe_undecodable(&format_key(key), &error));
+            }
+        }
+    }
+    decoded
+}
+
 /// Translates the Services in front of the controller into annotations of the class: the address, the address pool or
 /// the Service type, and the source ranges. Only the first load balancer is translated; further ones are recorded as
 /// lost.
@@ -47,29 +74,28 @@ fn read_services(
     class: &str,
     settings: &mut Settings,
 ) {
-    let services = list_namespace(contents, &controller.key.namespace).filter(|(key, service)| {
-        key.resource == resources::SERVICES
-            && workload::is_selected_by(controller.workload, service)
-    });
-    let services: Vec<&Value> = services.map(|(_, service)| service).collect();
-    let is_exposed = |service: &&&Value| {
-        service["spec"]["type"] == "LoadBalancer" || !list(service, "/spec/externalIPs").is_empty()
+    let mut services: Vec<Service> =
+        decode_in_namespace(&resources::SERVICES, controller, contents, settings);
+    services.retain(|service| selects(service, workload::find_template(controller.workload)));
+    let is_exposed = |service: &&Service| {
+        service.spec.r#type == "LoadBalancer" || !service.spec.external_ips.is_empty()
     };
     let mut annotate =
         |name: &str, value: &str| settings.annotations.insert(name.to_owned(), value.to_owned());
-    let load_balancers: Vec<&Value> = services.iter().filter(is_exposed).copied().collect();
+    let load_balancers: Vec<&Service> = services.iter().filter(is_exposed).collect();
     let is_on_nodes = controller.uses_node_ports()
-        || services.iter().any(|service| service["spec"]["type"] == "NodePort");
+        || services.iter().any(|service| service.spec.r#type == "NodePort");
     let has_other_controllers =
         contents.iter_all().filter_map(Controller::read).any(|other| other.key != controller.key);
-    let service = load_balancers.first().copied().unwrap_or(&Value::Null);
-    let spec = &service["spec"];
+    let no_service = Service::default();
+    let service = load_balancers.first().copied().unwrap_or(&no_service);
+    let spec = &service.spec;
     let is_private = has_private_word(class)
         || find_private_annotation(service).is_some()
-        || spec["loadBalancerClass"].is_string();
+        || spec.load_balancer_class.is_some();
     if let Some(address) = find_annotation(service, &ADDRESS_REQUESTS)
-        .or(spec["loadBalancerIP"].as_str())
-        .or(spec["externalIPs"][0].as_str())
+        .or(spec.load_balancer_ip.as_deref())
+        .or(spec.external_ips.first().map(String::as_str))
     {
         annotate(ADDRESSES, address);
     } else if let Some(pool) = find_annotation(service, &["/address-pool"]) {
@@ -80,7 +106,7 @@ fn read_services(
         // Only the administrator knows which addresses are private.
         annotate(ADDRESS_POOL, class);
     }
-    let ranges_in_spec = list(spec, "/loadBalancerSourceRanges").iter().filter_map(Value::as_str);
+    let ranges_in_spec = spec.load_balancer_source_ranges.iter().map(String::as_str);
     let ranges: Vec<&str> =
         ranges_in_spec.chain(find_annotation(service, &["/load-balancer-source-ranges"])).collect();
     if !ranges.is_empty() {
@@ -89,73 +115,75 @@ fn read_services(
     for service in load_balancers.iter().skip(1) {
         settings
             .lost_features
-            .insert(format!("the second address, of service/{}", object::name(service)));
+            .insert(format!("the second address, of service/{}", service.metadata.name));
     }
-    let ports = list(spec, "/ports");
-    if !ports.is_empty() && ports.iter().all(|port| port["port"] != 80) {
+    if !spec.ports.is_empty() && spec.ports.iter().all(|port| port.port != 80) {
         settings.lost_rules.insert("a Service without port 80".to_owned());
     }
 }
 
+fn selects(service: &Service, pod: &Value) -> bool {
+    let selector = &service.spec.selector;
+    !selector.is_empty()
+        && selector.iter().all(|(name, value)| object::label(pod, name) == Some(value))
+}
+
 /// Records the network policies that the gateway cannot honour. Those that protect the controller are lost rules, and
 /// those that admit the controller but not the gateway to a backend are lost features.
-fn read_policies(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
-    let objects_in_namespace = || list_namespace(contents, &controller.key.namespace);
-    let third_party_policies = objects_in_namespace().filter(|(key, object)| {
-        key.resource != resources::NETWORK_POLICIES && is_network_rule(object)
-    });
+fn read_policies(
+    controller: &Controller<'_>,
+    container: &Container,
+    contents: &Contents,
+    settings: &mut Settings,
+) {
+    let third_party_policies =
+        list_namespace(contents, &controller.key.namespace).filter(|(key, object)| {
+            key.resource != resources::NETWORK_POLICIES && is_network_rule(object)
+        });
     settings.lost_rules.extend(third_party_policies.map(|(key, _)| format_key(key)));
-    let backend_policies = contents.objects.iter().filter(|(key, policy)| {
-        key.resource == resources::NETWORK_POLICIES
-            && admits_only_controller(policy, controller, contents)
-    });
-    settings.lost_features.extend(backend_policies.map(|(key, _)| {
-        format!(
-            "the backends of {} in {}, until that admits kube-system",
-            format_key(key),
-            key.namespace
-        )
-    }));
-    let policies = objects_in_namespace().filter(|(key, policy)| {
-        key.resource == resources::NETWORK_POLICIES && isolates(policy, controller)
-    });
-    let policies: Vec<&Value> = policies.map(|(_, policy)| policy).collect();
-    if restricts_clients(&policies, controller) {
+    let imported_policies =
+        contents.objects.iter().filter(|(key, _)| key.resource == resources::NETWORK_POLICIES);
+    for (key, policy) in imported_policies {
+        let backends = format!("the backends of {} in {}", format_key(key), key.namespace);
+        settings.lost_features.extend(match decode(policy) {
+            Ok(policy) => admits_only_controller(&policy, controller, contents)
+                .then(|| format!("{backends}, until that admits kube-system")),
+            Err(error) => Some(describe_undecodable(&backends, &error)),
+        });
+    }
+    let mut policies: Vec<NetworkPolicy> =
+        decode_in_namespace(&resources::NETWORK_POLICIES, controller, contents, settings);
+    policies.retain(|policy| isolates(policy, controller));
+    if restricts_clients(&policies, container) {
         settings.lost_rules.extend(
-            policies.iter().map(|policy| format!("networkpolicy/{}", object::name(policy))),
+            policies.iter().map(|policy| format!("networkpolicy/{}", policy.metadata.name)),
         );
     }
 }
 
 /// Whether the NetworkPolicies of the controller's pods keep some clients from one of its HTTP ports.
-fn restricts_clients(policies: &[&Value], controller: &Controller<'_>) -> bool {
-    let is_everyone = |peer: &Value| {
-        peer["ipBlock"]["cidr"] == "0.0.0.0/0" && peer["ipBlock"]["except"].is_null()
-    };
-    let rules = policies.iter().flat_map(|policy| list(policy, "/spec/ingress"));
-    let open_rules = rules.filter(|rule| {
-        list(rule, "/from").is_empty() || list(rule, "/from").iter().any(is_everyone)
-    });
+fn restricts_clients(policies: &[NetworkPolicy], container: &Container) -> bool {
+    let is_everyone =
+        |peer: &Peer| peer.ip_block.cidr == "0.0.0.0/0" && peer.ip_block.except.is_none();
+    let rules = policies.iter().flat_map(|policy| &policy.spec.ingress);
+    let open_rules = rules.filter(|rule| rule.from.is_empty() || rule.from.iter().any(is_everyone));
     let is_open = |names: &[&str]| {
-        let declared = list(controller.container, "/ports")
-            .iter()
-            .find(|port| names.iter().any(|name| port["name"] == *name));
-        let matches_declared = |port: &Value| {
-            declared.is_some_and(|container_port| {
-                container_port["name"] == port["port"]
-                    || container_port["containerPort"] == port["port"]
-            })
+        let declared = container.ports.iter().find(|port| names.contains(&port.name.as_str()));
+        let matches_declared = |port: &PolicyPort| match (&port.port, declared) {
+            (Some(IntOrString::Int(number)), Some(declared)) => *number == declared.container_port,
+            (Some(IntOrString::String(name)), Some(declared)) => *name == declared.name,
+            (None, _) | (_, None) => false,
         };
-        open_rules.clone().any(|rule| {
-            list(rule, "/ports").is_empty() || list(rule, "/ports").iter().any(matches_declared)
-        })
+        open_rules
+            .clone()
+            .any(|rule| rule.ports.is_empty() || rule.ports.iter().any(matches_declared))
     };
     !is_open(&["http", "web"]) || !is_open(&["https", "websecure"])
 }
 
 /// Whether a policy admits the controller's pods but not the gateway, which policies see as a pod in `kube-system`.
 fn admits_only_controller(
-    policy: &Value,
+    policy: &NetworkPolicy,
     controller: &Controller<'_>,
     contents: &Contents,
 ) -> bool {
@@ -165,42 +193,42 @@ fn admits_only_controller(
     };
     let admits = |namespace: &str, pod: &Value| {
         let namespace = contents.find(&ObjectKey::of_namespace(namespace)).unwrap_or(&Value::Null);
-        let mut peers = list(policy, "/spec/ingress").iter().flat_map(|rule| list(rule, "/from"));
+        let mut peers = policy.spec.ingress.iter().flat_map(|rule| &rule.from);
         peers.any(|peer| {
-            matches(&peer["namespaceSelector"], namespace)
-                && (peer["podSelector"].is_null() || matches(&peer["podSelector"], pod))
+            peer.namespace_selector.as_ref().is_some_and(|selector| matches(selector, namespace))
+                && peer.pod_selector.as_ref().is_none_or(|selector| matches(selector, pod))
         })
     };
     admits(&controller.key.namespace, workload::find_template(controller.workload))
         && !admits(podium_types::namespace::SYSTEM, &Value::Null)
 }
 
-fn isolates(policy: &Value, controller: &Controller<'_>) -> bool {
-    let selector = LabelSelector::from_object(&policy["spec"]["podSelector"]);
-    list(policy, "/spec/policyTypes") != ["Egress"]
+fn isolates(policy: &NetworkPolicy, controller: &Controller<'_>) -> bool {
+    let selector = LabelSelector::from_object(&policy.spec.pod_selector);
+    policy.spec.policy_types != ["Egress"]
         && selector
             .is_ok_and(|selector| selector.matches(workload::find_template(controller.workload)))
 }
 
-fn find_annotation<'a>(service: &'a Value, ends: &[&str]) -> Option<&'a str> {
-    let is_wanted = |(name, value): &(&str, &str)| {
+fn find_annotation<'a>(service: &'a Service, ends: &[&str]) -> Option<&'a str> {
+    let is_wanted = |(name, value): &(&String, &String)| {
         !value.is_empty() && ends.iter().any(|end| name.to_ascii_lowercase().ends_with(end))
     };
-    object::annotations(service).find(is_wanted).map(|(_, value)| value)
+    service.metadata.annotations.iter().find(is_wanted).map(|(_, value)| value.as_str())
 }
 
-pub(crate) fn find_private_annotation(service: &Value) -> Option<&str> {
-    if service["spec"]["type"] != "LoadBalancer" {
+pub(in crate::cluster::import) fn find_private_annotation(service: &Service) -> Option<&str> {
+    if service.spec.r#type != "LoadBalancer" {
         return None;
     }
-    let is_private = |(name, value): &(&str, &str)| {
+    let is_private = |(name, value): &(&String, &String)| {
         let concerns_address =
             ["load-balancer", "loadbalancer", "tailscale"].iter().any(|part| name.contains(part));
         concerns_address
             && *value != "false"
             && (has_private_word(name) || has_private_word(value) || name.contains("source-ranges"))
     };
-    object::annotations(service).find(is_private).map(|(name, _)| name)
+    service.metadata.annotations.iter().find(is_private).map(|(name, _)| name.as_str())
 }
 
 pub(crate) fn has_private_word(name: &str) -> bool {

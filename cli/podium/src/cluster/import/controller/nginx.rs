@@ -7,8 +7,8 @@ use podium_types::gateway::class::{DEFAULT_CERTIFICATE, DENIED_USER_AGENTS};
 use podium_types::gateway::snippet::{self, Operation};
 use podium_types::kind::resources;
 
-use super::{Contents, Controller, Settings};
-use crate::cluster::objects::{list, text};
+use super::{Container, Contents, Controller, Settings};
+use crate::cluster::objects::text;
 
 /// The keys that are also annotations.
 const DEFAULTS: [&str; 7] = [
@@ -37,7 +37,12 @@ const SCOPE_FLAGS: [&str; 3] =
 
 type Config<'a> = BTreeMap<&'a str, &'a str>;
 
-pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
+pub(super) fn read(
+    controller: &Controller<'_>,
+    container: &Container,
+    contents: &Contents,
+    settings: &mut Settings,
+) {
     let mut config = read_config_map(controller, contents, controller.read_flag("--configmap"));
     let added_headers = read_config_map(controller, contents, config.remove("add-headers"));
     let headers = take_response_headers(&mut config, &added_headers);
@@ -45,7 +50,7 @@ pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &
         settings.annotations.insert(RESPONSE_HEADERS.to_owned(), headers.join("\n"));
     }
     translate_config(config, settings);
-    translate_flags(controller, contents, settings);
+    translate_flags(controller, container, contents, settings);
 }
 
 /// Returns the non-empty entries of the ConfigMap `NAMESPACE/NAME`, or none if it is missing.
@@ -108,7 +113,12 @@ fn translate_config(config: Config<'_>, settings: &mut Settings) {
 }
 
 /// Takes over the default certificate, and records the flags and mounted files that the gateway cannot follow.
-fn translate_flags(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
+fn translate_flags(
+    controller: &Controller<'_>,
+    container: &Container,
+    contents: &Contents,
+    settings: &mut Settings,
+) {
     if let Some(reference) = controller.read_flag("--default-ssl-certificate") {
         let key = controller.resolve(resources::SECRETS, reference);
         settings
@@ -132,8 +142,7 @@ fn translate_flags(controller: &Controller<'_>, contents: &Contents, settings: &
     if controller.read_flag("--configmap").is_some_and(|reference| reference.ends_with(')')) {
         settings.lost_rules.insert("a ConfigMap that a variable names".to_owned());
     }
-    let mounts =
-        list(controller.container, "/volumeMounts").iter().map(|mount| text(mount, "/mountPath"));
+    let mounts = container.volume_mounts.iter().map(|mount| &mount.mount_path);
     settings.lost_rules.extend(
         mounts
             .filter(|path| path.starts_with("/etc/nginx"))

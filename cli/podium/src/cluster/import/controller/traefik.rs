@@ -7,8 +7,7 @@ use podium_types::gateway::class::{DEFAULT_CERTIFICATE, SELF_SIGNED};
 use podium_types::kind::resources;
 use serde_json::Value;
 
-use super::{Contents, Controller, Settings, list_arguments};
-use crate::cluster::objects::{list, text};
+use super::{Container, Contents, Controller, Settings, list_arguments};
 
 pub(crate) const GROUPS: [&str; 2] = ["traefik.io", "traefik.containo.us"];
 /// Parts of the options that may restrict access, or select the routes of an entry point. Files are not parsed.
@@ -23,12 +22,16 @@ const RULES: [&str; 7] = [
 ];
 
 /// Translates Traefik's flags and variables into annotations, and records the settings that the gateway lacks.
-pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
+pub(super) fn read(
+    controller: &Controller<'_>,
+    container: &Container,
+    contents: &Contents,
+    settings: &mut Settings,
+) {
     let flags = list_arguments(controller.container)
         .map(|argument| argument.split_once('=').unwrap_or((argument, "")));
-    let variables = list(controller.container, "/env")
-        .iter()
-        .map(|variable| (text(variable, "/name"), text(variable, "/value")));
+    let variables =
+        container.env.iter().map(|variable| (variable.name.as_str(), variable.value.as_str()));
     for (name, value) in flags.chain(variables).filter(|(_, value)| !is_false(value)) {
         let option = name.to_ascii_lowercase().replace('_', ".");
         let listens_on_one_address = option.contains("entrypoints.")
@@ -50,10 +53,9 @@ pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &
         .into_iter()
         .filter(|key| key.resource == resources::CONFIG_MAPS);
     settings.lost_rules.extend(config_maps.map(|key| format_key(&key)));
-    let has_file = list(controller.container, "/volumeMounts")
-        .iter()
-        .any(|mount| text(mount, "/mountPath").starts_with("/etc/traefik"));
-    if has_file || !list(controller.container, "/envFrom").is_empty() {
+    let has_file =
+        container.volume_mounts.iter().any(|mount| mount.mount_path.starts_with("/etc/traefik"));
+    if has_file || !container.env_from.is_empty() {
         settings.lost_rules.insert("its configuration in files or in envFrom".to_owned());
     }
     for (key, object) in contents

@@ -13,8 +13,10 @@ use serde_json::{Value, json};
 
 use super::{Copier, format_name};
 use crate::cluster::import::helper::format_collection;
-use crate::cluster::objects::{Machine, list_machines, text};
+use crate::cluster::import::views::{Claim, StorageClass};
+use crate::cluster::objects::{Machine, list_machines};
 use crate::cluster::plan;
+use crate::connect::api::decode;
 
 pub(super) fn check(copier: &Copier<'_>, items: &[Item]) -> anyhow::Result<()> {
     let claims: Vec<&Item> =
@@ -134,12 +136,13 @@ impl Space {
         let class = self.classes.iter().find(|class| {
             if name.is_empty() { storage::is_default(class) } else { object::name(class) == name }
         });
+        let class: Option<StorageClass> = class.map(decode).transpose()?;
         let is_built_in = class.is_some_and(|class| {
-            [LOCAL_DRIVER, REPLICATED_DRIVER].contains(&text(class, "/provisioner"))
+            [LOCAL_DRIVER, REPLICATED_DRIVER].contains(&class.provisioner.as_str())
         });
         if claim.state == State::Created
             || !is_built_in
-            || claim.object["spec"]["volumeName"].is_string()
+            || decode::<Claim>(&claim.object)?.spec.volume_name.is_some()
         {
             return Ok(());
         }
