@@ -153,6 +153,20 @@ fn policy_that_opens_both_http_ports_is_no_protection() {
 }
 
 #[test]
+fn policy_with_an_invalid_or_absent_pod_selector_counts_as_a_lost_protection() {
+    for selector in ["{matchExpressions: [{key: app, operator: AddedLater}]}", "nginx", "null"] {
+        let policy = format!(
+            "networkpolicies.networking.k8s.io edge/deny: {{spec: {{podSelector: {selector}}}}}"
+        );
+        let (_, report) = import(&[INGRESS, NGINX, &policy], "");
+        assert!(
+            report.contains("/web unprotected the gateway does not apply networkpolicy/deny"),
+            "{selector}: {report}"
+        );
+    }
+}
+
+#[test]
 fn undecodable_subject_is_removed() {
     let binding = "rolebindings.rbac.authorization.k8s.io shop/ci: {subjects: [{kind: ServiceAccount, namespace: [ops], name: ci}]}";
     let (objects, report) = import(&[binding], "");

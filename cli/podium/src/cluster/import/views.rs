@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use podium_types::LabelSelector;
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -55,10 +56,15 @@ pub(super) struct NetworkPolicy {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct NetworkPolicySpec {
-    pub(super) pod_selector: Value,
+    pub(super) pod_selector: Selector,
     pub(super) policy_types: Vec<String>,
     pub(super) ingress: Vec<IngressRule>,
 }
+
+/// A valid label selector. The default matches everything.
+#[derive(Deserialize)]
+#[serde(try_from = "Map<String, Value>")]
+pub(super) struct Selector(LabelSelector);
 
 /// An empty list matches all peers or ports.
 #[derive(Default, Deserialize)]
@@ -72,8 +78,8 @@ pub(super) struct IngressRule {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Peer {
     pub(super) ip_block: IpBlock,
-    pub(super) namespace_selector: Option<Value>,
-    pub(super) pod_selector: Option<Value>,
+    pub(super) namespace_selector: Option<Selector>,
+    pub(super) pod_selector: Option<Selector>,
 }
 
 #[derive(Default, Deserialize)]
@@ -148,6 +154,26 @@ pub(super) struct ClaimSpec {
 pub(super) struct StorageClass {
     pub(super) provisioner: String,
     pub(super) volume_binding_mode: String,
+}
+
+impl Selector {
+    pub(super) fn matches(&self, object: &Value) -> bool {
+        self.0.matches(object)
+    }
+}
+
+impl Default for Selector {
+    fn default() -> Self {
+        Self(LabelSelector::everything())
+    }
+}
+
+impl TryFrom<Map<String, Value>> for Selector {
+    type Error = podium_types::selector::SelectorError;
+
+    fn try_from(fields: Map<String, Value>) -> Result<Self, Self::Error> {
+        LabelSelector::from_object(&fields.into()).map(Self)
+    }
 }
 
 /// Describes an object that cannot be decoded, for a finding.

@@ -4,7 +4,7 @@ use podium_restore::{format_key, workload};
 use podium_types::gateway::class::{ADDRESS_POOL, ADDRESSES, SERVICE_TYPE, SOURCE_RANGES};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources;
-use podium_types::{GroupResource, LabelSelector, ObjectKey, object};
+use podium_types::{GroupResource, ObjectKey, object};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -187,16 +187,12 @@ fn admits_only_controller(
     controller: &Controller<'_>,
     contents: &Contents,
 ) -> bool {
-    let matches = |selector: &Value, object: &Value| {
-        selector.is_object()
-            && LabelSelector::from_object(selector).is_ok_and(|selector| selector.matches(object))
-    };
     let admits = |namespace: &str, pod: &Value| {
         let namespace = contents.find(&ObjectKey::of_namespace(namespace)).unwrap_or(&Value::Null);
         let mut peers = policy.spec.ingress.iter().flat_map(|rule| &rule.from);
         peers.any(|peer| {
-            peer.namespace_selector.as_ref().is_some_and(|selector| matches(selector, namespace))
-                && peer.pod_selector.as_ref().is_none_or(|selector| matches(selector, pod))
+            peer.namespace_selector.as_ref().is_some_and(|selector| selector.matches(namespace))
+                && peer.pod_selector.as_ref().is_none_or(|selector| selector.matches(pod))
         })
     };
     admits(&controller.key.namespace, workload::find_template(controller.workload))
@@ -204,10 +200,8 @@ fn admits_only_controller(
 }
 
 fn isolates(policy: &NetworkPolicy, controller: &Controller<'_>) -> bool {
-    let selector = LabelSelector::from_object(&policy.spec.pod_selector);
     policy.spec.policy_types != ["Egress"]
-        && selector
-            .is_ok_and(|selector| selector.matches(workload::find_template(controller.workload)))
+        && policy.spec.pod_selector.matches(workload::find_template(controller.workload))
 }
 
 fn find_annotation<'a>(service: &'a Service, ends: &[&str]) -> Option<&'a str> {
