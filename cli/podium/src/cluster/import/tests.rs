@@ -142,7 +142,11 @@ fn policy_that_opens_both_http_ports_is_no_protection() {
         "args:",
         "ports: [{name: http, containerPort: 8080}, {name: https, containerPort: 8443}], args:",
     );
-    for (ports, is_lost) in [("[{port: 8080}, {port: https}]", false), ("[{port: 8080}]", true)] {
+    for (ports, is_lost) in [
+        ("[{port: 8080, protocol: TCP}, {port: https}]", false),
+        ("[{port: 8080}]", true),
+        ("[{port: 8080}, {port: 8443, protocol: UDP}]", true),
+    ] {
         let policy = format!(
             "networkpolicies.networking.k8s.io edge/open: {{spec: {{podSelector: {{}}, addedLater: 1, policyTypes: null,
   ingress: [{{from: [{{ipBlock: {{cidr: 0.0.0.0/0}}}}], ports: {ports}}}]}}}}"

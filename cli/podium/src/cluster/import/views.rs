@@ -93,6 +93,7 @@ pub(super) struct IpBlock {
 #[serde(default)]
 pub(super) struct PolicyPort {
     pub(super) port: Option<IntOrString>,
+    protocol: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -154,6 +155,12 @@ pub(super) struct ClaimSpec {
 pub(super) struct StorageClass {
     pub(super) provisioner: String,
     pub(super) volume_binding_mode: String,
+}
+
+impl PolicyPort {
+    pub(super) fn is_tcp(&self) -> bool {
+        self.protocol.as_deref().is_none_or(|protocol| protocol == "TCP")
+    }
 }
 
 impl Selector {

@@ -174,9 +174,10 @@ fn restricts_clients(policies: &[NetworkPolicy], container: &Container) -> bool 
             (Some(IntOrString::String(name)), Some(declared)) => *name == declared.name,
             (None, _) | (_, None) => false,
         };
-        open_rules
-            .clone()
-            .any(|rule| rule.ports.is_empty() || rule.ports.iter().any(matches_declared))
+        open_rules.clone().any(|rule| {
+            rule.ports.is_empty()
+                || rule.ports.iter().filter(|port| port.is_tcp()).any(matches_declared)
+        })
     };
     !is_open(&["http", "web"]) || !is_open(&["https", "websecure"])
 }
