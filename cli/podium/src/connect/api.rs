@@ -14,6 +14,7 @@ use podium_client::exit::ExitReason;
 use podium_client::https::{Events, Exchange, HttpResponse, HttpsClient, Session};
 use podium_client::kubeconfig::Context;
 use podium_std_ext::MutexExt as _;
+use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -61,6 +62,13 @@ struct PreparedRequest {
     server: usize,
     session: Session,
     request: Request<()>,
+}
+
+/// The body of an error response.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Status {
+    pub(crate) message: Option<String>,
 }
 
 impl Api {
@@ -150,6 +158,7 @@ impl Api {
         let mut next_page = first_page.clone();
         progress::during(WAITING, || {
             for _ in 0..PAGES_MAX {
+                // The items may be of any kind, and are moved out of the tree without a copy.
                 let mut page = self.read(&next_page)?;
                 let items = page.get_mut("items").and_then(Value::as_array_mut);
                 objects.extend(items.map(std::mem::take).unwrap_or_default());
@@ -230,8 +239,7 @@ impl Api {
         head: &RequestHead,
         timeout: Option<Duration>,
     ) -> anyhow::Result<PreparedRequest> {
-        let ClientAuth { tls, token } = self.login.lock_unpoisoned().clone();
-        let tls_name = self.context.cluster["tls-server-name"].as_str().map(str::to_owned);
+        let ClientAuth { tls, tls_name, token } = self.login.lock_unpoisoned().clone();
         let connect = move |server: &Server| {
             let name = tls_name.as_deref().unwrap_or(&server.name);
             HttpsClient::with_config(server.address, name, tls.clone())?.session_within(READ_LIMIT)
@@ -340,10 +348,8 @@ pub(crate) fn text(response: &HttpResponse) -> anyhow::Result<String> {
         return Ok(text);
     }
     // A proxy's error page is not a Status, and the HTTP code then stands in for the message.
-    let status: Value = serde_json::from_str(&text).unwrap_or_default();
-    let message = status["message"]
-        .as_str()
-        .map_or_else(|| format!("HTTP {}", response.status), str::to_owned);
+    let status: Status = serde_json::from_str(&text).unwrap_or_default();
+    let message = status.message.unwrap_or_else(|| format!("HTTP {}", response.status));
     Err(match response.status {
         401 => ExitReason::Denied.because(format!(
             "authentication failed ({message}): log in again, or ask an administrator for a new kubeconfig"
