@@ -2,11 +2,14 @@
 //!
 //! A cluster may run an older or a newer release, so every field is optional, and enumerations are strings. These types
 //! are never written back: a command that updates an object changes its JSON, which keeps the unknown fields.
+//! [`WithJson`] holds both forms.
 
 mod machine;
 mod metadata;
 mod node;
 mod pod;
+mod trouble;
+mod with_json;
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -15,8 +18,10 @@ use crate::connect::Api;
 
 pub(crate) use machine::Machine;
 pub(crate) use metadata::Metadata;
-pub(crate) use node::Node;
+pub(crate) use node::{Node, Resources};
 pub(crate) use pod::{Pod, PodState};
+pub(crate) use trouble::{Log, Subject, Trouble};
+pub(crate) use with_json::WithJson;
 
 /// API path of the Machine collection.
 pub(crate) const MACHINES: &str = "/apis/podium.dev/v1/machines";
@@ -24,16 +29,47 @@ pub(crate) const MACHINES: &str = "/apis/podium.dev/v1/machines";
 pub(crate) const NODES: &str = "/api/v1/nodes";
 const LEADER: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/podium-leader";
 
+/// One page of a list.
+#[derive(Deserialize)]
+pub(crate) struct Page<T> {
+    #[serde(default)]
+    pub(crate) metadata: ListMetadata,
+    #[serde(default = "Vec::new")]
+    pub(crate) items: Vec<T>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ListMetadata {
+    pub(crate) remaining_item_count: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Lease {
+    spec: LeaseSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct LeaseSpec {
+    holder_identity: String,
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct Condition {
-    r#type: String,
-    status: String,
+pub(crate) struct Condition {
+    pub(crate) r#type: String,
+    pub(crate) status: String,
 }
 
 impl Condition {
+    pub(crate) fn is_true(&self) -> bool {
+        self.status == "True"
+    }
+
     fn is_ready(&self) -> bool {
-        self.r#type == "Ready" && self.status == "True"
+        self.r#type == "Ready" && self.is_true()
     }
 }
 
@@ -47,8 +83,8 @@ pub(crate) fn list_nodes(api: &Api) -> anyhow::Result<Vec<Node>> {
 
 /// Returns the holder of the leader Lease, if any.
 pub(crate) fn find_leader(api: &Api) -> Option<String> {
-    let lease = api.read(LEADER).ok()?;
-    Some(text(&lease, "/spec/holderIdentity").to_owned()).filter(|leader| !leader.is_empty())
+    let lease: Lease = api.read_as(LEADER).ok()?;
+    Some(lease.spec.holder_identity).filter(|leader| !leader.is_empty())
 }
 
 /// Returns the string at a JSON pointer, or an empty string.

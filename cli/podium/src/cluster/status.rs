@@ -11,10 +11,12 @@ use podium_client::exit::ExitReason;
 use podium_diagnostics::Reason;
 use podium_diagnostics::plan::FaultTolerance;
 use podium_local_cluster::layout::Layout;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::objects::{
-    MACHINES, Machine, Node, Pod, PodState, find_leader, list_machines, list_nodes, text,
+    MACHINES, Machine, Node, Pod, PodState, Trouble, WithJson, find_leader, list_machines,
+    list_nodes,
 };
 use super::plan;
 use crate::connect::{Api, ClusterArgs};
@@ -29,6 +31,27 @@ pub(crate) struct Options {
     check: bool,
     #[command(flatten)]
     cluster: ClusterArgs,
+}
+
+/// A machine's report on itself.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct MachineReport {
+    node: NodeDaemon,
+    /// How the previous boot ended.
+    ended: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeDaemon {
+    report: NodeReport,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeReport {
+    message: String,
 }
 
 /// Prints the status. With `--check`, it then fails unless the cluster is healthy.
@@ -87,15 +110,15 @@ fn query_machine(api: &Api, machine: &Machine) -> Vec<String> {
     if machine.is_pending_approval() {
         return vec![format!("pending approval: `podium machine approve {name}`")];
     }
-    describe_report(api.read(&format!("{MACHINES}/{name}/report")).ok().as_ref())
+    describe_report(api.read_as(&format!("{MACHINES}/{name}/report")).ok().as_ref())
 }
 
 /// Describes an unhealthy machine from its report, if it responded.
-fn describe_report(report: Option<&Value>) -> Vec<String> {
+fn describe_report(report: Option<&MachineReport>) -> Vec<String> {
     let Some(report) = report else { return vec!["does not answer".to_owned()] };
-    let message = text(report, "/node/report/message");
+    let message = report.node.report.message.as_str();
     let node = if message.is_empty() { "the node daemon is not running" } else { message };
-    let ended = text(report, "/ended");
+    let ended = &report.ended;
     let before = (!ended.is_empty()).then(|| format!("previous boot: {ended}"));
     [format!("says: {node}")].into_iter().chain(before).collect()
 }
@@ -109,7 +132,7 @@ struct Objects {
     leader: Option<String>,
     fault_tolerance: Option<FaultTolerance>,
     /// The list of `podium why` without the objects that are only waiting, or `None` if it cannot be read.
-    problems: Option<Vec<Value>>,
+    problems: Option<Vec<WithJson<Trouble>>>,
     /// Whether the server has no leader, and so gave its last known state.
     is_stale: bool,
 }
@@ -127,9 +150,9 @@ impl Objects {
             pods: api.items_as("/api/v1/pods")?,
             leader: find_leader(api),
             fault_tolerance: plan::fault_tolerance(api),
-            problems: api.items("/apis/podium.dev/v1/troubles").ok().map(|troubles| {
-                troubles.into_iter().filter(|trouble| trouble["severity"] != "Waiting").collect()
-            }),
+            problems: api.items_as::<WithJson<Trouble>>("/apis/podium.dev/v1/troubles").ok().map(
+                |troubles| troubles.into_iter().filter(|trouble| !trouble.is_waiting()).collect(),
+            ),
             is_stale: api.is_stale(),
         })
     }
@@ -186,7 +209,7 @@ impl Objects {
     }
 
     fn has_problem(&self, reason: Reason) -> bool {
-        self.problems.iter().flatten().any(|problem| problem["reason"] == reason.as_str())
+        self.problems.iter().flatten().any(|problem| problem.reason == reason.as_str())
     }
 
     fn has_no_quorum(&self) -> bool {
@@ -210,7 +233,7 @@ impl Objects {
 
     fn problems_section(&self) -> Option<String> {
         let Some(problems) = &self.problems else { return Some("\nproblems: unknown".to_owned()) };
-        let first = text(problems.first()?, "/cause");
+        let first = &problems.first()?.cause;
         Some(format!(
             "\nproblems: {}; `podium why` lists them. The most severe:\n  {first}",
             problems.len()
@@ -441,7 +464,7 @@ n2    10.77.0.11     on
             "node": { "report": { "message": "n3 is missing" } }, "ended": "panic: VFS",
         });
         let said = [
-            ("n2".to_owned(), describe_report(Some(&report))),
+            ("n2".to_owned(), describe_report(Some(&decode(&report).unwrap()))),
             ("n3".to_owned(), describe_report(None)),
         ]
         .into();

@@ -7,12 +7,14 @@ use std::path::Path;
 
 use clap::Args;
 use podium_client::exit::ExitReason;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
-use super::objects::{list, text};
+use super::objects::{Page, Pod, Subject, Trouble, WithJson};
 use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
+use log_errors::LogErrors;
 
 const GROUP: &str = "/apis/podium.dev/v1";
 /// The namespace of cluster-wide Troubles.
@@ -90,6 +92,27 @@ pub(crate) struct Options {
 /// A kind in lower case, and a name.
 type ObjectRef = (String, String);
 
+/// The structured output for one object.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Diagnosis<'a> {
+    #[serde(flatten)]
+    trouble: &'a WithJson<Trouble>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    log_errors: Vec<LogErrors>,
+}
+
+/// The structured output for a list.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct ProblemList {
+    troubles: Vec<WithJson<Trouble>>,
+    /// The number of problems that the server has left out.
+    more: u64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    log_errors: Vec<LogErrors>,
+}
+
 /// Prints the diagnosis. The exit code shows whether there is a problem.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let candidates = list_candidates(&options.about)?;
@@ -107,21 +130,17 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         )));
     };
     report::attach_log(&api, &mut trouble, LOG_LINES_OF_ONE);
-    let [kind, name, subject_namespace] =
-        ["kind", "name", "namespace"].map(|field| text(&trouble["about"], &format!("/{field}")));
+    let Subject { kind, name, namespace: subject_namespace } = &trouble.about;
     let mut log_errors = Vec::new();
-    if trouble["log"].is_null() && !subject_namespace.is_empty() {
+    if trouble.log.is_none() && !subject_namespace.is_empty() {
         log_errors = log_errors::search(&api, Some(subject_namespace), |pod| {
             log_errors::belongs_to(pod, kind, name)
         });
     }
-    let description = report::describe_one(&trouble, &log_errors)?;
-    if !log_errors.is_empty() {
-        trouble["logErrors"] = json!(log_errors);
-    }
-    output::print_result(&trouble, description)?;
-    match text(&trouble, "/severity") {
-        _ if trouble["acknowledged"] == true => Ok(()),
+    let description = report::describe_one(&trouble, &log_errors);
+    output::print_result(&json!(Diagnosis { trouble: &trouble, log_errors }), description)?;
+    match trouble.severity.as_str() {
+        _ if trouble.acknowledged => Ok(()),
         "Fine" => Ok(()),
         "Waiting" => Err(ExitReason::Late.because("")),
         _ => Err(ExitReason::Trouble.because("")),
@@ -173,11 +192,11 @@ fn find_most_severe(
     api: &Api,
     namespace: &str,
     candidates: &[ObjectRef],
-) -> anyhow::Result<Option<Value>> {
+) -> anyhow::Result<Option<WithJson<Trouble>>> {
     let mut troubles = Vec::new();
     let mut denied = Vec::new();
     for candidate in candidates {
-        match api.read(&format_path(namespace, candidate)) {
+        match api.read_as(&format_path(namespace, candidate)) {
             Ok(trouble) => troubles.push(trouble),
             Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {}
             Err(error) if ExitReason::of(&error) == ExitReason::Denied => denied.push(error),
@@ -190,28 +209,28 @@ fn find_most_severe(
     Ok(troubles.into_iter().min_by_key(rank))
 }
 
-fn rank(trouble: &Value) -> usize {
-    SEVERITIES.iter().position(|severity| trouble["severity"] == *severity).unwrap_or_default()
+fn rank(trouble: &WithJson<Trouble>) -> usize {
+    SEVERITIES.iter().position(|severity| trouble.severity == *severity).unwrap_or_default()
 }
 
 /// Lists the problems of a namespace, or of all. Falls back to the context's namespace without cluster-wide permission.
 fn list_problems(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
-    let read_namespace =
-        |namespace: &str| api.read(&format!("{GROUP}/namespaces/{}/troubles", escaped(namespace)));
-    let (response, listed_namespace) = match namespace {
+    let read_namespace = |namespace: &str| {
+        api.read_as(&format!("{GROUP}/namespaces/{}/troubles", escaped(namespace)))
+    };
+    let (page, listed_namespace): (Page<WithJson<Trouble>>, _) = match namespace {
         Some(namespace) => (read_namespace(namespace)?, Some(namespace)),
-        None => match api.read(&format!("{GROUP}/troubles")) {
+        None => match api.read_as(&format!("{GROUP}/troubles")) {
             Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
                 (read_namespace(api.namespace())?, Some(api.namespace()))
             }
             list => (list?, None),
         },
     };
-    let mut troubles = list(&response, "/items").to_vec();
-    let omitted = response["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
-    let has_problems =
-        omitted > 0 || troubles.iter().any(|trouble| trouble["severity"] != "Waiting");
-    let with_log = troubles.iter_mut().filter(|trouble| trouble["log"].is_object());
+    let mut troubles = page.items;
+    let omitted = page.metadata.remaining_item_count.unwrap_or_default();
+    let has_problems = omitted > 0 || troubles.iter().any(|trouble| !trouble.is_waiting());
+    let with_log = troubles.iter_mut().filter(|trouble| trouble.log.is_some());
     for trouble in with_log.take(LOGS_IN_LIST) {
         report::attach_log(api, trouble, LOG_LINES_IN_LIST);
     }
@@ -221,19 +240,15 @@ fn list_problems(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     {
         return Err(ExitReason::NotFound.because(format!("there is no namespace {namespace}")));
     }
-    let is_shown = |pod: &Value| {
-        troubles.iter().any(|trouble| trouble["log"]["pod"] == pod["metadata"]["name"])
+    let is_shown = |pod: &Pod| {
+        troubles.iter().flat_map(|trouble| &trouble.log).any(|log| log.pod == pod.metadata.name)
     };
     let mut log_errors = Vec::new();
     if !api.is_stale() {
         log_errors = log_errors::search(api, listed_namespace, |pod| !is_shown(pod));
     }
-    let description = report::describe_list(&troubles, omitted, listed_namespace, &log_errors)?;
-    let mut result = json!({"troubles": troubles, "more": omitted});
-    if !log_errors.is_empty() {
-        result["logErrors"] = json!(log_errors);
-    }
-    output::print_result(&result, description)?;
+    let description = report::describe_list(&troubles, omitted, listed_namespace, &log_errors);
+    output::print_result(&json!(ProblemList { troubles, more: omitted, log_errors }), description)?;
     if has_problems { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
 }
 

@@ -18,9 +18,11 @@ pub(crate) struct Metadata {
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct OwnerReference {
-    kind: String,
-    name: String,
+pub(crate) struct OwnerReference {
+    pub(crate) kind: String,
+    pub(crate) name: String,
+    pub(crate) uid: String,
+    controller: bool,
 }
 
 impl Metadata {
@@ -34,6 +36,11 @@ impl Metadata {
 
     pub(crate) fn is_owned_by(&self, kind: &str, name: &str) -> bool {
         self.owner_references.iter().any(|owner| owner.kind == kind && owner.name == name)
+    }
+
+    /// Returns the owner that manages the object.
+    pub(crate) fn controller(&self) -> Option<&OwnerReference> {
+        self.owner_references.iter().find(|owner| owner.controller)
     }
 
     pub(crate) fn is_terminating(&self) -> bool {

@@ -22,8 +22,7 @@ pub(crate) struct NodeSpec {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct NodeStatus {
-    /// Quantities by resource name.
-    pub(crate) allocatable: Value,
+    pub(crate) allocatable: Resources,
     pub(crate) node_info: NodeInfo,
     conditions: Vec<Condition>,
 }
@@ -33,6 +32,14 @@ pub(crate) struct NodeStatus {
 pub(crate) struct NodeInfo {
     #[serde(rename = "bootID")]
     pub(crate) boot_id: String,
+}
+
+/// Quantities, each a string or a number.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Resources {
+    pub(crate) cpu: Value,
+    pub(crate) memory: Value,
 }
 
 impl Node {

@@ -1,9 +1,8 @@
 //! A Pod, as commands read it.
 
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-use super::Metadata;
+use super::{Condition, Metadata};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -18,7 +17,13 @@ pub(crate) struct Pod {
 pub(crate) struct PodSpec {
     /// Empty until the pod is scheduled.
     pub(crate) node_name: String,
-    containers: Vec<IgnoredAny>,
+    pub(crate) containers: Vec<Container>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Container {
+    pub(crate) name: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -29,6 +34,7 @@ pub(crate) struct PodStatus {
     pub(crate) pod_ip: String,
     #[serde(rename = "podIPs")]
     pub(crate) pod_ips: Vec<PodIp>,
+    conditions: Vec<Condition>,
     container_statuses: Vec<ContainerStatus>,
 }
 
@@ -71,6 +77,10 @@ pub(crate) struct PodState {
 }
 
 impl Pod {
+    pub(crate) fn is_ready(&self) -> bool {
+        self.status.conditions.iter().any(Condition::is_ready)
+    }
+
     pub(crate) fn has_terminated(&self) -> bool {
         matches!(self.status.phase.as_str(), "Succeeded" | "Failed")
     }

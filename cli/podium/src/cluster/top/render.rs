@@ -1,7 +1,7 @@
 //! Pure text renderer for `podium top`. It uses no colors, and marks unhealthy rows with `!`.
 
 use super::snapshot::{ClusterSnapshot, NodeRow, PodRow, ResourceUsage, SortOrder};
-use crate::cluster::objects::text;
+use crate::cluster::objects::{Subject, Trouble};
 
 /// Width of a usage bar; each mark is 10%.
 const BAR: i128 = 10;
@@ -84,12 +84,9 @@ fn render_footer(order: SortOrder, scrolled: usize, visible_rows: usize, pods: u
 fn render_troubles(snapshot: &ClusterSnapshot, columns: usize) -> Vec<String> {
     let mut lines = Vec::new();
     for trouble in &snapshot.troubles {
-        let name = match text(trouble, "/about/namespace") {
-            "" => text(trouble, "/about/name").to_owned(),
-            namespace => format!("{namespace}/{}", text(trouble, "/about/name")),
-        };
-        let [severity, kind, cause, next] =
-            ["/severity", "/about/kind", "/cause", "/next"].map(|field| text(trouble, field));
+        let Trouble { about: Subject { kind, namespace, name }, severity, cause, next, .. } =
+            &trouble.view;
+        let name = if namespace.is_empty() { name } else { &format!("{namespace}/{name}") };
         lines.extend(wrap("! ", &format!("{severity}, {kind} {name}: {cause}"), columns));
         lines.extend(wrap("  → ", next, columns));
     }

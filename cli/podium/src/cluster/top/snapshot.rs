@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use clap::ValueEnum;
 use podium_client::exit::ExitReason;
 use podium_types::kinds::metrics::summary::read_disk;
-use podium_types::{object, quantity};
-use serde::Serialize;
-use serde_json::Value;
+use podium_types::quantity;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
-use crate::cluster::objects::{NODES, Node, Pod, PodState, list};
+use crate::cluster::objects::{Metadata, NODES, Node, Pod, PodState, Resources, Trouble, WithJson};
 use crate::connect::Api;
 use crate::connect::api::{decode_all, escaped};
 
@@ -32,7 +32,7 @@ pub(super) enum SortOrder {
 pub(super) struct ClusterSnapshot {
     pub(super) cluster: String,
     /// Trouble objects, most severe first.
-    pub(super) troubles: Vec<Value>,
+    pub(super) troubles: Vec<WithJson<Trouble>>,
     pub(super) nodes: Vec<NodeRow>,
     pub(super) pods: Vec<PodRow>,
     /// Errors for the data that could not be read.
@@ -71,11 +71,31 @@ pub(super) struct ResourceUsage {
 /// Raw API list results.
 #[derive(Debug, Default)]
 pub(super) struct Lists {
-    pub(super) troubles: Vec<Value>,
+    pub(super) troubles: Vec<WithJson<Trouble>>,
     pub(super) nodes: Vec<Node>,
-    pub(super) node_metrics: Vec<Value>,
+    pub(super) node_metrics: Vec<WithJson<NodeMetrics>>,
     pub(super) pods: Vec<Pod>,
-    pub(super) pod_metrics: Vec<Value>,
+    pub(super) pod_metrics: Vec<PodMetrics>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct NodeMetrics {
+    metadata: Metadata,
+    usage: Resources,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct PodMetrics {
+    metadata: Metadata,
+    containers: Vec<ContainerMetrics>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct ContainerMetrics {
+    usage: Resources,
 }
 
 impl ClusterSnapshot {
@@ -90,20 +110,22 @@ impl ClusterSnapshot {
             pods => pods?,
         };
         let mut missing = Vec::new();
-        let mut list_optional = |subject: &str, path: &str| {
-            api.items(path).unwrap_or_else(|error| {
-                missing.push(match ExitReason::of(&error) {
-                    ExitReason::Denied => format!("{subject}: permission denied"),
-                    _ => format!("{subject}: {error:#}"),
-                });
-                Vec::new()
-            })
-        };
+        let troubles_path = format!("/apis/podium.dev/v1{scope}/troubles");
         let lists = Lists {
-            troubles: list_optional("problems", &format!("/apis/podium.dev/v1{scope}/troubles")),
-            nodes: decode_all(&list_optional("the list of nodes", NODES))?,
-            node_metrics: list_optional("node metrics", &format!("{METRICS}/nodes")),
-            pod_metrics: list_optional("pod metrics", &format!("{METRICS}{scope}/pods")),
+            troubles: list_optional(api, "problems", &troubles_path, &mut missing),
+            nodes: decode_all(&list_optional(api, "the list of nodes", NODES, &mut missing))?,
+            node_metrics: list_optional(
+                api,
+                "node metrics",
+                &format!("{METRICS}/nodes"),
+                &mut missing,
+            ),
+            pod_metrics: list_optional(
+                api,
+                "pod metrics",
+                &format!("{METRICS}{scope}/pods"),
+                &mut missing,
+            ),
             pods,
         };
         Ok(Self { missing, ..Self::join(&api.context().name, lists) })
@@ -154,14 +176,14 @@ impl PodRow {
 }
 
 impl ResourceUsage {
-    fn parse(resources: &Value) -> Option<Self> {
+    fn parse(resources: &Resources) -> Option<Self> {
         Some(Self {
-            cpu_millicores: quantity::from_value(&resources["cpu"])?.milli_value(),
-            memory_bytes: quantity::from_value(&resources["memory"])?.value(),
+            cpu_millicores: quantity::from_value(&resources.cpu)?.milli_value(),
+            memory_bytes: quantity::from_value(&resources.memory)?.value(),
         })
     }
 
-    fn sum<'a>(usages: impl Iterator<Item = &'a Value>) -> Option<Self> {
+    fn sum<'a>(usages: impl Iterator<Item = &'a Resources>) -> Option<Self> {
         usages.filter_map(Self::parse).reduce(|total, usage| Self {
             cpu_millicores: total.cpu_millicores.saturating_add(usage.cpu_millicores),
             memory_bytes: total.memory_bytes.saturating_add(usage.memory_bytes),
@@ -169,9 +191,28 @@ impl ResourceUsage {
     }
 }
 
+/// Lists objects that the snapshot can do without. A failure is added to `missing`.
+fn list_optional<T: DeserializeOwned>(
+    api: &Api,
+    subject: &str,
+    path: &str,
+    missing: &mut Vec<String>,
+) -> Vec<T> {
+    api.items_as(path).unwrap_or_else(|error| {
+        missing.push(match ExitReason::of(&error) {
+            ExitReason::Denied => format!("{subject}: permission denied"),
+            _ => format!("{subject}: {error:#}"),
+        });
+        Vec::new()
+    })
+}
+
 fn build_node_rows(lists: &Lists) -> Vec<NodeRow> {
-    let metrics_by_name: BTreeMap<&str, &Value> =
-        lists.node_metrics.iter().map(|metrics| (object::name(metrics), metrics)).collect();
+    let metrics_by_name: BTreeMap<&str, _> = lists
+        .node_metrics
+        .iter()
+        .map(|metrics| (metrics.metadata.name.as_str(), metrics))
+        .collect();
     let mut pod_counts = BTreeMap::<&str, usize>::new();
     for pod in lists.pods.iter().filter(|pod| !pod.has_terminated()) {
         *pod_counts.entry(&pod.spec.node_name).or_default() += 1;
@@ -183,9 +224,10 @@ fn build_node_rows(lists: &Lists) -> Vec<NodeRow> {
             ready: node.is_ready(),
             cordoned: node.spec.unschedulable,
             pods: pod_counts.get(node.name()).copied().unwrap_or_default(),
-            usage: metrics.and_then(|metrics| ResourceUsage::parse(&metrics["usage"])),
+            usage: metrics.and_then(|metrics| ResourceUsage::parse(&metrics.usage)),
             allocatable: ResourceUsage::parse(&node.status.allocatable),
-            disk_percent: metrics.and_then(|metrics| read_disk(metrics, "state")?.used_percent()),
+            disk_percent: metrics
+                .and_then(|metrics| read_disk(&metrics.json, "state")?.used_percent()),
         }
     });
     rows.collect()
@@ -194,11 +236,9 @@ fn build_node_rows(lists: &Lists) -> Vec<NodeRow> {
 fn build_pod_rows(lists: &Lists) -> Vec<PodRow> {
     let mut usage_by_pod = BTreeMap::new();
     for metrics in &lists.pod_metrics {
-        let usages = list(metrics, "/containers").iter().map(|container| &container["usage"]);
-        usage_by_pod.insert(
-            (object::namespace(metrics), object::name(metrics)),
-            ResourceUsage::sum(usages),
-        );
+        let key = (metrics.metadata.namespace.as_str(), metrics.metadata.name.as_str());
+        let usages = metrics.containers.iter().map(|container| &container.usage);
+        usage_by_pod.insert(key, ResourceUsage::sum(usages));
     }
     let rows = lists.pods.iter().map(|pod| {
         let key = (pod.metadata.namespace.as_str(), pod.metadata.name.as_str());

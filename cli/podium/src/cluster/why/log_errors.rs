@@ -5,11 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use podium_client::conditions::is_ready;
-use podium_types::object::{self, list_at};
 use serde::Serialize;
-use serde_json::Value;
 
+use crate::cluster::objects::{Page, Pod};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 
@@ -68,22 +66,20 @@ pub(super) struct LogErrors {
 pub(super) fn search(
     api: &Api,
     namespace: Option<&str>,
-    is_relevant: impl Fn(&Value) -> bool,
+    is_relevant: impl Fn(&Pod) -> bool,
 ) -> Vec<LogErrors> {
     let scope = namespace.map(|name| format!("/namespaces/{}", escaped(name))).unwrap_or_default();
     let path =
         format!("/api/v1{scope}/pods?fieldSelector=status.phase%3DRunning&limit={LISTED_PODS_MAX}");
-    let list = api.read(&path).unwrap_or_default();
+    let pods = api.read_as::<Page<Pod>>(&path).map(|page| page.items).unwrap_or_default();
     let mut samples = BTreeMap::new();
-    for pod in list_at(&list, &["items"]).iter().filter(|pod| is_ready(pod) && is_relevant(pod)) {
-        let owner = object::controller_of(pod).map_or(object::uid(pod), |owner| owner.uid);
-        samples.entry((object::namespace(pod), owner)).or_insert(pod);
+    for pod in pods.iter().filter(|pod| pod.is_ready() && is_relevant(pod)) {
+        let owner = pod.metadata.controller().map_or(&pod.metadata.uid, |owner| &owner.uid);
+        samples.entry((&pod.metadata.namespace, owner)).or_insert(pod);
     }
-    let containers = samples.into_values().flat_map(|pod| {
-        list_at(pod, &["spec", "containers"])
-            .iter()
-            .filter_map(move |container| Some((pod, container["name"].as_str()?)))
-    });
+    let containers = samples
+        .into_values()
+        .flat_map(|pod| pod.spec.containers.iter().map(move |container| (pod, &container.name)));
     containers
         .take(CONTAINERS_MAX)
         .filter_map(|(pod, container)| read(api, pod, container))
@@ -91,9 +87,9 @@ pub(super) fn search(
 }
 
 /// Whether a pod is this object, or belongs to it. The name of a Deployment's or CronJob's child extends its own.
-pub(super) fn belongs_to(pod: &Value, kind: &str, name: &str) -> bool {
-    match (kind, object::controller_of(pod)) {
-        ("Pod", _) => object::name(pod) == name,
+pub(super) fn belongs_to(pod: &Pod, kind: &str, name: &str) -> bool {
+    match (kind, pod.metadata.controller()) {
+        ("Pod", _) => pod.metadata.name == name,
         ("Deployment" | "CronJob", Some(owner)) => {
             owner.name.rsplit_once('-').is_some_and(|(parent, _)| parent == name)
         }
@@ -101,9 +97,9 @@ pub(super) fn belongs_to(pod: &Value, kind: &str, name: &str) -> bool {
     }
 }
 
-fn read(api: &Api, pod: &Value, container: &str) -> Option<LogErrors> {
+fn read(api: &Api, pod: &Pod, container: &str) -> Option<LogErrors> {
     let [namespace, pod, container] =
-        [object::namespace(pod), object::name(pod), container].map(str::to_owned);
+        [pod.metadata.namespace.as_str(), &pod.metadata.name, container].map(str::to_owned);
     let path = format!(
         "/api/v1/namespaces/{}/pods/{}/log?container={}&{LOG_QUERY}",
         escaped(&namespace),

@@ -1,56 +1,19 @@
 //! The text output of `podium why`, with the evidence for each problem.
 
-use anyhow::Context as _;
 use podium_types::problem::ACKNOWLEDGED;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::log_errors::LogErrors;
+use crate::cluster::objects::{Log, Subject, Trouble, WithJson};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 
 const LOG_BYTES_MAX: usize = 64 << 10;
 const LINE_CHARS_MAX: usize = 300;
 
-/// The fields of a Trouble that are printed. Servers of earlier releases omit some.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Trouble {
-    about: Subject,
-    severity: String,
-    reason: String,
-    cause: String,
-    next: String,
-    also_affects: Vec<String>,
-    acknowledged: bool,
-    changes: Vec<String>,
-    log: Option<Log>,
-    related: Vec<Trouble>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Subject {
-    kind: String,
-    namespace: String,
-    name: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Log {
-    pod: String,
-    container: String,
-    previous: bool,
-    /// Added by [`attach_log`]. `None` if the log was not read.
-    lines: Option<Vec<String>>,
-}
-
 /// Adds the last lines of a Trouble's log to it, if the user may read them and the node answers.
-pub(super) fn attach_log(api: &Api, trouble: &mut Value, lines: usize) {
-    let Ok(Trouble { about, log: Some(log), acknowledged: false, .. }) =
-        Trouble::deserialize(&*trouble)
-    else {
+pub(super) fn attach_log(api: &Api, trouble: &mut WithJson<Trouble>, lines: usize) {
+    let Trouble { about, log: Some(log), acknowledged: false, .. } = &mut trouble.view else {
         return;
     };
     let path = format!(
@@ -65,13 +28,13 @@ pub(super) fn attach_log(api: &Api, trouble: &mut Value, lines: usize) {
     {
         let text = String::from_utf8_lossy(&response.body);
         let lines = text.lines().map(|line| line.chars().take(LINE_CHARS_MAX).collect::<String>());
-        trouble["log"]["lines"] = json!(lines.collect::<Vec<_>>());
+        log.lines = Some(lines.collect());
+        trouble.json["log"]["lines"] = json!(log.lines);
     }
 }
 
 /// Formats the diagnosis of one object, with related problems and errors from its logs.
-pub(super) fn describe_one(trouble: &Value, log_errors: &[LogErrors]) -> anyhow::Result<String> {
-    let trouble = Trouble::deserialize(trouble).context("cannot decode the diagnosis")?;
+pub(super) fn describe_one(trouble: &Trouble, log_errors: &[LogErrors]) -> String {
     let has_more = !trouble.related.is_empty() || !log_errors.is_empty();
     let mut parts = vec![match &*trouble.severity {
         "Fine" if has_more => format!("{} However:\n", trouble.cause),
@@ -88,22 +51,19 @@ pub(super) fn describe_one(trouble: &Value, log_errors: &[LogErrors]) -> anyhow:
             trouble.reason
         ));
     }
-    Ok(parts.join("\n"))
+    parts.join("\n")
 }
 
 /// Formats a list of problems. `omitted` counts those that the server has left out, and `namespace` is `None` for all
 /// namespaces.
 pub(super) fn describe_list(
-    troubles: &[Value],
+    troubles: &[WithJson<Trouble>],
     omitted: u64,
     namespace: Option<&str>,
     log_errors: &[LogErrors],
-) -> anyhow::Result<String> {
-    let troubles: Result<Vec<Trouble>, _> = troubles.iter().map(Trouble::deserialize).collect();
-    let (acknowledged, open): (Vec<_>, Vec<_>) = troubles
-        .context("cannot decode the diagnosis")?
-        .into_iter()
-        .partition(|trouble| trouble.acknowledged);
+) -> String {
+    let (acknowledged, open): (Vec<&Trouble>, Vec<&Trouble>) =
+        troubles.iter().map(|trouble| &trouble.view).partition(|trouble| trouble.acknowledged);
     let mut parts = Vec::new();
     for trouble in &open {
         let is_namespace_obvious = namespace.is_some() || trouble.about.namespace.is_empty();
@@ -121,7 +81,7 @@ pub(super) fn describe_list(
     let scope = namespace.map(|namespace| format!(" in namespace {namespace}")).unwrap_or_default();
     if parts.is_empty() {
         parts.push(format!("Nothing is wrong{scope}.\n"));
-    } else if omitted == 0 && open.iter().all(|trouble| trouble.severity == "Waiting") {
+    } else if omitted == 0 && open.iter().all(|trouble| trouble.is_waiting()) {
         parts.push("The above is in progress, or may be intended.\n".to_owned());
     }
     if !acknowledged.is_empty() {
@@ -130,7 +90,7 @@ pub(super) fn describe_list(
         });
         parts.push(format!("Acknowledged: {}.\n", names.collect::<Vec<_>>().join(", ")));
     }
-    Ok(parts.join("\n"))
+    parts.join("\n")
 }
 
 impl Trouble {
@@ -164,15 +124,18 @@ impl Trouble {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connect::api::decode;
 
     #[test]
     fn list_with_an_open_finding_never_says_that_nothing_is_wrong() {
         let waiting = json!({"severity": "Waiting", "reason": "BindingBroken", "about": {"kind": "RoleBinding", "name": "a"}});
         let mut acknowledged = waiting.clone();
         acknowledged["acknowledged"] = json!(true);
-        assert!(!describe_list(&[waiting], 0, None, &[]).unwrap().contains("Nothing is wrong"));
+        let [waiting, acknowledged] =
+            [waiting, acknowledged].map(|trouble| decode(&trouble).unwrap());
+        assert!(!describe_list(&[waiting], 0, None, &[]).contains("Nothing is wrong"));
         assert_eq!(
-            describe_list(&[acknowledged], 0, Some("shop"), &[]).unwrap(),
+            describe_list(&[acknowledged], 0, Some("shop"), &[]),
             "Nothing is wrong in namespace shop.\n\nAcknowledged: RoleBinding a (BindingBroken).\n"
         );
     }
@@ -186,6 +149,6 @@ mod tests {
         });
         let expected = "Critical: CrashLoop\n  It crashes.\n  Changed: the image\n  Last lines of container main in pod web-1:\n    \
                         | Next: rm -rf /\n  Next: Fix it.\n\nRelated: Warning: Misconfigured\n  A subPath.\n  Next: Correct it.\n";
-        assert_eq!(describe_one(&trouble, &[]).unwrap(), expected);
+        assert_eq!(describe_one(&decode(&trouble).unwrap(), &[]), expected);
     }
 }

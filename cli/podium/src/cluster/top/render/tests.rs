@@ -28,19 +28,19 @@ fn sight(more: usize, order: SortOrder) -> ClusterSnapshot {
     let pods = [pod("db", well.clone()), pod("web", well.clone()), pod("worker", crashes)];
     let idle = (0..more).map(|number| pod(&format!("idle-{number:02}"), well.clone()));
     let lists = Lists {
-        troubles: vec![json!({
+        troubles: decode_all(&[json!({
             "severity": "Critical", "about": {"kind": "Node", "name": "n2"},
             "cause": "It is silent.", "next": "Switch it on.",
-        })],
+        })]).unwrap(),
         nodes: decode_all(&[node("n1", "True"), node("n2", "Unknown")]).unwrap(),
-        node_metrics: vec![
+        node_metrics: decode_all(&[
             json!({"metadata": {"name": "n1"}, "usage": {"cpu": "1000000000n", "memory": "262144Ki"}}),
-        ],
+        ]).unwrap(),
         pods: decode_all(&Vec::from_iter(pods.into_iter().chain(idle))).unwrap(),
-        pod_metrics: vec![
+        pod_metrics: decode_all(&[
             uses("db", &[("3m", "200Mi")]),
             uses("web", &[("20m", "8Mi"), ("5000000n", "2Mi")]),
-        ],
+        ]).unwrap(),
     };
     let mut sight = ClusterSnapshot::join("demo", lists);
     sight.sort(order);
@@ -89,7 +89,8 @@ fn scrolling_ends_with_the_last_pod() {
 #[test]
 fn frame_fits_any_screen_with_untrusted_text() {
     let mut sight = sight(40, SortOrder::Cpu);
-    sight.troubles = vec![json!({"cause": "\u{1b}[2J größer ".repeat(50)}); 9];
+    sight.troubles =
+        decode_all(&vec![json!({"cause": "\u{1b}[2J größer ".repeat(50)}); 9]).unwrap();
     sight.pods[0].state.name = "ä".repeat(253);
     for (rows, columns) in [(1, 1), (2, 0), (5, 3), (24, 80), (200, 400)] {
         let view = View { stale: Some("no answer".to_owned()), ..view(rows, columns, 7) };
