@@ -29,6 +29,13 @@ pub(crate) const MACHINES: &str = "/apis/podium.dev/v1/machines";
 pub(crate) const NODES: &str = "/api/v1/nodes";
 const LEADER: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/podium-leader";
 
+/// An object of any kind, of which only the metadata is read.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PartialObject {
+    pub(crate) metadata: Metadata,
+}
+
 /// One page of a list.
 #[derive(Deserialize)]
 pub(crate) struct Page<T> {

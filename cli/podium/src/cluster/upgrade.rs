@@ -14,9 +14,10 @@ use podium_client::https::HttpResponse;
 use podium_image::checksum;
 use podium_init::Architecture;
 use podium_types::ClusterUpgrade;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::objects::{MACHINES, Machine, find_leader, list, text};
+use super::objects::{MACHINES, Machine, find_leader};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -24,7 +25,7 @@ use crate::{output, progress};
 mod request;
 mod target;
 
-use target::{ByArchitecture, Release};
+use target::{ByArchitecture, Image, Release, UpgradeReleases};
 
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 const UPGRADE: &str = "/apis/podium.dev/v1/clusterupgrades/cluster";
@@ -90,6 +91,26 @@ enum Command {
     Status(ClusterArgs),
 }
 
+/// The Status with which a machine rejects an image.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Rejection {
+    details: RejectionDetails,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RejectionDetails {
+    causes: Vec<Cause>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Cause {
+    reason: String,
+    message: String,
+}
+
 /// Requests the upgrade, rollback or activation that the options select, and follows it. Without any, prints the
 /// status.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -107,7 +128,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         Some(target::assign_remote(options, &target::group_by_architecture(machines))?)
     } else if options.back {
         let fleet = target::group_by_architecture(machines);
-        let releases = target::choose_rollback(current.as_ref(), &fleet)?;
+        let recorded = current.as_ref().map(api::decode).transpose()?;
+        let releases = target::choose_rollback(&recorded.unwrap_or_default(), &fleet)?;
         if releases.as_ref().is_some_and(|releases| target::is_run_by_all(releases, &fleet)) {
             progress::note(
                 "No machine has left the previous image, so this only cancels the requested upgrade.",
@@ -120,11 +142,11 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         return print_status(current.as_ref(), &machine_objects, &machines);
     };
     let upgrade = build_request(current, releases, options)?;
+    let version = api::decode::<UpgradeReleases>(&upgrade)?.spec.version;
     if !options.stage {
         super::plan::preview_upgrade(&api, options.max_unavailable);
     }
     let generation = request::write(&api, &upgrade)?;
-    let version = text(&upgrade, "/spec/version");
     let summary = if options.no_wait {
         format!(
             "requested an upgrade to {version}; run `podium upgrade status` to see its progress"
@@ -156,7 +178,8 @@ fn read(api: &Api) -> anyhow::Result<Option<Value>> {
     api.find(UPGRADE)
 }
 
-/// Builds the desired ClusterUpgrade. Without `releases`, it applies or retries the requested version.
+/// Builds the desired ClusterUpgrade from the JSON of the current one, which keeps its unknown fields. Without
+/// `releases`, it applies or retries the requested version.
 fn build_request(
     current: Option<Value>,
     releases: Option<ByArchitecture<Release>>,
@@ -171,9 +194,10 @@ fn build_request(
     });
     if let Some(releases) = releases {
         target::set(&mut upgrade["spec"], &releases);
-        let digests = target::list_digests(&upgrade["spec"]).join(",");
-        upgrade["metadata"]["annotations"][ROLLBACK_TO] =
-            json!(if options.back { &digests } else { "" });
+        let digests: Vec<&str> =
+            releases.values().map(|release| release.image.digest.as_str()).collect();
+        let rollback_to = if options.back { digests.join(",") } else { String::new() };
+        upgrade["metadata"]["annotations"][ROLLBACK_TO] = json!(rollback_to);
     }
     upgrade["spec"]["apply"] = json!(!options.stage);
     if let Some(max_unavailable) = options.max_unavailable {
@@ -227,11 +251,7 @@ fn provide_image(
             version
         }
     };
-    let mut image = json!({"digest": digest});
-    if let Some(signature) = signature {
-        image["signature"] = json!(signature);
-    }
-    Ok(Release { version, image })
+    Ok(Release { version, image: Image::new(&digest, signature.as_ref()) })
 }
 
 /// Reads `FILE.sig`, if it exists.
@@ -272,13 +292,12 @@ fn upload(
 /// Checks the upload response. A rejection lists one reason per line.
 fn check_upload_response(machine: &str, response: &HttpResponse) -> anyhow::Result<()> {
     // A body that is not a Status has no causes, and the HTTP code decides.
-    let status: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-    let causes = list(&status, "/details/causes");
+    let rejection = serde_json::from_slice(&response.body).unwrap_or_default();
+    let causes = api::decode::<Rejection>(&rejection).unwrap_or_default().details.causes;
     if response.status != 422 || causes.is_empty() {
         return api::text(response).map(drop);
     }
-    let format_cause =
-        |cause: &Value| format!("\n  {}: {}", text(cause, "/reason"), text(cause, "/message"));
+    let format_cause = |cause: &Cause| format!("\n  {}: {}", cause.reason, cause.message);
     bail!("{machine} rejected the image{}", causes.iter().map(format_cause).collect::<String>())
 }
 

@@ -4,6 +4,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 
 use super::{ASKED, ROLLBACK_TO, UPGRADE, UPGRADES, read};
+use crate::cluster::objects::{Metadata, PartialObject};
 use crate::connect::{Api, api};
 
 /// Updates to try before giving up.
@@ -11,12 +12,13 @@ const ATTEMPTS: usize = 10;
 
 /// Writes the ClusterUpgrade and returns its generation.
 pub(super) fn write(api: &Api, object: &Value) -> anyhow::Result<i64> {
-    let is_new = object.pointer("/metadata/uid").is_none();
+    let is_new = read_metadata(object)?.uid.is_empty();
     let written = if is_new { api.send("POST", UPGRADES, object)? } else { update(api, object)? };
-    written
-        .pointer("/metadata/generation")
-        .and_then(Value::as_i64)
-        .context("the ClusterUpgrade has no metadata.generation")
+    read_metadata(&written)?.generation.context("the ClusterUpgrade has no metadata.generation")
+}
+
+fn read_metadata(object: &Value) -> anyhow::Result<Metadata> {
+    Ok(api::decode::<PartialObject>(object)?.metadata)
 }
 
 fn update(api: &Api, desired: &Value) -> anyhow::Result<Value> {
@@ -34,15 +36,16 @@ fn update(api: &Api, desired: &Value) -> anyhow::Result<Value> {
 /// Copies the request in `desired` to the current object, unless another client has changed the spec since `desired`
 /// was read.
 fn rebase(desired: &Value, mut current: Value) -> anyhow::Result<Value> {
-    let is_unchanged = |field: &str| desired["metadata"][field] == current["metadata"][field];
+    let requested = read_metadata(desired)?;
+    let stored = read_metadata(&current)?;
     ensure!(
-        is_unchanged("uid") && is_unchanged("generation"),
+        requested.uid == stored.uid && requested.generation == stored.generation,
         "another client changed the ClusterUpgrade's spec; check `podium upgrade status`, and repeat the command"
     );
     current["spec"] = desired["spec"].clone();
     for key in [ASKED, ROLLBACK_TO] {
-        if let Some(value) = desired["metadata"]["annotations"].get(key) {
-            current["metadata"]["annotations"][key] = value.clone();
+        if let Some(value) = requested.annotation(key) {
+            current["metadata"]["annotations"][key] = value.into();
         }
     }
     Ok(current)

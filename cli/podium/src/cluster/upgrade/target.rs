@@ -8,17 +8,58 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use podium_client::exit::ExitReason;
 use podium_init::os_image::{HEAD_BYTES, Manifest};
-use podium_types::object;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
-use super::super::objects::{Machine, text};
+use super::super::objects::{Machine, Metadata};
 use super::{Options, ROLLBACK_TO};
 
-/// A version and its `OsImage`.
-#[derive(Clone, Debug, PartialEq)]
+/// The releases that a ClusterUpgrade requests and records.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct UpgradeReleases {
+    metadata: Metadata,
+    pub(super) spec: RequestedReleases,
+    status: PreviousReleases,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct RequestedReleases {
+    pub(super) version: String,
+    image: Image,
+    architectures: ByArchitecture<Release>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PreviousReleases {
+    before: Option<Release>,
+    before_by_architecture: ByArchitecture<Release>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
 pub(super) struct Release {
     pub(super) version: String,
-    pub(super) image: Value,
+    pub(super) image: Image,
+}
+
+/// An `OsImage` that keeps unknown fields, because a rollback writes a recorded one back.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Image {
+    pub(super) digest: String,
+    /// The signature, the location and any fields of later releases.
+    #[serde(flatten)]
+    details: Map<String, Value>,
+}
+
+impl Image {
+    pub(super) fn new(digest: &str, signature: Option<&String>) -> Self {
+        let details = signature.map(|signature| ("signature".to_owned(), json!(signature)));
+        Self { digest: digest.to_owned(), details: details.into_iter().collect() }
+    }
 }
 
 /// Values by CPU architecture.
@@ -127,10 +168,8 @@ pub(super) fn assign_remote(
         let version = options.release.clone().or_else(|| extract_version(name)).context(
             "cannot infer the version from the image name: pass it as in --release 0.2.0",
         )?;
-        let mut image = json!({"digest": digest, field: name});
-        if let Some(signature) = signature.get(index) {
-            image["signature"] = json!(signature);
-        }
+        let mut image = Image::new(digest, signature.get(index));
+        image.details.insert(field.to_owned(), json!(name));
         offered.push((arch.get(index).map(ToString::to_string), Release { version, image }));
     }
     assign(offered, fleet, &format!("pass --arch and {flag} for each architecture in the cluster"))
@@ -148,24 +187,21 @@ fn extract_version(name: &str) -> Option<String> {
 }
 
 /// Lists the digests that a ClusterUpgrade's spec requests.
-pub(super) fn list_digests(spec: &Value) -> Vec<&str> {
-    let releases = spec["architectures"]
-        .as_object()
-        .into_iter()
-        .flat_map(|by_architecture| by_architecture.values());
-    releases.chain([spec]).filter_map(|release| release["image"]["digest"].as_str()).collect()
+fn list_digests(spec: &RequestedReleases) -> Vec<&str> {
+    let images = spec.architectures.values().map(|release| &release.image).chain([&spec.image]);
+    images.map(|image| image.digest.as_str()).filter(|digest| !digest.is_empty()).collect()
 }
 
 /// Returns the releases for `--rollback`, or `None` to repeat a rollback that has failed or is under way. The previous
 /// releases of that one are those that the administrator wants to leave.
 pub(super) fn choose_rollback(
-    upgrade: Option<&Value>,
+    upgrade: &UpgradeReleases,
     fleet: &ByArchitecture<Vec<Machine>>,
 ) -> anyhow::Result<Option<ByArchitecture<Release>>> {
-    if upgrade.is_some_and(|upgrade| is_unfinished_rollback(upgrade, fleet)) {
+    if is_unfinished_rollback(upgrade, fleet) {
         return Ok(None);
     }
-    find_previous_releases(upgrade, fleet).map(Some)
+    find_previous_releases(&upgrade.status, fleet).map(Some)
 }
 
 pub(super) fn is_run_by_all(
@@ -173,13 +209,13 @@ pub(super) fn is_run_by_all(
     fleet: &ByArchitecture<Vec<Machine>>,
 ) -> bool {
     fleet.values().zip(releases.values()).all(|(machines, release)| {
-        machines.iter().all(|machine| release.image["digest"] == machine.status.os.running.digest)
+        machines.iter().all(|machine| release.image.digest == machine.status.os.running.digest)
     })
 }
 
-fn is_unfinished_rollback(upgrade: &Value, fleet: &ByArchitecture<Vec<Machine>>) -> bool {
-    let digests = list_digests(&upgrade["spec"]);
-    let is_rollback = object::annotation(upgrade, ROLLBACK_TO) == Some(digests.join(",").as_str());
+fn is_unfinished_rollback(upgrade: &UpgradeReleases, fleet: &ByArchitecture<Vec<Machine>>) -> bool {
+    let digests = list_digests(&upgrade.spec);
+    let is_rollback = upgrade.metadata.annotation(ROLLBACK_TO) == Some(digests.join(",").as_str());
     let lags = |machine: &Machine| {
         let running = &machine.status.os.running;
         !digests.contains(&running.digest.as_str()) || running.is_unconfirmed()
@@ -190,30 +226,26 @@ fn is_unfinished_rollback(upgrade: &Value, fleet: &ByArchitecture<Vec<Machine>>)
 /// Returns the previous releases that the ClusterUpgrade records. An architecture that it did not upgrade keeps the
 /// image that it runs.
 fn find_previous_releases(
-    upgrade: Option<&Value>,
+    status: &PreviousReleases,
     fleet: &ByArchitecture<Vec<Machine>>,
 ) -> anyhow::Result<ByArchitecture<Release>> {
-    let status =
-        upgrade.map(|upgrade| &upgrade["status"]).filter(|status| !status["before"].is_null());
-    let status = status.context("cannot roll back: the cluster has no previous version")?;
+    let before =
+        status.before.as_ref().context("cannot roll back: the cluster has no previous version")?;
     let mut releases = ByArchitecture::new();
     for (architecture, machines) in fleet {
-        let digest = text(status, "/before/image/digest");
+        let digest = &before.image.digest;
         // `status.before` names no architecture, so the boot slots show which one it is for.
         let has_previous_image = fleet.len() == 1
             || machines.iter().any(|machine| machine.status.os.find_slot(digest).is_some());
-        let recorded = status["beforeByArchitecture"].get(architecture);
-        let release = match recorded.or(has_previous_image.then_some(&status["before"])) {
-            Some(previous) => Release {
-                version: text(previous, "/version").to_owned(),
-                image: previous["image"].clone(),
-            },
+        let recorded = status.before_by_architecture.get(architecture);
+        let release = match recorded.or(has_previous_image.then_some(before)) {
+            Some(previous) => previous.clone(),
             None => {
                 let mut slots = machines.iter().map(|machine| &machine.status.os.running);
                 let slot = slots.find(|slot| !slot.digest.is_empty()).with_context(|| {
                     format!("cannot roll back: no image is known for {architecture}")
                 })?;
-                Release { version: slot.version.clone(), image: json!({"digest": slot.digest}) }
+                Release { version: slot.version.clone(), image: Image::new(&slot.digest, None) }
             }
         };
         releases.insert(architecture.clone(), release);
@@ -226,13 +258,12 @@ pub(super) fn set(spec: &mut Value, releases: &ByArchitecture<Release>) {
     if let Some(spec) = spec.as_object_mut() {
         spec.retain(|field, _| field != "image" && field != "architectures");
     }
-    for (index, (architecture, Release { version, image })) in releases.iter().enumerate() {
-        if index == 0 {
-            spec["version"] = json!(version);
-        }
+    let Some(first) = releases.values().next() else { return };
+    spec["version"] = json!(first.version);
+    for (architecture, Release { version, image }) in releases {
         if releases.len() == 1 {
-            spec["image"] = image.clone();
-        } else if spec["version"] == *version {
+            spec["image"] = json!(image);
+        } else if *version == first.version {
             spec["architectures"][architecture] = json!({"image": image});
         } else {
             spec["architectures"][architecture] = json!({"version": version, "image": image});
@@ -330,8 +361,9 @@ mod tests {
                 "metadata": {"annotations": {ROLLBACK_TO: rollback_to}},
                 "spec": release(requested), "status": {"before": release(before)},
             });
-            let releases = choose_rollback(Some(&upgrade), &cluster(&["amd64"])).expect("a target");
-            releases.map(|releases| releases["amd64"].image["digest"].clone())
+            let upgrade = decode(&upgrade).unwrap();
+            let releases = choose_rollback(&upgrade, &cluster(&["amd64"])).expect("a target");
+            releases.map(|releases| json!(releases["amd64"].image.digest))
         };
         assert_eq!(choose("old-amd64", "old-amd64", "new-amd64"), None);
         // A finished rollback, and a failed upgrade that kubectl has requested since.
@@ -340,11 +372,19 @@ mod tests {
     }
 
     #[test]
+    fn rollback_keeps_all_fields_of_the_previous_image() {
+        let image = json!({"digest": "old-amd64", "url": "https://example.com/os", "signature": null, "addedLater": 1});
+        let before = json!({"version": "0.2.0", "image": image});
+        let status = decode(&json!({"before": before})).unwrap();
+        assert_eq!(spec(find_previous_releases(&status, &cluster(&["amd64"]))), Ok(before));
+    }
+
+    #[test]
     fn rollback_returns_each_architecture_to_its_previous_image() {
         let release = |version, digest| json!({"version": version, "image": {"digest": digest}});
         let mut upgrade = json!({"status": {"before": release("0.2.0", "old-amd64")}});
         let back = |upgrade: &Value, all: &[&str]| {
-            spec(find_previous_releases(Some(upgrade), &cluster(all)))
+            spec(find_previous_releases(&decode(&upgrade["status"]).unwrap(), &cluster(all)))
         };
         let mixed = |arm64: Value| {
             let amd64 = json!({"image": {"digest": "old-amd64"}});
