@@ -1,10 +1,10 @@
 //! Client for the API server's per-namespace reports, which need no cluster-wide permission.
 
 use anyhow::Context as _;
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 
 use crate::connect::Api;
-use crate::connect::api::escaped;
+use crate::connect::api::{decode, escaped};
 use crate::progress;
 
 /// Returns the requested namespace. Without one, returns that of the kubeconfig, and tells the user that the result is
@@ -20,7 +20,12 @@ pub(super) fn select_namespace<'a>(api: &'a Api, requested: Option<&'a str>) -> 
     namespace
 }
 
-pub(super) fn read(api: &Api, namespace: &str, report: &str) -> anyhow::Result<Value> {
+pub(super) fn read<T: DeserializeOwned>(
+    api: &Api,
+    namespace: &str,
+    report: &str,
+) -> anyhow::Result<T> {
     api.read(&format!("/podium/v1/namespaces/{}/{report}", escaped(namespace)))
+        .and_then(|document| decode(&document))
         .with_context(|| format!("cannot read the {report} of namespace {namespace}"))
 }

@@ -8,6 +8,7 @@ mod machine;
 mod metadata;
 mod node;
 mod pod;
+mod storage;
 mod trouble;
 mod with_json;
 
@@ -20,6 +21,7 @@ pub(crate) use machine::Machine;
 pub(crate) use metadata::Metadata;
 pub(crate) use node::{Node, Resources};
 pub(crate) use pod::{Pod, PodState};
+pub(crate) use storage::{Claim, ClaimSpec, Storage};
 pub(crate) use trouble::{Log, Subject, Trouble};
 pub(crate) use with_json::WithJson;
 
@@ -53,6 +55,22 @@ pub(crate) struct ListMetadata {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
+pub(crate) struct Service {
+    pub(crate) metadata: Metadata,
+    pub(crate) spec: ServiceSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ServiceSpec {
+    #[serde(rename = "clusterIP")]
+    pub(crate) cluster_ip: String,
+    #[serde(rename = "clusterIPs")]
+    pub(crate) cluster_ips: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
 struct Lease {
     spec: LeaseSpec,
 }
@@ -68,6 +86,7 @@ struct LeaseSpec {
 pub(crate) struct Condition {
     pub(crate) r#type: String,
     pub(crate) status: String,
+    pub(crate) message: String,
 }
 
 impl Condition {

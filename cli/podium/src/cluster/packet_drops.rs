@@ -10,11 +10,11 @@ use std::path::Path;
 use clap::Args;
 use podium_client::exit::ExitReason;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::namespace_report;
-use super::objects::{MACHINES, Metadata, Pod, list, list_machines, text};
-use crate::connect::api::{decode, escaped};
+use super::objects::{MACHINES, Pod, Service, WithJson, list_machines};
+use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
@@ -38,10 +38,23 @@ struct DropReport {
     errors: BTreeMap<String, String>,
 }
 
+/// A machine's report, or the API server's for one namespace. Only the latter has `pods` and `silent`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ReportedDrops {
+    drops: Vec<WithJson<DroppedFlow>>,
+    /// Pod names by address.
+    pods: BTreeMap<String, String>,
+    /// The error of each machine that did not respond.
+    silent: BTreeMap<String, String>,
+}
+
 /// Dropped packets with the same ends, as a machine reports them.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct DroppedFlow {
+    /// Only in the report for a namespace.
+    machine: String,
     source: String,
     destination: String,
     protocol: String,
@@ -53,29 +66,12 @@ struct DroppedFlow {
 
 #[derive(Serialize)]
 struct ExplainedFlow {
-    /// All reported fields, for structured output.
     #[serde(flatten)]
-    document: Value,
-    #[serde(skip)]
-    flow: DroppedFlow,
+    flow: WithJson<DroppedFlow>,
     machine: String,
     from: String,
     to: String,
     why: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Service {
-    metadata: Metadata,
-    spec: ServiceSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ServiceSpec {
-    #[serde(rename = "clusterIPs")]
-    cluster_ips: Vec<String>,
 }
 
 /// Prints the dropped packets, newest first.
@@ -110,10 +106,8 @@ fn read_machines(api: &Api, options: &Options) -> anyhow::Result<DropReport> {
     let mut drops = Vec::new();
     let mut errors = Vec::new();
     for machine in &machines {
-        match api.read(&format!("{MACHINES}/{}/drops", escaped(machine))) {
-            Ok(response) => {
-                drops.extend(list(&response, "/drops").iter().map(|flow| (machine, flow.clone())));
-            }
+        match api.read_as::<ReportedDrops>(&format!("{MACHINES}/{}/drops", escaped(machine))) {
+            Ok(report) => drops.extend(report.drops.into_iter().map(|flow| (machine, flow))),
             Err(error) if machines.len() == 1 => return Err(error),
             Err(error) => errors.push((machine.clone(), error)),
         }
@@ -125,10 +119,8 @@ fn read_machines(api: &Api, options: &Options) -> anyhow::Result<DropReport> {
         return Err(error);
     }
     let names = if drops.is_empty() { BTreeMap::new() } else { map_addresses(api) };
-    let mut drops = drops
-        .iter()
-        .map(|(machine, flow)| explain(machine, flow, &names))
-        .collect::<anyhow::Result<Vec<_>>>()?;
+    let mut drops: Vec<_> =
+        drops.into_iter().map(|(machine, flow)| explain(machine.clone(), flow, &names)).collect();
     if let Some(namespace) = &options.namespace {
         let prefix = format!("pod {namespace}/");
         drops.retain(|flow| flow.from.starts_with(&prefix) || flow.to.starts_with(&prefix));
@@ -140,17 +132,14 @@ fn read_machines(api: &Api, options: &Options) -> anyhow::Result<DropReport> {
 /// Reads the API server's report for one namespace.
 fn read_namespace(api: &Api, options: &Options) -> anyhow::Result<DropReport> {
     let namespace = namespace_report::select_namespace(api, options.namespace.as_deref());
-    let report = namespace_report::read(api, namespace, "drops")?;
-    let pods = report["pods"].as_object().into_iter().flatten();
+    let report: ReportedDrops = namespace_report::read(api, namespace, "drops")?;
     let mut names: BTreeMap<String, String> =
-        pods.map(|(address, name)| (address.clone(), format!("pod {}", text(name, "")))).collect();
+        report.pods.into_iter().map(|(address, name)| (address, format!("pod {name}"))).collect();
     // The report has no address for such a peer.
     names.insert(String::new(), "elsewhere in the cluster".to_owned());
-    let flows = list(&report, "/drops").iter();
-    let mut drops = flows
-        .map(|flow| explain(text(flow, "/machine"), flow, &names))
-        .collect::<anyhow::Result<Vec<_>>>()?;
-    let mut errors: BTreeMap<String, String> = serde_json::from_value(report["silent"].clone())?;
+    let flows = report.drops.into_iter();
+    let mut drops: Vec<_> = flows.map(|flow| explain(flow.machine.clone(), flow, &names)).collect();
+    let mut errors = report.silent;
     if !options.machines.is_empty() {
         drops.retain(|flow| options.machines.contains(&flow.machine));
         errors.retain(|machine, _| options.machines.contains(machine));
@@ -183,11 +172,10 @@ fn map_addresses(api: &Api) -> BTreeMap<String, String> {
 
 /// Adds endpoint names and a readable reason to a drop report.
 fn explain(
-    machine: &str,
-    document: &Value,
+    machine: String,
+    flow: WithJson<DroppedFlow>,
     names: &BTreeMap<String, String>,
-) -> anyhow::Result<ExplainedFlow> {
-    let flow: DroppedFlow = decode(document)?;
+) -> ExplainedFlow {
     let resolve = |address: &String| names.get(address).unwrap_or(address).clone();
     let explanation = match flow.reason.as_str() {
         "ingress" => "no NetworkPolicy of the server allows it",
@@ -200,18 +188,17 @@ fn explain(
         "metadata" => "the namespace is not labelled podium.dev/cloud-metadata=allow",
         other => other,
     };
-    Ok(ExplainedFlow {
-        document: document.clone(),
-        machine: machine.to_owned(),
+    ExplainedFlow {
+        machine,
         from: resolve(&flow.source),
         to: resolve(&flow.destination),
         why: explanation.to_owned(),
         flow,
-    })
+    }
 }
 
 fn format_line(ExplainedFlow { flow, machine, from, to, why, .. }: &ExplainedFlow) -> String {
-    let DroppedFlow { protocol, packets, seconds_ago, .. } = flow;
+    let DroppedFlow { protocol, packets, seconds_ago, .. } = &flow.view;
     let port = if flow.port == 0 { String::new() } else { format!(" {}", flow.port) };
     format!(
         "{machine}: {from} → {to}, {protocol}{port}: {why} ({packets}×, last {seconds_ago} s ago)"
@@ -221,6 +208,7 @@ fn format_line(ExplainedFlow { flow, machine, from, to, why, .. }: &ExplainedFlo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connect::api::decode;
 
     #[test]
     fn drop_report_includes_endpoint_names_and_reason() {
@@ -228,7 +216,7 @@ mod tests {
             "reason": "ingress", "packets": 3, "secondsAgo": 12});
         let names = BTreeMap::from([("10.244.0.3".to_owned(), "pod shop/db".to_owned())]);
         assert_eq!(
-            format_line(&explain("n1", &dropped, &names).unwrap()),
+            format_line(&explain("n1".to_owned(), decode(&dropped).unwrap(), &names)),
             "n1: 192.0.2.7 → pod shop/db, TCP 5432: no NetworkPolicy of the server allows it (3×, last 12 s ago)"
         );
     }

@@ -11,15 +11,16 @@ use std::path::Path;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use podium_client::exit::ExitReason;
+use podium_types::k8s::api::core::v1::PersistentVolume;
 use podium_types::k8s::jiff::Timestamp;
 use podium_types::kinds::podium::replicated_volume::health::{ReplicaHealth, VolumeHealth};
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 use podium_types::{Quantity, table};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::namespace_report;
-use super::objects::{self, Node, list_nodes};
+use super::objects::{Node, list_nodes};
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
@@ -90,23 +91,27 @@ fn list(dir: &Path, options: &ListOptions) -> anyhow::Result<()> {
         }
     }
     let namespace = namespace_report::select_namespace(&api, options.namespace.as_deref());
-    let mut report = namespace_report::read(&api, namespace, "volumes")?;
-    let state = State {
-        volumes: serde_json::from_value(report["replicatedVolumes"].take())
-            .context("cannot parse a ReplicatedVolume")?,
-        ready: serde_json::from_value(report["readyNodes"].take())
-            .context("cannot parse the list of nodes")?,
-    };
-    let volumes = objects::list(&report, "/persistentVolumes");
-    print(&state, persistent::describe(&api, volumes, Some(namespace))?)
+    let report: NamespaceVolumes = namespace_report::read(&api, namespace, "volumes")?;
+    let state = State { volumes: report.replicated_volumes, ready: report.ready_nodes };
+    print(&state, persistent::describe(&api, report.persistent_volumes, Some(namespace))?)
 }
 
 fn print(state: &State, (persistent_volumes, table): (Value, String)) -> anyhow::Result<()> {
     let report = state.build_report();
-    let mut result = json!(report);
-    result["persistentVolumes"] = persistent_volumes;
+    let result = json!({
+        "volumes": report.volumes, "machines": report.machines, "persistentVolumes": persistent_volumes,
+    });
     let heading = if report.volumes.is_empty() { "" } else { "\nReplicated volumes:\n" };
     output::print_result(&result, table + heading + &format_report(&report, Timestamp::now()))
+}
+
+/// The API server's report on the volumes of one namespace.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct NamespaceVolumes {
+    persistent_volumes: Vec<PersistentVolume>,
+    replicated_volumes: Vec<ReplicatedVolume>,
+    ready_nodes: BTreeSet<String>,
 }
 
 /// Replicated volumes and node readiness from the API.

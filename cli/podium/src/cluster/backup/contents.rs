@@ -19,7 +19,8 @@ use tokio::runtime::Runtime;
 
 use super::source::{Source, runtime};
 use crate::cluster::object_restore::add_exit_code;
-use crate::connect::api::escaped;
+use crate::cluster::objects::Claim;
+use crate::connect::api::{decode, escaped};
 use crate::{output, progress, secret};
 
 /// Completes the error for an object that was not found.
@@ -116,11 +117,11 @@ impl Backup {
     }
 
     pub(super) fn find_volume(&self, claim: &ObjectKey) -> Option<&Volume> {
-        let name = self.objects.get(claim)?["spec"]["volumeName"].as_str()?;
+        let name = decode::<Claim>(self.objects.get(claim)?).ok()?.spec.volume_name?;
         let storage = trash::find_storage(self.objects.get(&ObjectKey::new(
             resources::PERSISTENT_VOLUMES,
             "",
-            name,
+            &name,
         ))?)?;
         self.root.volumes.iter().find(|volume| volume.handle == storage.name)
     }

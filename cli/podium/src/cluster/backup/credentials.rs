@@ -4,12 +4,12 @@
 use std::path::PathBuf;
 
 use podium_backup::format::Records;
-use serde_json::Value;
+use serde::Deserialize;
 
 use super::BackupSupport;
-use crate::cluster::objects::{list, text};
 use crate::cluster::rotate::with_authority;
 use crate::connect::Api;
+use crate::connect::api::decode;
 use crate::kubeconfig_merge;
 
 const AUTHORITY: &str = "/podium/authority";
@@ -29,6 +29,15 @@ const KEYS: [(&str, &str, &str); 4] = [
     (ADMIN_KEYS, "admin keys", "key rotate admin"),
 ];
 const ADMIN_KEYS: &str = "/podium/administrators";
+
+/// The record of the current CA.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AuthorityRecord {
+    certificate: String,
+    /// The other trusted CAs of a rotation.
+    others: Vec<AuthorityRecord>,
+}
 
 /// The backup's identity records that replace the target's.
 pub(super) struct RestoredKeys(Records);
@@ -64,13 +73,9 @@ impl RestoredKeys {
     /// Makes the caller's kubeconfigs for the target trust the restored CA.
     pub(super) fn update_kubeconfigs(&self, api: &Api, files: &[PathBuf]) -> anyhow::Result<()> {
         let Some(record) = self.find(AUTHORITY) else { return Ok(()) };
-        let current_ca: Value = serde_json::from_slice(record)?;
-        // The record is the current CA, and lists the other trusted CAs of a rotation under `others`.
-        let trusted_pem: String = [&current_ca]
-            .into_iter()
-            .chain(list(&current_ca, "/others"))
-            .map(|ca| text(ca, "/certificate"))
-            .collect();
+        let current_ca: AuthorityRecord = decode(&serde_json::from_slice(record)?)?;
+        let trusted = [&current_ca].into_iter().chain(&current_ca.others);
+        let trusted_pem: String = trusted.map(|ca| ca.certificate.as_str()).collect();
         kubeconfig_merge::follow(
             files,
             api.context(),

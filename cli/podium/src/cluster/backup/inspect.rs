@@ -141,6 +141,7 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
     }
     let mut backups = Vec::new();
     let mut lines = Vec::new();
+    let mut unreadable = 0;
     for name in &names {
         let (backup, line) = match runtime.block_on(reader.root(Some(name))) {
             Ok(root) => {
@@ -150,6 +151,7 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
                 (backup, line)
             }
             Err(error) => {
+                unreadable += 1;
                 (json!({"name": name, "error": error.to_string()}), format!("{name}  {error}"))
             }
         };
@@ -157,7 +159,6 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
         lines.push(line);
     }
     output::print_result(&json!({"backups": backups}), lines.join("\n"))?;
-    let unreadable = backups.iter().filter(|backup| backup["error"].is_string()).count();
     anyhow::ensure!(unreadable == 0, "{unreadable} backups cannot be read");
     Ok(())
 }

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use super::BackupSupport;
 use super::delivery::retry;
-use crate::cluster::objects::text;
+use crate::cluster::objects::{Condition, WithJson};
+use crate::connect::api::decode;
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
@@ -75,8 +76,9 @@ pub(super) fn cancel(api: &Api) -> anyhow::Result<()> {
             .into_iter()
             .find(|job| job.name() == run.task)
             .and_then(|job| job.find_condition(&status));
+        let condition: Option<Condition> = condition.map(decode).transpose()?;
         // A true condition means that the task succeeded before the cancellation took effect.
-        if condition.is_none_or(|condition| condition["status"] != "True") {
+        if condition.is_none_or(|condition| !condition.is_true()) {
             return output::print_result(
                 &json!({"cancelled": run.task}),
                 format!("Cancelled the {} task.", run.task),
@@ -109,24 +111,18 @@ fn request(api: &Api, patch: &Value, jobs: &[Job]) -> anyhow::Result<()> {
     let requested: BackupPlan = serde_json::from_value(api.send("PATCH", PLAN, patch)?)?;
     let plan = progress::during("running the BackupPlan", || wait_for(api, &requested, jobs))?;
     let applying = jobs.iter().filter(|job| job.applies_to(&plan));
-    let conditions: Vec<&Value> =
-        applying.filter_map(|job| job.find_condition(&plan.status)).collect();
-    let format = |condition: &&Value| {
-        format!(
-            "{:12}{:6} {}",
-            text(condition, "/type"),
-            text(condition, "/status"),
-            text(condition, "/message")
-        )
+    let conditions = applying.filter_map(|job| job.find_condition(&plan.status)).map(decode);
+    let conditions: Vec<WithJson<Condition>> = conditions.collect::<anyhow::Result<_>>()?;
+    let format = |condition: &WithJson<Condition>| {
+        format!("{:12}{:6} {}", condition.r#type, condition.status, condition.message)
     };
     output::print_result(
         &json!({"conditions": conditions}),
         conditions.iter().map(format).collect::<Vec<_>>().join("\n"),
     )?;
-    match conditions.iter().find(|condition| condition["status"] != "True") {
+    match conditions.iter().find(|condition| !condition.is_true()) {
         Some(failed) => {
-            Err(ExitReason::Trouble
-                .because(format!("the BackupPlan is not {}", text(failed, "/type"))))
+            Err(ExitReason::Trouble.because(format!("the BackupPlan is not {}", failed.r#type)))
         }
         None => Ok(()),
     }

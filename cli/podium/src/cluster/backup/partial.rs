@@ -12,6 +12,7 @@ use podium_restore::{Input, Item, Source, State, VolumePlan, find_key, select};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::{FIRST_COPY, MIN_IN_SYNC};
 use podium_types::{ObjectKey, object};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::contents::{Backup, SEARCH_SCOPE};
@@ -19,8 +20,9 @@ use super::delivery::VolumeSender;
 use super::inspect;
 use super::restore::Options;
 use crate::cluster::object_restore::{Client, DataSource, add_exit_code};
-use crate::cluster::objects::text;
+use crate::cluster::objects::{Claim, Storage};
 use crate::connect::Api;
+use crate::connect::api::decode;
 use crate::{progress, secret};
 
 const ALLOTMENTS: &str = "/apis/podium.dev/v1/allotments";
@@ -83,6 +85,24 @@ pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::R
     arguments.run.report(&outcome, json!({"backup": backup.root.name()}))
 }
 
+/// The spec of a new Allotment.
+#[derive(Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct NewAllotment<'a> {
+    /// A snapshot has no size of its own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bytes: Option<u64>,
+    block: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    snapshot: bool,
+    claim: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    made_for: Option<&'a str>,
+    node_name: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    disk: &'a str,
+}
+
 struct VolumeCopier<'a> {
     api: &'a Api,
     sender: VolumeSender<'a>,
@@ -109,7 +129,8 @@ impl DataSource for VolumeCopier<'_> {
         destinations.extend(self.arguments.place.iter().cloned());
         let mut unsent = BackupManifest::default();
         for (item, volume) in volumes {
-            let handle = item.live.as_ref().map_or("", |claim| text(claim, "/spec/volumeName"));
+            let live: Claim = item.live.as_ref().map(decode).transpose()?.unwrap_or_default();
+            let handle = live.spec.volume_name.as_deref().unwrap_or_default();
             if item.state == State::Created
                 && let Some(machine) = self.find_earlier_copy(volume, handle)?
             {
@@ -145,12 +166,18 @@ impl DataSource for VolumeCopier<'_> {
         let volume =
             self.backup.find_volume(&item.key).context("the backup does not have the volume")?;
         let handle = object::name(persistent_volume).to_owned();
+        // The backup's PersistentVolume is changed in place, so that it keeps its other fields.
         persistent_volume["spec"]["csi"]["volumeHandle"] = json!(handle);
-        let mut spec = json!({"bytes": volume.bytes, "block": volume.block, "claim": format!("{}/{}", object::namespace(claim), object::name(claim))});
+        let claim_name = format!("{}/{}", object::namespace(claim), object::name(claim));
         if volume.sort == VolumeKind::Replicated {
-            return self.copy_replicated(volume, &handle, spec);
+            return self.copy_replicated(volume, &handle, &claim_name);
         }
-        spec["madeFor"] = json!(object::uid(claim));
+        let spec = NewAllotment {
+            bytes: Some(volume.bytes),
+            claim: &claim_name,
+            made_for: Some(object::uid(claim)),
+            ..NewAllotment::default()
+        };
         let machine = self.create_allotment(volume, &handle, &handle, spec)?;
         let requirement =
             json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [machine]});
@@ -166,15 +193,18 @@ impl VolumeCopier<'_> {
         let allotment = if handle.is_empty() {
             None
         } else {
-            self.api.find(&format!("{ALLOTMENTS}/{handle}"))?
+            self.api.find_as::<Storage>(&format!("{ALLOTMENTS}/{handle}"))?
         };
-        Ok(allotment.map(|allotment| text(&allotment, "/spec/nodeName").to_owned()))
+        Ok(allotment.map(|allotment| allotment.spec.node_name))
     }
 
     /// Finds the machine to which an earlier run has sent all or a part of a volume.
     fn find_earlier_copy(&self, volume: &Volume, handle: &str) -> anyhow::Result<Option<String>> {
-        if let Some(replicated) = self.api.find(&format!("{REPLICATED_VOLUMES}/{handle}"))? {
-            return Ok(Some(text(&replicated, "/spec/copies/0/nodeName").to_owned()));
+        if let Some(replicated) =
+            self.api.find_as::<Storage>(&format!("{REPLICATED_VOLUMES}/{handle}"))?
+        {
+            let first_replica = replicated.spec.copies.into_iter().next().unwrap_or_default();
+            return Ok(Some(first_replica.node_name));
         }
         match self.find_machine(handle)? {
             None => self.sender.find_earlier_transfer(volume, handle),
@@ -184,19 +214,14 @@ impl VolumeCopier<'_> {
 
     /// Uploads the first replica and creates the ReplicatedVolume. A temporary snapshot, if one is needed, is erased
     /// once that replica has been cloned from it.
-    fn copy_replicated(
-        &self,
-        volume: &Volume,
-        handle: &str,
-        mut spec: Value,
-    ) -> anyhow::Result<()> {
+    fn copy_replicated(&self, volume: &Volume, handle: &str, claim: &str) -> anyhow::Result<()> {
         let snapshot = name_source(handle);
         if self.api.find(&format!("{REPLICATED_VOLUMES}/{handle}"))?.is_none() {
             let machine = match self.sender.first_replica() {
-                FirstReplica::Written => self.upload(volume, handle, &spec)?,
+                FirstReplica::Written => self.upload(volume, handle, claim)?,
                 FirstReplica::Cloned => {
                     let snapshot_spec =
-                        json!({"snapshot": true, "block": volume.block, "claim": spec["claim"]});
+                        NewAllotment { snapshot: true, claim, ..NewAllotment::default() };
                     self.create_allotment(volume, handle, &snapshot, snapshot_spec)?
                 }
             };
@@ -205,15 +230,17 @@ impl VolumeCopier<'_> {
                 .objects
                 .get(&ObjectKey::new(resources::REPLICATED_VOLUMES, "", &volume.handle))
                 .context("the backup does not have the ReplicatedVolume")?;
-            spec["replicas"] = original["spec"]["replicas"].clone();
-            spec["copies"] = json!([{"id": FIRST_COPY, "nodeName": machine, "disk": volume.disk}]);
-            spec["lastCopy"] = json!(FIRST_COPY);
-            spec["source"] = json!(snapshot);
+            let original: Storage = decode(original)?;
+            let spec = json!({
+                "bytes": volume.bytes, "block": volume.block, "claim": claim, "replicas": original.spec.replicas,
+                "copies": [{"id": FIRST_COPY, "nodeName": machine, "disk": volume.disk}],
+                "lastCopy": FIRST_COPY, "source": snapshot,
+            });
             let mut replicated = build_storage("ReplicatedVolume", handle, &spec);
             object::set_annotation(
                 &mut replicated,
                 MIN_IN_SYNC,
-                object::annotation(original, MIN_IN_SYNC),
+                original.metadata.annotation(MIN_IN_SYNC),
             );
             self.api.send("POST", REPLICATED_VOLUMES, &replicated)?;
         }
@@ -225,31 +252,28 @@ impl VolumeCopier<'_> {
     }
 
     /// Sends the data to a machine under `handle`, and creates the Allotment `name` from `spec`, unless it exists.
-    /// Returns the Allotment's machine.
+    /// The mode and the disk are those of `volume`. Returns the Allotment's machine.
     fn create_allotment(
         &self,
         volume: &Volume,
         handle: &str,
         name: &str,
-        mut spec: Value,
+        spec: NewAllotment<'_>,
     ) -> anyhow::Result<String> {
         if let Some(machine) = self.find_machine(name)? {
             return Ok(machine);
         }
-        let machine = self.upload(volume, handle, &spec)?;
-        let snapshot = spec["snapshot"] == true;
-        spec["nodeName"] = json!(machine);
-        if !volume.disk.is_empty() {
-            spec["disk"] = json!(volume.disk);
-        }
-        let mut allotment = build_storage("Allotment", name, &spec);
-        object::set_label(&mut allotment, wire::LABEL, snapshot.then_some(""));
+        let machine = self.upload(volume, handle, spec.claim)?;
+        let spec =
+            NewAllotment { block: volume.block, node_name: &machine, disk: &volume.disk, ..spec };
+        let mut allotment = build_storage("Allotment", name, &json!(spec));
+        object::set_label(&mut allotment, wire::LABEL, spec.snapshot.then_some(""));
         self.api.send("POST", ALLOTMENTS, &allotment)?;
         Ok(machine)
     }
 
     /// Sends the data to a machine, and returns the machine.
-    fn upload(&self, volume: &Volume, handle: &str, spec: &Value) -> anyhow::Result<String> {
+    fn upload(&self, volume: &Volume, handle: &str, claim: &str) -> anyhow::Result<String> {
         let machine = self
             .destinations
             .borrow()
@@ -257,9 +281,8 @@ impl VolumeCopier<'_> {
             .cloned()
             .context("the volume has not been placed")?;
         progress::note(format!(
-            "copying {} MiB of {} to {machine}",
-            volume.data_bytes() >> 20,
-            text(spec, "/claim")
+            "copying {} MiB of {claim} to {machine}",
+            volume.data_bytes() >> 20
         ));
         self.sender.send_all(&machine, &[(volume, handle)])?;
         Ok(machine)

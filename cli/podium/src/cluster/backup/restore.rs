@@ -27,6 +27,7 @@ use super::delivery::{VolumeSender, post, retry};
 use super::source::{Source, runtime};
 use super::{BackupSupport, inspect, path};
 use crate::cluster::object_restore::{RunArgs, SelectionArgs};
+use crate::cluster::objects::Storage;
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
@@ -240,20 +241,14 @@ fn check_finished(api: &Api, root: &BackupManifest, options: &Options) -> anyhow
     let is_paused = object::label(&system, podium_types::pause::NAME).is_some();
     ensure!(is_paused || !options.run.paused, "{refusal}; its workloads are not paused");
     ensure!(!(is_held && options.take_over), "{refusal}; run `podium backup take-over`");
-    let mut storage = api.items("/apis/podium.dev/v1/allotments")?;
-    storage.extend(api.items("/apis/podium.dev/v1/replicatedvolumes")?);
-    let is_lost = |status: &Value| status["phase"] == "Lost";
-    for volume in storage
-        .iter()
-        .filter(|volume| root.volumes.iter().any(|saved| saved.handle == object::name(volume)))
-    {
-        let has_no_replica = volume["status"]["copies"]
-            .as_array()
-            .is_some_and(|copies| !copies.is_empty() && copies.iter().all(is_lost));
+    let mut storage: Vec<Storage> = api.items_as("/apis/podium.dev/v1/allotments")?;
+    storage.extend(api.items_as::<Storage>("/apis/podium.dev/v1/replicatedvolumes")?);
+    storage.retain(|volume| root.volumes.iter().any(|saved| saved.handle == volume.metadata.name));
+    for volume in storage {
         ensure!(
-            !is_lost(&volume["status"]) && !has_no_replica,
-            "{refusal}; the volume of {} is Lost: restore pvc/NAME with --replace",
-            volume["spec"]["claim"]
+            !volume.is_lost(),
+            "{refusal}; the volume of {:?} is Lost: restore pvc/NAME with --replace",
+            volume.spec.claim
         );
     }
     Ok(is_held)

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use podium_types::GroupResource;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use crate::cluster::objects::{list, text};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 
@@ -16,6 +17,55 @@ pub(crate) struct Collection {
     api_version: String,
     pub(super) kind: String,
     pub(crate) is_namespaced: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ApiService {
+    spec: ApiServiceSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ApiServiceSpec {
+    group: String,
+    /// Set for an extension server.
+    service: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ApiGroupList {
+    groups: Vec<ApiGroup>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ApiGroup {
+    name: String,
+    versions: Vec<GroupVersion>,
+    preferred_version: GroupVersion,
+}
+
+#[derive(Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct GroupVersion {
+    group_version: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ApiResourceList {
+    resources: Vec<ApiResource>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ApiResource {
+    name: String,
+    kind: String,
+    namespaced: bool,
+    verbs: BTreeSet<String>,
 }
 
 impl Collection {
@@ -44,9 +94,9 @@ impl Collection {
 
 /// Returns the API groups of extension servers.
 pub(crate) fn list_aggregated_groups(api: &Api) -> anyhow::Result<BTreeSet<String>> {
-    let services = api.items("/apis/apiregistration.k8s.io/v1/apiservices")?;
-    let aggregated = services.iter().filter(|service| service["spec"]["service"].is_object());
-    Ok(aggregated.map(|service| text(service, "/spec/group").to_owned()).collect())
+    let services: Vec<ApiService> = api.items_as("/apis/apiregistration.k8s.io/v1/apiservices")?;
+    let aggregated = services.into_iter().filter(|service| service.spec.service.is_some());
+    Ok(aggregated.map(|service| service.spec.group).collect())
 }
 
 /// Returns each resource once, in its preferred version. Those of extension servers are left out.
@@ -54,14 +104,11 @@ pub(crate) fn list_collections(api: &Api) -> anyhow::Result<Vec<Collection>> {
     let mut excluded = list_aggregated_groups(api)?;
     excluded.insert("events.k8s.io".to_owned());
     let mut collections = read_version(api, "v1")?;
-    for group in list(&api.read("/apis")?, "/groups")
-        .iter()
-        .filter(|group| !excluded.contains(text(group, "/name")))
-    {
-        let mut versions = list(group, "/versions").to_vec();
-        versions.sort_by_key(|version| *version != group["preferredVersion"]);
-        for version in &versions {
-            collections.extend(read_version(api, text(version, "/groupVersion"))?);
+    let ApiGroupList { groups } = api.read_as("/apis")?;
+    for mut group in groups.into_iter().filter(|group| !excluded.contains(&group.name)) {
+        group.versions.sort_by_key(|version| *version != group.preferred_version);
+        for version in &group.versions {
+            collections.extend(read_version(api, &version.group_version)?);
         }
     }
     let mut seen = BTreeSet::new();
@@ -71,18 +118,17 @@ pub(crate) fn list_collections(api: &Api) -> anyhow::Result<Vec<Collection>> {
 
 /// Returns nothing for a version that is not served.
 pub(super) fn read_version(api: &Api, api_version: &str) -> anyhow::Result<Vec<Collection>> {
-    let discovery = api.find(&format_base(api_version))?.unwrap_or_default();
+    let ApiResourceList { resources } = api.find_as(&format_base(api_version))?.unwrap_or_default();
     let group = api_version.split_once('/').map_or("", |(group, _)| group);
-    let is_stored = |entry: &&Value| {
-        ["list", "delete"].iter().all(|verb| list(entry, "/verbs").contains(&json!(verb)))
-    };
-    let describe = |entry: &Value| Collection {
-        resource: GroupResource::named(group, text(entry, "/name")),
+    let is_stored =
+        |entry: &ApiResource| entry.verbs.contains("list") && entry.verbs.contains("delete");
+    let describe = |entry: ApiResource| Collection {
+        resource: GroupResource::named(group, &entry.name),
         api_version: api_version.to_owned(),
-        kind: text(entry, "/kind").to_owned(),
-        is_namespaced: entry["namespaced"] == true,
+        kind: entry.kind,
+        is_namespaced: entry.namespaced,
     };
-    Ok(list(&discovery, "/resources").iter().filter(is_stored).map(describe).collect())
+    Ok(resources.into_iter().filter(is_stored).map(describe).collect())
 }
 
 fn format_base(api_version: &str) -> String {

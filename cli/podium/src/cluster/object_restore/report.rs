@@ -7,6 +7,8 @@ use podium_restore::{Item, Origin, Outcome, Role, State, VolumePlan, format_key}
 use serde_json::{Value, json};
 
 use super::RunArgs;
+use crate::cluster::objects::Claim;
+use crate::connect::api::decode;
 use crate::{output, progress};
 
 impl RunArgs {
@@ -175,7 +177,7 @@ fn describe(item: &Item) -> [String; 4] {
 
 fn describe_volume(item: &Item) -> &'static str {
     match item.volume {
-        VolumePlan::None if item.is_claim() && item.object["spec"]["volumeName"].is_string() => {
+        VolumePlan::None if item.is_claim() && names_volume(&item.object) => {
             "with the volume that it names"
         }
         VolumePlan::None if item.is_claim() => "with a new volume",
@@ -185,6 +187,10 @@ fn describe_volume(item: &Item) -> &'static str {
         VolumePlan::Rebind(_) => "with its existing volume",
         VolumePlan::Create(_) => "with its data",
     }
+}
+
+fn names_volume(claim: &Value) -> bool {
+    decode::<Claim>(claim).is_ok_and(|claim| claim.spec.volume_name.is_some())
 }
 
 fn describe_existing(origin: Option<&Origin>) -> String {

@@ -13,9 +13,9 @@ use podium_types::{Propagation, object};
 use serde_json::{Value, json};
 
 use super::discovery::{self, Collection};
-use crate::cluster::objects::{MACHINES, text};
+use crate::cluster::objects::MACHINES;
 use crate::connect::Api;
-use crate::connect::api::escaped;
+use crate::connect::api::{Status, decode, escaped};
 
 /// The leader commits concurrent writes together.
 const CONNECTIONS: usize = 8;
@@ -132,7 +132,7 @@ impl<'a> Sender<'a> {
                 }),
                 result => result,
             },
-            // An older server returns a single entry, which is converted to the current format.
+            // An older server returns a single entry, whose fields are passed on in the current format.
             Request::ReadTrash([id]) if !self.is_current => {
                 let entry = self.exchange("GET", &format!("{PATH}/{id}"), None)?;
                 let objects = entry.get("objects").cloned().unwrap_or_else(|| json!({}));
@@ -208,7 +208,7 @@ impl<'a> Sender<'a> {
         }
         let message = document.map_or_else(
             |_| format!("HTTP {}", response.status),
-            |status| text(&status, "/message").to_owned(),
+            |status| decode::<Status>(&status).unwrap_or_default().message.unwrap_or_default(),
         );
         Err(RestoreError::Rejected { code: response.status, message })
     }

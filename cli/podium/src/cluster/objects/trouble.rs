@@ -2,9 +2,12 @@
 
 use serde::Deserialize;
 
+use super::Metadata;
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Trouble {
+    pub(crate) metadata: Metadata,
     pub(crate) about: Subject,
     pub(crate) severity: String,
     pub(crate) reason: String,

@@ -15,6 +15,7 @@ use serde_json::json;
 
 use super::target::format_claim_path;
 use super::{State, VOLUMES};
+use crate::cluster::objects::Claim;
 use crate::confirm::Confirmation;
 use crate::connect::ClusterArgs;
 use crate::{output, progress};
@@ -80,9 +81,8 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = &options.claim;
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
     // A retained volume still names its old PVC, and a new PVC may have reused that name.
-    let claim = api.read(&format_claim_path(namespace, name));
-    let handle =
-        claim.as_ref().ok().and_then(|claim| claim["spec"]["volumeName"].as_str()).unwrap_or(name);
+    let claim = api.read_as::<Claim>(&format_claim_path(namespace, name)).unwrap_or_default();
+    let handle = claim.spec.volume_name.as_deref().unwrap_or(name);
     let volume =
         state.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(handle));
     let volume = volume.ok_or_else(|| {
@@ -103,8 +103,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let path = format!("{VOLUMES}/{handle}");
     let precondition = json!({"resourceVersion": volume.metadata.resource_version});
     let machine = options.keep.as_deref().unwrap_or_default();
-    let mut spec = json!({"acceptedLoss": loss});
-    if !volume.spec.is_member(loss.copy) {
+    let spec = if volume.spec.is_member(loss.copy) {
+        json!({"acceptedLoss": loss})
+    } else {
         let mut copies = volume.spec.copies.clone();
         copies.retain(|copy| copy.node_name != machine);
         copies.push(CopyOrder {
@@ -112,9 +113,8 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             node_name: machine.to_owned(),
             ..CopyOrder::default()
         });
-        spec["copies"] = json!(copies);
-        spec["lastCopy"] = json!(loss.copy);
-    }
+        json!({"acceptedLoss": loss, "copies": copies, "lastCopy": loss.copy})
+    };
     api.send("PATCH", &path, &json!({"metadata": precondition, "spec": spec}))?;
     let poll_in_sync = || -> anyhow::Result<Option<()>> {
         let current: ReplicatedVolume = serde_json::from_value(api.read(&path)?)?;

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::VOLUMES;
-use crate::cluster::objects::MACHINES;
-use crate::connect::api::escaped;
+use crate::cluster::objects::{ClaimSpec, MACHINES, Metadata};
+use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
@@ -39,7 +39,21 @@ pub(super) struct Options {
     cluster: ClusterArgs,
 }
 
-/// A row of `podium machine get NAME volumes`.
+/// One of the three objects of an adoption. Only the claim has a `volumeName`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AdoptionObject {
+    kind: String,
+    metadata: Metadata,
+    spec: ClaimSpec,
+}
+
+#[derive(Deserialize)]
+struct VolumeTable {
+    rows: Vec<VolumeFile>,
+}
+
+/// A row of `podium machine get NAME volumes`. A row is an array, so the fields are in the order of the columns.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeFile {
@@ -69,16 +83,16 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let mut missing = Vec::new();
     for (collection, mut request) in build_objects(file, files.len(), namespace, claim) {
         object::set_annotation(&mut request, ADOPTED_FOR, Some(&claim_name));
-        if let Some(live) =
-            api.find(&format!("{collection}/{}", escaped(object::name(&request))))?
-        {
-            let is_from_earlier_run = object::annotation(&live, ADOPTED_FOR) == Some(&claim_name)
-                && live["spec"]["volumeName"] == request["spec"]["volumeName"];
+        let wanted: AdoptionObject = decode(&request)?;
+        let path = format!("{collection}/{}", escaped(&wanted.metadata.name));
+        if let Some(live) = api.find_as::<AdoptionObject>(&path)? {
+            let is_from_earlier_run = live.metadata.annotation(ADOPTED_FOR) == Some(&claim_name)
+                && live.spec.volume_name == wanted.spec.volume_name;
             ensure!(
                 is_from_earlier_run,
                 "nothing was changed: the {} {} exists",
-                live["kind"].as_str().unwrap_or_default(),
-                object::name(&live)
+                live.kind,
+                live.metadata.name
             );
         } else {
             api.send("POST", &format!("{collection}?dryRun=All"), &request)?;
@@ -105,7 +119,7 @@ fn list_files(api: &Api) -> anyhow::Result<(Vec<VolumeFile>, bool)> {
     for machine in api.items(MACHINES)?.iter().map(object::name) {
         match api.read(&format!("{MACHINES}/{machine}/inspect?what=volumes")) {
             Ok(table) => {
-                let rows = Vec::<VolumeFile>::deserialize(&table["rows"])?;
+                let VolumeTable { rows } = serde_json::from_value(table)?;
                 files.extend(
                     rows.into_iter().map(|row| VolumeFile { machine: machine.to_owned(), ..row }),
                 );
@@ -182,10 +196,6 @@ fn build_objects(
 ) -> [(String, Value); 3] {
     let size = json!({"storage": Quantity::from_bytes(file.size_bytes).to_string()});
     let driver = format!("{}.podium.dev", file.class);
-    let mut storage = json!({
-        "apiVersion": "podium.dev/v1", "metadata": {"name": file.name, "finalizers": ["podium.dev/bytes"]},
-        "spec": {"bytes": file.size_bytes, "block": file.mode == "Block", "claim": format!("{namespace}/{claim}")},
-    });
     let mut volume = json!({
         "apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {"name": file.name, "annotations": {"pv.kubernetes.io/provisioned-by": driver}},
@@ -195,23 +205,12 @@ fn build_objects(
             "csi": {"driver": driver, "volumeHandle": file.name},
         },
     });
-    let collection = if file.class == "local" {
-        storage["kind"] = json!("Allotment");
-        storage["spec"]["nodeName"] = json!(file.machine);
+    if file.class == "local" {
         let node =
             json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [file.machine]});
         volume["spec"]["nodeAffinity"] =
             json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}});
-        ALLOTMENTS
-    } else {
-        storage["kind"] = json!("ReplicatedVolume");
-        storage["spec"]["replicas"] = json!(copies.clamp(2, 3));
-        storage["spec"]["copies"] = json!([{"id": FIRST_COPY, "nodeName": file.machine}]);
-        storage["spec"]["lastCopy"] = json!(FIRST_COPY);
-        // Without a source, the volume would count as blank, and further replicas as in sync at once.
-        storage["spec"]["source"] = json!("adopted");
-        VOLUMES
-    };
+    }
     let claim_object = json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
         "spec": {
@@ -221,10 +220,30 @@ fn build_objects(
     });
     let claims = format!("/api/v1/namespaces/{}/persistentvolumeclaims", escaped(namespace));
     [
-        (collection.to_owned(), storage),
+        build_storage(file, copies, &format!("{namespace}/{claim}")),
         (PERSISTENT_VOLUMES.to_owned(), volume),
         (claims, claim_object),
     ]
+}
+
+/// Builds the Allotment or ReplicatedVolume of a volume file, with the API path of its collection.
+fn build_storage(file: &VolumeFile, copies: usize, claim: &str) -> (String, Value) {
+    let block = file.mode == "Block";
+    let (collection, kind, spec) = if file.class == "local" {
+        let spec = json!({"bytes": file.size_bytes, "block": block, "claim": claim, "nodeName": file.machine});
+        (ALLOTMENTS, "Allotment", spec)
+    } else {
+        // Without a source, the volume would count as blank, and further replicas as in sync at once.
+        let spec = json!({
+            "bytes": file.size_bytes, "block": block, "claim": claim, "replicas": copies.clamp(2, 3),
+            "copies": [{"id": FIRST_COPY, "nodeName": file.machine}], "lastCopy": FIRST_COPY, "source": "adopted",
+        });
+        (VOLUMES, "ReplicatedVolume", spec)
+    };
+    let metadata = json!({"name": file.name, "finalizers": ["podium.dev/bytes"]});
+    let storage =
+        json!({"apiVersion": "podium.dev/v1", "kind": kind, "metadata": metadata, "spec": spec});
+    (collection.to_owned(), storage)
 }
 
 #[cfg(test)]

@@ -4,10 +4,12 @@ use podium_client::exit::ExitReason;
 use podium_types::k8s::api::core::v1::{PersistentVolume, PersistentVolumeSpec};
 use podium_types::kinds::metrics::summary::read_disk;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
+use crate::cluster::objects::{PartialObject, Trouble, WithJson};
 use crate::connect::Api;
-use crate::connect::api::{decode_all, escaped};
+use crate::connect::api::escaped;
 use crate::output;
 
 #[derive(Serialize)]
@@ -38,35 +40,29 @@ struct ClaimState {
 
 /// Returns the list as JSON and as text. A user who may read only ReplicatedVolumes gets a notice instead of an error.
 pub(super) fn list(api: &Api) -> anyhow::Result<(Value, String)> {
-    match api.items("/api/v1/persistentvolumes") {
+    match api.items_as("/api/v1/persistentvolumes") {
         Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
             Ok((Value::Null, format!("Cannot list persistent volumes: {error:#}\n")))
         }
-        volumes => describe(api, &volumes?, None),
+        volumes => describe(api, volumes?, None),
     }
 }
 
 /// Returns these volumes as JSON and as text, with the usage and problems that one namespace or all report.
 pub(super) fn describe(
     api: &Api,
-    volumes: &[Value],
+    volumes: Vec<PersistentVolume>,
     namespace: Option<&str>,
 ) -> anyhow::Result<(Value, String)> {
-    let mut volumes: Vec<VolumeRow> = decode_all(volumes)?.into_iter().map(to_row).collect();
+    let mut volumes: Vec<VolumeRow> = volumes.into_iter().map(to_row).collect();
     if volumes.is_empty() {
         return Ok((json!([]), "No persistent volumes found.\n".to_owned()));
     }
     let scope = namespace.map(|name| format!("/namespaces/{}", escaped(name))).unwrap_or_default();
-    let list_or_warn = |subject: &str, path: &str| {
-        api.items(path).unwrap_or_else(|error| {
-            crate::progress::note(format!(
-                "podium: warning: the volumes' {subject} unknown: {error:#}"
-            ));
-            Vec::new()
-        })
-    };
-    let metrics = list_or_warn("usage is", &format!("/apis/metrics.k8s.io/v1beta1{scope}/pods"));
-    let troubles = list_or_warn("problems are", &format!("/apis/podium.dev/v1{scope}/troubles"));
+    let metrics =
+        list_or_warn(api, "usage is", &format!("/apis/metrics.k8s.io/v1beta1{scope}/pods"));
+    let troubles =
+        list_or_warn(api, "problems are", &format!("/apis/podium.dev/v1{scope}/troubles"));
     for volume in &mut volumes {
         volume.state =
             volume.claim.as_deref().and_then(|claim| find_state(claim, &metrics, &troubles));
@@ -77,6 +73,15 @@ pub(super) fn describe(
         rows,
     );
     Ok((json!(volumes), table))
+}
+
+fn list_or_warn<T: DeserializeOwned>(api: &Api, subject: &str, path: &str) -> Vec<T> {
+    api.items_as(path).unwrap_or_else(|error| {
+        crate::progress::note(format!(
+            "podium: warning: the volumes' {subject} unknown: {error:#}"
+        ));
+        Vec::new()
+    })
 }
 
 fn to_row(PersistentVolume { metadata, spec, status }: PersistentVolume) -> VolumeRow {
@@ -118,18 +123,24 @@ impl VolumeRow {
 }
 
 /// Looks up a claim, given as `NAMESPACE/NAME`, in the pod metrics and the Troubles.
-fn find_state(claim: &str, metrics: &[Value], troubles: &[Value]) -> Option<ClaimState> {
+fn find_state(
+    claim: &str,
+    metrics: &[WithJson<PartialObject>],
+    troubles: &[Trouble],
+) -> Option<ClaimState> {
     let (namespace, claim) = claim.split_once('/')?;
-    let is_in_namespace = |object: &&Value| object["metadata"]["namespace"] == namespace;
-    let disk = metrics.iter().filter(is_in_namespace).find_map(|pod| read_disk(pod, claim));
-    let is_about_claim = |trouble: &&Value| {
-        let others = podium_types::object::list_at(trouble, &["alsoAffects"]);
-        trouble["metadata"]["name"] == format!("persistentvolumeclaim.{claim}")
-            || others.contains(&json!(format!("PersistentVolumeClaim {claim}")))
+    let mut pods = metrics.iter().filter(|pod| pod.metadata.namespace == namespace);
+    let disk = pods.find_map(|pod| read_disk(&pod.json, claim));
+    let is_about_claim = |trouble: &&Trouble| {
+        trouble.metadata.name == format!("persistentvolumeclaim.{claim}")
+            || trouble.also_affects.contains(&format!("PersistentVolumeClaim {claim}"))
     };
-    let trouble = troubles.iter().filter(is_in_namespace).find(is_about_claim);
+    let trouble = troubles
+        .iter()
+        .filter(|trouble| trouble.metadata.namespace == namespace)
+        .find(is_about_claim);
     Some(ClaimState {
-        problem: trouble.and_then(|trouble| trouble["reason"].as_str()).map(str::to_owned),
+        problem: trouble.map(|trouble| trouble.reason.clone()),
         used_bytes: disk.as_ref().map(|disk| disk.used_bytes),
         used: disk.and_then(|disk| disk.used_percent()).map(|percent| format!("{percent}%")),
     })

@@ -10,6 +10,7 @@ use podium_types::kinds::podium::allotment::{REPAIR_REQUEST, RepairStatus, pendi
 use serde_json::json;
 
 use super::target::{ClaimArgs, Target};
+use crate::cluster::objects::{Storage, WithJson};
 use crate::confirm::Confirmation;
 use crate::{output, progress};
 
@@ -32,7 +33,7 @@ pub(super) struct Options {
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.target.cluster.api(dir)?;
     let Target { namespace, claim, path, .. } = options.target.resolve(&api)?;
-    if api.read(&path)?["spec"]["block"] == true {
+    if api.read_as::<Storage>(&path)?.spec.block {
         return Err(ExitReason::Usage.because(format!(
             "PVC {namespace}/{claim} has volumeMode Block, and no file system to repair"
         )));
@@ -52,16 +53,16 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     progress::note(next);
     let read_result = || -> anyhow::Result<Option<RepairStatus>> {
-        let mut storage = api.read(&path)?;
-        if pending_repair(&storage).is_some() {
+        let storage: WithJson<Storage> = api.read_as(&path)?;
+        if pending_repair(&storage.json).is_some() {
             return Ok(None);
         }
-        let is_requested = storage["metadata"]["annotations"][REPAIR_REQUEST].is_string();
+        let is_requested = storage.metadata.annotation(REPAIR_REQUEST).is_some();
         anyhow::ensure!(
             is_requested,
             "the request was withdrawn: its annotation {REPAIR_REQUEST} is gone"
         );
-        Ok(serde_json::from_value(storage["status"]["repair"].take())?)
+        Ok(storage.view.status.repair)
     };
     let result = progress::during("waiting for the repair", || {
         progress::until(WAIT_TIMEOUT, POLL_INTERVAL, read_result)

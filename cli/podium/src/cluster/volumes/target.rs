@@ -6,6 +6,7 @@ use podium_types::kind::resources;
 use podium_types::trash;
 
 use super::VOLUMES;
+use crate::cluster::objects::Claim;
 use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 
@@ -33,10 +34,8 @@ impl ClaimArgs {
     pub(super) fn resolve(&self, api: &Api) -> anyhow::Result<Target> {
         let namespace = self.namespace.as_deref().unwrap_or(api.namespace()).to_owned();
         let claim = self.claim.trim_start_matches("pvc/").to_owned();
-        let object = api.read(&format_claim_path(&namespace, &claim))?;
-        let (Some("Bound"), Some(volume)) =
-            (object["status"]["phase"].as_str(), object["spec"]["volumeName"].as_str())
-        else {
+        let Claim { spec, status } = api.read_as(&format_claim_path(&namespace, &claim))?;
+        let ("Bound", Some(volume)) = (status.phase.as_str(), spec.volume_name) else {
             return Err(
                 ExitReason::Trouble.because(format!("PVC {namespace}/{claim} is not bound"))
             );
