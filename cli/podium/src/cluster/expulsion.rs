@@ -129,14 +129,15 @@ pub(super) fn remove(api: &Api, arguments: &MachineArgs, cause: Cause) -> anyhow
 
 /// Marks the Machine as expelled, and creates it if it was deleted. `query` is empty or [`DRY_RUN`].
 fn ban(api: &Api, arguments: &MachineArgs, cause: Cause, query: &str) -> anyhow::Result<Value> {
-    let mut machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": arguments.machine}, "spec": {"voting": "Expelled"}});
+    let build_machine = |annotations: Value| {
+        let metadata = json!({"name": arguments.machine, "annotations": annotations});
+        json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": metadata, "spec": {"voting": "Expelled"}})
+    };
     let is_reinstall = cause == Cause::Reinstall;
-    machine["metadata"]["annotations"] = json!({REINSTALL: is_reinstall.then_some("true")});
-    match api.send("PATCH", &(arguments.path() + query), &machine) {
+    let patch = build_machine(json!({REINSTALL: is_reinstall.then_some("true")}));
+    match api.send("PATCH", &(arguments.path() + query), &patch) {
         Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {
-            if !is_reinstall {
-                machine["metadata"]["annotations"] = json!({});
-            }
+            let machine = if is_reinstall { patch } else { build_machine(json!({})) };
             api.send("POST", &format!("{MACHINES}{query}"), &machine)
         }
         result => result,

@@ -14,7 +14,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::{MachineArgs, read_config};
-use crate::cluster::objects::{MACHINES, text};
+use crate::cluster::objects::{MACHINES, WithJson};
 use crate::connect::{Api, api};
 use crate::{duration, output, progress};
 
@@ -113,8 +113,8 @@ impl<'a> Config<'a> {
 /// Prints the machine's config.
 pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let api = machine.cluster.api(dir)?;
-    let document = api.read(&Config::new(&api, &machine.machine).path)?;
-    output::print_result(&document, text(&document, "/text"))
+    let config: WithJson<ActiveConfig> = api.read_as(&Config::new(&api, &machine.machine).path)?;
+    output::print_result(&config.json, &config.text)
 }
 
 /// Confirms the active config.

@@ -1,10 +1,9 @@
 //! The nodes and pods of a cluster that shuts down as a whole.
 
 use podium_types::kinds::podium::machine::CORDONED_IN_BOOT;
-use podium_types::object;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::cluster::objects::{NODES, Node};
+use crate::cluster::objects::{NODES, Node, Pod};
 use crate::connect::Api;
 
 pub(super) const PODS: &str =
@@ -26,10 +25,10 @@ pub(super) fn cordon(api: &Api, name: &str) -> anyhow::Result<()> {
 }
 
 /// Whether a controller would recreate the pod on another node.
-pub(super) fn is_movable(pod: &Value) -> bool {
-    object::controller_of(pod).is_some_and(|owner| owner.kind != "DaemonSet")
+pub(super) fn is_movable(pod: &Pod) -> bool {
+    pod.metadata.controller().is_some_and(|owner| owner.kind != "DaemonSet")
 }
 
-pub(super) fn pod_path(pod: &Value) -> String {
-    format!("/api/v1/namespaces/{}/pods/{}", object::namespace(pod), object::name(pod))
+pub(super) fn pod_path(pod: &Pod) -> String {
+    format!("/api/v1/namespaces/{}/pods/{}", pod.metadata.namespace, pod.metadata.name)
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::MachineArgs;
-use crate::cluster::objects::list;
 use crate::connect::api::{self, escaped};
 use crate::{duration, output, progress};
 
@@ -56,14 +56,18 @@ pub(crate) struct CaptureArgs {
     count: u32,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Table {
+    columns: Vec<String>,
+    rows: Vec<Vec<Value>>,
+}
+
 /// Prints one of a machine's tables. In structured output, each row is an object with the columns as fields.
 pub(super) fn get(dir: &Path, GetArgs { machine, table }: &GetArgs) -> anyhow::Result<()> {
-    let response =
-        machine.cluster.api(dir)?.read(&format!("{}/inspect?what={table}", machine.path()))?;
-    let columns: Vec<&str> = list(&response, "/columns").iter().filter_map(Value::as_str).collect();
-    let rows = list(&response, "/rows")
-        .iter()
-        .map(|row| columns.iter().copied().zip(list(row, "").iter().cloned()));
+    let Table { columns, rows } =
+        machine.cluster.api(dir)?.read_as(&format!("{}/inspect?what={table}", machine.path()))?;
+    let rows = rows.iter().map(|row| columns.iter().map(String::as_str).zip(row.iter().cloned()));
     let objects: Value = rows.clone().map(Iterator::collect::<Value>).collect();
     let headings =
         columns.iter().map(|column| column.trim_end_matches("Bytes").to_ascii_uppercase());

@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_init::config::patch::{self, Patch};
-use podium_types::object;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::apply::{ActiveConfig, Config, TrialArgs, try_config};
 use super::selection::Selection;
+use crate::cluster::objects::{Node, WithJson};
 use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -133,7 +132,7 @@ pub(in crate::cluster) fn roll_out(api: &Api, text: &str) -> anyhow::Result<Vec<
 /// run, and the names of the machines that are down.
 fn plan<'a>(
     api: &'a Api,
-    nodes: &'a [Value],
+    nodes: &'a [WithJson<Node>],
     patch: &Patch,
     mut trial: TrialArgs,
 ) -> anyhow::Result<(Vec<Change<'a>>, Vec<&'a str>)> {
@@ -144,9 +143,9 @@ fn plan<'a>(
     let mut changes = Vec::new();
     let mut offline_machines = Vec::new();
     for node in nodes {
-        let name = object::name(node);
+        let name = node.name();
         let config = Config::new(api, name);
-        if !is_ready(node) && config.read().is_err() {
+        if !node.is_ready() && config.read().is_err() {
             offline_machines.push(name);
             continue;
         }

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_types::kinds::podium::machine_operation::{
     Disruption, DisruptionStep, MachineOperation, OperationPhase,
 };
-use podium_types::{object, storage};
+use podium_types::storage;
 use serde_json::{Value, json};
 
 use super::drain::{self, PODS};
@@ -20,7 +19,9 @@ use super::impact::{Impact, list_losses};
 use super::selection::Selection;
 use super::watch::{self, Observation};
 use super::{read_machine, read_machine_json};
-use crate::cluster::objects::{MACHINES, Machine, NODES, Node, list_machines};
+use crate::cluster::objects::{
+    MACHINES, Machine, NODES, Node, PartialObject, Pod, Storage, WithJson, list_machines,
+};
 use crate::cluster::volumes::VOLUMES;
 use crate::cluster::voters::read_quorum;
 use crate::confirm::Confirmation;
@@ -109,7 +110,8 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
         );
     }
     let nodes = options.selection.list_nodes(&api)?;
-    let names: Vec<&str> = nodes.iter().map(object::name).collect();
+    let nodes: Vec<Node> = nodes.into_iter().map(|node| node.view).collect();
+    let names: Vec<&str> = nodes.iter().map(Node::name).collect();
     if action == Action::Shutdown && options.selection.all {
         shut_down_cluster(dir, options, &api, &nodes)?;
     } else {
@@ -127,7 +129,7 @@ fn shut_down_cluster(
     dir: &Path,
     options: &Options,
     api: &Api,
-    nodes: &[Value],
+    nodes: &[Node],
 ) -> anyhow::Result<()> {
     let loss = "all machines power off, and all workloads stop until they are powered on";
     options.confirmation.warn(&[loss.to_owned()])?;
@@ -153,11 +155,10 @@ fn shut_down_cluster(
 
 /// Finds an API server's machine whose kernel still rejects connections. Other addresses, such as a load balancer's,
 /// show nothing.
-fn find_running_host(api: &Api, nodes: &[Value]) -> Option<String> {
+fn find_running_host(api: &Api, nodes: &[Node]) -> Option<String> {
     let is_machine = |address: &SocketAddr| {
-        let mut entries =
-            nodes.iter().flat_map(|node| object::list_at(node, &["status", "addresses"]));
-        entries.any(|entry| entry["address"] == address.ip().to_string())
+        let mut entries = nodes.iter().flat_map(|node| &node.status.addresses);
+        entries.any(|entry| entry.address == address.ip().to_string())
     };
     let rejects = |address: &SocketAddr| {
         TcpStream::connect_timeout(address, PROBE_TIMEOUT)
@@ -199,19 +200,19 @@ impl Power<'_> {
     /// Drains and reboots or shuts down the machines one at a time. All must be Ready.
     fn apply_one_at_a_time(
         &self,
-        nodes: &[Value],
+        nodes: &[Node],
         confirmation: Confirmation,
     ) -> anyhow::Result<()> {
-        if let Some(node) = nodes.iter().find(|node| !is_ready(node)) {
+        if let Some(node) = nodes.iter().find(|node| !node.is_ready()) {
             return Err(ExitReason::Trouble.because(format!(
                 "nothing was changed: {} is not Ready. Repair it, or name the other machines",
-                object::name(node)
+                node.name()
             )));
         }
         let losses: Vec<String> =
-            nodes.iter().flat_map(|node| list_losses(self.api, object::name(node))).collect();
+            nodes.iter().flat_map(|node| list_losses(self.api, node.name())).collect();
         confirmation.warn(&losses)?;
-        self.run_operation(&nodes.iter().map(object::name).collect::<Vec<_>>(), true)
+        self.run_operation(&nodes.iter().map(Node::name).collect::<Vec<_>>(), true)
     }
 
     /// Returns why the machine must stay on. No reboot can keep an unreplicated volume.
@@ -234,7 +235,8 @@ impl Power<'_> {
         let created = self.api.send("POST", OPERATIONS, &request).context(
             "cannot create a MachineOperation, which needs that permission, and Podium 0.4.0 on all machines; the CLI of 0.3.0 works without",
         )?;
-        let name = object::name(&created);
+        let created = api::decode::<PartialObject>(&created)?.metadata;
+        let name = &created.name;
         let path = format!("{OPERATIONS}/{name}");
         let advice = format!(
             "Follow with `kubectl get machineoperation {name} --watch`, or cancel with `kubectl delete machineoperation {name}`."
@@ -249,7 +251,7 @@ impl Power<'_> {
             }
             reported_count = status.done.len();
             let is_over = status.phase != OperationPhase::Running
-                || (!should_wait && self.is_granted(names[0], &created)?);
+                || (!should_wait && self.is_granted(names[0], &created.uid)?);
             Ok(if is_over {
                 Observation::Finished(status)
             } else {
@@ -276,11 +278,10 @@ impl Power<'_> {
         Ok(())
     }
 
-    fn is_granted(&self, machine: &str, operation: &Value) -> anyhow::Result<bool> {
+    fn is_granted(&self, machine: &str, operation_uid: &str) -> anyhow::Result<bool> {
         let disruption = Disruption::read(&read_machine_json(self.api, machine)?);
         Ok(disruption.is_some_and(|disruption| {
-            disruption.operation == object::uid(operation)
-                && disruption.step != DisruptionStep::Draining
+            disruption.operation == operation_uid && disruption.step != DisruptionStep::Draining
         }))
     }
 
@@ -333,11 +334,11 @@ impl Power<'_> {
     }
 
     /// Stops the pods with volumes, then the workers, then the voters. A step that fails does not keep the machines on.
-    fn stop_cluster(&self, nodes: &[Value], should_wait: bool) -> anyhow::Result<()> {
+    fn stop_cluster(&self, nodes: &[Node], should_wait: bool) -> anyhow::Result<()> {
         let mut members = Vec::new();
         for machine in list_machines(self.api)? {
-            if let Some(node) = nodes.iter().find(|node| object::name(node) == machine.name()) {
-                members.push(Member { machine, is_ready: is_ready(node) });
+            if let Some(node) = nodes.iter().find(|node| node.name() == machine.name()) {
+                members.push(Member { machine, is_ready: node.is_ready() });
             }
         }
         let (mut voters, mut workers): (Vec<_>, Vec<_>) =
@@ -399,41 +400,37 @@ impl Power<'_> {
 
     /// Deletes the pods with volumes while all replicas and the quorum are still there. Their replacements wait for the
     /// next boot.
-    fn close_volumes(&self, nodes: &[Value]) -> anyhow::Result<()> {
-        nodes.iter().try_for_each(|node| drain::cordon(self.api, object::name(node)))?;
-        let is_on_ready_node = |pod: &Value| {
-            nodes.iter().any(|node| pod["spec"]["nodeName"] == object::name(node) && is_ready(node))
+    fn close_volumes(&self, nodes: &[Node]) -> anyhow::Result<()> {
+        nodes.iter().try_for_each(|node| drain::cordon(self.api, node.name()))?;
+        let is_on_ready_node = |pod: &Pod| {
+            nodes.iter().any(|node| pod.spec.node_name == node.name() && node.is_ready())
         };
-        let mut pods = self.api.items(PODS)?;
+        let mut pods: Vec<WithJson<Pod>> = self.api.items_as(PODS)?;
         pods.retain(|pod| {
-            is_on_ready_node(pod) && drain::is_movable(pod) && !storage::claims_of(pod).is_empty()
+            is_on_ready_node(pod)
+                && drain::is_movable(pod)
+                && !storage::claims_of(&pod.json).is_empty()
         });
         self.wait("stopping the pods with volumes", || {
-            let mut remaining = self.api.items(PODS)?;
-            remaining.retain(|live| pods.iter().any(|pod| object::uid(pod) == object::uid(live)));
-            for pod in remaining.iter().filter(|pod| object::deletion_timestamp(pod).is_none()) {
-                self.api.send(
-                    "DELETE",
-                    &drain::pod_path(pod),
-                    &json!({"preconditions": {"uid": object::uid(pod)}}),
-                )?;
+            let mut remaining: Vec<Pod> = self.api.items_as(PODS)?;
+            remaining.retain(|live| pods.iter().any(|pod| pod.metadata.uid == live.metadata.uid));
+            for pod in remaining.iter().filter(|pod| !pod.metadata.is_terminating()) {
+                let options = json!({"preconditions": {"uid": pod.metadata.uid}});
+                self.api.send("DELETE", &drain::pod_path(pod), &options)?;
             }
-            Ok(remaining.first().map(|pod| format!("pod {} still runs", object::name(pod))))
+            Ok(remaining.first().map(|pod| format!("pod {} still runs", pod.metadata.name)))
         })?;
         let mut claims = Vec::new();
         for pod in &pods {
-            claims.extend(
-                storage::claims_of(pod)
-                    .iter()
-                    .map(|claim| json!(format!("{}/{claim}", object::namespace(pod)))),
-            );
+            let names = storage::claims_of(&pod.json).into_iter();
+            claims.extend(names.map(|claim| format!("{}/{claim}", pod.metadata.namespace)));
         }
         self.wait("closing the replicated volumes", || {
-            let volumes = self.api.items(VOLUMES)?;
-            let in_use = volumes.iter().find(|volume| {
-                volume["status"]["serving"] == true && claims.contains(&volume["spec"]["claim"])
-            });
-            Ok(in_use.map(|volume| format!("volume {} is still in use", object::name(volume))))
+            let volumes: Vec<Storage> = self.api.items_as(VOLUMES)?;
+            let in_use = volumes
+                .iter()
+                .find(|volume| volume.status.serving && claims.contains(&volume.spec.claim));
+            Ok(in_use.map(|volume| format!("volume {} is still in use", volume.metadata.name)))
         })
     }
 

@@ -2,10 +2,8 @@
 
 use clap::Args;
 use podium_client::exit::ExitReason;
-use podium_types::object;
-use serde_json::Value;
 
-use crate::cluster::objects::{Machine, NODES, find_leader, list_machines};
+use crate::cluster::objects::{Machine, NODES, Node, WithJson, find_leader, list_machines};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 
@@ -26,23 +24,22 @@ pub(super) struct Selection {
 impl Selection {
     /// Returns the selected Nodes in the order in which changing them risks least: workers, voters, and then the
     /// leader.
-    pub(super) fn list_nodes(&self, api: &Api) -> anyhow::Result<Vec<Value>> {
-        let mut nodes = api.items(&format!(
+    pub(super) fn list_nodes(&self, api: &Api) -> anyhow::Result<Vec<WithJson<Node>>> {
+        let mut nodes: Vec<WithJson<Node>> = api.items_as(&format!(
             "{NODES}?labelSelector={}",
             escaped(self.selector.as_deref().unwrap_or_default())
         ))?;
         if let Some(name) =
-            self.machine.iter().find(|name| nodes.iter().all(|node| object::name(node) != *name))
+            self.machine.iter().find(|name| nodes.iter().all(|node| node.name() != *name))
         {
             return Err(super::report_unknown(name));
         }
         let machines = list_machines(api)?;
         let find_machine =
-            |node: &Value| machines.iter().find(|machine| machine.name() == object::name(node));
+            |node: &Node| machines.iter().find(|machine| machine.name() == node.name());
         nodes.retain(|node| {
             find_machine(node).is_some_and(|machine| !machine.is_expelled())
-                && (self.machine.is_empty()
-                    || self.machine.iter().any(|name| name == object::name(node)))
+                && (self.machine.is_empty() || self.machine.iter().any(|name| name == node.name()))
         });
         if nodes.is_empty() {
             return Err(ExitReason::NotFound.because(
@@ -52,7 +49,7 @@ impl Selection {
         let leader = find_leader(api);
         nodes.sort_by_cached_key(|node| {
             (
-                leader.as_deref() == Some(object::name(node)),
+                leader.as_deref() == Some(node.name()),
                 find_machine(node).is_some_and(Machine::is_voter),
             )
         });

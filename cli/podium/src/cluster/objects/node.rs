@@ -3,6 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::machine::Address;
 use super::{Condition, Metadata};
 
 #[derive(Debug, Default, Deserialize)]
@@ -23,6 +24,7 @@ pub(crate) struct NodeSpec {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct NodeStatus {
     pub(crate) allocatable: Resources,
+    pub(crate) addresses: Vec<Address>,
     pub(crate) node_info: NodeInfo,
     conditions: Vec<Condition>,
 }

@@ -60,6 +60,7 @@ pub(crate) struct StorageStatus {
     /// Only in an Allotment.
     phase: String,
     /// Only in a ReplicatedVolume, as is `copies`.
+    pub(crate) serving: bool,
     copies: Vec<PhaseStatus>,
 }
 

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::objects::MACHINES;
-use crate::secret;
 use anyhow::Context as _;
 use podium_init::config::patch::{self, Patch};
 use podium_types::kinds::podium::machine::is_expelled;
@@ -11,16 +9,39 @@ use podium_types::kinds::podium::machine_config_patch::{
     FORCE, PatchProgress, REVERT_SECONDS, selects,
 };
 use podium_types::object;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{Selection, TrialArgs};
+use crate::cluster::objects::{MACHINES, Metadata, Node, PartialObject, WithJson};
 use crate::connect::{Api, api};
+use crate::secret;
 
 pub(super) const PATCHES: &str = "/apis/podium.dev/v1/machineconfigpatches";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 
-/// Creates a MachineConfigPatch and returns it. A patch with secrets goes into a Secret that the MachineConfigPatch
-/// owns. Returns `None` if no machine needs a change and the latest stored patch is the same.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct MachineConfigPatch {
+    metadata: Metadata,
+    spec: PatchSpec,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PatchSpec {
+    machines: Vec<String>,
+    selector: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    patch: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret_name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret_digest: Option<String>,
+}
+
+/// Creates a MachineConfigPatch and returns its metadata. A patch with secrets goes into a Secret that the
+/// MachineConfigPatch owns. Returns `None` if no machine needs a change and the latest stored patch is the same.
 pub(super) fn store(
     api: &Api,
     selection: &Selection,
@@ -28,51 +49,62 @@ pub(super) fn store(
     patch: &Patch,
     text: &str,
     has_changes: bool,
-) -> anyhow::Result<Option<Value>> {
-    let annotations = json!({FORCE: trial.force.to_string(), REVERT_SECONDS: trial.revert_after.as_secs().to_string()});
-    let mut record = json!({
-        "apiVersion": "podium.dev/v1", "kind": "MachineConfigPatch", "metadata": {"annotations": annotations},
-        "spec": {"machines": selection.machine, "selector": selection.selector},
-    });
+) -> anyhow::Result<Option<Metadata>> {
+    let mut spec = PatchSpec {
+        machines: selection.machine.clone(),
+        selector: selection.selector.clone(),
+        ..PatchSpec::default()
+    };
     if !patch.has_secrets() {
-        record["spec"]["patch"] = json!(text);
-        return create(api, record, has_changes);
+        spec.patch = Some(text.to_owned());
+        return create(api, &spec, trial, has_changes);
     }
     // The comment keeps the digest from revealing a weak password.
     let salted = format!("# {}\n{text}", hex::encode(secret::random()?));
     let request = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"generateName": "config-patch-"}, "immutable": true, "stringData": {"patch": salted}});
-    let secret = api.send("POST", SECRETS, &request)?;
-    let path = format!("{SECRETS}/{}", object::name(&secret));
-    record["spec"]["secretName"] = json!(object::name(&secret));
-    record["spec"]["secretDigest"] = json!(patch::digest(&salted));
-    let created =
-        create(api, record, true).inspect_err(|_| drop(api.send("DELETE", &path, &Value::Null)))?;
-    let owners: Value = created.iter().map(|owner| json!({"apiVersion": "podium.dev/v1", "kind": "MachineConfigPatch", "name": object::name(owner), "uid": object::uid(owner)})).collect();
+    let secret: PartialObject = api::decode(&api.send("POST", SECRETS, &request)?)?;
+    let path = format!("{SECRETS}/{}", secret.metadata.name);
+    spec.secret_name = Some(secret.metadata.name);
+    spec.secret_digest = Some(patch::digest(&salted));
+    let created = create(api, &spec, trial, true)
+        .inspect_err(|_| drop(api.send("DELETE", &path, &Value::Null)))?;
+    let refer_to = |Metadata { name, uid, .. }: &Metadata| json!({"apiVersion": "podium.dev/v1", "kind": "MachineConfigPatch", "name": name, "uid": uid});
+    let owners: Value = created.iter().map(refer_to).collect();
     api.send("PATCH", &path, &json!({"metadata": {"ownerReferences": owners}}))?;
     Ok(created)
 }
 
 /// Creates the MachineConfigPatch under the next number, retrying if another administrator takes it. Returns `None`
 /// without creating it if it changes no machine and equals the latest stored patch.
-fn create(api: &Api, mut record: Value, has_changes: bool) -> anyhow::Result<Option<Value>> {
+fn create(
+    api: &Api,
+    spec: &PatchSpec,
+    trial: TrialArgs,
+    has_changes: bool,
+) -> anyhow::Result<Option<Metadata>> {
+    let annotations = json!({FORCE: trial.force.to_string(), REVERT_SECONDS: trial.revert_after.as_secs().to_string()});
+    let is_same = |stored: &PatchSpec| {
+        stored.patch == spec.patch
+            && stored.selector == spec.selector
+            && stored.machines == spec.machines
+    };
     loop {
-        let stored = api
-            .items(PATCHES)
+        let stored: Vec<MachineConfigPatch> = api
+            .items_as(PATCHES)
             .context("cannot list the config patches, which need Podium 0.3.0")?;
-        let is_same = |latest: &Value| {
-            ["patch", "selector"].iter().all(|field| latest["spec"][field] == record["spec"][field])
-                && object::list_at(latest, &["spec", "machines"])
-                    == object::list_at(&record, &["spec", "machines"])
-        };
-        if !has_changes && stored.last().is_some_and(is_same) {
+        if !has_changes && stored.last().is_some_and(|latest| is_same(&latest.spec)) {
             return Ok(None);
         }
-        record["metadata"]["name"] =
-            json!(choose_name(stored.last().map(object::name).unwrap_or_default()));
+        let name = choose_name(stored.last().map_or("", |latest| &latest.metadata.name));
+        let record = json!({
+            "apiVersion": "podium.dev/v1", "kind": "MachineConfigPatch",
+            "metadata": {"name": name, "annotations": annotations}, "spec": spec,
+        });
         let response =
             api.request("POST", PATCHES, "application/json", record.to_string().as_bytes())?;
         if response.status != 409 {
-            return api::json(&response).map(Some);
+            let created: PartialObject = api::decode(&api::json(&response)?)?;
+            return Ok(Some(created.metadata));
         }
     }
 }
@@ -90,7 +122,7 @@ fn choose_name(last: &str) -> String {
 }
 
 /// Describes a failed patch that one of these Nodes lacks, and that therefore holds up later patches.
-pub(super) fn find_failed(api: &Api, nodes: &[Value]) -> anyhow::Result<Option<String>> {
+pub(super) fn find_failed(api: &Api, nodes: &[WithJson<Node>]) -> anyhow::Result<Option<String>> {
     let mut machines = BTreeMap::new();
     for machine in api.items(MACHINES)?.iter().filter(|machine| !is_expelled(machine)) {
         machines.insert(object::name(machine).to_owned(), PatchProgress::read(machine)?);
@@ -105,7 +137,7 @@ pub(super) fn find_failed(api: &Api, nodes: &[Value]) -> anyhow::Result<Option<S
         });
         has_failed
             && nodes.iter().any(|node| {
-                selects(patch, node) && machines.get(object::name(node)).is_some_and(lacks_patch)
+                selects(patch, &node.json) && machines.get(node.name()).is_some_and(lacks_patch)
             })
     });
     Ok(failed.map(|patch| format!("the patch {0} has failed; see `podium why`, and run `kubectl delete machineconfigpatch {0}`", object::name(&patch))))

@@ -16,7 +16,7 @@ use super::super::apply::{self, Config, TrialArgs};
 use super::super::watch::{self, Observation};
 use super::record::{self, PATCHES};
 use super::{Change, Selection};
-use crate::cluster::objects::{MACHINES, NODES, Node};
+use crate::cluster::objects::{MACHINES, Metadata, NODES, Node, PartialObject, WithJson};
 use crate::cluster::rotate::retry;
 use crate::connect::Api;
 use crate::progress;
@@ -25,7 +25,7 @@ const STALL_TIMEOUT: Duration = Duration::from_mins(15);
 
 struct Rollout<'a> {
     api: &'a Api,
-    stored: &'a Value,
+    stored: &'a Metadata,
     changes: &'a [Change<'a>],
     options: TrialArgs,
     /// The API servers that responded before a change of the firewall.
@@ -45,7 +45,7 @@ struct Failure {
 /// Waits for the rollout. If it fails, this deletes the patch, and reverts the machines that have it.
 pub(super) fn watch(
     api: &Api,
-    stored: &Value,
+    stored: &Metadata,
     changes: &[Change<'_>],
     options: TrialArgs,
 ) -> anyhow::Result<()> {
@@ -70,11 +70,11 @@ pub(super) fn watch(
 /// Waits until the rollout ends. Returns its failure, if any, and the changes that were applied.
 fn follow<'a>(
     api: &'a Api,
-    stored: &'a Value,
+    stored: &'a Metadata,
     changes: &'a [Change<'a>],
     options: TrialArgs,
 ) -> anyhow::Result<(Option<Failure>, Vec<&'a Change<'a>>)> {
-    let name = object::name(stored);
+    let name = &stored.name;
     let mut servers = if changes.iter().any(changes_firewall) && !options.force {
         api.split()?
     } else {
@@ -100,9 +100,9 @@ fn follow<'a>(
 impl<'a> Rollout<'a> {
     /// Reads each machine's progress. The rollout is over once a machine has failed, or all have the patch.
     fn observe(&mut self) -> anyhow::Result<Observation<Option<Failure>>> {
-        let uid = object::uid(self.stored).to_owned();
-        let current = self.api.find(&format!("{PATCHES}/{}", object::name(self.stored)))?;
-        if current.is_none_or(|current| object::uid(&current) != uid) {
+        let Metadata { name, uid, .. } = self.stored;
+        let current: Option<PartialObject> = self.api.find_as(&format!("{PATCHES}/{name}"))?;
+        if current.is_none_or(|current| current.metadata.uid != *uid) {
             return Err(ExitReason::NotFound
                 .because("the patch was deleted; the machines that have it keep it"));
         }
@@ -114,8 +114,8 @@ impl<'a> Rollout<'a> {
             let name = object::name(&machine);
             let progress = PatchProgress::read(&machine)?;
             let change = self.changes.iter().find(|change| change.name == name);
-            let is_checked = progress.checked.contains(&uid);
-            if progress.applied.contains(&uid) {
+            let is_checked = progress.checked.contains(uid);
+            if progress.applied.contains(uid) {
                 if let Some(change) = change {
                     self.applied.push(change);
                 }
@@ -131,10 +131,8 @@ impl<'a> Rollout<'a> {
         }
         match (failure, wait_reason) {
             (None, Some(reason)) if reason.is_empty() => {
-                let mut nodes = self.api.items(NODES)?;
-                nodes.retain(|node| {
-                    self.changes.iter().any(|change| change.name == object::name(node))
-                });
+                let mut nodes: Vec<WithJson<Node>> = self.api.items_as(NODES)?;
+                nodes.retain(|node| self.changes.iter().any(|change| change.name == node.name()));
                 Ok(Observation::Pending(record::find_failed(self.api, &nodes)?.unwrap_or_default()))
             }
             (None, Some(reason)) => Ok(Observation::Pending(reason)),
@@ -194,7 +192,7 @@ fn store_reversal<'a>(
     api: &Api,
     change: &Change<'a>,
     options: TrialArgs,
-) -> anyhow::Result<(Value, Change<'a>)> {
+) -> anyhow::Result<(Metadata, Change<'a>)> {
     let Change { name, old, new, before, fields } = change;
     let active = super::when_settled(&Config::new(api, name), |active| Ok(active.clone()))?;
     let text = derive_reversal(old, new, &active.text)?;
@@ -223,7 +221,7 @@ fn derive_reversal(old: &str, new: &str, active: &str) -> anyhow::Result<String>
 
 fn finish_reversal(
     api: &Api,
-    stored: &Value,
+    stored: &Metadata,
     change: Change<'_>,
     options: TrialArgs,
 ) -> anyhow::Result<()> {
@@ -232,9 +230,8 @@ fn finish_reversal(
     failure.map_or(Ok(()), |failure| Err(anyhow!(failure.reason)))
 }
 
-fn delete(api: &Api, stored: &Value) -> anyhow::Result<()> {
-    retry(|| api.send("DELETE", &format!("{PATCHES}/{}", object::name(stored)), &Value::Null))
-        .map(drop)
+fn delete(api: &Api, stored: &Metadata) -> anyhow::Result<()> {
+    retry(|| api.send("DELETE", &format!("{PATCHES}/{}", stored.name), &Value::Null)).map(drop)
 }
 
 #[cfg(test)]
