@@ -8,13 +8,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::connect::ClusterArgs;
-use crate::connect::api::escaped;
+use crate::connect::api::{decode, escaped};
 use crate::{duration, output, progress};
-
-use super::objects::text;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -35,6 +34,16 @@ pub(crate) struct Options {
     cluster: ClusterArgs,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Session {
+    #[serde(rename = "pass")]
+    token: String,
+    user: String,
+    #[serde(rename = "ends")]
+    expiry: String,
+}
+
 /// Requests a dashboard session, and prints or opens its link.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.cluster.api(dir)?;
@@ -42,12 +51,11 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let session = api
         .send("POST", &path, &Value::Null)
         .with_context(|| format!("cannot create a login link for {}/page/", api.url()))?;
-    let link = build_link(&api.url(), text(&session, "/pass"), api.namespace());
-    let user = text(&session, "/user");
-    let expiry = text(&session, "/ends");
+    let Session { token, user, expiry } = decode(&session)?;
+    let link = build_link(&api.url(), &token, api.namespace());
     output::print_result(&json!({"link": link, "user": user, "ends": expiry}), &link)?;
     if !output::is_structured() {
-        let user = output::sanitize(user);
+        let user = output::sanitize(&user);
         let minutes = options.ttl.as_secs().div_ceil(duration::MINUTE);
         progress::note(format!(
             "Anyone with this link has read-only dashboard access as {user} for {minutes} min."

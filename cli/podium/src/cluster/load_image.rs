@@ -77,6 +77,12 @@ enum Source {
     Image(Reference, Option<Arc<File>>),
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct UnloadResponse {
+    was_loaded: bool,
+}
+
 /// Responses by machine name.
 type Responses<T> = Vec<(String, T)>;
 
@@ -120,10 +126,12 @@ pub(crate) fn unload(
     UnloadArgs { image, selection }: &UnloadArgs,
 ) -> anyhow::Result<()> {
     let api = selection.cluster.api(dir)?;
-    let unload =
-        |machine: &str| api.send("DELETE", &format_path(machine, Some(image)), &Value::Null);
+    let unload = |machine: &str| {
+        let response = api.send("DELETE", &format_path(machine, Some(image)), &Value::Null)?;
+        api::decode::<UnloadResponse>(&response)
+    };
     let responses = request_all(&select_machines(&api, &selection.machines)?, unload)?;
-    let unpinned = responses.iter().filter(|(_, response)| response["wasLoaded"] == true);
+    let unpinned = responses.iter().filter(|(_, response)| response.was_loaded);
     let unpinned: Vec<&str> = unpinned.map(|(machine, _)| machine.as_str()).collect();
     if unpinned.is_empty() {
         return Err(ExitReason::NotFound.because(format!(

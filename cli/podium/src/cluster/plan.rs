@@ -158,11 +158,9 @@ fn list_namespaces(request: &PlanRequest) -> BTreeSet<&str> {
     match request {
         PlanRequest::Delete { namespace, .. } => [namespace.as_str()].into(),
         PlanRequest::Apply { namespace, objects } => {
-            let explicit = objects.iter().map(|object| object["metadata"]["namespace"].as_str());
+            let explicit = objects.iter().map(podium_types::object::namespace);
             explicit
-                .map(|explicit| {
-                    explicit.filter(|explicit| !explicit.is_empty()).unwrap_or(namespace)
-                })
+                .map(|explicit| if explicit.is_empty() { namespace } else { explicit })
                 .collect()
         }
         _ => BTreeSet::new(),

@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use clap::Args;
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_diagnostics::service_path::{Outcome, PathInputs, Step, walk};
 use podium_types::backends::SERVICE_LABEL;
@@ -14,10 +13,11 @@ use podium_types::kind::resources;
 use podium_types::kinds;
 use podium_types::namespace::SYSTEM;
 use podium_types::selector::LabelSelector;
-use serde_json::json;
+use serde::Deserialize;
+use serde_json::{Value, json};
 
-use super::objects::{NODES, text};
-use crate::connect::api::escaped;
+use super::objects::{NODES, Pod, Service};
+use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
@@ -44,6 +44,19 @@ struct Target<'a> {
     name: &'a str,
     namespace: &'a str,
     port: Option<&'a str>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Workload {
+    spec: WorkloadSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct WorkloadSpec {
+    /// The input of [`LabelSelector::from_object`].
+    selector: Value,
 }
 
 /// Prints the trace. The exit code shows whether connections would fail.
@@ -82,22 +95,22 @@ fn find_pod(api: &Api, namespace: &str, argument: &str) -> anyhow::Result<String
         ExitReason::Usage.because(format!("{argument} is neither a pod nor a workload"))
     })?;
     let namespace = escaped(namespace);
-    let workload = api.read(&format!(
+    let workload: Workload = api.read_as(&format!(
         "/apis/{}/v1/namespaces/{namespace}/{}/{}",
         resource.group,
         resource.resource,
         escaped(name)
     ))?;
-    let selector = LabelSelector::from_object(&workload["spec"]["selector"])?.to_string();
-    let pods = api.items(&format!(
+    let selector = LabelSelector::from_object(&workload.spec.selector)?.to_string();
+    let pods: Vec<Pod> = api.items_as(&format!(
         "/api/v1/namespaces/{namespace}/pods?labelSelector={}",
         escaped(&selector)
     ))?;
     let pod = pods
-        .iter()
-        .max_by_key(|pod| is_ready(pod))
+        .into_iter()
+        .max_by_key(Pod::is_ready)
         .ok_or_else(|| ExitReason::NotFound.because(format!("{argument} has no pods")))?;
-    Ok(text(pod, "/metadata/name").to_owned())
+    Ok(pod.metadata.name)
 }
 
 fn without_kind<'a>(word: &'a str, kinds: &[&str]) -> &'a str {
@@ -159,7 +172,8 @@ fn read_inputs(
         nodes: if_allowed(api.items(NODES))?,
         ..PathInputs::default()
     };
-    let on_node = escaped(&format!("spec.nodeName={}", text(&inputs.pod, "/spec/nodeName")));
+    let node_name = decode::<Pod>(&inputs.pod)?.spec.node_name;
+    let on_node = escaped(&format!("spec.nodeName={node_name}"));
     let pods_on_node = api.items(&in_namespace(
         "/api/v1",
         pod_namespace,
@@ -176,9 +190,10 @@ fn read_inputs(
     inputs.policies =
         if_allowed(policies.collect::<anyhow::Result<Vec<_>>>())?.map(|lists| lists.concat());
     // The address of cluster DNS is at a fixed offset from that of the `kubernetes` Service.
-    let api_service = if_allowed(api.read("/api/v1/namespaces/default/services/kubernetes"))?;
+    let api_service =
+        if_allowed(api.read_as::<Service>("/api/v1/namespaces/default/services/kubernetes"))?;
     let api_address =
-        api_service.and_then(|service| text(&service, "/spec/clusterIP").parse::<Ipv4Addr>().ok());
+        api_service.and_then(|service| service.spec.cluster_ip.parse::<Ipv4Addr>().ok());
     inputs.names = api_address.map(|api_address| {
         IpAddr::V4(Ipv4Addr::from_bits(api_address.to_bits().wrapping_add(DNS_ADDRESS_OFFSET)))
     });

@@ -17,7 +17,7 @@ use podium_client::exit::ExitReason;
 use podium_client::https::HttpResponse;
 use serde_json::{Value, json};
 
-use super::objects::MACHINES;
+use super::objects::{MACHINES, Page, PartialObject};
 use crate::connect::{ClusterArgs, api};
 use crate::{output, progress};
 
@@ -84,14 +84,14 @@ fn collect(
         match fetch_redacted(get, path, redact) {
             Ok(list) => {
                 if path == MACHINES {
-                    machines = list_names(&list);
+                    machines = api::decode::<Page<PartialObject>>(&list)?.items;
                 }
                 bundle.add(&format!("objects/{name}.json"), &format!("{list:#}\n"))?;
             }
             Err(error) => writeln!(missing, "{name}: {error:#}")?,
         }
     }
-    for machine in machines {
+    for machine in machines.into_iter().map(|machine| machine.metadata.name) {
         match fetch_redacted(get, &format!("{MACHINES}/{machine}/report"), redaction::urls) {
             Ok(report) => {
                 bundle.add(&format!("machines/{machine}/report.json"), &format!("{report:#}\n"))?;
@@ -124,11 +124,6 @@ fn fetch_redacted(
     let mut value = api::json(&get(path)?)?;
     redact(&mut value);
     Ok(value)
-}
-
-fn list_names(list: &Value) -> Vec<String> {
-    let items = list["items"].as_array().into_iter().flatten();
-    items.filter_map(|item| Some(item.pointer("/metadata/name")?.as_str()?.to_owned())).collect()
 }
 
 /// The tar archive being written.

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::machine::read_config;
-use super::objects::{Machine, list_machines};
+use super::objects::{Machine, Metadata, WithJson, list_machines};
 use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{duration, output, secret};
@@ -97,8 +97,15 @@ enum TokenRole {
     Voter,
 }
 
-/// The fields of a JoinToken's spec that commands read.
+/// The fields of a JoinToken that commands read.
 #[derive(Default, Deserialize)]
+#[serde(default)]
+struct StoredToken {
+    metadata: Metadata,
+    spec: TokenSpec,
+}
+
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 struct TokenSpec {
     right: String,
@@ -109,11 +116,11 @@ struct TokenSpec {
     revoked: Option<String>,
 }
 
-impl TokenSpec {
-    /// A token that does not exist has the default spec.
-    fn read(token: &Value) -> anyhow::Result<Self> {
-        Ok(decode::<Option<Self>>(&token["spec"])?.unwrap_or_default())
-    }
+/// The limits in a JoinToken's spec. `None` is unlimited.
+struct LimitsSpec {
+    expires: Option<String>,
+    uses: Option<i64>,
+    approval: bool,
 }
 
 /// A row of `podium token list`.
@@ -142,10 +149,10 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
 }
 
 fn list(api: &Api) -> anyhow::Result<()> {
-    let tokens = api.items(TOKENS)?;
+    let tokens = api.items_as(TOKENS)?;
     let machines = list_machines(api)?;
-    let rows = tokens.iter().map(|token| build_row(token, &machines, Timestamp::now()));
-    let rows = rows.collect::<anyhow::Result<Vec<_>>>()?;
+    let rows: Vec<_> =
+        tokens.iter().map(|token| build_row(token, &machines, Timestamp::now())).collect();
     output::print_result(&json!({"tokens": rows}), format_rows(&rows))
 }
 
@@ -162,7 +169,7 @@ fn run_renew(
     RenewArgs { token, limits, no_approval }: &RenewArgs,
 ) -> anyhow::Result<()> {
     let name = &token.token;
-    let previous = TokenSpec::read(&api.find(&format_path(name))?.unwrap_or_default())?;
+    let previous = find(api, name)?.unwrap_or_default().view.spec;
     let limits =
         TokenLimits { approval: limits.approval || (previous.approval && !no_approval), ..*limits };
     renew(api, name, &limits)?;
@@ -182,18 +189,16 @@ fn create(api: &Api, arguments: &CreateArgs) -> anyhow::Result<()> {
     let config =
         arguments.config.as_deref().map(|file| build_join_config(&read_config(file)?, &token));
     let config = config.transpose()?;
-    let mut spec = arguments.limits.spec(0, Timestamp::now())?;
-    spec["publicKey"] = STANDARD.encode(JoinToken::new(&bytes).public()).into();
-    spec["right"] = match arguments.right {
-        TokenRole::Worker => WORKER.into(),
-        TokenRole::Voter => VOTER.into(),
+    let limits = arguments.limits.spec(0, Timestamp::now())?;
+    let right = match arguments.right {
+        TokenRole::Worker => WORKER,
+        TokenRole::Voter => VOTER,
     };
     let metadata = match &arguments.token {
         Some(name) => json!({"name": name}),
         None => json!({"generateName": "join-"}),
     };
-    let created = create_object(api, &metadata, spec)?;
-    let name = object::name(&created);
+    let name = create_object(api, &metadata, limits, right, Some(&JoinToken::new(&bytes)))?;
     let summary = config.clone().unwrap_or_else(|| {
         let limits = &arguments.limits;
         format!("# Token {name}, valid for {limits}. It is shown only once.\ncluster:\n  expect: 0\n  joinToken: {token}")
@@ -205,8 +210,10 @@ fn create(api: &Api, arguments: &CreateArgs) -> anyhow::Result<()> {
 fn renew(api: &Api, name: &str, limits: &TokenLimits) -> anyhow::Result<()> {
     match api.read(&format_path(name)) {
         Ok(token) => {
-            let mut spec = limits.spec(join_token::used(&token), Timestamp::now())?;
-            spec["revoked"] = Value::Null;
+            let LimitsSpec { expires, uses, approval } =
+                limits.spec(join_token::used(&token), Timestamp::now())?;
+            let spec =
+                json!({"expires": expires, "uses": uses, "approval": approval, "revoked": null});
             // The resourceVersion keeps the use count accurate and avoids undoing a concurrent revocation.
             let metadata = json!({"resourceVersion": object::resource_version(&token)});
             api.send("PATCH", &format_path(name), &json!({"metadata": metadata, "spec": spec}))?;
@@ -214,9 +221,8 @@ fn renew(api: &Api, name: &str, limits: &TokenLimits) -> anyhow::Result<()> {
         Err(error)
             if name == FOUNDING && matches!(ExitReason::of(&error), ExitReason::NotFound) =>
         {
-            let mut spec = limits.spec(0, Timestamp::now())?;
-            spec["right"] = VOTER.into();
-            create_object(api, &json!({"name": name}), spec)?;
+            let limits = limits.spec(0, Timestamp::now())?;
+            create_object(api, &json!({"name": name}), limits, VOTER, None)?;
         }
         Err(error) => return Err(explain_not_found(name, error)),
     }
@@ -226,10 +232,8 @@ fn renew(api: &Api, name: &str, limits: &TokenLimits) -> anyhow::Result<()> {
 /// Whether a reinstalled machine may use its token again: it has no revocation other than for that machine's own
 /// removal.
 pub(super) fn may_reopen(api: &Api, name: &str, machine: &str) -> anyhow::Result<bool> {
-    let Some(token) = api.find(&format_path(name))? else { return Ok(false) };
-    if TokenSpec::read(&token)?
-        .revoked
-        .is_some_and(|reason| reason != join_token::describe_removal(machine))
+    let Some(token) = find(api, name)? else { return Ok(false) };
+    if token.view.spec.revoked.is_some_and(|reason| reason != join_token::describe_removal(machine))
     {
         return Ok(false);
     }
@@ -250,31 +254,30 @@ pub(super) fn create_replacement(
     machine: &str,
     may_vote: bool,
 ) -> anyhow::Result<()> {
-    let approval = TokenSpec::read(&api.find(&format_path(revoked))?.unwrap_or_default())?.approval;
+    let approval = find(api, revoked)?.is_some_and(|token| token.spec.approval);
     let bytes = secret::random()?;
-    let mut spec =
-        TokenLimits { ttl: REINSTALL_TTL, uses: 1, approval }.spec(0, Timestamp::now())?;
-    spec["publicKey"] = STANDARD.encode(JoinToken::new(&bytes).public()).into();
-    spec["right"] = json!(if may_vote { VOTER } else { WORKER });
-    let created = create_object(api, &json!({"generateName": "join-"}), spec)?;
+    let limits = TokenLimits { ttl: REINSTALL_TTL, uses: 1, approval }.spec(0, Timestamp::now())?;
+    let right = if may_vote { VOTER } else { WORKER };
+    let metadata = json!({"generateName": "join-"});
+    let name = create_object(api, &metadata, limits, right, Some(&JoinToken::new(&bytes)))?;
     let token = URL_SAFE_NO_PAD.encode(bytes);
     output::print_result(
-        &json!({"machine": machine, "token": object::name(&created), "joinToken": token}),
+        &json!({"machine": machine, "token": name, "joinToken": token}),
         format!("cluster:\n  expect: 0\n  joinToken: {token}"),
     )
 }
 
 /// Lets a token admit one more machine within a day. It keeps its need for approval.
 pub(super) fn renew_once(api: &Api, name: &str) -> anyhow::Result<()> {
-    let token = api.find(&format_path(name))?.unwrap_or_default();
-    let spec = TokenSpec::read(&token)?;
+    let token = find(api, name)?.unwrap_or_default();
+    let spec = token.view.spec;
     let now = Timestamp::now();
     // Uses that an earlier call has added stay. Such a token expires within a day.
     let expires = spec.expires.and_then(|time| time.parse::<Timestamp>().ok());
     let is_recently_renewed =
         expires.is_some_and(|time| (now..=now + REINSTALL_TTL).contains(&time));
     let unused = match spec.uses {
-        Some(uses) if is_recently_renewed => (uses - join_token::used(&token)).max(0),
+        Some(uses) if is_recently_renewed => (uses - join_token::used(&token.json)).max(0),
         _ => 0,
     };
     let limits =
@@ -282,19 +285,35 @@ pub(super) fn renew_once(api: &Api, name: &str) -> anyhow::Result<()> {
     renew(api, name, &limits)
 }
 
-fn create_object(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {
+fn find(api: &Api, name: &str) -> anyhow::Result<Option<WithJson<StoredToken>>> {
+    api.find_as(&format_path(name))
+}
+
+/// Creates a JoinToken and returns its name. The founding token needs no `key`.
+fn create_object(
+    api: &Api,
+    metadata: &Value,
+    LimitsSpec { expires, uses, approval }: LimitsSpec,
+    right: &str,
+    key: Option<&JoinToken>,
+) -> anyhow::Result<String> {
+    let public_key = key.map(|key| STANDARD.encode(key.public()));
+    let mut spec = json!({
+        "right": right, "publicKey": public_key, "expires": expires, "uses": uses, "approval": approval,
+    });
     object::ensure_map(&mut spec).retain(|_, value| !value.is_null());
     let token = json!({"apiVersion": "podium.dev/v1", "kind": "JoinToken", "metadata": metadata, "spec": spec});
-    api.send("POST", TOKENS, &token).context("create the token")
+    let created = api.send("POST", TOKENS, &token).context("create the token")?;
+    Ok(decode::<StoredToken>(&created)?.metadata.name)
 }
 
 impl TokenLimits {
-    /// Builds the spec of a token that was already used `used` times. Unlimited fields are null.
-    fn spec(&self, used: i64, now: Timestamp) -> anyhow::Result<Value> {
+    /// Computes the limits of a token that was already used `used` times.
+    fn spec(&self, used: i64, now: Timestamp) -> anyhow::Result<LimitsSpec> {
         let end = now.checked_add(self.ttl).context("--ttl is too long")?;
         let expires = (!self.ttl.is_zero()).then(|| time::print_time(end));
         let uses = (self.uses > 0).then(|| used + i64::from(self.uses));
-        Ok(json!({"expires": expires, "uses": uses, "approval": self.approval}))
+        Ok(LimitsSpec { expires, uses, approval: self.approval })
     }
 }
 
@@ -343,17 +362,17 @@ fn explain_not_found(name: &str, error: anyhow::Error) -> anyhow::Error {
 
 /// Summarizes a join token for the list, with the number of machines that have joined with it.
 fn build_row<'a>(
-    token: &'a Value,
+    token: &'a WithJson<StoredToken>,
     machines: &[Machine],
     now: Timestamp,
-) -> anyhow::Result<Row<'a>> {
-    let name = object::name(token);
-    let TokenSpec { right, expires, approval, revoked, .. } = TokenSpec::read(token)?;
-    Ok(Row {
+) -> Row<'a> {
+    let name = token.metadata.name.as_str();
+    let TokenSpec { right, expires, approval, revoked, .. } = token.spec.clone();
+    Row {
         name,
-        state: join_token::state(token, now),
+        state: join_token::state(&token.json, now),
         right,
-        uses_left: join_token::uses_left(token),
+        uses_left: join_token::uses_left(&token.json),
         expires,
         approval,
         revoked,
@@ -361,7 +380,7 @@ fn build_row<'a>(
             .iter()
             .filter(|machine| machine.metadata.label(LABEL) == Some(name))
             .count(),
-    })
+    }
 }
 
 fn format_rows(rows: &[Row<'_>]) -> String {
@@ -389,15 +408,17 @@ mod tests {
     #[test]
     fn renewal_adds_uses_and_list_shows_token_state() {
         let limits = TokenLimits { ttl: Duration::from_secs(3600), uses: 2, approval: true };
-        let spec = limits.spec(5, Timestamp::UNIX_EPOCH).expect("terms");
-        let mut rack = json!({"metadata": {"name": "rack"}, "spec": spec, "status": {"used": 5}});
-        rack["spec"]["right"] = WORKER.into();
+        let LimitsSpec { expires, uses, approval } =
+            limits.spec(5, Timestamp::UNIX_EPOCH).expect("terms");
+        let spec = json!({"right": WORKER, "expires": expires, "uses": uses, "approval": approval});
+        let rack = json!({"metadata": {"name": "rack"}, "spec": spec, "status": {"used": 5}});
         let first =
             json!({"metadata": {"name": FOUNDING}, "spec": {"right": VOTER, "revoked": "lost"}});
         let machines = [json!({"metadata": {"labels": {LABEL: "rack"}}}), json!({})]
             .map(|machine| decode(&machine).unwrap());
-        let rows = [&first, &rack]
-            .map(|token| build_row(token, &machines, Timestamp::UNIX_EPOCH).unwrap());
+        let tokens = [first, rack].map(|token| decode(&token).unwrap());
+        let rows =
+            tokens.each_ref().map(|token| build_row(token, &machines, Timestamp::UNIX_EPOCH));
         let expected = "NAME           STATE    RIGHT   USES LEFT  EXPIRES               MACHINES
 founding       Revoked  Voter   any        never                 0         lost
 rack           Open     Worker  2          1970-01-01T01:00:00Z  1         requires approval

@@ -13,12 +13,11 @@ use clap::{Args, Subcommand};
 use podium_client::credentials::NewKey;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
-use podium_types::object;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::kubeconfig::build_portable_context;
-use super::objects::{Metadata, text};
+use super::objects::{Metadata, PartialObject, WithJson};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -110,6 +109,9 @@ struct Destination {
     replace: bool,
 }
 
+/// A Person. [`groups::read`] reads its groups from the JSON.
+type Person = WithJson<PartialObject>;
+
 /// A RoleBinding or ClusterRoleBinding.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -188,7 +190,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
         ),
         Command::List(cluster) => {
             let api = cluster.api(dir)?;
-            let people = api.items(PEOPLE)?;
+            let people = api.items_as(PEOPLE)?;
             let bindings = list_bindings(&api)?;
             let rows = build_rows(&people, &bindings);
             output::print_result(&json!({"users": rows}), format_rows(&rows))
@@ -213,7 +215,7 @@ fn grant(api: &Api, options: &GrantArgs) -> anyhow::Result<()> {
         "--namespace applies only to --role: a group has the same permissions for all its members"
     );
     check_roles(api, roles)?;
-    let person = api.read(&format!("{PEOPLE}/{name}"))?;
+    let person = api.read_as(&format!("{PEOPLE}/{name}"))?;
     groups::join(api, &person, groups)?;
     bind(api, options, &person)?;
     let memberships = groups.iter().map(|group| format!("group {group}"));
@@ -243,8 +245,8 @@ fn add(api: &Api, AddArgs { grant, out }: &AddArgs) -> anyhow::Result<()> {
     let out = out.check()?;
     check_roles(api, &grant.roles)?;
     let is_being_removed = || {
-        api.read(&format!("{PEOPLE}/{name}"))
-            .is_ok_and(|person| person["metadata"]["deletionTimestamp"].is_string())
+        api.read_as::<Person>(&format!("{PEOPLE}/{name}"))
+            .is_ok_and(|person| person.metadata.is_terminating())
     };
     progress::until(REMOVAL_TIMEOUT, POLL_INTERVAL, || Ok((!is_being_removed()).then_some(())))?;
     warn_of_bindings(api, name);
@@ -260,6 +262,7 @@ fn add(api: &Api, AddArgs { grant, out }: &AddArgs) -> anyhow::Result<()> {
         "the user {name} already exists: use `podium user grant` or `podium user kubeconfig`"
     );
     let user = api::json(&response).with_context(|| format!("add {name}"))?;
+    let user: Person = api::decode(&user)?;
     let outcome = groups::check_stored(&user, &grant.groups)
         .and_then(|()| bind(api, grant, &user))
         .and_then(|()| issue_kubeconfig(api, name, grant.namespaces.first().cloned(), out));
@@ -294,12 +297,10 @@ fn warn_of_bindings(api: &Api, name: &str) {
     }
 }
 
-fn bind(api: &Api, grant: &GrantArgs, user: &Value) -> anyhow::Result<()> {
+fn bind(api: &Api, grant: &GrantArgs, user: &Person) -> anyhow::Result<()> {
     let name = &grant.person.user;
     for role in &grant.roles {
-        for (path, binding) in
-            build_bindings(name, text(user, "/metadata/uid"), role, &grant.namespaces)
-        {
+        for (path, binding) in build_bindings(name, &user.metadata.uid, role, &grant.namespaces) {
             api.send("POST", &path, &binding)
                 .with_context(|| format!("bind {name} to the role {role}"))?;
         }
@@ -376,10 +377,10 @@ fn write_private(path: &Path, content: &str) -> anyhow::Result<()> {
 }
 
 /// Lists users with their groups and their own roles.
-fn build_rows<'a>(people: &'a [Value], bindings: &'a [Binding]) -> Vec<UserRow<'a>> {
+fn build_rows<'a>(people: &'a [Person], bindings: &'a [Binding]) -> Vec<UserRow<'a>> {
     let mut rows = Vec::new();
     for person in people {
-        let name = object::name(person);
+        let name = &person.metadata.name;
         let roles = bindings
             .iter()
             .filter(|binding| binding.has_user(name))
@@ -388,7 +389,7 @@ fn build_rows<'a>(people: &'a [Value], bindings: &'a [Binding]) -> Vec<UserRow<'
                 namespace: binding.namespace(),
             })
             .collect();
-        let removed = !text(person, "/metadata/deletionTimestamp").is_empty();
+        let removed = person.metadata.is_terminating();
         rows.push(UserRow { name, roles, groups: groups::read(person), removed });
     }
     rows
@@ -431,7 +432,8 @@ mod tests {
 
     #[test]
     fn user_list_shows_roles_and_namespaces() {
-        let users = ["anna", "bob", "carl"].map(|name| json!({"metadata": {"name": name}}));
+        let users = ["anna", "bob", "carl"]
+            .map(|name| api::decode(&json!({"metadata": {"name": name}})).unwrap());
         let in_cluster = build_bindings("anna", "1", "view", &[]);
         let in_namespaces =
             build_bindings("bob", "2", "edit", &["shop".to_owned(), "test".to_owned()]);

@@ -1,6 +1,7 @@
 //! `podium image load IMAGE`: pulls an image into an archive on this host, with the credentials of `docker login` or
 //! `podman login`.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -8,8 +9,9 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
 use podium_images::{Config, Credential, Platform, Reference};
-use serde_json::Value;
+use serde::Deserialize;
 
+use crate::connect::api::decode;
 use crate::progress;
 
 /// The key under which Docker stores the login for Docker Hub.
@@ -64,10 +66,26 @@ fn config_files() -> impl Iterator<Item = PathBuf> {
     docker.map(|directory| directory.join("config.json")).into_iter().chain(podman)
 }
 
+/// The fields of a Docker config that select credential helpers.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct HelperConfig {
+    cred_helpers: BTreeMap<String, String>,
+    creds_store: String,
+}
+
+/// The output of a credential helper.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct HelperLogin {
+    username: String,
+    secret: String,
+}
+
 /// The credential helper that a Docker config selects for `server`.
 fn find_helper(config: &str, server: &str) -> Option<String> {
-    let config: Value = serde_json::from_str(config).ok()?;
-    let name = config["credHelpers"][server].as_str().or(config["credsStore"].as_str())?;
+    let config: HelperConfig = decode(&serde_json::from_str(config).ok()?).ok()?;
+    let name = config.cred_helpers.get(server).unwrap_or(&config.creds_store);
     (!name.is_empty()).then(|| format!("docker-credential-{name}"))
 }
 
@@ -81,12 +99,11 @@ fn run_helper(mut helper: Command, server: &str) -> anyhow::Result<Option<Creden
         return Ok(None);
     }
     ensure!(output.status.success(), "{}", output.status);
-    let login: Value = serde_json::from_slice(&output.stdout).context("its output is not JSON")?;
-    let field =
-        |name: &str| login[name].as_str().filter(|value| !value.is_empty()).map(str::to_owned);
-    Ok(field("Username")
-        .zip(field("Secret"))
-        .map(|(username, password)| Credential { username, password }))
+    let login = serde_json::from_slice(&output.stdout).context("its output is not JSON")?;
+    // Other JSON counts as no login. A decoding error could quote the secret.
+    let HelperLogin { username, secret } = decode(&login).unwrap_or_default();
+    let is_complete = !username.is_empty() && !secret.is_empty();
+    Ok(is_complete.then_some(Credential { username, password: secret }))
 }
 
 #[cfg(test)]

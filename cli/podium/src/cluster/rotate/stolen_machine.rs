@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use podium_backup::wire::{BACK_UP_LATER, BACK_UP_NOW};
+use podium_types::kinds::podium::backup_plan::BackupPlan;
 use podium_types::kinds::podium::join_token::LABEL;
 use podium_types::kinds::podium::machine::WAS_ELIGIBLE;
 use podium_types::object;
@@ -209,8 +210,8 @@ fn choose_key_file(machine: &str) -> PathBuf {
 /// Lists what the user must do after the loss of a voter.
 fn list_voter_tasks(api: &Api) -> anyhow::Result<Vec<String>> {
     let mut tasks = Vec::new();
-    for plan in api.items("/apis/podium.dev/v1/backupplans")? {
-        if let Some(secret) = plan["spec"]["s3"]["secretName"].as_str() {
+    for plan in api.items_as::<BackupPlan>("/apis/podium.dev/v1/backupplans")? {
+        if let Some(secret) = plan.spec.s3.map(|bucket| bucket.secret_name) {
             tasks.push(format!("Replace the bucket credentials in the Secret kube-system/{secret} now: they can delete all backups."));
         }
     }

@@ -4,16 +4,17 @@ use anyhow::Context as _;
 use podium_client::exit::ExitReason;
 use podium_types::kinds::podium::person;
 use podium_types::object;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::PEOPLE;
+use super::{PEOPLE, Person};
 use crate::connect::Api;
+use crate::connect::api::decode;
 
-pub(super) fn read(person: &Value) -> Vec<String> {
-    person::groups(person).map(str::to_owned).collect()
+pub(super) fn read(person: &Person) -> Vec<String> {
+    person::groups(&person.json).map(str::to_owned).collect()
 }
 
-pub(super) fn join(api: &Api, person: &Value, added: &[String]) -> anyhow::Result<()> {
+pub(super) fn join(api: &Api, person: &Person, added: &[String]) -> anyhow::Result<()> {
     if added.is_empty() {
         return Ok(());
     }
@@ -25,7 +26,7 @@ pub(super) fn join(api: &Api, person: &Value, added: &[String]) -> anyhow::Resul
 }
 
 pub(super) fn leave(api: &Api, name: &str, removed: &[String]) -> anyhow::Result<()> {
-    let person = api.read(&format!("{PEOPLE}/{name}"))?;
+    let person = api.read_as(&format!("{PEOPLE}/{name}"))?;
     let mut groups = read(&person);
     if let Some(group) = removed.iter().find(|group| !groups.contains(group)) {
         let message = format!("{name} is not in the group {group:?}, and nothing was changed");
@@ -36,7 +37,7 @@ pub(super) fn leave(api: &Api, name: &str, removed: &[String]) -> anyhow::Result
 }
 
 /// Fails if the API server has ignored the groups, as an earlier release does.
-pub(super) fn check_stored(person: &Value, groups: &[String]) -> anyhow::Result<()> {
+pub(super) fn check_stored(person: &Person, groups: &[String]) -> anyhow::Result<()> {
     anyhow::ensure!(
         read(person) == groups,
         "--group requires Podium 0.4.0; upgrade the cluster first"
@@ -45,12 +46,12 @@ pub(super) fn check_stored(person: &Value, groups: &[String]) -> anyhow::Result<
 }
 
 /// Replaces the groups, unless the Person has changed since it was read.
-fn write(api: &Api, person: &Value, groups: &[String]) -> anyhow::Result<()> {
-    let name = object::name(person);
-    let metadata = json!({"resourceVersion": object::resource_version(person)});
+fn write(api: &Api, person: &Person, groups: &[String]) -> anyhow::Result<()> {
+    let name = &person.metadata.name;
+    let metadata = json!({"resourceVersion": object::resource_version(&person.json)});
     let patch = json!({"metadata": metadata, "spec": {"groups": groups}});
     let updated = api
         .send("PATCH", &format!("{PEOPLE}/{name}"), &patch)
         .with_context(|| format!("change the groups of {name}"))?;
-    check_stored(&updated, groups)
+    check_stored(&decode(&updated)?, groups)
 }
