@@ -10,6 +10,7 @@ mod exec;
 pub(crate) mod files;
 mod findings;
 mod helper;
+mod network_policy;
 mod protection;
 mod route_inputs;
 mod shared_hosts;
@@ -19,7 +20,6 @@ mod system_workload;
 #[cfg(test)]
 mod tests;
 mod tools;
-mod views;
 mod volumes;
 
 use std::path::{Path, PathBuf};

@@ -1,29 +1,37 @@
-//! The parts of API objects that several commands read.
+//! The parts of API objects that commands read, with one type for each kind.
 //!
-//! A cluster may run an older or a newer release, so every field is optional, and enumerations are strings. These types
-//! are never written back: a command that updates an object changes its JSON, which keeps the unknown fields.
-//! [`WithJson`] holds both forms.
+//! A cluster may run an older or a newer release, and the source of an import may be any Kubernetes cluster. Every field
+//! is therefore optional, and enumerations are strings. These types are never written back: a command that updates an
+//! object changes its JSON, which keeps the unknown fields. [`WithJson`] holds both forms.
 
+mod condition;
+mod container;
 mod machine;
 mod metadata;
 mod node;
 mod pod;
+mod service;
 mod storage;
 mod trouble;
 mod with_json;
+mod workload;
 
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::connect::Api;
 
+pub(crate) use condition::{Condition, Conditions};
+pub(crate) use container::{Container, ContainerStatus};
 pub(crate) use machine::Machine;
-pub(crate) use metadata::Metadata;
+pub(crate) use metadata::{Metadata, Reference};
 pub(crate) use node::{Node, Resources};
 pub(crate) use pod::{Pod, PodState};
-pub(crate) use storage::{Claim, ClaimSpec, Storage};
+pub(crate) use service::{Service, ServicePort};
+pub(crate) use storage::{Claim, ClaimSpec, Storage, StorageClass};
 pub(crate) use trouble::{Log, Subject, Trouble};
 pub(crate) use with_json::WithJson;
+pub(crate) use workload::Workload;
 
 /// API path of the Machine collection.
 pub(crate) const MACHINES: &str = "/apis/podium.dev/v1/machines";
@@ -55,22 +63,6 @@ pub(crate) struct ListMetadata {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Service {
-    pub(crate) metadata: Metadata,
-    pub(crate) spec: ServiceSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct ServiceSpec {
-    #[serde(rename = "clusterIP")]
-    pub(crate) cluster_ip: String,
-    #[serde(rename = "clusterIPs")]
-    pub(crate) cluster_ips: Vec<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
 struct Lease {
     spec: LeaseSpec,
 }
@@ -79,24 +71,6 @@ struct Lease {
 #[serde(default, rename_all = "camelCase")]
 struct LeaseSpec {
     holder_identity: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Condition {
-    pub(crate) r#type: String,
-    pub(crate) status: String,
-    pub(crate) message: String,
-}
-
-impl Condition {
-    pub(crate) fn is_true(&self) -> bool {
-        self.status == "True"
-    }
-
-    fn is_ready(&self) -> bool {
-        self.r#type == "Ready" && self.is_true()
-    }
 }
 
 pub(crate) fn list_machines(api: &Api) -> anyhow::Result<Vec<Machine>> {
@@ -142,6 +116,13 @@ mod tests {
         assert_eq!(machine.spec.voting.as_deref(), Some("AddedLater"));
         assert_eq!(machine.status.version, "");
         assert!(machine.is_ready() && !machine.is_voter());
+    }
+
+    #[test]
+    fn claim_tolerates_a_numeric_size() {
+        let claim =
+            json!({"spec": {"volumeName": "v", "resources": {"requests": {"storage": 1024}}}});
+        assert_eq!(decode::<Claim>(&claim).unwrap().spec.volume_name.as_deref(), Some("v"));
     }
 
     #[test]

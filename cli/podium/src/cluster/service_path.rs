@@ -13,10 +13,9 @@ use podium_types::kind::resources;
 use podium_types::kinds;
 use podium_types::namespace::SYSTEM;
 use podium_types::selector::LabelSelector;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::objects::{NODES, Pod, Service};
+use super::objects::{NODES, Pod, Service, Workload};
 use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
@@ -44,19 +43,6 @@ struct Target<'a> {
     name: &'a str,
     namespace: &'a str,
     port: Option<&'a str>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Workload {
-    spec: WorkloadSpec,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct WorkloadSpec {
-    /// The input of [`LabelSelector::from_object`].
-    selector: Value,
 }
 
 /// Prints the trace. The exit code shows whether connections would fail.

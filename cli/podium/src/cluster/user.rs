@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::kubeconfig::build_portable_context;
-use super::objects::{Metadata, PartialObject, WithJson};
+use super::objects::{Metadata, PartialObject, Reference, WithJson};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -119,13 +119,6 @@ struct Binding {
     metadata: Metadata,
     role_ref: Reference,
     subjects: Vec<Reference>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Reference {
-    kind: String,
-    name: String,
 }
 
 /// A row of `podium user list`.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use podium_compose::{Project, Settings, Stack, names};
+use podium_compose::{Project, Settings, Stack};
 use podium_types::version_gate::Version;
 use serde::Serialize;
 use serde_json::json;
@@ -17,13 +17,13 @@ use serde_json::json;
 use super::build::Builder;
 use super::images::{self, ImageReports};
 use super::namespace::{self, CONTENTS, KEPT_WHILE_USED, Namespace, if_permitted, may_create};
-use super::objects::{self, CLAIM, Claim, Object, WORKLOADS};
+use super::objects::{CLAIM, Object, WORKLOADS};
 use super::plan::{self, Action, Change, Plan, Planner};
 use super::ports::{self, Pool};
 use super::project::{self, HostFiles, ProjectArgs, Warnings};
 use super::rollout::{Outcome, Rollout};
 use super::{StackArgs, neighbours, obsolete, registry, remove};
-use crate::cluster::objects::list_machines;
+use crate::cluster::objects::{Claim, Workload, list_machines};
 use crate::{duration, output, progress};
 
 /// The first release whose nodes know the annotations of a stack.
@@ -171,7 +171,8 @@ impl Deployment<'_> {
         let mut settings = Settings {
             volume_size_bytes: self.options.project.volume_size,
             allows_empty_volumes: self.options.empty_volumes,
-            is_restricted: metadata.label("pod-security.kubernetes.io/enforce") == "restricted",
+            is_restricted: metadata.label("pod-security.kubernetes.io/enforce")
+                == Some("restricted"),
             address_pool: self.pool.choose(&live),
             pull_secret: has_pull_secret.then(|| registry::SECRET.to_owned()),
             prefers_images: self.options.no_build,
@@ -234,8 +235,7 @@ impl Deployment<'_> {
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let mut images = BTreeMap::new();
         for build in &stack.builds {
-            let mut running =
-                live.iter().filter_map(Object::as_workload).map(objects::Workload::image);
+            let mut running = live.iter().filter_map(Object::as_workload).map(Workload::image);
             match running.find(|image| image.starts_with(&format!("{}:", build.repository))) {
                 Some(image) => drop(images.insert(build.service.clone(), image.to_owned())),
                 None => ensure!(
@@ -356,7 +356,7 @@ impl Deployment<'_> {
             progress::note(format!(
                 "kept {}, which the project does not use ({})",
                 claim.describe(),
-                claim.metadata.annotation(names::SOURCE)
+                claim.metadata.source()
             ));
         }
         remove::prune_unused(self.namespace, &plan.obsolete, !stack.builds.is_empty(), deadline)?;

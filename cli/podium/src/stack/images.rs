@@ -13,11 +13,12 @@ use podium_types::image_volumes::{IMAGE_VOLUMES, Mismatch};
 use serde_json::{Value, json};
 
 use super::namespace::{Namespace, POLL_INTERVAL, collection_path};
-use super::objects::{self, Object, Pod, WORKLOADS};
+use super::objects::{Object, WORKLOADS};
 use super::plan::Plan;
 use super::project::warn;
 use super::runs::{self, Run, Target};
 use super::state::PULL_FAILURES;
+use crate::cluster::objects::{self, Pod};
 use crate::connect::api::decode;
 use crate::{output, progress};
 

@@ -8,9 +8,10 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::namespace::{Namespace, if_permitted, list_kinds};
-use super::objects::{CLAIM, Claim, Object, Pod, WORKLOADS};
+use super::objects::{CLAIM, Object, WORKLOADS};
 use super::ports;
 use super::state::ServiceState;
+use crate::cluster::objects::{Claim, Pod};
 use crate::connect::Api;
 use crate::output;
 
@@ -145,7 +146,7 @@ fn describe_pod(pod: &Pod) -> PodRow<'_> {
         _ if pod.metadata.is_terminating() => "Terminating",
         (Some(reason), _) => reason,
         (None, "Running") if status.started != Some(true) => "Starting",
-        (None, "Running") if !pod.status.conditions.is_true("Ready") => "Unhealthy",
+        (None, "Running") if !pod.is_ready() => "Unhealthy",
         (None, phase) => phase,
     };
     PodRow {
@@ -154,14 +155,14 @@ fn describe_pod(pod: &Pod) -> PodRow<'_> {
         image: Some(&pod.container().image),
         machine: Some(&pod.spec.node_name),
         state,
-        restarts: status.restart_count,
+        restarts: pod.restarts(),
     }
 }
 
 fn describe_claim(claim: &Claim) -> VolumeRow<'_> {
     VolumeRow {
         claim: &claim.metadata.name,
-        source: claim.metadata.annotation(names::SOURCE),
+        source: claim.metadata.source(),
         size: claim.size(),
         state: &claim.status.phase,
     }

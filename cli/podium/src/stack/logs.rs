@@ -11,7 +11,7 @@ use podium_compose::names;
 
 use super::StackArgs;
 use super::namespace::Namespace;
-use super::objects::Pod;
+use crate::cluster::objects::Pod;
 use crate::connect::{Api, api};
 use crate::{output, progress};
 

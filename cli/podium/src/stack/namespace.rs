@@ -10,7 +10,8 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use super::objects::{CLAIM, Object, Pod, Service, WORKLOADS, Workload};
+use super::objects::{CLAIM, Object, WORKLOADS};
+use crate::cluster::objects::{Pod, Service, Trouble, Workload};
 use crate::connect::Api;
 use crate::connect::api::{self, decode, escaped};
 use crate::progress;
@@ -39,14 +40,6 @@ struct AccessReview {
 #[serde(default)]
 struct AccessReviewStatus {
     allowed: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Trouble {
-    severity: String,
-    cause: String,
-    next: String,
 }
 
 /// The keys of a Secret or ConfigMap.
@@ -224,7 +217,7 @@ impl Namespace<'_> {
     /// Returns the cluster's diagnosis of an object, unless that is fine.
     pub(super) fn diagnose(&self, kind: &str, name: &str) -> Option<String> {
         let path = self.path("Trouble", &format!("{}.{name}", kind.to_ascii_lowercase()));
-        let Trouble { severity, cause, next } = self.api.read_as(&path).ok()?;
+        let Trouble { severity, cause, next, .. } = self.api.read_as(&path).ok()?;
         (severity != "Fine").then(|| format!("  {cause}\n  Next: {next}"))
     }
 }

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use podium_compose::{ExternalNetwork, PublishedPort, Stack, names};
+use podium_compose::{ExternalNetwork, PublishedPort, Stack};
 use podium_types::k8s::api::networking::v1::{NetworkPolicyPeer, NetworkPolicySpec};
 use serde::Deserialize;
 
 use super::namespace::{Namespace, POLICY, if_permitted, list_kinds};
-use super::objects::{CLAIM, Metadata, Object};
+use super::objects::{CLAIM, Object};
 use super::project::warn;
+use crate::cluster::objects::Metadata;
 use crate::connect::api::decode;
 
 #[derive(Default, Deserialize)]
@@ -162,8 +163,7 @@ pub(super) fn warn_of_renamed_stack(
             other_claims.iter().any(|claim| {
                 claim.metadata.stack() == other_stack
                     && claim.name() == new_claim.name()
-                    && claim.metadata.annotation(names::SOURCE)
-                        == new_claim.metadata.annotation(names::SOURCE)
+                    && claim.metadata.source() == new_claim.metadata.source()
             })
         };
         if new_claims.iter().all(has_counterpart) {
@@ -177,6 +177,7 @@ pub(super) fn warn_of_renamed_stack(
 
 #[cfg(test)]
 mod tests {
+    use podium_compose::names;
     use serde_json::{Value, json};
 
     use super::*;

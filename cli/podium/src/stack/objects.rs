@@ -1,21 +1,15 @@
-//! The parts of API objects that the stack commands read.
-//!
-//! Every field is optional and enumerations are strings, because the cluster may run another release. These types are
-//! never written back: an update starts from [`Object::json`], which keeps the unknown fields.
+//! The objects of a stack: an object of any kind, and the accessors that apply only to stacks.
 
-mod pod;
-mod workload;
-
-use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use podium_compose::names;
-use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::cluster::objects::{
+    Claim, Container, ContainerStatus, Metadata, Pod, Service, Workload,
+};
 use crate::connect::api::decode;
-pub(super) use pod::Pod;
-pub(super) use workload::Workload;
 
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
 pub(super) const WORKLOADS: [&str; 3] = ["Deployment", "DaemonSet", "Job"];
@@ -38,106 +32,6 @@ enum View {
     Service(Box<Service>),
     Workload(Box<Workload>),
     Other,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct Metadata {
-    pub(super) name: String,
-    pub(super) namespace: String,
-    pub(super) uid: String,
-    pub(super) generation: u64,
-    pub(super) owner_references: Vec<Reference>,
-    labels: BTreeMap<String, String>,
-    annotations: BTreeMap<String, String>,
-    deletion_timestamp: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(super) struct Reference {
-    pub(super) kind: String,
-    pub(super) name: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-pub(crate) struct Conditions(Vec<Condition>);
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct Condition {
-    r#type: String,
-    status: String,
-    reason: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(super) struct Service {
-    pub(super) metadata: Metadata,
-    pub(super) spec: ServiceSpec,
-    status: ServiceStatus,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(super) struct ServiceSpec {
-    pub(super) r#type: String,
-    pub(super) ports: Vec<ServicePort>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct ServicePort {
-    pub(super) port: i32,
-    pub(super) protocol: String,
-    pub(super) node_port: Option<i32>,
-    pub(super) target_port: IntOrString,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ServiceStatus {
-    load_balancer: LoadBalancerStatus,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct LoadBalancerStatus {
-    ingress: Vec<LoadBalancerIngress>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct LoadBalancerIngress {
-    ip: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(super) struct Claim {
-    pub(super) metadata: Metadata,
-    pub(super) spec: ClaimSpec,
-    pub(super) status: ClaimStatus,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(super) struct ClaimSpec {
-    pub(super) storage_class_name: String,
-    resources: ClaimResources,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-struct ClaimResources {
-    requests: BTreeMap<String, String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
-pub(super) struct ClaimStatus {
-    pub(super) phase: String,
 }
 
 impl TryFrom<Value> for Object {
@@ -205,28 +99,24 @@ impl Object {
 }
 
 impl Metadata {
-    /// Returns an annotation's value, or an empty string.
-    pub(super) fn annotation(&self, key: &str) -> &str {
-        self.annotations.get(key).map_or("", String::as_str)
-    }
-
-    /// Returns a label's value, or an empty string.
-    pub(super) fn label(&self, key: &str) -> &str {
-        self.labels.get(key).map_or("", String::as_str)
-    }
-
     /// Returns the stack whose label the object has, or an empty string.
     pub(super) fn stack(&self) -> &str {
-        self.label(names::STACK)
+        self.label(names::STACK).unwrap_or_default()
     }
 
     /// Returns the Compose service whose label the object has, or an empty string.
     pub(super) fn service(&self) -> &str {
-        self.label(names::SERVICE)
+        self.label(names::SERVICE).unwrap_or_default()
     }
 
-    pub(super) fn is_terminating(&self) -> bool {
-        self.deletion_timestamp.is_some()
+    /// Returns the revision of a pod or pod template, or an empty string.
+    pub(super) fn revision(&self) -> &str {
+        self.annotation(names::REVISION).unwrap_or_default()
+    }
+
+    /// Returns the Compose volume, directory or file that a claim stands for, or an empty string.
+    pub(super) fn source(&self) -> &str {
+        self.annotation(names::SOURCE).unwrap_or_default()
     }
 
     /// Whether the object is part of the stack. One with an owner has only inherited the label.
@@ -235,42 +125,39 @@ impl Metadata {
     }
 }
 
-impl Conditions {
-    pub(super) fn is_true(&self, r#type: &str) -> bool {
-        self.0.iter().any(|condition| condition.r#type == r#type && condition.status == "True")
-    }
-
-    pub(super) fn has_reason(&self, reason: &str) -> bool {
-        self.0.iter().any(|condition| condition.reason == reason)
-    }
-}
-
 impl Service {
-    /// Lists the addresses of its load balancer.
-    pub(super) fn list_addresses(&self) -> impl Iterator<Item = &str> {
-        self.status.load_balancer.ingress.iter().map(|ingress| ingress.ip.as_str())
-    }
-
-    pub(super) fn has_address(&self) -> bool {
-        !self.status.load_balancer.ingress.is_empty()
-    }
-
     /// Returns the AddressPool that it requests, or an empty string.
     pub(super) fn address_pool(&self) -> &str {
-        self.metadata.annotation(names::ADDRESS_POOL)
-    }
-
-    /// Whether it has the node port that `port` asks for.
-    pub(super) fn holds_node_port(&self, port: &ServicePort) -> bool {
-        port.node_port.is_some()
-            && self.spec.ports.iter().any(|held| held.node_port == port.node_port)
+        self.metadata.annotation(names::ADDRESS_POOL).unwrap_or_default()
     }
 }
 
-impl Claim {
-    /// Returns the requested size, or an empty string.
-    pub(super) fn size(&self) -> &str {
-        self.spec.resources.requests.get("storage").map_or("", String::as_str)
+/// The pods of a stack have one container.
+impl Pod {
+    /// Returns the first container, or an empty one.
+    pub(super) fn container(&self) -> &Container {
+        static EMPTY: LazyLock<Container> = LazyLock::new(Container::default);
+        self.spec.containers.first().unwrap_or(&EMPTY)
+    }
+
+    /// Returns the first container's status, which is empty until the node has reported it.
+    pub(super) fn container_status(&self) -> &ContainerStatus {
+        static EMPTY: LazyLock<ContainerStatus> = LazyLock::new(ContainerStatus::default);
+        self.status.container_statuses.first().unwrap_or(&EMPTY)
+    }
+
+    pub(super) fn restarts(&self) -> u64 {
+        self.container_status().restart_count.try_into().unwrap_or_default()
+    }
+}
+
+impl Workload {
+    pub(super) fn revision(&self) -> &str {
+        self.spec.template.metadata.revision()
+    }
+
+    pub(super) fn image(&self) -> &str {
+        &self.spec.template.container().image
     }
 }
 

@@ -8,8 +8,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::namespace::{CONTENTS, Namespace, collection_path, if_permitted};
-use super::objects::{CLAIM, Object, Reference, Service, WORKLOADS, Workload};
+use super::objects::{CLAIM, Object, WORKLOADS};
 use super::project::Warnings;
+use crate::cluster::objects::{Reference, Service, Workload};
 use crate::connect::api;
 
 const JSON: &str = "application/json";
@@ -431,7 +432,7 @@ mod tests {
     #[test]
     fn only_the_stacks_own_active_objects_are_obsolete() {
         let mut owned = object("ConfigMap", "copy", "shop");
-        owned.metadata.owner_references.push(Reference::default());
+        owned.metadata.owner_references = api::decode(&json!([{"kind": "Deployment"}])).unwrap();
         let live = [
             object("Deployment", "web", "shop"),
             object("Job", "web", "shop"),

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::namespace::{Namespace, POLL_INTERVAL, collection_path, may_create};
-use super::objects::{Object, Pod, Service, ServicePort};
+use super::objects::Object;
+use crate::cluster::objects::{Pod, Service, ServicePort};
 use crate::connect::api::decode;
 use crate::progress;
 

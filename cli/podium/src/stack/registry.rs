@@ -6,9 +6,10 @@ use podium_compose::{Stack, names};
 use podium_images::Reference;
 use serde_json::{Map, json};
 
-use super::objects::{Object, Workload};
+use super::objects::Object;
 use super::project::Warnings;
 use crate::cluster::load_image;
+use crate::cluster::objects::Workload;
 use crate::connect::api::decode;
 
 pub(super) const SECRET: &str = "stack-registry-auth";

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use podium_compose::names;
 use serde_json::{Value, json};
 
 use super::StackArgs;
 use super::namespace::{KEPT_WHILE_USED, NETWORKING, Namespace, may_create};
-use super::objects::{CLAIM, Object, WORKLOADS, Workload};
+use super::objects::{CLAIM, Object, WORKLOADS};
 use super::ports::Pool;
 use crate::cluster::load_image;
+use crate::cluster::objects::Workload;
 use crate::confirm::Confirmation;
 use crate::connect::api::decode;
 use crate::{duration, output, progress};
@@ -47,7 +47,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             progress::note(format!(
                 "the data of {} ({}) will be deleted",
                 claim.describe(),
-                claim.metadata.annotation(names::SOURCE)
+                claim.metadata.source()
             ));
         }
         options.confirmation.require("Delete these volumes?")?;

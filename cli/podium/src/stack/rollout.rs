@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use podium_client::exit::ExitReason;
-use podium_compose::{Workload, names};
+use podium_compose::Workload;
 use serde_json::json;
 
 use super::images::ImageReports;
 use super::namespace::{Namespace, POLL_INTERVAL};
-use super::objects::{self, Object, Pod, WORKLOADS};
+use super::objects::{Object, WORKLOADS};
 use super::plan::{Action, Change, Plan};
 use super::state::{Phase, ServiceState};
 use super::{obsolete, remove, runs};
+use crate::cluster::objects::{self, Pod};
 use crate::connect::api;
 use crate::{output, progress};
 
@@ -186,7 +187,7 @@ fn record_job_images(
         let job_pods = ServiceState::new(job, pods).pods;
         let mut image_ids = job_pods.into_iter().map(|pod| &pod.container_status().image_id);
         if let Some(image_id) = image_ids.find(|id| !id.is_empty())
-            && job.metadata.annotation(runs::IMAGE_ID).is_empty()
+            && job.metadata.annotation(runs::IMAGE_ID).is_none_or(str::is_empty)
         {
             let patch = json!({"metadata": {"annotations": {runs::IMAGE_ID: image_id}}});
             namespace.patch("Job", job.name(), &patch)?;
@@ -284,8 +285,8 @@ impl<'a> Service<'a> {
         });
         let Some(workload) = found else { return Some("was deleted during the deployment") };
         let state = ServiceState::new(workload, pods);
-        let rolls_back =
-            workload.metadata.annotation(podium_types::feature_annotations::ROLL_BACK) == "true";
+        let rolls_back = workload.metadata.annotation(podium_types::feature_annotations::ROLL_BACK)
+            == Some("true");
         if workload.revision() != self.workload.revision {
             self.is_rolled_back = rolls_back;
             return Some(if rolls_back {
@@ -368,8 +369,7 @@ impl<'a> Service<'a> {
     fn describe_pods(&self, namespace: &Namespace<'_>, pods: &[Pod]) -> Vec<String> {
         let mut lines =
             Vec::from_iter(namespace.diagnose(self.workload.object.kind(), self.name()));
-        let is_new =
-            |pod: &&Pod| pod.metadata.annotation(names::REVISION) == self.workload.revision;
+        let is_new = |pod: &&Pod| pod.metadata.revision() == self.workload.revision;
         let Some(pod) = pods.iter().rfind(is_new) else { return lines };
         let path = format!("{}/log?tailLines={LOG_LINES}", namespace.path("Pod", pod.name()));
         // A container that has not started has no log.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::objects::{Pod, Workload};
 use super::state::ServiceState;
+use crate::cluster::objects::{Pod, Workload};
 
 /// The annotation of a Job with the image ID that it has run. It outlasts the Job's pods.
 pub(super) const IMAGE_ID: &str = "podium.dev/stack-image-id";
@@ -64,7 +64,7 @@ pub(super) fn list_targets<'a>(workload: &'a Workload, pods: &'a [Pod]) -> Vec<T
     }
     let mut started =
         pods.iter().filter(|pod| !pod.metadata.is_terminating() && !read_image_id(pod).is_empty());
-    let recorded_id = workload.metadata.annotation(IMAGE_ID);
+    let recorded_id = workload.metadata.annotation(IMAGE_ID).unwrap_or_default();
     if recorded_id.is_empty() {
         // Only the pods of an earlier revision have started, as after a failed update.
         let earlier = started.find(|pod| pod.metadata.service() == workload.name());

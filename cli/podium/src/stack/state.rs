@@ -1,9 +1,9 @@
 //! The state of a service, from its workload and pods. Does no I/O.
 
-use podium_compose::{Condition, names};
+use podium_compose::Condition;
 use podium_types::image_volumes::Mismatch;
 
-use super::objects::{Pod, Workload};
+use crate::cluster::objects::{Pod, Workload};
 
 /// The reasons for which a container waits for an image that the node cannot get.
 pub(super) const PULL_FAILURES: [&str; 4] =
@@ -53,7 +53,7 @@ impl<'a> ServiceState<'a> {
     pub(super) fn new(workload: &'a Workload, pods: impl IntoIterator<Item = &'a Pod>) -> Self {
         let current = pods.into_iter().filter(|Pod { metadata, .. }| {
             metadata.service() == workload.name()
-                && metadata.annotation(names::REVISION) == workload.revision()
+                && metadata.revision() == workload.revision()
                 && !metadata.is_terminating()
         });
         Self { workload, pods: current.collect() }
@@ -61,9 +61,8 @@ impl<'a> ServiceState<'a> {
 
     pub(super) fn phase(&self) -> Phase {
         let Workload { kind, metadata, spec, status } = self.workload;
-        let ready =
-            self.pods.iter().filter(|pod| pod.status.conditions.is_true("Ready")).count() as u64;
-        let is_observed = status.observed_generation >= metadata.generation;
+        let ready = self.pods.iter().filter(|pod| pod.is_ready()).count() as u64;
+        let is_observed = status.observed_generation >= metadata.generation.unwrap_or_default();
         let all_equal = |wanted: u64, counts: &[u64]| {
             is_observed && ready >= wanted && counts.iter().all(|count| *count == wanted)
         };
@@ -96,7 +95,7 @@ impl<'a> ServiceState<'a> {
     }
 
     pub(super) fn restarts(&self) -> u64 {
-        self.pods.iter().map(|pod| pod.container_status().restart_count).sum()
+        self.pods.iter().map(|pod| pod.restarts()).sum()
     }
 
     /// Identifies the runs of the containers that have not passed their health check yet.
@@ -105,9 +104,7 @@ impl<'a> ServiceState<'a> {
             let status = pod.container_status();
             status.is_running() && status.started == Some(false)
         });
-        starting
-            .map(|pod| format!("{}/{}", pod.name(), pod.container_status().restart_count))
-            .collect()
+        starting.map(|pod| format!("{}/{}", pod.name(), pod.restarts())).collect()
     }
 
     /// Returns the volumes that the image needs, if a node refuses to start a container without them.
@@ -136,6 +133,7 @@ impl<'a> ServiceState<'a> {
 
 #[cfg(test)]
 mod tests {
+    use podium_compose::names;
     use serde_json::{Value, json};
 
     use super::*;

@@ -11,10 +11,9 @@ use podium_types::storage::BOUND_BY_CONTROLLER;
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
-use super::findings::{Findings, Verdict};
+use super::findings::{Findings, Verdict, describe_undecodable};
 use super::source::Contents;
-use super::views::{Subject, describe_undecodable};
-use crate::cluster::objects::{list, text};
+use crate::cluster::objects::{Reference, list, text};
 use crate::connect::api::decode;
 
 /// Parts of the finalizers that nothing would remove here.
@@ -109,7 +108,7 @@ fn remove_subjects(
     accounts: &BTreeSet<ObjectKey>,
 ) -> Vec<String> {
     let own_namespace = object::namespace(binding).to_owned();
-    let is_imported = |Subject { kind, name, namespace }: &Subject| {
+    let is_imported = |Reference { kind, name, namespace }: &Reference| {
         let namespace = match kind.as_str() {
             "ServiceAccount" => namespace.as_deref().or(Some(&own_namespace)),
             "Group" => name.strip_prefix("system:serviceaccounts:"),
@@ -129,7 +128,7 @@ fn remove_subjects(
     subjects.retain(|subject| {
         let description = match decode(subject) {
             Ok(subject) if is_imported(&subject) => return true,
-            Ok(Subject { kind, name, namespace }) => {
+            Ok(Reference { kind, name, namespace }) => {
                 let scope = namespace.map(|namespace| format!("{namespace}/")).unwrap_or_default();
                 format!("the {kind} {scope}{name}, which is not imported")
             }

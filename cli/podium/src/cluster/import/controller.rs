@@ -12,9 +12,9 @@ use podium_types::kind::resources;
 use podium_types::{ObjectKey, namespace, object};
 use serde_json::Value;
 
+use super::findings::describe_undecodable;
 use super::source::Contents;
-use super::views::{Container, describe_undecodable};
-use crate::cluster::objects::{list, text};
+use crate::cluster::objects::{Container, list, text};
 use crate::connect::api::decode;
 pub(super) use address::{find_private_annotation, has_private_word};
 pub(super) use traefik::{GROUPS as TRAEFIK_GROUPS, restricts_all_clients};
@@ -168,7 +168,7 @@ impl<'a> Controller<'a> {
     pub(super) fn uses_node_ports(&self) -> bool {
         let Ok(Container { ports, .. }) = decode(self.container) else { return true };
         workload::find_template(self.workload)["spec"]["hostNetwork"] == true
-            || ports.iter().any(|port| [80, 443].contains(&port.host_port))
+            || ports.iter().any(|port| matches!(port.host_port, Some(80 | 443)))
     }
 
     fn read_flag(&self, flag: &str) -> Option<&'a str> {

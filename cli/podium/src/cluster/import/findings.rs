@@ -96,3 +96,8 @@ impl Findings {
         format!("{table}{} objects need no change.\n", self.unchanged)
     }
 }
+
+/// Describes an object that cannot be decoded, for a finding.
+pub(super) fn describe_undecodable(name: &str, error: &anyhow::Error) -> String {
+    format!("{name}, which cannot be decoded ({})", error.root_cause())
+}

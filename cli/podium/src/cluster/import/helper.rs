@@ -7,15 +7,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use podium_std_ext::MutexExt as _;
 use podium_types::object;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
 use super::exec::{Exec, Input};
 use super::tools::{PROGRAM, Tool};
-use crate::cluster::objects::Metadata;
+use crate::cluster::objects::Pod;
 use crate::connect::Api;
 use crate::connect::api::{decode, escaped};
 use crate::progress;
@@ -38,47 +36,6 @@ pub(super) struct Helper<'h, 'a> {
     helpers: &'h Helpers<'a>,
     api: &'a Api,
     path: String,
-}
-
-/// The fields of a temporary pod that show whether it starts.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Pod {
-    metadata: Metadata,
-    spec: PodSpec,
-    status: PodStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodSpec {
-    scheduling_gates: Vec<IgnoredAny>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodStatus {
-    phase: String,
-    conditions: Vec<Message>,
-    container_statuses: Vec<ContainerStatus>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ContainerStatus {
-    state: ContainerState,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct ContainerState {
-    waiting: Message,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Message {
-    message: String,
 }
 
 impl<'a> Helpers<'a> {
@@ -222,9 +179,9 @@ impl Drop for Helper<'_, '_> {
 }
 
 fn describe_delay(Pod { status, .. }: &Pod) -> &str {
-    let waiting = status.container_statuses.first().map(|container| &container.state.waiting);
-    let details = waiting.into_iter().chain(status.conditions.first());
-    let mut messages = details.map(|detail| detail.message.as_str());
+    let waiting = status.container_statuses.first().map(|status| &status.state.waiting.message);
+    let condition = status.conditions.first().map(|condition| &condition.message);
+    let mut messages = waiting.into_iter().chain(condition).map(String::as_str);
     messages.find(|message| !message.is_empty()).unwrap_or("(see its Events)")
 }
 

@@ -14,9 +14,8 @@ use super::exec::Input;
 use super::helper::{self, Helper, Helpers, format_collection, format_path};
 use super::simulate::Placement;
 use super::tools::{DEFAULT_IMAGE, LIST_FILES, REMOVE_FILES, TAR_IMAGE, Tool};
-use super::views::{Claim, StorageClass};
 use crate::cluster::object_restore::DataSource;
-use crate::cluster::objects::{NODES, Pod};
+use crate::cluster::objects::{Claim, NODES, Pod, StorageClass};
 use crate::connect::Api;
 use crate::connect::api::{decode, escaped};
 use crate::progress;
@@ -160,7 +159,7 @@ impl<'a> Copier<'a> {
         writer["spec"]["nodeSelector"] = workload["nodeSelector"].clone();
         writer["spec"]["tolerations"] = workload["tolerations"].clone();
         writer["spec"]["affinity"] = json!({"nodeAffinity": workload["affinity"]["nodeAffinity"]});
-        let Claim { spec } = decode(claim)?;
+        let Claim { spec, .. } = decode(claim)?;
         let class: Option<StorageClass> = self.destination.find_as(&format!(
             "/apis/storage.k8s.io/v1/storageclasses/{}",
             escaped(&spec.storage_class_name)
@@ -222,7 +221,7 @@ impl<'a> Copier<'a> {
 
     /// Sets the new volume's reclaim policy to Retain if the original has that.
     fn keep_reclaim_policy(&self, item: &Item, claim: &Value) -> anyhow::Result<()> {
-        let Claim { spec } = decode(&item.original)?;
+        let Claim { spec, .. } = decode(&item.original)?;
         let original =
             ObjectKey::new(resources::PERSISTENT_VOLUMES, "", spec.volume_name.unwrap_or_default());
         if !self.source_objects.get(&original).is_some_and(trash::is_retained) {

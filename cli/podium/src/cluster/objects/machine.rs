@@ -5,7 +5,7 @@ use podium_types::kinds::podium::allotment::DiskCapacity;
 use podium_types::kinds::podium::machine::PendingMachine;
 use serde::Deserialize;
 
-use super::{Condition, Metadata};
+use super::{Conditions, Metadata};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -45,7 +45,7 @@ pub(crate) struct MachineStatus {
     pub(crate) room: Vec<DiskCapacity>,
     /// Set while the machine has an encrypted store.
     pub(crate) store_key: Option<StoreKey>,
-    conditions: Vec<Condition>,
+    conditions: Conditions,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -87,7 +87,7 @@ impl Machine {
 
     /// Whether the machine itself reports that it is ready. Its Node shows whether the cluster hears from it.
     pub(crate) fn is_ready(&self) -> bool {
-        self.status.conditions.iter().any(Condition::is_ready)
+        self.status.conditions.is_true("Ready")
     }
 
     pub(crate) fn is_voter(&self) -> bool {

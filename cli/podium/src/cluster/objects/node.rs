@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::machine::Address;
-use super::{Condition, Metadata};
+use super::{Conditions, Metadata};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -26,7 +26,7 @@ pub(crate) struct NodeStatus {
     pub(crate) allocatable: Resources,
     pub(crate) addresses: Vec<Address>,
     pub(crate) node_info: NodeInfo,
-    conditions: Vec<Condition>,
+    conditions: Conditions,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -50,6 +50,6 @@ impl Node {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.status.conditions.iter().any(Condition::is_ready)
+        self.status.conditions.is_true("Ready")
     }
 }

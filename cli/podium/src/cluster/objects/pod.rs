@@ -1,10 +1,13 @@
 //! A Pod, as commands read it.
 
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
-use super::{Condition, Metadata};
+use super::{Conditions, Container, ContainerStatus, Metadata};
 
-#[derive(Debug, Default, Deserialize)]
+/// A pod, or a pod template.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Pod {
     pub(crate) metadata: Metadata,
@@ -12,56 +15,59 @@ pub(crate) struct Pod {
     pub(crate) status: PodStatus,
 }
 
-#[derive(Debug, Default, Deserialize)]
+/// The fields of type [`Value`] are only copied to other pods.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PodSpec {
     /// Empty until the pod is scheduled.
     pub(crate) node_name: String,
+    pub(crate) restart_policy: String,
+    pub(crate) host_network: bool,
+    pub(crate) image_pull_secrets: Value,
+    pub(crate) node_selector: Value,
+    pub(crate) affinity: Affinity,
+    pub(crate) scheduling_gates: Vec<IgnoredAny>,
     pub(crate) containers: Vec<Container>,
+    volumes: Vec<Volume>,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct Container {
-    pub(crate) name: String,
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct Affinity {
+    pub(crate) node_affinity: Value,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Volume {
+    persistent_volume_claim: Option<ClaimSource>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ClaimSource {
+    claim_name: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct PodStatus {
-    phase: String,
+    pub(crate) phase: String,
+    pub(crate) message: String,
+    #[serde(rename = "hostIP")]
+    pub(crate) host_ip: Option<String>,
     #[serde(rename = "podIP")]
     pub(crate) pod_ip: String,
     #[serde(rename = "podIPs")]
     pub(crate) pod_ips: Vec<PodIp>,
-    conditions: Vec<Condition>,
-    container_statuses: Vec<ContainerStatus>,
+    pub(crate) conditions: Conditions,
+    pub(crate) container_statuses: Vec<ContainerStatus>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct PodIp {
     pub(crate) ip: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct ContainerStatus {
-    ready: bool,
-    restart_count: i64,
-    state: ContainerState,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct ContainerState {
-    waiting: Waiting,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-struct Waiting {
-    reason: String,
 }
 
 /// A pod's status columns, as in `kubectl get pods`.
@@ -77,8 +83,17 @@ pub(crate) struct PodState {
 }
 
 impl Pod {
+    pub(crate) fn name(&self) -> &str {
+        &self.metadata.name
+    }
+
+    pub(crate) fn list_claims(&self) -> impl Iterator<Item = &str> {
+        let sources = self.spec.volumes.iter().flat_map(|volume| &volume.persistent_volume_claim);
+        sources.map(|source| source.claim_name.as_str())
+    }
+
     pub(crate) fn is_ready(&self) -> bool {
-        self.status.conditions.iter().any(Condition::is_ready)
+        self.status.conditions.is_true("Ready")
     }
 
     pub(crate) fn has_terminated(&self) -> bool {
@@ -88,7 +103,7 @@ impl Pod {
     pub(crate) fn summarize(&self) -> PodState {
         let containers = &self.status.container_statuses;
         let mut waiting_reasons =
-            containers.iter().map(|container| &container.state.waiting.reason);
+            containers.iter().filter_map(|container| container.state.waiting.reason.as_ref());
         let status: &str = if self.metadata.is_terminating() {
             "Terminating"
         } else {

@@ -1,28 +1,48 @@
-//! PersistentVolumeClaims, Allotments and ReplicatedVolumes, as commands read them.
+//! PersistentVolumeClaims, StorageClasses, Allotments and ReplicatedVolumes, as commands read them.
+
+use std::collections::BTreeMap;
 
 use podium_types::kinds::podium::allotment::RepairStatus;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::Metadata;
 
 /// A PersistentVolumeClaim.
-#[derive(Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Claim {
+    pub(crate) metadata: Metadata,
     pub(crate) spec: ClaimSpec,
     pub(crate) status: PhaseStatus,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct ClaimSpec {
     pub(crate) volume_name: Option<String>,
+    pub(crate) storage_class_name: String,
+    resources: ClaimResources,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct ClaimResources {
+    /// Quantities, each a string or a number.
+    requests: BTreeMap<String, Value>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct PhaseStatus {
     pub(crate) phase: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct StorageClass {
+    pub(crate) provisioner: String,
+    pub(crate) volume_binding_mode: String,
 }
 
 /// An Allotment or a ReplicatedVolume.
@@ -62,6 +82,13 @@ pub(crate) struct StorageStatus {
     /// Only in a ReplicatedVolume, as is `copies`.
     pub(crate) serving: bool,
     copies: Vec<PhaseStatus>,
+}
+
+impl Claim {
+    /// Returns the requested size if it is a string, and otherwise an empty string.
+    pub(crate) fn size(&self) -> &str {
+        self.spec.resources.requests.get("storage").and_then(Value::as_str).unwrap_or_default()
+    }
 }
 
 impl Storage {

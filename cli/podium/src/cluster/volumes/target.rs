@@ -34,7 +34,7 @@ impl ClaimArgs {
     pub(super) fn resolve(&self, api: &Api) -> anyhow::Result<Target> {
         let namespace = self.namespace.as_deref().unwrap_or(api.namespace()).to_owned();
         let claim = self.claim.trim_start_matches("pvc/").to_owned();
-        let Claim { spec, status } = api.read_as(&format_claim_path(&namespace, &claim))?;
+        let Claim { spec, status, .. } = api.read_as(&format_claim_path(&namespace, &claim))?;
         let ("Bound", Some(volume)) = (status.phase.as_str(), spec.volume_name) else {
             return Err(
                 ExitReason::Trouble.because(format!("PVC {namespace}/{claim} is not bound"))

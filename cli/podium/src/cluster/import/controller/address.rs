@@ -8,11 +8,11 @@ use podium_types::{GroupResource, ObjectKey, object};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::super::findings::describe_undecodable;
+use super::super::network_policy::{NetworkPolicy, Peer, PolicyPort};
 use super::super::protection::is_network_rule;
-use super::super::views::{
-    Container, NetworkPolicy, Peer, PolicyPort, Service, describe_undecodable,
-};
 use super::{Contents, Controller, Settings};
+use crate::cluster::objects::{Container, Service};
 use crate::connect::api::decode;
 
 /// Words that mark a class, a Gateway or a load balancer as one for a private network.
@@ -168,10 +168,14 @@ fn restricts_clients(policies: &[NetworkPolicy], container: &Container) -> bool 
     let rules = policies.iter().flat_map(|policy| &policy.spec.ingress);
     let open_rules = rules.filter(|rule| rule.from.is_empty() || rule.from.iter().any(is_everyone));
     let is_open = |names: &[&str]| {
-        let declared = container.ports.iter().find(|port| names.contains(&port.name.as_str()));
+        let mut ports = container.ports.iter();
+        let declared =
+            ports.find(|port| port.name.as_deref().is_some_and(|name| names.contains(&name)));
         let matches_declared = |port: &PolicyPort| match (&port.port, declared) {
             (Some(IntOrString::Int(number)), Some(declared)) => *number == declared.container_port,
-            (Some(IntOrString::String(name)), Some(declared)) => *name == declared.name,
+            (Some(IntOrString::String(name)), Some(declared)) => {
+                declared.name.as_ref() == Some(name)
+            }
             (None, _) | (_, None) => false,
         };
         open_rules.clone().any(|rule| {

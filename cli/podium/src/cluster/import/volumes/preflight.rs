@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 
 use super::{Copier, format_name};
 use crate::cluster::import::helper::format_collection;
-use crate::cluster::import::views::{Claim, StorageClass};
-use crate::cluster::objects::{Machine, list_machines};
+use crate::cluster::objects::{Claim, Machine, StorageClass, list_machines};
 use crate::cluster::plan;
 use crate::connect::api::decode;
 

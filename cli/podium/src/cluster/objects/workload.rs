@@ -1,7 +1,7 @@
-//! A Deployment, DaemonSet or Job, as the stack commands read it.
+//! A Deployment, DaemonSet, Job, ReplicaSet or StatefulSet, as commands read it.
 
-use podium_compose::names;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::{Conditions, Metadata, Pod};
 
@@ -17,15 +17,17 @@ pub(crate) struct Workload {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct WorkloadSpec {
-    /// Only a Deployment has it.
+    /// Zero for a DaemonSet or Job.
     pub(crate) replicas: u64,
+    /// The input of `LabelSelector::from_object`.
+    pub(crate) selector: Value,
     pub(crate) template: Pod,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct WorkloadStatus {
-    pub(crate) observed_generation: u64,
+    pub(crate) observed_generation: i64,
     pub(crate) conditions: Conditions,
     // The counts of a Deployment.
     pub(crate) replicas: u64,
@@ -40,13 +42,5 @@ pub(crate) struct WorkloadStatus {
 impl Workload {
     pub(crate) fn name(&self) -> &str {
         &self.metadata.name
-    }
-
-    pub(crate) fn revision(&self) -> &str {
-        self.spec.template.metadata.annotation(names::REVISION)
-    }
-
-    pub(crate) fn image(&self) -> &str {
-        &self.spec.template.container().image
     }
 }
