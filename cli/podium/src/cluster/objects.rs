@@ -17,7 +17,6 @@ mod with_json;
 mod workload;
 
 use serde::Deserialize;
-use serde_json::Value;
 
 use crate::connect::Api;
 
@@ -85,16 +84,6 @@ pub(crate) fn list_nodes(api: &Api) -> anyhow::Result<Vec<Node>> {
 pub(crate) fn find_leader(api: &Api) -> Option<String> {
     let lease: Lease = api.read_as(LEADER).ok()?;
     Some(lease.spec.holder_identity).filter(|leader| !leader.is_empty())
-}
-
-/// Returns the string at a JSON pointer, or an empty string.
-pub(crate) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
-    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// Returns the array at a JSON pointer, or an empty slice.
-pub(crate) fn list<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
-    value.pointer(pointer).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! Schema surface: the machine config, the `podium.dev` kinds, and the built-in API resources.
 
+use podium_types::object::items;
 use podium_types::resource::Verb;
 use podium_types::{kinds, openapi};
 use serde_json::{Value, json};
 
 use super::{Surface, repository};
-use crate::cluster::objects::list;
 
 /// A test in `podium-init` keeps the schema file equal to the config types.
 #[test]
@@ -67,7 +67,7 @@ fn add_schema(surface: &mut Surface, path: &str, schema: &Value, document: &Valu
             "properties" => {
                 for (name, field) in value.as_object().into_iter().flatten() {
                     let path = format!("{path}.{name}");
-                    let is_optional = !list(schema, "/required").contains(&json!(name));
+                    let is_optional = !items(schema, "required").contains(&json!(name));
                     surface.add(&path, is_optional.then(|| "optional".to_owned()));
                     add_schema(surface, &path, field, document);
                 }

@@ -7,13 +7,14 @@ use podium_restore::{Mark, Objects, Origin, find_role, is_default_role, workload
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
 use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+use podium_types::object::{items, text};
 use podium_types::storage::BOUND_BY_CONTROLLER;
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
 use super::findings::{Findings, Verdict, describe_undecodable};
 use super::source::Contents;
-use crate::cluster::objects::{Reference, list, text};
+use crate::cluster::objects::Reference;
 use crate::connect::api::decode;
 
 /// Parts of the finalizers that nothing would remove here.
@@ -95,9 +96,12 @@ fn remove_finalizers(object: &mut Value) -> Vec<String> {
     else {
         return Vec::new();
     };
-    let removed = finalizers
-        .extract_if(.., |name| FOREIGN_FINALIZERS.iter().any(|part| text(name, "").contains(part)));
-    removed.map(|name| format!("it loses the finalizer {}", text(&name, ""))).collect()
+    let removed = finalizers.extract_if(.., |name| {
+        FOREIGN_FINALIZERS.iter().any(|part| name.as_str().unwrap_or_default().contains(part))
+    });
+    removed
+        .map(|name| format!("it loses the finalizer {}", name.as_str().unwrap_or_default()))
+        .collect()
 }
 
 /// Removes the subjects that are not imported, because the same name may be another identity here. Also removes those
@@ -163,12 +167,14 @@ fn describe_static_claim(claim: &Value, existing: &Objects) -> Option<String> {
 }
 
 fn list_storage_classes(object: &Value) -> Vec<ObjectKey> {
-    let ephemeral = list(workload::find_template(object), "/spec/volumes")
+    let ephemeral = items(&workload::find_template(object)["spec"], "volumes")
         .iter()
         .map(|volume| &volume["ephemeral"]["volumeClaimTemplate"]);
-    let claims = list(object, "/spec/volumeClaimTemplates").iter().chain(ephemeral).chain([object]);
-    let names =
-        claims.map(|claim| text(claim, "/spec/storageClassName")).filter(|name| !name.is_empty());
+    let claims =
+        items(&object["spec"], "volumeClaimTemplates").iter().chain(ephemeral).chain([object]);
+    let names = claims
+        .map(|claim| text(&claim["spec"], "storageClassName"))
+        .filter(|name| !name.is_empty());
     names.map(|name| ObjectKey::new(resources::STORAGE_CLASSES, "", name)).collect()
 }
 

@@ -11,13 +11,13 @@ use podium_types::gateway::{
 };
 use podium_types::kind::resources;
 use podium_types::kinds::podium::address_pool;
+use podium_types::object::{items, text};
 use podium_types::{GroupResource, ObjectKey, kinds, namespace, object, trash};
 use serde_json::Value;
 
 use super::controller::{Controller, Software, TRAEFIK_GROUPS};
 use super::findings::{Findings, Verdict};
 use super::source::{Contents, find_definition, list_granted_groups};
-use crate::cluster::objects::{list, text};
 
 /// Parts of image names, with the feature that makes them unnecessary.
 const ADD_ONS: [(&str, &str); 6] = [
@@ -156,11 +156,11 @@ fn takes_node_ports(key: &ObjectKey, object: &Value, existing: &Objects) -> bool
             && automatic_pools.all(|(_, pool)| pool["spec"]["nodeAddresses"] == true);
         return key.namespace == namespace::SYSTEM
             && gets_node_addresses
-            && list(object, "/spec/ports").iter().any(|port| is_web(&port["port"]));
+            && items(&object["spec"], "ports").iter().any(|port| is_web(&port["port"]));
     }
-    let mut ports = list(workload::find_template(object), "/spec/containers")
+    let mut ports = items(&workload::find_template(object)["spec"], "containers")
         .iter()
-        .flat_map(|container| list(container, "/ports"));
+        .flat_map(|container| items(container, "ports"));
     let has_web_host_port =
         !trash::is_history(&key.resource, object) && ports.any(|port| is_web(&port["hostPort"]));
     has_web_host_port
@@ -171,9 +171,9 @@ fn takes_node_ports(key: &ObjectKey, object: &Value, existing: &Objects) -> bool
 fn find_relation(contents: &Contents, key: &ObjectKey, object: &Value) -> Option<&'static str> {
     if contents.is_part_of_release(object) {
         Some("it is a part of an imported Helm release")
-    } else if list(object, "/subjects")
+    } else if items(object, "subjects")
         .iter()
-        .any(|subject| contents.has_namespace(text(subject, "/namespace")))
+        .any(|subject| contents.has_namespace(text(subject, "namespace")))
     {
         Some("it grants permissions to an imported ServiceAccount")
     } else {
@@ -194,10 +194,10 @@ fn list_controlled_groups<'a>(contents: &'a Contents, existing: &'a Objects) -> 
         })
         .collect();
     let binds_workload_account = |binding: &&Value| {
-        list(binding, "/subjects").iter().any(|subject| {
+        items(binding, "subjects").iter().any(|subject| {
             workload_accounts.contains(&(
                 subject["namespace"].as_str().unwrap_or(object::namespace(binding)),
-                text(subject, "/name"),
+                text(subject, "name"),
             ))
         })
     };
@@ -210,9 +210,9 @@ fn list_controlled_groups<'a>(contents: &'a Contents, existing: &'a Objects) -> 
 
 /// Returns the built-in feature that replaces a workload.
 pub(super) fn find_add_on(object: &Value) -> Option<&'static str> {
-    let containers = list(workload::find_template(object), "/spec/containers");
+    let containers = items(&workload::find_template(object)["spec"], "containers");
     let runs =
-        |part: &str| containers.iter().any(|container| text(container, "/image").contains(part));
+        |part: &str| containers.iter().any(|container| text(container, "image").contains(part));
     ADD_ONS.iter().find(|(parts, _)| parts.split(' ').any(runs)).map(|(_, feature)| *feature)
 }
 
@@ -221,7 +221,7 @@ fn check_add_on(key: &ObjectKey, object: &Value) -> Option<(Verdict, String)> {
     if let Some(feature) = find_add_on(object) {
         return Some((Verdict::Replaced, format!("by {feature}; leave it out")));
     }
-    let (verdict, detail) = match (&*key.resource.group, text(object, "/kind")) {
+    let (verdict, detail) = match (&*key.resource.group, text(object, "kind")) {
         ("helm.cattle.io", _) => (
             Verdict::CannotWork,
             "it needs the Helm controller of k3s; manage the release with helm",
@@ -247,7 +247,7 @@ fn check_add_on(key: &ObjectKey, object: &Value) -> Option<(Verdict, String)> {
 /// Lists the host paths, annotations, addresses and access modes that an object will not get here.
 fn list_problems(object: &Value, existing: &Objects) -> Vec<String> {
     let template = workload::find_template(object);
-    let host_paths = list(template, "/spec/volumes")
+    let host_paths = items(&template["spec"], "volumes")
         .iter()
         .filter_map(|volume| volume["hostPath"]["path"].as_str());
     let mut problems: Vec<String> = host_paths
@@ -263,13 +263,13 @@ fn list_problems(object: &Value, existing: &Objects) -> Vec<String> {
     {
         problems.push("it gets no address until you create an AddressPool".to_owned());
     }
-    let is_shared =
-        list(object, "/spec/accessModes").iter().any(|mode| text(mode, "").ends_with("Many"));
-    let exists = |resource, name_pointer| {
-        existing.contains_key(&ObjectKey::new(resource, "", text(object, name_pointer)))
+    let mut modes = items(&object["spec"], "accessModes").iter().filter_map(Value::as_str);
+    let is_shared = modes.any(|mode| mode.ends_with("Many"));
+    let exists = |resource, field| {
+        existing.contains_key(&ObjectKey::new(resource, "", text(&object["spec"], field)))
     };
-    let has_class_or_volume = exists(resources::STORAGE_CLASSES, "/spec/storageClassName")
-        || exists(resources::PERSISTENT_VOLUMES, "/spec/volumeName");
+    let has_class_or_volume = exists(resources::STORAGE_CLASSES, "storageClassName")
+        || exists(resources::PERSISTENT_VOLUMES, "volumeName");
     if is_shared && !has_class_or_volume {
         problems.push("for access from several nodes, first create its class with a driver that can share volumes".to_owned());
     }

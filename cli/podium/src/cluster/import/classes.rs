@@ -8,13 +8,13 @@ use podium_types::gateway::annotations::{NGINX, find_nginx};
 use podium_types::gateway::{self, CONTROLLER, GATEWAY_CLASSES, GATEWAYS, class};
 use podium_types::kind::resources;
 use podium_types::kinds::networking::{ingress, ingress_class};
+use podium_types::object::{items, text};
 use podium_types::{ObjectKey, namespace, object};
 use serde_json::{Value, json};
 
 use super::controller::{Controller, Settings, Software, has_private_word, read_controller};
 use super::findings::{Findings, Verdict};
 use super::source::{Contents, RELEASE_NAMESPACE};
-use crate::cluster::objects::{list, text};
 
 const SOURCE_RULES: [&str; 3] =
     ["allowlist-source-range", "denylist-source-range", "whitelist-source-range"];
@@ -108,14 +108,14 @@ pub(super) fn list_gateways<'a>(
     contents: &'a Contents,
     route: &'a Value,
 ) -> impl Iterator<Item = &'a Value> {
-    list(route, "/spec/parentRefs").iter().filter_map(|parent| {
+    items(&route["spec"], "parentRefs").iter().filter_map(|parent| {
         let namespace = parent["namespace"].as_str().unwrap_or(object::namespace(route));
-        contents.find(&ObjectKey::new(GATEWAYS, namespace, text(parent, "/name")))
+        contents.find(&ObjectKey::new(GATEWAYS, namespace, text(parent, "name")))
     })
 }
 
 pub(super) fn find_gateway_class(gateway: &Value) -> ObjectKey {
-    ObjectKey::new(GATEWAY_CLASSES, "", text(gateway, "/spec/gatewayClassName"))
+    ObjectKey::new(GATEWAY_CLASSES, "", text(&gateway["spec"], "gatewayClassName"))
 }
 
 fn list_classes(contents: &Contents, key: &ObjectKey, object: &Value) -> Vec<ObjectKey> {

@@ -9,12 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use podium_restore::{format_key, workload};
 use podium_types::kind::resources;
+use podium_types::object::{items, text};
 use podium_types::{ObjectKey, namespace, object};
 use serde_json::Value;
 
 use super::findings::describe_undecodable;
 use super::source::Contents;
-use crate::cluster::objects::{Container, list, text};
+use crate::cluster::objects::Container;
 use crate::connect::api::decode;
 pub(super) use address::{find_private_annotation, has_private_word};
 pub(super) use traefik::{GROUPS as TRAEFIK_GROUPS, restricts_all_clients};
@@ -65,7 +66,7 @@ impl Software {
 
     /// Recognizes a controller by its container's image and arguments.
     fn detect(container: &Value) -> Option<Self> {
-        let image = text(container, "/image");
+        let image = text(container, "image");
         let name = image.rsplit('/').next()?.split([':', '@']).next()?;
         let has_argument =
             |part: &str| list_arguments(container).any(|argument| argument.contains(part));
@@ -89,7 +90,7 @@ impl<'a> Controller<'a> {
         {
             return None;
         }
-        let mut containers = list(workload::find_template(workload), "/spec/containers").iter();
+        let mut containers = items(&workload::find_template(workload)["spec"], "containers").iter();
         containers.find_map(|container| {
             Some(Self { key, software: Software::detect(container)?, workload, container })
         })
@@ -188,11 +189,11 @@ impl<'a> Controller<'a> {
 }
 
 pub(super) fn read_controller(class: &Value) -> &str {
-    class["spec"]["controller"].as_str().unwrap_or_else(|| text(class, "/spec/controllerName"))
+    class["spec"]["controller"].as_str().unwrap_or_else(|| text(&class["spec"], "controllerName"))
 }
 
 /// Also splits the script of a shell.
 fn list_arguments(container: &Value) -> impl Iterator<Item = &str> {
-    let arguments = list(container, "/command").iter().chain(list(container, "/args"));
+    let arguments = items(container, "command").iter().chain(items(container, "args"));
     arguments.filter_map(Value::as_str).flat_map(str::split_whitespace)
 }

@@ -2,12 +2,12 @@
 
 use podium_restore::{IMPORTED_FROM, Objects};
 use podium_types::kind::resources;
+use podium_types::object::{items, text};
 use podium_types::{ObjectKey, object, trash};
 use serde_json::Value;
 
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
-use crate::cluster::objects::{list, text};
 
 /// Compares the destination's `existing` objects with this import, and reports those that only the destination has.
 /// Annotates the imported objects with the source cluster's ID, and returns the objects of earlier imports that the
@@ -25,9 +25,9 @@ pub(super) fn compare(
             continue;
         }
         let is_in_chosen_namespace = contents.has_namespace(&key.namespace);
-        let grants_to_chosen = list(live, "/subjects")
+        let grants_to_chosen = items(live, "subjects")
             .iter()
-            .any(|subject| contents.has_namespace(text(subject, "/namespace")));
+            .any(|subject| contents.has_namespace(text(subject, "namespace")));
         if !is_in_chosen_namespace && !grants_to_chosen {
             continue;
         }

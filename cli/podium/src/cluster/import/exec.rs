@@ -10,11 +10,11 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderValue};
 use podium_client::https::Session;
+use podium_types::object::text;
 use serde_json::Value;
 use tungstenite::protocol::Role;
 use tungstenite::{Message, WebSocket};
 
-use crate::cluster::objects::text;
 use crate::connect::Api;
 use crate::connect::api::{self, escaped};
 
@@ -107,7 +107,7 @@ impl Exec {
                         status["status"] == "Success",
                         "{} ({})",
                         String::from_utf8_lossy(&self.stderr).trim(),
-                        text(&status, "/message")
+                        text(&status, "message")
                     );
                     return Ok(None);
                 }

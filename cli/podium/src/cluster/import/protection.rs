@@ -3,6 +3,7 @@
 use podium_restore::{Objects, format_key};
 use podium_types::gateway::CONTROLLER;
 use podium_types::kind::resources;
+use podium_types::object::{items, text};
 use podium_types::{ObjectKey, kinds, object};
 use serde_json::Value;
 
@@ -14,7 +15,6 @@ use super::controller::{
 };
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
-use crate::cluster::objects::{list, text};
 use crate::connect::api::decode;
 
 /// Parts of the kinds with which network plugins and service meshes restrict the traffic of pods.
@@ -42,7 +42,7 @@ pub(super) fn check(
     for (key, object) in contents.objects.iter().filter(|(key, _)| !choices.skips(key)) {
         let losses = if let Some(controller) = Controller::read((key, object)) {
             checker.check_controller(&controller)
-        } else if !list(object, "/spec/parentRefs").is_empty() {
+        } else if !items(&object["spec"], "parentRefs").is_empty() {
             checker.check_route(object)
         } else if key.resource == resources::SERVICES {
             Vec::from_iter(check_service(object))
@@ -144,9 +144,9 @@ fn check_service(service: &Value) -> Option<String> {
 
 /// Whether a policy targets an object. A label selector counts as a match.
 fn is_attached(policy: &Value, target: &Value) -> bool {
-    let mut references = list(policy, "/spec/targetRefs")
+    let mut references = items(&policy["spec"], "targetRefs")
         .iter()
-        .chain(list(policy, "/spec/targetSelectors"))
+        .chain(items(&policy["spec"], "targetSelectors"))
         .chain([&policy["spec"]["targetRef"]]);
     references.any(|reference| {
         let namespace = reference["namespace"].as_str().unwrap_or(object::namespace(policy));
@@ -157,5 +157,5 @@ fn is_attached(policy: &Value, target: &Value) -> bool {
 }
 
 pub(super) fn is_network_rule(object: &Value) -> bool {
-    NETWORK_RULES.iter().any(|part| text(object, "/kind").contains(part))
+    NETWORK_RULES.iter().any(|part| text(object, "kind").contains(part))
 }

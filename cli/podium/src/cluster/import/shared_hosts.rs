@@ -7,6 +7,7 @@ use podium_types::gateway::annotations::find_nginx;
 use podium_types::gateway::hosts;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::ingress::class_of;
+use podium_types::object::{items, text};
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
@@ -14,7 +15,6 @@ use super::classes::{ImportChoices, Takeover};
 use super::controller::{TRAEFIK_GROUPS, read_controller};
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
-use crate::cluster::objects::{list, text};
 
 /// The gateway orders paths by their length instead.
 const PRIORITY: &str = "traefik.ingress.kubernetes.io/router.priority";
@@ -137,12 +137,12 @@ fn covers(pattern: &str, host: &str) -> bool {
 /// Lists the hosts in the rules of an Ingress or an IngressRoute.
 fn list_hosts<'a>(key: &ObjectKey, route: &'a Value) -> Vec<&'a str> {
     if key.resource == resources::INGRESSES {
-        return list(route, "/spec/rules").iter().map(|rule| text(rule, "/host")).collect();
+        return items(&route["spec"], "rules").iter().map(|rule| text(rule, "host")).collect();
     }
     if !TRAEFIK_GROUPS.contains(&&*key.resource.group) {
         return Vec::new();
     }
-    let rules = list(route, "/spec/routes").iter();
-    let quoted = rules.flat_map(|rule| text(rule, "/match").split(['`', '"']).skip(1).step_by(2));
+    let rules = items(&route["spec"], "routes").iter();
+    let quoted = rules.flat_map(|rule| text(rule, "match").split(['`', '"']).skip(1).step_by(2));
     quoted.filter(|word| !word.starts_with('/')).collect()
 }

@@ -7,12 +7,12 @@ use podium_restore::{
     Item, Stage, State, release_cluster_ips, release_node_ports, remove_fields, workload,
 };
 use podium_types::kind::resources;
+use podium_types::object::text;
 use podium_types::{ObjectKey, gateway, object, pause, reservation, trash};
 use serde_json::{Value, json};
 
 use super::checks::find_add_on;
 use super::findings::{Findings, Verdict};
-use crate::cluster::objects::text;
 use crate::cluster::plan;
 use crate::connect::Api;
 
@@ -93,7 +93,7 @@ fn record(
 ) {
     let describe = |Probe { item, object }: &Probe<'_>| {
         let separator = if item.key.namespace.is_empty() { "" } else { "/" };
-        format!("{} {}{separator}{}", text(object, "/kind"), item.key.namespace, item.key.name)
+        format!("{} {}{separator}{}", text(object, "kind"), item.key.namespace, item.key.name)
     };
     let keys: BTreeMap<String, &ObjectKey> =
         batch.iter().map(|probe| (describe(probe), &probe.item.key)).collect();
@@ -216,7 +216,7 @@ fn build_probe(item: &Item, claims: &[&ObjectKey]) -> Value {
         for field in ["data", "binaryData"] {
             let values = object.get_mut(field).and_then(Value::as_object_mut).into_iter().flatten();
             for (name, value) in values {
-                if text(value, "").len() > VALUE_BYTES && !name.ends_with(".crt") {
+                if value.as_str().map_or(0, str::len) > VALUE_BYTES && !name.ends_with(".crt") {
                     *value = json!("");
                 }
             }

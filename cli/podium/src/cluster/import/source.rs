@@ -6,13 +6,13 @@ use anyhow::Context as _;
 use podium_restore::{Objects, find_role, workload};
 use podium_types::gateway::{GATEWAY_CLASSES, is_gateway_secret};
 use podium_types::kind::resources;
+use podium_types::object::{items, text};
 use podium_types::{GroupResource, ObjectKey, object, trash};
 use serde_json::Value;
 
 use super::classes::to_settings_key;
 use super::system_workload;
 use crate::cluster::object_restore::discovery;
-use crate::cluster::objects::{list, text};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 
@@ -170,12 +170,12 @@ impl Contents {
                 || is_system_role;
             let serves_chosen = object::annotation(object, RELEASE_NAMESPACE)
                 .is_some_and(is_chosen)
-                || list(object, "/subjects")
+                || items(object, "subjects")
                     .iter()
-                    .any(|subject| is_chosen(text(subject, "/namespace")))
-                || list(object, "/webhooks")
-                    .iter()
-                    .any(|webhook| is_chosen(text(webhook, "/clientConfig/service/namespace")));
+                    .any(|subject| is_chosen(text(subject, "namespace")))
+                || items(object, "webhooks").iter().any(|webhook| {
+                    is_chosen(text(&webhook["clientConfig"]["service"], "namespace"))
+                });
             is_chosen(&key.namespace)
                 || system_workload_keys.contains(key)
                 || (key.resource == resources::NAMESPACES && is_chosen(&key.name))
@@ -222,7 +222,7 @@ impl Contents {
             let definition = self.objects.get(&find_definition(key));
             referenced.contains(key)
                 || (key.resource == resources::CUSTOM_RESOURCE_DEFINITIONS
-                    && groups.contains(text(object, "/spec/group")))
+                    && groups.contains(text(&object["spec"], "group")))
                 || (key.namespace.is_empty()
                     && definition.is_some_and(|definition| self.is_part_of_release(definition)))
         };
@@ -235,8 +235,8 @@ impl Contents {
 
 /// Returns the API groups that a role names itself.
 pub(super) fn list_granted_groups(role: &Value) -> impl Iterator<Item = &str> {
-    let rules = if role["aggregationRule"].is_null() { list(role, "/rules") } else { &[] };
-    rules.iter().flat_map(|rule| list(rule, "/apiGroups")).filter_map(Value::as_str)
+    let rules = if role["aggregationRule"].is_null() { items(role, "rules") } else { &[] };
+    rules.iter().flat_map(|rule| items(rule, "apiGroups")).filter_map(Value::as_str)
 }
 
 pub(super) fn find_definition(key: &ObjectKey) -> ObjectKey {
@@ -246,8 +246,8 @@ pub(super) fn find_definition(key: &ObjectKey) -> ObjectKey {
 /// Returns the keys of the CRD, role, PriorityClass and ClusterIssuer that an object may refer to. Where it has no such
 /// reference, the key matches no object.
 fn list_references(key: &ObjectKey, object: &Value) -> [ObjectKey; 4] {
-    let issuer = match text(object, "/spec/issuerRef/kind") {
-        "ClusterIssuer" => text(object, "/spec/issuerRef/name"),
+    let issuer = match text(&object["spec"]["issuerRef"], "kind") {
+        "ClusterIssuer" => text(&object["spec"]["issuerRef"], "name"),
         _ => object::annotation(object, "cert-manager.io/cluster-issuer").unwrap_or_default(),
     };
     [
@@ -256,7 +256,7 @@ fn list_references(key: &ObjectKey, object: &Value) -> [ObjectKey; 4] {
         ObjectKey::new(
             resources::PRIORITY_CLASSES,
             "",
-            text(workload::find_template(object), "/spec/priorityClassName"),
+            text(&workload::find_template(object)["spec"], "priorityClassName"),
         ),
         ObjectKey::new(GroupResource::new("cert-manager.io", "clusterissuers"), "", issuer),
     ]

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use podium_restore::{Objects, find_role, workload};
 use podium_types::kind::resources;
 use podium_types::namespace::SYSTEM;
+use podium_types::object::{items, text};
 use podium_types::{LabelSelector, ObjectKey, object};
 use serde_json::Value;
 
 use super::controller::Controller;
 use super::source::{RELEASE_NAMESPACE, find_definition, list_granted_groups};
-use crate::cluster::objects::{list, text};
 
 const RELEASE_NAME: &str = "meta.helm.sh/release-name";
 
@@ -65,7 +65,7 @@ fn is_part_of(owner: &Value, key: &ObjectKey, object: &Value) -> bool {
         subject["name"].as_str() == account
             && subject["namespace"].as_str().unwrap_or(&key.namespace) == SYSTEM
     };
-    let release = if text(object, "/type") == "helm.sh/release.v1" {
+    let release = if text(object, "type") == "helm.sh/release.v1" {
         object::label(object, "name")
     } else if object::annotation(object, RELEASE_NAMESPACE) == Some(SYSTEM) {
         object::annotation(object, RELEASE_NAME)
@@ -78,7 +78,7 @@ fn is_part_of(owner: &Value, key: &ObjectKey, object: &Value) -> bool {
     };
     (release.is_some() && release == object::annotation(owner, RELEASE_NAME))
         || workload::uses(owner, key)
-        || list(object, "/subjects").iter().any(is_account)
+        || items(object, "subjects").iter().any(is_account)
         || (key.resource == resources::SERVICE_ACCOUNTS && Some(key.name.as_str()) == account)
         || (key.resource == resources::SERVICES && workload::is_selected_by(owner, object))
         || (key.resource == resources::NETWORK_POLICIES && selects_pods())

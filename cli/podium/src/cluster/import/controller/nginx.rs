@@ -8,7 +8,6 @@ use podium_types::gateway::snippet::{self, Operation};
 use podium_types::kind::resources;
 
 use super::{Container, Contents, Controller, Settings};
-use crate::cluster::objects::text;
 
 /// The keys that are also annotations.
 const DEFAULTS: [&str; 7] = [
@@ -65,7 +64,7 @@ fn read_config_map<'a>(
     let entries =
         config_map.and_then(|config_map| config_map["data"].as_object()).into_iter().flatten();
     entries
-        .map(|(key, value)| (key.as_str(), text(value, "").trim()))
+        .map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default().trim()))
         .filter(|(_, value)| !value.is_empty())
         .collect()
 }
