@@ -8,28 +8,23 @@
 //! set of relevant capabilities.
 #![allow(unsafe_code)]
 
+mod ranges;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::rc::Rc;
 
 use libseccomp::error::SeccompError;
-use libseccomp::{
-    ScmpAction, ScmpArch, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall,
-};
+use libseccomp::{ScmpAction, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall};
 use nix::errno::Errno;
 use nix::libc;
 
+use ranges::{ABIS, Verdict};
+
 const REFUSE: ScmpAction = ScmpAction::Errno(libc::EPERM);
 const UNKNOWN: ScmpAction = ScmpAction::Errno(libc::ENOSYS);
-
-/// libseccomp's optimization level for a binary tree. The kernel loads that in 1 ms, and a linear filter in 7 ms.
-const AS_TREE: u32 = 2;
-
-/// The 32-bit ABIs that the kernel also runs. The filter kills a process that uses any other.
-const COMPATIBLE: &[ScmpArch] =
-    if cfg!(target_arch = "aarch64") { &[ScmpArch::Arm] } else { &[ScmpArch::X86, ScmpArch::X32] };
 
 /// Always allowed.
 #[rustfmt::skip]
@@ -143,10 +138,10 @@ impl Filter {
             // Other shims may compile the same filter concurrently, so publish it by rename.
             let temporary = path.with_extension(std::process::id().to_string());
             let file = File::create(&temporary)?;
-            compile(capabilities, AS_TREE, &file).map_err(io::Error::other)?;
+            compile(capabilities, &file)?;
             // libseccomp ignores a short write on a full disk. An extra write detects that.
             let length = file.metadata()?.len();
-            io::Write::write_all(&mut &file, &[0])?;
+            (&file).write_all(&[0])?;
             file.set_len(length)?;
             fs::rename(&temporary, &path)?;
         }
@@ -215,18 +210,36 @@ fn rules(capabilities: &BTreeSet<&str>) -> Vec<Rule> {
     rules
 }
 
-fn compile(capabilities: &BTreeSet<&str>, shape: u32, to: &File) -> Result<(), SeccompError> {
-    let mut context = ScmpFilterContext::new(UNKNOWN)?;
-    context.set_ctl_optimize(shape)?;
-    for architecture in COMPATIBLE {
-        context.add_arch(*architecture)?;
-    }
+/// Writes the filter: first the unconditional rules as ranges, then libseccomp's code for the others.
+fn compile(capabilities: &BTreeSet<&str>, mut file: &File) -> io::Result<()> {
+    let mut verdicts = Vec::new();
+    let mut other_rules = Vec::new();
     for (name, action, condition) in rules(capabilities) {
-        if let Ok(call) = ScmpSyscall::from_name(name) {
-            context.add_rule_conditional(action, call, condition.as_slice())?;
+        if condition.is_some() || ranges::is_multiplexed(name) {
+            other_rules.push((name, action, condition));
+        } else if action == ScmpAction::Allow {
+            verdicts.push((name, Verdict::Allow));
+        } else {
+            verdicts.push((name, Verdict::Refuse));
         }
     }
-    context.export_bpf(to)
+    file.write_all(&ranges::compile(&verdicts).map_err(io::Error::other)?)?;
+    compile_with_libseccomp(&other_rules, file).map_err(io::Error::other)
+}
+
+fn compile_with_libseccomp(rules: &[Rule], file: &File) -> Result<(), SeccompError> {
+    let mut context = ScmpFilterContext::new(UNKNOWN)?;
+    for abi in ABIS {
+        if !context.is_arch_present(abi.architecture)? {
+            context.add_arch(abi.architecture)?;
+        }
+    }
+    for (name, action, condition) in rules {
+        if let Ok(call) = ScmpSyscall::from_name(name) {
+            context.add_rule_conditional(*action, call, condition.as_slice())?;
+        }
+    }
+    context.export_bpf(file)
 }
 
 #[cfg(test)]
@@ -281,27 +294,42 @@ mod tests {
         }
     }
 
-    /// libseccomp's binary tree mode is rarely used, so it is checked against the linear mode.
+    /// No capability, each one alone, and all.
+    fn capability_sets() -> Vec<BTreeSet<&'static str>> {
+        let names = WITH_CAPABILITY.iter().map(|(name, _)| *name);
+        let single = names.clone().map(|name| BTreeSet::from([name]));
+        single.chain([BTreeSet::new(), names.collect()]).collect()
+    }
+
     #[test]
-    fn tree_filter_matches_the_linear_filter() {
-        for (capability, _) in WITH_CAPABILITY.iter().chain(&[("KILL", &[][..])]) {
-            let [list, tree] = [1, AS_TREE].map(|shape| {
-                let file = tempfile::NamedTempFile::new().unwrap();
-                compile(&BTreeSet::from([*capability]), shape, file.as_file()).unwrap();
-                fs::read(file.path()).unwrap()
-            });
-            assert_ne!(list, tree);
-            let x86 = [(0xc000_003e, 0), (0xc000_003e, 1 << 30), (0x4000_0003, 0)];
-            let arm = [(0xc000_00b7, 0), (0x4000_0028, 0), (0x4000_0028, 0xf_0000)];
-            // The 64-bit ABI, then x32 and i386, or 32-bit ARM and its private calls.
-            for (machine, first) in if cfg!(target_arch = "aarch64") { arm } else { x86 } {
-                for call in first..first + 560 {
+    fn filter_matches_that_of_libseccomp() {
+        let folder = tempfile::tempdir().unwrap();
+        for capabilities in capability_sets() {
+            let ours = Filter::load_cached(&capabilities, folder.path()).unwrap().0;
+            let file = tempfile::NamedTempFile::new().unwrap();
+            compile_with_libseccomp(&rules(&capabilities), file.as_file()).unwrap();
+            let theirs = fs::read(file.path()).unwrap();
+            for machine in [0xc000_003e, 0x4000_0003, 0xc000_00b7, 0x4000_0028] {
+                // The ordinary calls, those of x32, the private calls of 32-bit ARM, and negative numbers.
+                let calls = (0..560).flat_map(|call| [call, 1 << 30 | call]);
+                for call in calls.chain(0xf_0000..0xf_0010).chain([1 << 31, u32::MAX]) {
                     for argument in [1, 8, 40, 0x1000_0000] {
                         let data = [call, machine, 0, 0, argument, 0];
-                        assert_eq!(verdict(&tree, data), verdict(&list, data), "{data:x?}");
+                        assert_eq!(verdict(&ours, data), verdict(&theirs, data), "{data:x?}");
                     }
                 }
             }
+        }
+    }
+
+    /// libseccomp alone needs more than 1,100 instructions on x86-64.
+    #[test]
+    fn filter_stays_short() {
+        let folder = tempfile::tempdir().unwrap();
+        for capabilities in capability_sets() {
+            let filter = Filter::load_cached(&capabilities, folder.path()).unwrap();
+            let instructions = filter.0.len() / size_of::<libc::sock_filter>();
+            assert!(instructions < 500, "{instructions} for {capabilities:?}");
         }
     }
 
