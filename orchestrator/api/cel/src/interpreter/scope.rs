@@ -31,6 +31,8 @@ pub(crate) struct Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
+    /// `variables` has the name and expression of each `variables.NAME`. `decisions` has the access reviews that are
+    /// already decided, each with its result; without it, expressions have no `authorizer`.
     pub(crate) fn new(
         interpreter: &'a Interpreter,
         variables: &'a [(String, String)],
