@@ -40,6 +40,15 @@ pub(crate) async fn run(shared: Arc<Shared>, port: u16) {
     }
 }
 
+/// Leaves and joins the group, which makes the kernel send its IGMP reports again.
+fn resend_igmp_reports(socket: &UdpSocket, local_addresses: &[IpAddr]) -> io::Result<()> {
+    for address in filter_ipv4(local_addresses) {
+        // Fails for the second address of an interface.
+        let _ = socket.leave_multicast_v4(GROUP, address);
+    }
+    join(socket, local_addresses)
+}
+
 /// Multicasts this machine's announcement at every hello interval, and handles those of others. Returns only on a
 /// socket error.
 async fn announce(shared: &Shared, local_addresses: &[IpAddr], port: u16) -> io::Result<()> {
@@ -51,11 +60,7 @@ async fn announce(shared: &Shared, local_addresses: &[IpAddr], port: u16) -> io:
         tokio::select! {
             _ = tick.tick() => {
                 if REJOIN_AT.contains(&sent) {
-                    for address in filter_ipv4(local_addresses) {
-                        // Fails for the second address of an interface.
-                        let _ = socket.leave_multicast_v4(GROUP, address);
-                    }
-                    join(&socket, local_addresses)?;
+                    resend_igmp_reports(&socket, local_addresses)?;
                 }
                 sent = sent.saturating_add(1);
                 send(shared, &socket, local_addresses, port).await;
