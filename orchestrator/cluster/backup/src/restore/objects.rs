@@ -259,7 +259,9 @@ fn reset_status(storage: &mut Value, mut status: Value) {
 fn mark_replicas_lost(mut record: Value) -> Rewritten {
     let spec: ReplicatedSpec = read_field(&record, &["spec"])?;
     let status: ReplicatedStatus = read_field(&record, &["status"])?;
-    if status.in_sync.unwrap_or_default().is_empty() && spec.made_for.is_some() {
+    let is_unprovisioned = status.in_sync.unwrap_or_default().is_empty() && spec.made_for.is_some();
+    if is_unprovisioned {
+        // It never had data, so it is left out of the restore, and its claim gets a new volume.
         return Ok(Vec::new());
     }
     let replicas = spec.copies.iter().flatten();
