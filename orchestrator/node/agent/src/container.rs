@@ -268,8 +268,8 @@ fn volume_mount(
         read_only: mount.read_only == Some(true) || volume.read_only,
         volume: mount.name.clone(),
         recursive_read_only: podium_pod_lifecycle::is_recursively_read_only(mount),
-        // The termination log needs a mount point in the node's `/dev`, which runc too creates before it makes that
-        // read-only.
+        // A pod that mounts the node's `/dev` read-only still needs a mount point there for `/dev/termination-log`.
+        // runc also creates it.
         allow_mount_points: volume.pod_owned
             || (volume.path == Path::new("/dev") && same_path(&mount.mount_path, "/dev")),
         propagation: match mount.mount_propagation.as_deref() {
