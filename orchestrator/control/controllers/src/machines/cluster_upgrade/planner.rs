@@ -443,11 +443,12 @@ impl Rollout<'_> {
     ) -> usize {
         let booting =
             self.machines.iter().filter(|machine| machine.phase == MachinePhase::Booting).count();
+        // Zero, except in the simulator's test with this injected bug.
         let planted_excess = usize::from(planted_bugs::active(Bug::TakeTwoVoters));
         let mut budget =
             (self.upgrade.spec.unavailable_limit() + planted_excess).saturating_sub(booting);
         for machine in self.list_cordoned_not_booting().filter(|machine| machine.awaits_reboot()) {
-            // Another machine may have taken the slot of one that was down for a while.
+            // While this machine was down, another may have used up the budget or become the canary.
             if budget > 0 && next.includes(machine.member) {
                 budget -= 1;
                 draining.push(machine.member.name);
