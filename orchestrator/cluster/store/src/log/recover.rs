@@ -145,13 +145,12 @@ async fn replay(
                 .last()
                 .is_some_and(|last| last.sequence.saturating_add(1) != *sequence);
         let (file, bytes) = read_segment(disk, *sequence).await?;
-        // The end of the valid records and whether invalid data follows, or `None` if records fill the segment.
         let valid_end = if is_segment_missing {
-            Some((0, true))
+            Some(ValidEnd { offset: 0, has_invalid_data: true })
         } else {
             reader.replay(*sequence, &bytes, start.unwrap_or(0))?
         };
-        let Some((offset, has_invalid_data)) = valid_end else {
+        let Some(ValidEnd { offset, has_invalid_data }) = valid_end else {
             reader.keep(*sequence, file, bytes.len());
             continue;
         };
@@ -236,41 +235,47 @@ struct Reader<'a> {
     unanchored: bool,
 }
 
+/// Where the valid records of a segment end.
+struct ValidEnd {
+    offset: usize,
+    /// Otherwise only unwritten space follows.
+    has_invalid_data: bool,
+}
+
 impl Reader<'_> {
     fn next_index(&self) -> u64 {
         self.recovered.memory.last().map_or(0, |last| last.index.saturating_add(1))
     }
 
-    /// Replays a segment from an offset. Returns the end of its valid data and whether invalid data follows, or `None`
-    /// if it is all valid.
+    /// Replays a segment from an offset. Returns `None` if valid records fill it.
     fn replay(
         &mut self,
         sequence: u64,
         bytes: &Bytes,
         mut offset: usize,
-    ) -> Result<Option<(usize, bool)>, StoreError> {
+    ) -> Result<Option<ValidEnd>, StoreError> {
         while offset < bytes.len() {
             let frame = match Frame::read(&bytes[offset..]) {
                 Ok(frame) => frame,
                 Err(FormatError::Blank) if bytes[offset..].iter().all(|byte| *byte == 0) => {
-                    // A segment without a header was created but never written.
-                    return Ok(Some((offset, offset == 0)));
+                    // A segment without a header was created but never written, and counts as a torn write.
+                    let lacks_header = offset == 0;
+                    return Ok(Some(ValidEnd { offset, has_invalid_data: lacks_header }));
                 }
-                Err(_) => return Ok(Some((offset, true))),
+                Err(_) => return Ok(Some(ValidEnd { offset, has_invalid_data: true })),
             };
-            let decoded = self.record(sequence, offset == 0, &frame);
-            match decoded {
-                Ok(true) => offset += frame.length,
-                Ok(false) => return Ok(Some((offset, true))),
-                Err(error) => return Err(error),
+            let is_in_sequence = self.replay_record(sequence, offset == 0, &frame)?;
+            if !is_in_sequence {
+                return Ok(Some(ValidEnd { offset, has_invalid_data: true }));
             }
+            offset += frame.length;
         }
         Ok(None)
     }
 
     /// Replays one record of the segment numbered `sequence`. Returns false if it is out of sequence. `is_first` marks
     /// the first record of the segment, which must be its header.
-    fn record(
+    fn replay_record(
         &mut self,
         sequence: u64,
         is_first: bool,

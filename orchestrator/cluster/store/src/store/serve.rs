@@ -151,11 +151,12 @@ impl<R: AsyncRuntime> Core<R> {
     /// failure.
     async fn serve_vote(&self, from: MemberId, message: &Message) -> Result<v1::Reply, v1::Reply> {
         let request: v1::VoteRequest = message.decode()?;
+        // A candidate that has missed a quorum recovery, or whose disk was rolled back, must get no vote.
         self.check_epoch(from, request.vote)?;
         self.check_candidate(from).map_err(failed)?;
-        if request.pre
-            && (self.is_damaged() || self.fence.is_probing() || self.wins_tie(from, &request))
-        {
+        let may_lack_entries = self.is_damaged() || self.fence.is_probing();
+        // Of two members that campaign at once with the same log, one refuses the other, which avoids a split vote.
+        if request.pre && (may_lack_entries || self.wins_tie(from, &request)) {
             // Report the log position in a pre-vote reply, even when this member may not vote.
             let last = self.log.shared.memory().last().map(Into::into);
             return Ok(v1::Reply::Vote { vote: self.ballot(), granted: false, last });
