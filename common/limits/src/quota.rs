@@ -103,6 +103,7 @@ impl<Who: Ord + Clone> QuotaPermit<Who> {
         if more > 0
             && let Some(group) = (self.quota.find_group)(&self.owner)
         {
+            // The clients of one group, such as a namespace, must leave room for other groups.
             let group_amount = usage.by_group.get(group).copied().unwrap_or_default() + more;
             let free_amount = total_limit - usage.all - more;
             if group_amount > free_amount * GROUP_FACTOR {
