@@ -252,7 +252,7 @@ impl PatchController {
                 check == "cluster" || (!work.is_forced() && !trial.failed_before.contains(check))
             });
             if is_on_trial && let Some(check) = blocking_check {
-                failure_reason = format!("the machine cannot reach its {check}");
+                failure_reason = describe_failed_check(&active_config, &check);
             } else if let Err(error) =
                 podium_api::lockout::check(&self.pipeline.store().local(), &active_config, None)
             {
@@ -440,4 +440,23 @@ fn list_uids(patches: &[Value]) -> Vec<String> {
 
 fn list_failed_checks(config: &Value) -> impl Iterator<Item = String> {
     config["lacks"].as_object().into_iter().flat_map(|checks| checks.keys().cloned())
+}
+
+fn describe_failed_check(config: &Value, check: &str) -> String {
+    let cause = config["lacks"][check].as_str().unwrap_or("no cause was reported");
+    format!("the machine cannot reach its {check} ({cause})")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_check_is_described_with_its_cause() {
+        let config = json!({"lacks": {"mirror https://m": "unknown issuer"}});
+        assert_eq!(
+            describe_failed_check(&config, "mirror https://m"),
+            "the machine cannot reach its mirror https://m (unknown issuer)"
+        );
+    }
 }
