@@ -31,7 +31,11 @@ spec:
 
 /// Commands, each with the line that it prints.
 const CHECKS: [(&str, &str); 6] = [
-    ("echo $(cat /proc/self/uid_map)", "0 1879048192 65536"),
+    // The node chooses one of the 4,096 ranges from 0x70000000 at random.
+    (
+        "read own host count < /proc/self/uid_map; printf '%s %x %s\\n' $own $((host & ~0x0fff0000)) $count",
+        "0 70000000 65536",
+    ),
     (
         "stat -L -c %u / /bin/sh /pages/index.html /tools/bin /var/run/secrets/kubernetes.io/serviceaccount/token | sort -u",
         "0",
