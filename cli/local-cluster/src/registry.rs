@@ -232,6 +232,8 @@ impl Registry {
     ) -> anyhow::Result<()> {
         let mut copy = Command::new("skopeo");
         copy.args(["--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false"])
+            // Otherwise skopeo reads the logins in /run/containers, which only root may enter once root has used it.
+            .arg("--dest-no-creds")
             .args(options)
             .arg(source)
             .arg(format!("docker://{}/{repository}:{tag}", self.address));
