@@ -234,7 +234,7 @@ fn build_row<'a>(
     VoterRow {
         name,
         role,
-        ready: node.is_some_and(Node::is_ready) && !has_failed && !machine.status.shutting_down,
+        ready: node.is_some_and(Node::is_ready) && !has_failed && !machine.is_shutting_down(),
         voting: machine.spec.voting.as_deref().unwrap_or_default(),
         zone: node
             .and_then(|node| node.metadata.label("topology.kubernetes.io/zone"))

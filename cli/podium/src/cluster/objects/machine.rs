@@ -3,6 +3,7 @@
 use podium_types::StoreKey;
 use podium_types::kinds::podium::allotment::DiskCapacity;
 use podium_types::kinds::podium::machine::PendingMachine;
+use podium_types::version_gate::Version;
 use serde::Deserialize;
 
 use super::{Conditions, Metadata};
@@ -37,7 +38,7 @@ pub(crate) struct MachineStatus {
     pub(crate) kernel: String,
     pub(crate) architecture: String,
     pub(crate) config_digest: String,
-    pub(crate) shutting_down: bool,
+    shutting_down: bool,
     /// Absent until the machine has reported its role.
     pub(crate) voter: Option<bool>,
     pub(crate) os: OsStatus,
@@ -83,6 +84,10 @@ impl Machine {
 
     pub(crate) fn name(&self) -> &str {
         &self.metadata.name
+    }
+
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.status.shutting_down && Version::has_shutdown_and_key_status(&self.status.version)
     }
 
     /// Whether the machine itself reports that it is ready. Its Node shows whether the cluster hears from it.

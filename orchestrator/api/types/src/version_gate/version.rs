@@ -19,13 +19,25 @@ impl Version {
     pub const RESERVATIONS: Self = Self([0, 4, 0]);
     /// The first version whose nodes take a snapshot without blocking writes for its copy.
     const COPY_ON_WRITE: Self = Self([0, 4, 0]);
+    /// The first version whose nodes write a Machine's `status.shuttingDown` and `status.keyRevision`.
+    const SHUTDOWN_AND_KEY_STATUS: Self = Self([0, 4, 0]);
 
     /// Whether a machine that reports this version takes copy-on-write snapshots. Test images, which report no release,
     /// do.
     #[must_use]
     pub fn has_copy_on_write(reported: &str) -> bool {
-        Self::parse(reported)
-            .is_none_or(|version| !(Self::FIRST..Self::COPY_ON_WRITE).contains(&version))
+        Self::COPY_ON_WRITE.is_reached_by(reported)
+    }
+
+    /// Whether a machine that reports this version keeps its `status.shuttingDown` and `status.keyRevision` current.
+    /// After a rollback to an older one they keep their last values, as all fields do that a node does not know.
+    #[must_use]
+    pub fn has_shutdown_and_key_status(reported: &str) -> bool {
+        Self::SHUTDOWN_AND_KEY_STATUS.is_reached_by(reported)
+    }
+
+    fn is_reached_by(self, reported: &str) -> bool {
+        Self::parse(reported).is_none_or(|version| !(Self::FIRST..self).contains(&version))
     }
 
     /// The version of this build.

@@ -8,7 +8,9 @@ use podium_api::{key_watch, revocations};
 use podium_store::{StoreHandle, View};
 use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::object;
+use podium_types::version_gate::Version;
 use serde::Serialize;
+use serde_json::Value;
 use tokio::sync::watch;
 
 use super::{CLUSTER, front_proxy};
@@ -53,8 +55,7 @@ pub(super) fn list_unreached(store: &dyn StoreHandle, view: &View) -> Unreached 
     for machine in machines.iter().filter(|machine| machine["spec"]["identityKey"].is_string()) {
         let name = object::name(machine);
         let is_member = revocations::is_member(store, machine);
-        // Workers, and voters before 0.4.0, report no revision.
-        let is_current = match machine["status"]["keyRevision"].as_u64() {
+        let is_current = match read_reported_revision(machine) {
             Some(revision) if is_member => Some(revision) >= read_key_revision(view),
             _ => revocations::is_node_ready(view, name),
         };
@@ -73,6 +74,30 @@ pub(super) fn list_unreached(store: &dyn StoreHandle, view: &View) -> Unreached 
     unreached
 }
 
+/// Workers, and voters before 0.4.0, report no revision.
+fn read_reported_revision(machine: &Value) -> Option<u64> {
+    let status = &machine["status"];
+    if !status["version"].as_str().is_none_or(Version::has_shutdown_and_key_status) {
+        return None;
+    }
+    status["keyRevision"].as_u64()
+}
+
 fn read_key_revision(view: &View) -> Option<u64> {
     KEYS.iter().filter_map(|key| view.get(key)).map(|record| record.mod_revision.0).max()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn revision_from_before_a_rollback_is_ignored() {
+        let read = |version| {
+            read_reported_revision(&json!({"status": {"version": version, "keyRevision": 7}}))
+        };
+        assert_eq!(["0.4.0", "0.3.0"].map(read), [Some(7), None]);
+    }
 }

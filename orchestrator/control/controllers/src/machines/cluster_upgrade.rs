@@ -224,6 +224,7 @@ fn is_same_machine(before: &Machine, after: &Machine) -> bool {
     let new = after.status.as_ref();
     before.spec.os == after.spec.os
         && before.spec.voting == after.spec.voting
+        && fleet::is_shutting_down(before) == fleet::is_shutting_down(after)
         && old.map(|status| (&status.os, status.voter, &status.architecture))
             == new.map(|status| (&status.os, status.voter, &status.architecture))
 }

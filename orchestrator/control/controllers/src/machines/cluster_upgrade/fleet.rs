@@ -2,6 +2,7 @@
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::machine_operation::{DISRUPTION, Disruption, DisruptionStep};
+use podium_types::version_gate::Version;
 use podium_types::{Machine, ObjectKey, OsOrder, OsPhase, OsRelease, OsStatus, VoterEligibility};
 
 use super::targets::Targets;
@@ -85,12 +86,19 @@ fn observe_machine<'a>(
         is_voter: status.is_some_and(|status| status.voter == Some(true)),
         is_leader: name == leader,
         is_healthy: is_alive && node.is_some_and(|node| is_healthy(node)),
-        is_shutting_down: status.is_some_and(|status| status.shutting_down == Some(true)),
+        is_shutting_down: is_shutting_down(machine),
         cordon: node.map_or(Cordon::No, |node| cordon(node)),
         disruption: read_disruption(machine),
         order: machine.spec.os.as_ref(),
         status: status.and_then(|status| status.os.as_ref()),
     }
+}
+
+pub(super) fn is_shutting_down(machine: &Machine) -> bool {
+    machine.status.as_ref().is_some_and(|status| {
+        status.shutting_down == Some(true)
+            && status.version.as_deref().is_none_or(Version::has_shutdown_and_key_status)
+    })
 }
 
 pub(super) fn read_disruption(machine: &Machine) -> Option<Disruption> {
