@@ -44,6 +44,8 @@ pub(super) async fn maintain<R: AsyncRuntime>(core: Weak<Core<R>>, timings: Timi
 struct MaintenanceState<R: AsyncRuntime> {
     /// Samples of the current revision, timed by the local clock.
     samples: std::collections::VecDeque<(R::Instant, Revision)>,
+    /// The last sample that has left the retention period.
+    expired: Revision,
     announced: bool,
     /// The last purge index requested from openraft. Requesting a lower one would undo it.
     purged: u64,
@@ -57,6 +59,7 @@ impl<R: AsyncRuntime> MaintenanceState<R> {
         let samples = std::collections::VecDeque::new();
         Self {
             samples,
+            expired: Revision(0),
             announced: false,
             purged: 0,
             rotation: Rotation::default(),
@@ -159,7 +162,8 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
-    /// On the leader, proposes compaction of revisions older than the retention period.
+    /// Proposes compaction of revisions older than the retention period. A leader that has just started does not know
+    /// their age, so a follower proposes what is still left one interval later.
     async fn compact(&self, progress: &mut MaintenanceState<R>) {
         let now = R::Instant::now();
         let timings = &self.config.timings;
@@ -171,18 +175,19 @@ impl<R: AsyncRuntime> Core<R> {
         if due {
             progress.samples.push_back((now, self.replica.view().revision()));
         }
-        let mut before = None;
+        let mut expired = None;
         while progress
             .samples
             .front()
             .is_some_and(|(at, _)| now.saturating_duration_since(*at) >= timings.history)
         {
-            before = progress.samples.pop_front().map(|(_, revision)| revision);
+            expired = progress.samples.pop_front().map(|(_, revision)| revision);
         }
-        let Some(before) = before else { return };
-        if self.leader() == Some(self.member())
-            && before > self.replica.compacted()
-            && let Err(error) = self.propose(Command::Compact { before }, None).await
+        let Some(expired) = expired else { return };
+        let overdue = std::mem::replace(&mut progress.expired, expired);
+        let before = if self.leader() == Some(self.member()) { expired } else { overdue };
+        if before > self.replica.compacted()
+            && let Err(error) = self.attempt(&Command::Compact { before }).await
         {
             tracing::debug!(%error, "cannot compact the store's history");
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::cluster::{
     Cluster, TIMEOUT, TokioStore, change, committed, config, eventually, member, put, put_one,
@@ -11,7 +11,7 @@ use crate::cluster::{
 use podium_store::disk::memory::MemoryDisk;
 use podium_store::{
     Config, Disk, FeatureLevel, Guard, LogLimits, MemberChange, MemberId, MembershipAdmin,
-    NoTransport, Outcome, Revision, Role, StoreError, StoreHandle,
+    NoTransport, Outcome, Revision, Role, StoreError, StoreHandle, Timings,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -230,6 +230,21 @@ async fn revision_bump_applies_everywhere_and_compacts_history() {
         assert_eq!(store.status().feature_level, FeatureLevel::LEAP);
         assert!(matches!(store.watch("/", Revision(700)), Err(StoreError::TooOld { .. })));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_compacts_the_history_if_the_leader_does_not() {
+    // The first member stands for a leader that has not run for a whole retention period.
+    let config = |id| {
+        let history = Duration::from_secs(if id == MemberId(1) { 1 << 30 } else { 2 });
+        let timings = Timings { history, compaction: Duration::from_secs(1), ..config(id).timings };
+        Config { timings, ..config(id) }
+    };
+    let cluster = Cluster::start_as(3, LogLimits::default(), config).await;
+    let leader = cluster.leader().await;
+    let revision = write(&leader, "/a", "1").await;
+    eventually("the compaction", || leader.status().oldest == revision).await;
+    assert_eq!(cluster.leader().await.status().member, MemberId(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
