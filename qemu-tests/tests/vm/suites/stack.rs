@@ -36,6 +36,9 @@ const REPEATED_FAULTS: [Disruption; 9] = [
     Disruption::Replace(2),
 ];
 
+/// A cluster trusts at most 16 CAs, and each makes its objects larger. So later cycles leave out the rotation.
+const ROTATIONS: usize = 4;
+
 struct Stack {
     rig: Rig,
     vault: Vault,
@@ -54,6 +57,9 @@ fn applications_survive_faults() -> anyhow::Result<()> {
             && began.elapsed() >= Duration::from_secs(60 * minutes)
         {
             break;
+        }
+        if matches!(fault, Disruption::RotateCa) && number >= ROTATIONS * REPEATED_FAULTS.len() {
+            continue;
         }
         stack.survive(fault)?;
         samples.take(&mut stack.rig, 0, number % REPEATED_FAULTS.len(), began.elapsed())?;
