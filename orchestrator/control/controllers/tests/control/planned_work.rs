@@ -195,12 +195,12 @@ fn voter_that_is_still_stopping_its_pods_holds_up_the_reboot_of_another() {
 fn shutdown_flag_that_a_rolled_back_voter_cannot_clear_holds_up_nothing() {
     for (version, is_granted) in [("0.4.0", false), ("0.3.0", true), ("0.2.0", true)] {
         let mut scenario = Scenario::new(0);
-        let status = json!({"status": {"shuttingDown": true, "version": version}});
-        scenario.setup.cluster.patch(&key("n4"), Some("status"), status);
         scenario.setup.cluster.put(json!({
             "apiVersion": "podium.dev/v1", "kind": "MachineOperation", "metadata": {"name": "reboot"},
             "spec": {"action": "Reboot", "machines": ["n5"]},
         }));
+        let status = json!({"status": {"shuttingDown": true, "version": version}});
+        scenario.setup.cluster.patch(&key("n4"), Some("status"), status);
         scenario.setup.run(10);
         assert_eq!(Disruption::read(&scenario.read("n5")).is_some(), is_granted, "{version}");
     }
