@@ -51,7 +51,7 @@ fn applications_survive_faults() -> anyhow::Result<()> {
     let mut stack = Stack::deploy()?;
     let began = Instant::now();
     FIRST_FAULTS.into_iter().try_for_each(|fault| stack.survive(fault))?;
-    let mut samples = Samples::default();
+    let mut samples = Samples::start(&mut stack.rig, 0)?;
     for (number, fault) in REPEATED_FAULTS.into_iter().cycle().enumerate() {
         if number >= usage::CYCLES_MIN * REPEATED_FAULTS.len()
             && began.elapsed() >= Duration::from_secs(60 * minutes)
@@ -62,7 +62,7 @@ fn applications_survive_faults() -> anyhow::Result<()> {
             continue;
         }
         stack.survive(fault)?;
-        samples.take(&mut stack.rig, 0, number % REPEATED_FAULTS.len(), began.elapsed())?;
+        samples.take(&mut stack.rig, number % REPEATED_FAULTS.len(), began.elapsed())?;
     }
     samples.check_growth()
 }

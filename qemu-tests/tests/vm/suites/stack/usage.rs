@@ -1,5 +1,8 @@
 //! Checks that the memory and file descriptors of a long-running `node` level off.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
@@ -8,6 +11,7 @@ use podium_qemu_tests::scenario::Rig;
 
 /// The first half of the cycles fills the caches, and a slope needs two more.
 pub(super) const CYCLES_MIN: usize = 4;
+const READ_INTERVAL: Duration = Duration::from_millis(250);
 const MEBIBYTES_PER_HOUR_MAX: f64 = 1.0;
 /// A descriptor that leaks once in each cycle of faults exceeds this.
 const DESCRIPTORS_PER_HOUR_MAX: f64 = 5.0;
@@ -21,34 +25,47 @@ struct Load {
     is_leader: bool,
 }
 
-#[derive(Default)]
 pub(super) struct Samples {
-    process: Option<u32>,
+    machine: u16,
+    process: u32,
+    /// The least anonymous memory since the last sample. At any one moment, the heap has several MiB of free pages that
+    /// the next trim releases, which would hide a slow leak.
+    least_kibibytes: Arc<AtomicU64>,
     memory_mebibytes: Vec<Sample<Load>>,
     descriptors: Vec<Sample<Load>>,
 }
 
 impl Samples {
-    /// Samples a machine's `node` after a step of the cycle. `time` has passed since the start of the run.
+    /// Starts to observe a machine's `node`.
+    pub(super) fn start(rig: &mut Rig, machine: u16) -> anyhow::Result<Self> {
+        let process = rig.node_process(machine)?;
+        let least_kibibytes = Arc::new(AtomicU64::new(u64::MAX));
+        let observed = Arc::downgrade(&least_kibibytes);
+        thread::spawn(move || {
+            // If `node` exits, the next sample reports it.
+            while let Some(least) = observed.upgrade()
+                && let Ok(kibibytes) = read_anonymous_kibibytes(process)
+            {
+                least.fetch_min(kibibytes, Ordering::Relaxed);
+                thread::sleep(READ_INTERVAL);
+            }
+        });
+        let (memory_mebibytes, descriptors) = (Vec::new(), Vec::new());
+        Ok(Self { machine, process, least_kibibytes, memory_mebibytes, descriptors })
+    }
+
+    /// Takes the sample of a step of the cycle, at its end. `time` has passed since the start of the run.
     pub(super) fn take(
         &mut self,
         rig: &mut Rig,
-        machine: u16,
         step: usize,
         time: Duration,
     ) -> anyhow::Result<()> {
-        let load = Load { step, is_leader: rig.leader()? == machine };
-        let process = rig.node_process(machine)?;
-        ensure!(
-            *self.process.get_or_insert(process) == process,
-            "node has restarted\n{}",
-            rig.cluster.consoles()
-        );
-        let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-        let memory =
-            status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
-        let kibibytes: f64 = memory.context("the process has no RssAnon")?.trim().parse()?;
-        let mebibytes = kibibytes / 1024.0;
+        let load = Load { step, is_leader: rig.leader()? == self.machine };
+        let process = rig.node_process(self.machine)?;
+        ensure!(process == self.process, "node has restarted\n{}", rig.cluster.consoles());
+        let least_kibibytes = self.least_kibibytes.swap(u64::MAX, Ordering::Relaxed);
+        let mebibytes = least_kibibytes.min(read_anonymous_kibibytes(process)?) as f64 / 1024.0;
         let descriptors = std::fs::read_dir(format!("/proc/{process}/fd"))?.count();
         let role = if load.is_leader { "leader" } else { "follower" };
         println!(
@@ -75,4 +92,10 @@ impl Samples {
         }
         Ok(())
     }
+}
+
+fn read_anonymous_kibibytes(process: u32) -> anyhow::Result<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
+    let memory = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB"));
+    Ok(memory.context("the process has no RssAnon")?.trim().parse()?)
 }
