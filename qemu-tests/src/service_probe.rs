@@ -36,7 +36,8 @@ spec:
           httpd -f -p 8080 -h /www & server=$!
           trap 'kill $server; sleep 2; exit 0' TERM
           while true; do wait $server; sleep 1; done
-        readinessProbe: {httpGet: {port: 8080}, periodSeconds: 1}
+        # An emulated machine on a busy host can take more than the default second to respond.
+        readinessProbe: {httpGet: {port: 8080}, periodSeconds: 1, timeoutSeconds: 10}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
