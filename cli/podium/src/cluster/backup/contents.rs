@@ -19,8 +19,7 @@ use tokio::runtime::Runtime;
 
 use super::source::{Source, runtime};
 use crate::cluster::object_restore::add_exit_code;
-use crate::cluster::objects::Claim;
-use crate::connect::api::{decode, escaped};
+use crate::connect::api::escaped;
 use crate::{output, progress, secret};
 
 /// Completes the error for an object that was not found.
@@ -117,12 +116,7 @@ impl Backup {
     }
 
     pub(super) fn find_volume(&self, claim: &ObjectKey) -> Option<&Volume> {
-        let name = decode::<Claim>(self.objects.get(claim)?).ok()?.spec.volume_name?;
-        let storage = trash::find_storage(self.objects.get(&ObjectKey::new(
-            resources::PERSISTENT_VOLUMES,
-            "",
-            &name,
-        ))?)?;
+        let storage = find_storage(&self.objects, claim)?;
         self.root.volumes.iter().find(|volume| volume.handle == storage.name)
     }
 
@@ -159,6 +153,16 @@ impl Backup {
         image.persist(directory.join(name))?;
         Ok(())
     }
+}
+
+/// Returns the key of the storage that a claim is bound to. Only the name of its volume is read, so that no other field
+/// can hide the volume.
+fn find_storage(objects: &Objects, claim: &ObjectKey) -> Option<ObjectKey> {
+    if claim.resource != resources::PERSISTENT_VOLUME_CLAIMS {
+        return None;
+    }
+    let name = objects.get(claim)?["spec"]["volumeName"].as_str()?;
+    trash::find_storage(objects.get(&ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name))?)
 }
 
 /// Prints the objects in a backup, and for each Machine and claim, whether its data is included.
@@ -285,5 +289,28 @@ impl Extractor<'_> {
         })?;
         self.files.push(name);
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_claims_have_storage_whatever_their_other_fields_hold() {
+        let claim = ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, "shop", "data");
+        let pod = ObjectKey::new(resources::PODS, "shop", "data");
+        let bound = json!({"spec": {"volumeName": "pvc-1", "storageClassName": 7}, "status": []});
+        let csi = json!({"driver": "local.podium.dev", "volumeHandle": "handle-1"});
+        let objects = Objects::from([
+            (claim.clone(), bound.clone()),
+            (pod.clone(), bound),
+            (
+                ObjectKey::new(resources::PERSISTENT_VOLUMES, "", "pvc-1"),
+                json!({"spec": {"csi": csi}}),
+            ),
+        ]);
+        assert_eq!(find_storage(&objects, &claim).unwrap().name, "handle-1");
+        assert_eq!(find_storage(&objects, &pod), None);
     }
 }
