@@ -343,7 +343,8 @@ fn describe_progress(upgrade: &ClusterUpgrade) -> Vec<String> {
     let status = upgrade.status.clone().unwrap_or_default();
     let summary =
         format!("{} of {} machines run {}", status.updated, status.machines, upgrade.spec.version);
-    std::iter::once(summary).chain(status.waits_for).collect()
+    // The first status of an upgrade has not counted the machines yet.
+    (status.machines > 0).then_some(summary).into_iter().chain(status.waits_for).collect()
 }
 
 /// Returns the summary or the failure of this generation of the upgrade, or `None` while it is in progress.
