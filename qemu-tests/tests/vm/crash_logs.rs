@@ -27,7 +27,7 @@ fn crash_logs_are_available_from_surviving_machine() -> anyhow::Result<()> {
     // Prevent the worker from bootstrapping its own cluster.
     options.edit_machine_config = |machine, config| {
         if machine == VICTIM {
-            config.cluster.expect = Some(2);
+            config.cluster.expect = Some(0);
         }
     };
     let mut rig = Rig::boot(&options)?;

@@ -96,7 +96,7 @@ fn options(case: &Case, name: &str) -> anyhow::Result<ClusterOptions> {
         // Prevent the second machine from bootstrapping its own cluster.
         options.edit_machine_config = |machine, config| {
             if machine > 0 {
-                config.cluster.expect = Some(2);
+                config.cluster.expect = Some(0);
             }
         };
     }
