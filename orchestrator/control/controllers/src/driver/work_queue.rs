@@ -2,7 +2,8 @@
 //! machine that reads no clock.
 //!
 //! Related keys, such as a Deployment and its ReplicaSets, form a *family*. A key is *parked* while another key of its
-//! family is running, or until the cache shows the family's last write.
+//! family is running, or until the cache shows the family's last write. A key that changes its family, as a ReplicaSet
+//! does when it is adopted, first waits for its own last write.
 //!
 //! ```text
 //!           add, timer               start                    done
@@ -77,6 +78,8 @@ struct Family {
     running: bool,
     /// The revision that the cache must reach before the next plan.
     barrier: u64,
+    /// The key whose write the family waits for.
+    writer: Option<TaskKey>,
     parked: BTreeSet<TaskKey>,
 }
 
@@ -91,6 +94,8 @@ pub struct WorkQueue {
     families: BTreeMap<ObjectKey, Family>,
     /// The groups of related keys that wait for the cache, ordered by the revision that it must reach.
     barriers: BTreeSet<(u64, ObjectKey)>,
+    /// The keys whose last write the cache does not show yet, with the family in which they made it.
+    writers: BTreeMap<TaskKey, ObjectKey>,
     last_position: u64,
     /// The number of tasks that are not [`State::Idle`].
     non_idle: usize,
@@ -196,7 +201,7 @@ impl WorkQueue {
                 self.set_timer(&task, until);
                 continue;
             }
-            let family_key = family_of(&task);
+            let family_key = self.writers.get(&task).cloned().unwrap_or_else(|| family_of(&task));
             let family = self.families.entry(family_key.clone()).or_default();
             if family.running || family.barrier > self.revision {
                 family.parked.insert(task.clone());
@@ -293,6 +298,8 @@ impl WorkQueue {
         family.running = false;
         family.barrier = family.barrier.max(revision);
         if family.barrier > self.revision {
+            family.writer = Some(task.clone());
+            self.writers.insert(task.clone(), family_key.clone());
             self.barriers.insert((family.barrier, family_key));
         } else {
             self.release(&family_key);
@@ -303,8 +310,11 @@ impl WorkQueue {
     /// Drops a family (a group of keys that run one at a time) that is neither running nor waiting for the cache, and
     /// requeues its waiting keys at their old positions.
     fn release(&mut self, name: &ObjectKey) {
-        let parked = self.families.remove(name).map(|family| family.parked).unwrap_or_default();
-        for task in parked {
+        let Some(family) = self.families.remove(name) else { return };
+        if let Some(writer) = &family.writer {
+            self.writers.remove(writer);
+        }
+        for task in family.parked {
             let state = self.tasks.get(&task).map(|entry| &entry.state);
             if let Some(State::Parked { position }) = state {
                 let position = *position;
@@ -347,5 +357,31 @@ impl WorkQueue {
         if let Some(at) = self.tasks.get_mut(task).and_then(|entry| entry.timer.take()) {
             self.timers.remove(&(at, task.clone()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_types::kind::resources;
+
+    use super::*;
+
+    #[test]
+    fn key_that_changes_its_family_waits_for_its_own_write() {
+        let key = ObjectKey::new(resources::REPLICA_SETS, "shop", "web-1");
+        let adopted = |_: &TaskKey| ObjectKey::new(resources::DEPLOYMENTS, "shop", "web");
+        let task = TaskKey { controller: 0, key };
+        let mut queue = WorkQueue::default();
+        queue.push(task.clone());
+        assert_eq!(queue.start(|task| task.key.clone()), Some(task.clone()));
+        queue.done(Duration::ZERO, &task, 7, None);
+
+        queue.push(task.clone());
+        queue.record_cache_revision(6);
+        assert_eq!(queue.start(adopted), None);
+        queue.record_cache_revision(7);
+        assert_eq!(queue.start(adopted), Some(task.clone()));
+        queue.done(Duration::ZERO, &task, 0, None);
+        assert!(queue.writers.is_empty() && queue.families.is_empty());
     }
 }
