@@ -21,6 +21,9 @@ pub(crate) struct FailoverRuns {
     /// A bug to inject (needs the feature `planted-bugs`).
     #[arg(long, value_parser = PlantedBugs::named)]
     bug: Option<PlantedBugs>,
+    /// Prints what the cluster logs, for example `debug` or `podium_store=trace`.
+    #[arg(long)]
+    log: Option<String>,
 }
 
 fn guarantee_of(name: &str) -> Result<Guarantee, String> {
@@ -30,6 +33,9 @@ fn guarantee_of(name: &str) -> Result<Guarantee, String> {
 
 /// Runs all seeds for each guarantee. Prints each failure immediately, and the times measured for each guarantee.
 pub(crate) fn run(losses: &FailoverRuns) -> ExitCode {
+    if let Some(filter) = &losses.log {
+        podium_sim::log::to_standard_error(filter);
+    }
     let guarantees = losses.guarantee.map_or(Guarantee::ALL.to_vec(), |guarantee| vec![guarantee]);
     let (seeds, bug) = (losses.seeds.drawn(), losses.bug.unwrap_or_default());
     let failures: Vec<String> =
