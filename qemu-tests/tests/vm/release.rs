@@ -17,7 +17,7 @@ fn release_artifacts_are_complete_and_signed() -> anyhow::Result<()> {
         sha256sum --check --quiet SHA256SUMS
         cmp podium-*.efi \"$0\"/podium-*.efi
         tar -xzf podium-*-linux-amd64.tar.gz -C ..; tar -xzf podium-*-image.tar.gz -C ..
-        test -s ../share/man/man1/podium-load.1; test -s ../share/bash-completion/completions/podium
+        test -s ../share/man/man1/podium-image-load.1; test -s ../share/bash-completion/completions/podium
         ../bin/podium image iso ../again.iso --image ../image; cmp podium-*.iso ../again.iso";
     let mut shell = Command::new("sh");
     shell.args(["-exc", lines, &image]).current_dir(&out);
