@@ -64,6 +64,24 @@ mod tests {
         }
     }
 
+    /// The file has the last hour of a stack test: seconds, fault and role, and MiB.
+    #[test]
+    fn leak_stands_out_from_the_noise_of_recorded_samples() {
+        let fit = |leak_per_hour: f64| {
+            let parse = |line: &'static str| {
+                let fields: Vec<&str> = line.split(' ').collect();
+                let time = Duration::from_secs(fields[0].parse().unwrap());
+                let leaked = leak_per_hour * time.as_secs_f64() / 3600.0;
+                Sample { time, load: fields[1], value: fields[2].parse::<f64>().unwrap() + leaked }
+            };
+            let samples: Vec<_> =
+                include_str!("../fixtures/stack-memory.txt").lines().map(parse).collect();
+            fit_slope(&samples).unwrap()
+        };
+        assert!((0.5..0.6).contains(&fit(0.0)), "{}", fit(0.0));
+        assert!((5.5..5.6).contains(&fit(5.0)), "{}", fit(5.0));
+    }
+
     #[test]
     fn samples_of_different_loads_have_no_slope() {
         assert_eq!(fit_slope(&simulate(5.0)[..2]), None);
