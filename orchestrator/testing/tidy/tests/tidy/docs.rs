@@ -7,7 +7,8 @@ use podium_tidy::project;
 use podium_tidy::steps::{self, Step};
 
 /// Commands that runnable blocks may use, because every test host has them.
-const PROGRAMS: [&str; 8] = ["cat", "curl", "export", "kubectl", "ls", "podium", "sed", "tar"];
+const PROGRAMS: [&str; 9] =
+    ["cat", "curl", "export", "kubectl", "ls", "podium", "sed", "tar", "umask"];
 /// Additional commands of the libvirt guide.
 const LIBVIRT_PROGRAMS: [&str; 2] = ["for", "sudo"];
 
@@ -75,7 +76,8 @@ fn code_blocks_in_guides_are_runnable_or_marked_as_not_run() {
             let steps = steps::of(&block.text).unwrap_or_else(|error| panic!("{name}: {error}"));
             for step in steps.iter().filter(|_| steps::why_not_run(&block.text).is_none()) {
                 run += 1;
-                let program = step.command.split(' ').next().unwrap_or_default();
+                let outside_subshell = step.command.trim_start_matches('(');
+                let program = outside_subshell.split(' ').next().unwrap_or_default();
                 let is_libvirt =
                     page.path == Path::new(LIBVIRT_GUIDE) && LIBVIRT_PROGRAMS.contains(&program);
                 if !PROGRAMS.contains(&program) && !is_libvirt {
