@@ -460,6 +460,14 @@ n3       0.1.0
     }
 
     #[test]
+    fn progress_has_no_count_before_the_machines_are_counted() {
+        let mut uncounted = upgrade("True", Value::Null);
+        let status = uncounted.status.as_mut().unwrap();
+        (status.machines, status.updated) = (0, 0);
+        assert_eq!(describe_progress(&uncounted), ["n2 boots 0.2.0"]);
+    }
+
+    #[test]
     fn upgrade_result_requires_matching_generation() {
         let told = |object: &ClusterUpgrade, generation| {
             let end = find_outcome(object, generation)?;
