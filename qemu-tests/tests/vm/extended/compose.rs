@@ -60,8 +60,12 @@ impl Project {
             .args(options)
             .arg("--kubeconfig")
             .arg(&self.kubeconfig);
+        // The environment takes precedence over `.env`, and make exports variables such as IMAGE.
+        let inherited = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME");
         let output = command
             .current_dir(self.directory.path())
+            .env_clear()
+            .envs(inherited)
             .env("CONTAINERS_STORAGE_CONF", self.path("storage.conf"))
             .output()?;
         let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
