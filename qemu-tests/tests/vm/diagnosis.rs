@@ -32,7 +32,7 @@ const CASES: [(Breakage, &str); 22] = [
     (Breakage::Edit("targetPort: 8080", "targetPort: 8081"), "PortClosed"),
     (Breakage::Edit("targetPort: 8080", "targetPort: http"), "WrongTargetPort"),
     (Breakage::Edit("selector: {app: web}", "selector: {app: wep}"), "NoPodMatches"),
-    (Breakage::Edit("number: 80", "number: 8080"), "BackendMissing"),
+    (Breakage::Edit("number: 80", "number: 81"), "BackendMissing"),
     (Breakage::Edit("service: {name: web", "service: {name: wep"), "BackendMissing"),
     (Breakage::Edit("ingressClassName: podium", "ingressClassName: absent"), "ClassMissing"),
     (
