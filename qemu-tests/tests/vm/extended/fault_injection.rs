@@ -1,8 +1,8 @@
-//! Tests of machine and link fault injection. Each of the two machines is its own cluster, so that a fault in one cannot affect the other.
+//! Tests of machine and link fault injection. The cluster has three voters, so it serves through a fault in any one.
 
 use std::net::Ipv4Addr;
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::links::{LinkEnd, LinkFault, Path};
 use podium_local_cluster::{Cluster, ClusterOptions};
@@ -18,7 +18,7 @@ fn wait_for_answers(rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
 }
 
 fn machines_get_the_addresses_of_their_leases(rig: &mut Rig) -> anyhow::Result<()> {
-    for machine in 0..2 {
+    for machine in 0..3 {
         let address = rig.cluster.address(machine).to_string();
         rig.wait_for_line(machine, &["address", &address])?;
         wait_for_answers(rig, machine)?;
@@ -45,10 +45,9 @@ fn a_paused_machine_is_silent_until_it_goes_on(rig: &mut Rig) -> anyhow::Result<
 
 fn the_front_leads_to_whichever_machine_is_on(rig: &mut Rig) -> anyhow::Result<()> {
     rig.cluster.inject(&Fault::PowerOff(0))?;
-    rig.cluster.forget_authority();
-    let nodes = rig.list("/api/v1/nodes").context("ask the machine that is left")?;
-    ensure!(nodes.len() == 1, "{nodes:?}");
-    rig.cluster.forget_authority();
+    rig.until("an answer from the machines that are left", |rig| {
+        Ok((rig.list("/api/v1/nodes")?.len() == 3).then_some(()))
+    })?;
     rig.cluster.inject(&Fault::PowerOn(0))?;
     wait_for_answers(rig, 0)
 }
@@ -113,7 +112,7 @@ fn injected_faults_take_effect() -> anyhow::Result<()> {
         ("a replaced disk is blank", a_replaced_disk_is_blank),
     ];
     let options =
-        ClusterOptions { machines: 2, expect: Some(1), registry: false, ..blank("vm-rig")? };
+        ClusterOptions { machines: 3, processors: 1, registry: false, ..blank("vm-rig")? };
     let mut rig = Rig::prepare(&options)?;
     rig.cluster.power_on()?;
     rig.run(&scenarios)
