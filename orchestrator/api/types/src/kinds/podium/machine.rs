@@ -129,6 +129,7 @@ impl Rules for MachineRules {
     fn validate_status(&self, report: &mut Report, object: &Value) {
         let root = Path::Root;
         let status = root.child("status");
+        report.not_negative(&status.child("keyRevision"), at(object, &["status", "keyRevision"]));
         let path = status.child("room");
         for (index, room) in list_at(object, &["status", "room"]).iter().enumerate() {
             report.not_negative(&path.index(index).child("bytes"), &room["bytes"]);

@@ -139,6 +139,18 @@ impl Rules for OperationRules {
         }
     }
 
+    fn validate_status(&self, report: &mut Report, object: &Value) {
+        let path = Path::Root.child("status");
+        let status = &object["status"];
+        let phases = ["Running", "Succeeded", "Failed", "TimedOut"];
+        report.one_of(&path.child("phase"), &status["phase"], &phases);
+        if let Some(time) = status["blockedSince"].as_str()
+            && time.parse::<Timestamp>().is_err()
+        {
+            report.invalid(&path.child("blockedSince"), time, "must be an RFC 3339 time");
+        }
+    }
+
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
@@ -153,5 +165,26 @@ impl Rules for OperationRules {
         let fields = [["spec", "action"], ["status", "phase"], ["status", "message"]];
         let [action, phase, message] = fields.map(|path| table::text(object, &path, ""));
         vec![name(object), action, phase, message, age_cell(object, now)]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn status_that_controllers_cannot_read_is_refused() {
+        let list_invalid_fields = |status: Value| -> Vec<String> {
+            let mut report = Report::default();
+            OperationRules.validate_status(&mut report, &json!({"status": status}));
+            report.into_causes().into_iter().map(|cause| cause.field).collect()
+        };
+        let blocked = json!({"phase": "Running", "blockedSince": "2026-11-21T10:00:00.5Z"});
+        assert_eq!(list_invalid_fields(blocked), [""; 0]);
+        assert_eq!(list_invalid_fields(json!({"blockedSince": null})), [""; 0]);
+        assert_eq!(list_invalid_fields(json!({"phase": "Paused"})), ["status.phase"]);
+        assert_eq!(list_invalid_fields(json!({"blockedSince": "today"})), ["status.blockedSince"]);
     }
 }

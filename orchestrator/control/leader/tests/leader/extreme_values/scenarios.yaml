@@ -271,6 +271,10 @@ administration:
         storage: true
         schema: {openAPIV3Schema: {type: object, properties: {size: {type: integer, default: 4}}}}
 
+planned-work:
+  subjects:
+  - {apiVersion: podium.dev/v1, kind: MachineOperation, metadata: {name: reboot}, spec: {action: Reboot, machines: [n2], timeoutSeconds: 600}}
+
 extensions:
   subjects:
   - {apiVersion: v1, kind: PodTemplate, metadata: {name: web}, template: *template}
