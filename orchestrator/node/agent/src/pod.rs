@@ -8,6 +8,7 @@ pub(crate) mod runtime;
 pub(crate) mod spec;
 mod status_reporter;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -62,6 +63,8 @@ pub(crate) struct PodEffects {
     /// Task that forwards shim events. Only the sandbox start and stop commands replace it, and they never run
     /// concurrently.
     listener: Mutex<Option<JoinHandle<()>>>,
+    /// Whether the current shim has been told to exit.
+    is_stopping: Arc<AtomicBool>,
 }
 
 impl PodEffects {
@@ -70,7 +73,14 @@ impl PodEffects {
         let (host, name) = (Arc::clone(&runtime.host), runtime.name.clone());
         let reporter = StatusReporter::start(host, name, move || gone.event(PodEvent::Removed));
         let start = PendingSince::new(&runtime.pod());
-        Self { runtime, reporter, start, results, listener: Mutex::default() }
+        Self {
+            runtime,
+            reporter,
+            start,
+            results,
+            listener: Mutex::default(),
+            is_stopping: Arc::default(),
+        }
     }
 
     /// Starts a command. Status reports and Events are forwarded synchronously to preserve their order. Other commands
@@ -142,6 +152,7 @@ impl PodEffects {
     }
 
     async fn stop_sandbox(&self) -> PodEvent {
+        self.is_stopping.store(true, Ordering::Relaxed);
         match self.runtime.stop_sandbox().await {
             Ok(()) => {
                 let listener = self.listener().take();
@@ -162,6 +173,8 @@ impl PodEffects {
     /// Forwards shim events until the shim exits.
     pub(crate) fn listen(&self, mut subscription: Subscription) {
         let (runtime, results) = (Arc::clone(&self.runtime), self.results.clone());
+        let is_stopping = Arc::clone(&self.is_stopping);
+        is_stopping.store(false, Ordering::Relaxed);
         let listener = podium_tasks::spawn(async move {
             loop {
                 match subscription.next_event().await {
@@ -170,7 +183,9 @@ impl PodEffects {
                     }
                     Ok(protocol::Event::Removed { .. }) => {}
                     Err(error) => {
-                        tracing::info!(pod = %runtime.name, error = format_chain(&error), "the pod's shim exited");
+                        if !is_stopping.load(Ordering::Relaxed) {
+                            tracing::info!(pod = %runtime.name, error = format_chain(&error), "the pod's shim exited");
+                        }
                         results.event(PodEvent::SandboxLost);
                         return;
                     }
