@@ -33,6 +33,8 @@ const RETRY_MIN: Duration = Duration::from_secs(2);
 const JUMP: Duration = Duration::from_secs(60);
 /// First delay of a burst. Delays double, so a burst costs eight extra queries if the clock stays correct.
 const BURST: Duration = Duration::from_millis(250);
+/// A smaller change of the boot time is the delay between reading the two clocks.
+const STEP_MIN: Duration = Duration::from_millis(10);
 /// A slower response is too imprecise to use.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -59,11 +61,13 @@ pub(super) fn follow(sources: &Receiver<Source>) {
         }
         wait = INTERVAL;
         let asked_at = monotonic();
+        let booted_before = booted_at();
         let outcome = match &source {
             Source::None => continue,
             Source::Servers(names) => poll_servers(rotated(addresses(names), round), query),
             Source::Hypervisor(device) => poll_hypervisor(device),
         };
+        let outcome = outcome.discard_dispute_after(booted_at().abs_diff(booted_before));
         if let Some(message) = outcome.report(last_outcome.as_ref(), asked_at) {
             report(&message);
         }
@@ -117,6 +121,14 @@ enum Outcome {
 }
 
 impl Outcome {
+    /// PID 1 may step the clock during a round. The samples before and after that differ although the servers agree.
+    fn discard_dispute_after(self, step: Duration) -> Self {
+        match self {
+            Self::Disputed(_) if step >= STEP_MIN => Self::NoResponse,
+            other => other,
+        }
+    }
+
     /// Returns the report for PID 1, if one is needed given the previous round's result.
     fn report(&self, last: Option<&Self>, asked_at: Duration) -> Option<Report> {
         match self {
@@ -353,5 +365,21 @@ mod tests {
         let answer = query(address).expect("an answer");
         serving.join().expect("the server");
         assert!((3_598_000..=3_602_000).contains(&answer.offset_milliseconds), "{answer:?}");
+    }
+
+    #[test]
+    fn step_of_the_clock_during_a_round_is_no_dispute() {
+        let server = [192, 0, 2, 1].into();
+        let sample = |offset_milliseconds| ServerSample {
+            server,
+            offset_milliseconds,
+            error_milliseconds: 1,
+        };
+        let dispute = Outcome::Disputed([348, 333, -1].map(sample).to_vec());
+        let after = |milliseconds| {
+            dispute.clone().discard_dispute_after(Duration::from_millis(milliseconds))
+        };
+        assert_eq!(after(347), Outcome::NoResponse);
+        assert_eq!(after(1), dispute);
     }
 }
