@@ -25,6 +25,8 @@ QEMU = ($(END_TO_END) - test(native::) - $(EXTENDED))
 SMOKE = ($(QEMU) & test(/^smoke::/))
 BOOT = test(/^(boot|boot_slots|crash_logs|machine_config|power_loss|upgrade_validation|extended::disks)::/)
 FAULTS = test(/^(bootstrap|maintenance_pause|multi_node|replicated_volumes|extended::(fault_injection|recovery|snapshot))::/)
+MIRROR = test(/^kernel::/)
+RECOVERY = test(/^(operations|extended::(stolen_machine|vm_rollback))::/)
 
 # e2e: a filter, and optionally a number of threads (.config/nextest.toml).
 e2e = $(WITH_IMAGE) $(NEXTEST) --profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' $(ONLY)
@@ -131,7 +133,7 @@ update-schemas: test-deps
 	cp .podium/kubernetes.json $(SCHEMAS)
 
 # The parts of `make test-full`. Each builds what it needs.
-LONG_PARTS = long-boot long-faults long-other long-traffic long-seeds planted differential
+LONG_PARTS = long-boot long-faults long-mirror long-recovery long-other long-unit long-traffic long-seeds planted differential
 ALL_PARTS = build boot workloads native seeds $(LONG_PARTS)
 COMMA = ,
 SELECTED_PARTS = $(or $(subst $(COMMA), ,$(PARTS)),$(ALL_PARTS))
@@ -191,10 +193,19 @@ full-long-boot: test-build image
 full-long-faults: test-build image
 	PODIUM_KILLS=20 $(call e2e,$(END_TO_END) & ($(EXTENDED) & $(FAULTS) + test(/^process_restart::/)))
 
+full-long-mirror: test-build image
+	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(MIRROR))
+
+full-long-recovery: test-build image
+	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(RECOVERY))
+
 full-long-other: test-build image
 	$(call install,buildah mmdebstrap)
 	@scripts/fetch-tools.sh crane
-	$(call e2e,$(EXTENDED) - $(PLANTED) - package(podium-differential) - ($(END_TO_END) & ($(BOOT) + $(FAULTS))))
+	$(call e2e,$(END_TO_END) & $(EXTENDED) - ($(BOOT) + $(FAULTS) + $(MIRROR) + $(RECOVERY)))
+
+full-long-unit: test-build image
+	$(call e2e,$(EXTENDED) - $(END_TO_END) - $(PLANTED) - package(podium-differential))
 
 # The traffic tests in QEMU cover the image's kernel and WireGuard.
 full-long-traffic: test-build image

@@ -24,7 +24,10 @@ jobs:
           - full-seeds
           - full-long-boot
           - full-long-faults
+          - full-long-mirror
+          - full-long-recovery
           - full-long-other
+          - full-long-unit
           - full-long-traffic
           - full-long-seeds
           - full-planted
