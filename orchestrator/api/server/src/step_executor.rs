@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use futures::stream::{self, StreamExt as _};
 use podium_types::panic_containment::{Panic, contain_future};
 use podium_types::{GroupResource, ObjectKey, Step, object};
@@ -41,32 +42,35 @@ fn or_internal_error(attempt: CallOutcome) -> Result<u64, Status> {
 }
 
 /// Like [`execute_all`], but returns each call's panic to the caller. A panic in one call does not stop the others.
-pub async fn make_all_contained(
-    pipeline: &Pipeline,
-    user: &User,
+pub fn make_all_contained<'a>(
+    pipeline: &'a Pipeline,
+    user: &'a User,
     steps: Vec<Step>,
-) -> Vec<CallOutcome> {
-    let mut batches = BTreeMap::<_, CreateBatch>::new();
-    let mut calls = Vec::new();
-    for (index, step) in steps.into_iter().enumerate() {
-        match step {
-            Step::Create { resource, object } => {
-                let namespace = object::namespace(&object).to_owned();
-                let batch = batches.entry((resource, namespace)).or_default();
-                batch.indices.push(index);
-                batch.objects.push(object);
+) -> BoxFuture<'a, Vec<CallOutcome>> {
+    Box::pin(async move {
+        let mut batches = BTreeMap::<_, CreateBatch>::new();
+        let mut calls = Vec::new();
+        for (index, step) in steps.into_iter().enumerate() {
+            match step {
+                Step::Create { resource, object } => {
+                    let namespace = object::namespace(&object).to_owned();
+                    let batch = batches.entry((resource, namespace)).or_default();
+                    batch.indices.push(index);
+                    batch.objects.push(object);
+                }
+                step => calls.push(
+                    async move { vec![(index, attempt(pipeline, user, step).await)] }.boxed(),
+                ),
             }
-            step => calls
-                .push(async move { vec![(index, attempt(pipeline, user, step).await)] }.boxed()),
         }
-    }
-    for ((resource, namespace), batch) in batches {
-        calls.push(create_batch(pipeline, user, resource, namespace, batch).boxed());
-    }
-    let per_call: Vec<Vec<_>> = stream::iter(calls).buffered(CONCURRENCY).collect().await;
-    let mut outcomes: Vec<_> = per_call.into_iter().flatten().collect();
-    outcomes.sort_by_key(|(index, _)| *index);
-    outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+        for ((resource, namespace), batch) in batches {
+            calls.push(create_batch(pipeline, user, resource, namespace, batch).boxed());
+        }
+        let per_call: Vec<Vec<_>> = stream::iter(calls).buffered(CONCURRENCY).collect().await;
+        let mut outcomes: Vec<_> = per_call.into_iter().flatten().collect();
+        outcomes.sort_by_key(|(index, _)| *index);
+        outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+    })
 }
 
 /// Creates a batch of objects, and returns each one's outcome with the index of its step.
@@ -106,16 +110,18 @@ pub async fn execute_step(pipeline: &Pipeline, user: &User, step: Step) -> Resul
     or_internal_error(attempt(pipeline, user, step).await)
 }
 
-async fn attempt(pipeline: &Pipeline, user: &User, step: Step) -> CallOutcome {
-    let target = match &step {
-        Step::Update { key, .. }
-        | Step::Patch { key, .. }
-        | Step::Delete { key, .. }
-        | Step::Evict { pod: key, .. } => Some(key.clone()),
-        Step::Create { .. } | Step::Bind { .. } => None,
-    };
-    let result = contain_future(COMPONENT, pin!(dispatch(pipeline, user, step))).await;
-    result.map_err(|panic| Panic { culprit: target.map(Box::new), ..panic })
+fn attempt<'a>(pipeline: &'a Pipeline, user: &'a User, step: Step) -> BoxFuture<'a, CallOutcome> {
+    Box::pin(async move {
+        let target = match &step {
+            Step::Update { key, .. }
+            | Step::Patch { key, .. }
+            | Step::Delete { key, .. }
+            | Step::Evict { pod: key, .. } => Some(key.clone()),
+            Step::Create { .. } | Step::Bind { .. } => None,
+        };
+        let result = contain_future(COMPONENT, pin!(dispatch(pipeline, user, step))).await;
+        result.map_err(|panic| Panic { culprit: target.map(Box::new), ..panic })
+    })
 }
 
 /// Executes a step with the matching pipeline verb, and returns the revision at which it took effect.

@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kind::resources;
 use podium_types::resource::{Action, Verb};
@@ -91,32 +91,38 @@ impl Pipeline {
     }
 
     /// Like [`Self::create`], for callers that do not need the result as a JSON tree.
-    pub(crate) async fn create_served(
-        &self,
-        user: &User,
-        target: &Target<'_>,
+    pub(crate) fn create_served<'a>(
+        &'a self,
+        user: &'a User,
+        target: &'a Target<'_>,
         input: Input,
-        options: &WriteOptions,
-    ) -> Result<ServedWrite, Status> {
-        self.authorize_target(user, "create", target).await?;
-        check_verb(target, Verb::Create)?;
-        // `question` is set for review APIs, such as TokenReview, which store nothing.
-        let result = match (target.resource.definition.review_kind, target.action()) {
-            (Some(review_kind), _) => {
-                self.create_review(user, target, review_kind, input, options).await
-            }
-            (None, None) => {
-                let requested = self.decode_new(user, target, input, options)?;
-                return self.create_decoded(user, target, requested, options).await;
-            }
-            (None, Some(Action::Bind)) => self.create_binding(user, target, input, options).await,
-            (None, Some(Action::Evict)) => self.create_eviction(user, target, input, options).await,
-            (None, Some(Action::IssueToken)) => {
-                self.create_token(user, target, input, options).await
-            }
-            (None, Some(_)) => Err(Status::method_not_allowed(&target.names(), "create")),
-        };
-        Ok(result?.into_served(target))
+        options: &'a WriteOptions,
+    ) -> BoxFuture<'a, Result<ServedWrite, Status>> {
+        Box::pin(async move {
+            self.authorize_target(user, "create", target).await?;
+            check_verb(target, Verb::Create)?;
+            // `question` is set for review APIs, such as TokenReview, which store nothing.
+            let result = match (target.resource.definition.review_kind, target.action()) {
+                (Some(review_kind), _) => {
+                    self.create_review(user, target, review_kind, input, options).await
+                }
+                (None, None) => {
+                    let requested = self.decode_new(user, target, input, options)?;
+                    return self.create_decoded(user, target, requested, options).await;
+                }
+                (None, Some(Action::Bind)) => {
+                    self.create_binding(user, target, input, options).await
+                }
+                (None, Some(Action::Evict)) => {
+                    self.create_eviction(user, target, input, options).await
+                }
+                (None, Some(Action::IssueToken)) => {
+                    self.create_token(user, target, input, options).await
+                }
+                (None, Some(_)) => Err(Status::method_not_allowed(&target.names(), "create")),
+            };
+            Ok(result?.into_served(target))
+        })
     }
 
     /// Creates a decoded object. Any managed fields in it are kept.

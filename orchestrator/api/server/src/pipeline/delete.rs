@@ -12,6 +12,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use podium_store::{Outcome, Record, View};
 use podium_types::crd::naming;
 use podium_types::resource::{Deletion, Verb};
@@ -145,24 +146,26 @@ impl Pipeline {
 
     /// Deletes an object, in one transaction with the writes that `check_disruption` adds. If `check_disruption` is
     /// given, this is an eviction that webhooks and policies have already admitted.
-    pub(super) async fn delete_with_check(
-        &self,
-        user: &User,
-        target: &Target<'_>,
-        options: &DeleteOptions,
-        check_disruption: Option<&DisruptionCheck<'_>>,
-    ) -> Result<DeleteResult, Status> {
-        let mut basis = ReadBasis::default();
-        loop {
-            let result = self
-                .try_delete_with_check(user, target, options, check_disruption, &mut basis)
-                .await;
-            // A result without a commit may come from a stale snapshot. Unless leadership is confirmed, run once more
-            // with linearizable reads.
-            if basis.confirm(self).await {
-                return result;
+    pub(super) fn delete_with_check<'a>(
+        &'a self,
+        user: &'a User,
+        target: &'a Target<'_>,
+        options: &'a DeleteOptions,
+        check_disruption: Option<&'a DisruptionCheck<'_>>,
+    ) -> BoxFuture<'a, Result<DeleteResult, Status>> {
+        Box::pin(async move {
+            let mut basis = ReadBasis::default();
+            loop {
+                let result = self
+                    .try_delete_with_check(user, target, options, check_disruption, &mut basis)
+                    .await;
+                // A result without a commit may come from a stale snapshot. Unless leadership is confirmed, run once more
+                // with linearizable reads.
+                if basis.confirm(self).await {
+                    return result;
+                }
             }
-        }
+        })
     }
 
     /// Admits and commits a deletion, with a copy of the object for the trash. Retries after a conflicting write.

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::{Arc, Mutex};
 
+use futures::future::BoxFuture;
 use podium_std_ext::MutexExt as _;
 use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kinds::resources;
@@ -162,26 +163,35 @@ impl Pipeline {
 
     /// Applies `update` to the current object, retrying on conflict. `undecoded` returns the requested object with the
     /// fields that this release does not know.
-    pub(super) async fn read_modify_write(
-        &self,
-        user: &User,
-        verb: &str,
-        target: &Target<'_>,
-        options: &WriteOptions,
-        update: &UpdateFn<'_>,
-        undecoded: &Undecoded<'_>,
-    ) -> Result<WriteResult, Status> {
-        let mut basis = ReadBasis::default();
-        loop {
-            let result = self
-                .try_read_modify_write(user, target, verb, options, (update, undecoded), &mut basis)
-                .await;
-            // A result without a commit may come from a stale snapshot. Unless leadership is confirmed, run once more
-            // with linearizable reads.
-            if basis.confirm(self).await {
-                return result;
+    pub(super) fn read_modify_write<'a>(
+        &'a self,
+        user: &'a User,
+        verb: &'a str,
+        target: &'a Target<'_>,
+        options: &'a WriteOptions,
+        update: &'a UpdateFn<'_>,
+        undecoded: &'a Undecoded<'_>,
+    ) -> BoxFuture<'a, Result<WriteResult, Status>> {
+        Box::pin(async move {
+            let mut basis = ReadBasis::default();
+            loop {
+                let result = self
+                    .try_read_modify_write(
+                        user,
+                        target,
+                        verb,
+                        options,
+                        (update, undecoded),
+                        &mut basis,
+                    )
+                    .await;
+                // A result without a commit may come from a stale snapshot. Unless leadership is confirmed, run once more
+                // with linearizable reads.
+                if basis.confirm(self).await {
+                    return result;
+                }
             }
-        }
+        })
     }
 
     /// Computes, admits and commits an update of the stored object. Retries after a conflicting write, and writes
