@@ -65,16 +65,13 @@ impl Clock for SystemClock {
     }
 }
 
-/// An ID source that uses the kernel's random number generator.
+/// An ID source that uses the kernel's random number generator and the clock.
 #[derive(Debug, Default)]
 pub struct SystemIds;
 
 impl IdSource for SystemIds {
     fn random(&self) -> u128 {
-        let mut bytes = [0; 16];
-        getrandom::fill(&mut bytes)
-            .expect("the kernel gives random numbers at any time after boot");
-        u128::from_le_bytes(bytes)
+        podium_std_ext::draw_unique()
     }
 }
 

@@ -72,8 +72,7 @@ pub(crate) fn count_minutes(time: jiff::Timestamp) -> u32 {
 }
 
 fn draw_random<const BYTES: usize>() -> [u8; BYTES] {
-    let mut bytes = [0; BYTES];
-    ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut bytes)
-        .expect("the kernel has random bytes");
-    bytes
+    const { assert!(BYTES <= size_of::<u128>()) };
+    let bytes = podium_std_ext::draw_unique().to_le_bytes();
+    std::array::from_fn(|index| bytes[index])
 }

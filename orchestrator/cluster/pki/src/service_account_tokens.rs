@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use podium_agent::{BoxFuture, PodRef, PodToken, PodTokenRequest, TokenError, TokenSource};
-use podium_api::authentication::tokens::{self, KeyError};
+use podium_api::authentication::tokens;
 use podium_api::client::SharedClient;
+use podium_std_ext::draw_unique;
 use podium_store::{StoreHandle, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object};
@@ -53,11 +54,7 @@ async fn ensure_keys(store: &dyn StoreHandle) -> bool {
     if !nodes_support_tokens(&view) {
         return false;
     }
-    let mut id = [0; 16];
-    let transaction = getrandom::fill(&mut id).map_err(|_| KeyError::Made);
-    let transaction =
-        transaction.and_then(|()| tokens::initial_keys(TransactionId(u128::from_le_bytes(id))));
-    match transaction {
+    match tokens::initial_keys(TransactionId(draw_unique())) {
         // A failed guard means that another voter created the keys.
         Ok(transaction) => store.submit(transaction).await.is_ok(),
         Err(error) => {

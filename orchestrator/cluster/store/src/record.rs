@@ -136,7 +136,7 @@ impl Operation {
     }
 }
 
-/// A unique transaction ID, generated randomly by the client and reused for retries.
+/// A unique transaction ID, which the client takes from [`podium_std_ext::draw_unique`] and reuses for retries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TransactionId(pub u128);
 

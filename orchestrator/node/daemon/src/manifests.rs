@@ -27,6 +27,7 @@ use podium_api::yaml::Json;
 use podium_api::{Pipeline, Status, Target, User, builtin_objects};
 use podium_init::config::Manifests;
 use podium_node_common::events;
+use podium_std_ext::draw_unique;
 use podium_store::{Guard, Operation, Record, StoreError, Transaction, TransactionId};
 use podium_types::kinds::{self, resources};
 use podium_types::{EventRecord, GroupResource, ObjectKey, Regarding, Severity, namespace, object};
@@ -279,10 +280,7 @@ impl ManifestInstaller {
         guards: Vec<Guard>,
         operations: Vec<Operation>,
     ) -> Result<(), StoreError> {
-        let mut id = [0; 16];
-        getrandom::fill(&mut id)
-            .map_err(|error| StoreError::Invalid { reason: error.to_string() })?;
-        let id = TransactionId(u128::from_le_bytes(id));
+        let id = TransactionId(draw_unique());
         // A failed guard means that another leader already did this.
         self.pipeline.store().submit(Transaction { id, guards, operations }).await.map(drop)
     }

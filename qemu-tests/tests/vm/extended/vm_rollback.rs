@@ -1,6 +1,8 @@
 //! Some of a cluster's machines return to a snapshot, and the others keep their state.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::ClusterOptions;
@@ -10,6 +12,7 @@ use podium_local_cluster::snapshot::Snapshot;
 use podium_qemu_tests::scenario::{
     Rig, blank, client_on, native_options, podium, refused, snapshot_options,
 };
+use serde_json::json;
 use tempfile::TempDir;
 
 /// Saves all machines with their memory.
@@ -19,13 +22,14 @@ fn save(rig: &mut Rig) -> anyhow::Result<TempDir> {
     Ok(directory)
 }
 
-/// Continues the cluster under a new name, with its first machine from `earlier`.
-fn roll_back_first(mut rig: Rig, earlier: &TempDir, name: &str) -> anyhow::Result<Rig> {
+/// Continues the cluster under a new name, with one machine from `earlier`.
+fn roll_back(mut rig: Rig, machine: u16, earlier: &TempDir, name: &str) -> anyhow::Result<Rig> {
     let later = save(&mut rig)?;
     drop(rig);
-    for file in fs::read_dir(earlier.path().join("saved/machines/n1"))? {
+    let directory = format!("saved/machines/{}", machine_name(machine));
+    for file in fs::read_dir(earlier.path().join(&directory))? {
         let file = file?;
-        let target = later.path().join("saved/machines/n1").join(file.file_name());
+        let target = later.path().join(&directory).join(file.file_name());
         fs::remove_file(&target)?;
         fs::hard_link(file.path(), target)?;
     }
@@ -49,16 +53,77 @@ fn expect_everywhere(rig: &mut Rig, present: &str, absent: &str) -> anyhow::Resu
     Ok(())
 }
 
+/// Without a VM generation ID, the kernel of a restored machine repeats its random numbers. On a single connection, most
+/// of them become UIDs and transaction IDs, so a series before and one after the rollback are likely to share some.
+fn write_series(rig: &mut Rig, machine: u16, prefix: &str) -> anyhow::Result<BTreeSet<String>> {
+    let names: BTreeSet<String> = (0..150).map(|number| format!("{prefix}-{number}")).collect();
+    rig.until("a series of writes", |rig| {
+        let mut session = rig.cluster.api_of(machine)?.session_within(Duration::from_secs(60))?;
+        for name in &names {
+            let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+            let response =
+                session.request("POST", "/api/v1/namespaces/default/configmaps", &map)?;
+            ensure!([201, 409].contains(&response.status), "{name}: {}", response.status);
+        }
+        Ok(Some(()))
+    })?;
+    Ok(names)
+}
+
+fn expect_all_everywhere(rig: &mut Rig, acknowledged: &BTreeSet<String>) -> anyhow::Result<()> {
+    for machine in 0..3 {
+        let names = rig.until("a list", |rig| rig.written(machine).map(Some))?;
+        let lost = acknowledged - &names;
+        ensure!(lost.is_empty(), "{} lacks {lost:?}", machine_name(machine));
+    }
+    let list = rig.list("/api/v1/configmaps")?;
+    let uids: BTreeSet<_> = list.iter().map(|map| map["metadata"]["uid"].as_str()).collect();
+    ensure!(uids.len() == list.len(), "{} objects have {} UIDs", list.len(), uids.len());
+    Ok(())
+}
+
 #[test]
-fn one_voter_and_then_all_return_to_a_snapshot_with_memory() -> anyhow::Result<()> {
+fn one_follower_and_then_all_return_to_a_snapshot_with_memory() -> anyhow::Result<()> {
     let mut rig = Rig::thaw(&snapshot_options("rollback-voters")?, 3)?;
     write(&mut rig, 0, "before")?;
+    let follower = (rig.leader()? + 1) % 3;
     let earlier = save(&mut rig)?;
-    write(&mut rig, 0, "after")?;
-    let mut rig = roll_back_first(rig, &earlier, "rollback-one-voter")?;
-    expect_everywhere(&mut rig, "after", "never").with_context(|| rig.cluster.consoles())?;
+    let mut acknowledged = write_series(&mut rig, follower, "after")?;
+    let mut rig = roll_back(rig, follower, &earlier, "rollback-one-voter")?;
+    acknowledged.extend(write_series(&mut rig, follower, "restored")?);
+    expect_all_everywhere(&mut rig, &acknowledged).with_context(|| rig.cluster.consoles())?;
     drop(rig);
-    expect_everywhere(&mut load(&earlier, "rollback-all-voters")?, "before", "after")
+    expect_everywhere(&mut load(&earlier, "rollback-all-voters")?, "before", "after-0")
+}
+
+#[test]
+fn leader_returns_to_a_snapshot_with_memory() -> anyhow::Result<()> {
+    let mut rig = Rig::thaw(&snapshot_options("rollback-leader")?, 3)?;
+    let leader = rig.leader()?;
+    let successor = (leader + 1) % 3;
+    let earlier = save(&mut rig)?;
+    let mut acknowledged = write_series(&mut rig, leader, "after")?;
+    rig.cluster.machine(leader).pause()?;
+    write(&mut rig, successor, "meanwhile")?;
+    acknowledged.insert("meanwhile".to_owned());
+    let mut rig = roll_back(rig, leader, &earlier, "rollback-former-leader")?;
+    rig.cluster.machine(leader).resume()?;
+    // It has diverged if it appends an entry before it hears of its successor.
+    let has_diverged = rig.until("a write, or the diagnosis", |rig| {
+        if rig.write(leader, "resumed").is_ok_and(|is_written| is_written) {
+            return Ok(Some(false));
+        }
+        let troubles = rig.kubectl_of(successor)?.run(&["get", "troubles", "-A"])?;
+        Ok(troubles.contains("Diverged").then_some(true))
+    })?;
+    println!("diverged: {has_diverged}");
+    if has_diverged {
+        recover_through(&rig, successor, &["--keep", &machine_name(successor)])?;
+    } else {
+        acknowledged.insert("resumed".to_owned());
+    }
+    acknowledged.extend(write_series(&mut rig, leader, "restored")?);
+    expect_all_everywhere(&mut rig, &acknowledged).with_context(|| rig.cluster.consoles())
 }
 
 #[test]
@@ -335,7 +400,7 @@ fn volumes_on_workers_keep_their_newest_data_when_the_voter_returns() -> anyhow:
     run_in(&mut rig, "moved", WRITE)?;
     assert_ne!(rig.machine_of("moved-0")?, first);
 
-    let rig = &mut roll_back_first(rig, &earlier, "rollback-volumes-restored")?;
+    let rig = &mut roll_back(rig, 0, &earlier, "rollback-volumes-restored")?;
     rig.wait_ready()?;
     let is_resumed = |rig: &mut Rig| {
         Ok((rig.field("default", "replicatedvolumes", ".items[0].status.rollback.resolved")?

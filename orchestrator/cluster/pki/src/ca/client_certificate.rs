@@ -46,8 +46,7 @@ impl CertificateAuthority {
         let der = roots.signer.key.der()?;
         let parsed = X509Certificate::from_der(&der).ok();
         let (_, authority) = parsed.context("cannot parse the cluster CA certificate")?;
-        let mut serial = [0; 16];
-        getrandom::fill(&mut serial)?;
+        let mut serial = podium_std_ext::draw_unique().to_be_bytes();
         // Make the serial positive, without leading zeros.
         serial[0] = (serial[0] & 0x7f) | 0x40;
         let not_before = OffsetDateTime::now_utc().saturating_sub(BACKDATING);

@@ -86,7 +86,7 @@ impl Replicator {
                 disks.reserve_growth(handle, bytes.unwrap_or_default())
             }
             DiskOperation::Erase => disks.erase(handle),
-            DiskOperation::Export => mirror.offer(self.address, &generate_export_name()?),
+            DiskOperation::Export => mirror.offer(self.address, &generate_export_name()),
             DiskOperation::Fence => mirror.fence(),
             DiskOperation::Open { own, width } => mirror.open(*own, *width as u32),
             DiskOperation::Join { leg, offer, whole } => {
@@ -191,12 +191,8 @@ fn convert_member(member: replicated::RaidMember) -> RaidMember {
 }
 
 /// Generates a random name for a replica export. The name is the export's only access credential.
-fn generate_export_name() -> Result<String, DriverError> {
-    let mut random = [0; 16];
-    getrandom::fill(&mut random).map_err(|error| {
-        DriverError::new(format!("cannot generate a random replica export name: {error}"))
-    })?;
-    Ok(format!("{:032x}", u128::from_le_bytes(random)))
+fn generate_export_name() -> String {
+    format!("{:032x}", podium_std_ext::draw_unique())
 }
 
 fn publish(mirror: &MirroredVolume<'_>, handle: &str) -> Result<PathBuf, DriverError> {
