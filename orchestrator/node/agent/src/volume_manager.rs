@@ -13,7 +13,7 @@
 //! # Invariants
 //!
 //! - A volume is staged only after reading a Node that lists it as both in use and attached. It stays listed as in use
-//!   until it is unstaged.
+//!   until it is unstaged. An entry without a volume is [removed](stale_entries).
 //! - A volume is written to its [`record`] before it is listed, staged or published.
 //! - A pod starts only after a pending expansion of its volumes has finished, or the driver has ruled it out.
 //! - An unresponsive driver blocks one thread and that volume's pods, but never an async runtime thread or shutdown.
@@ -29,6 +29,7 @@ mod reconciler;
 mod record;
 mod resize_status;
 mod source;
+mod stale_entries;
 mod state;
 mod storage_api;
 pub(crate) mod usage;
@@ -85,6 +86,7 @@ pub(crate) struct VolumeManager {
     progress: watch::Sender<bool>,
     /// Channel for the UIDs of pods that should retry their volume setup.
     retries: mpsc::UnboundedSender<String>,
+    node_changed: Notify,
     runtime: Handle,
 }
 
@@ -94,6 +96,8 @@ struct Table {
     /// For each pod UID, the objects that were read during a failed volume lookup. A change to one of them triggers a
     /// retry.
     pending_lookups: BTreeMap<String, BTreeSet<ObjectKey>>,
+    /// The names that are being removed from the Node's `volumesInUse` because they belonged to no volume.
+    stale_entries: BTreeSet<String>,
 }
 
 /// A volume with a running reconciler.
@@ -127,6 +131,7 @@ impl VolumeManager {
             table: Mutex::default(),
             progress: watch::Sender::new(false),
             retries,
+            node_changed: Notify::new(),
             runtime: Handle::current(),
         })
     }
@@ -135,11 +140,16 @@ impl VolumeManager {
     pub(crate) fn recover(self: &Arc<Self>, is_known: impl Fn(&str) -> bool) {
         // Lock first, so that no volume is fenced between reading its record and creating its entry.
         let mut table = self.table();
-        for (record, progress) in self.records.scan() {
+        let scan = self.records.scan();
+        for (record, progress) in scan.records {
             let orphans: Vec<String> =
                 record.users.keys().filter(|uid| !is_known(uid)).cloned().collect();
             let entry = self.entry(&mut table, record, progress);
             orphans.iter().for_each(|uid| entry.volume_state.release(uid));
+        }
+        // The volume of an unreadable record may still be staged.
+        if scan.is_complete {
+            podium_tasks::spawn(Arc::clone(self).remove_stale_entries());
         }
     }
 
@@ -195,8 +205,15 @@ impl VolumeManager {
         self.wait(&Step::Unpublish(uid.to_owned())).await
     }
 
-    /// Handles an object change by waking the reconcilers and pods that have read the object.
     pub(crate) fn handle_change(&self, key: &ObjectKey) {
+        if *key == storage_api::node_key(&self.node) {
+            self.node_changed.notify_one();
+        }
+        self.wake_readers(key);
+    }
+
+    /// Wakes the reconcilers and pods that have read an object.
+    fn wake_readers(&self, key: &ObjectKey) {
         let mut table = self.table();
         for entry in table.volumes.values_mut().filter(|entry| entry.dependencies.contains(key)) {
             entry.volume_state.dependency_changed(Instant::now());

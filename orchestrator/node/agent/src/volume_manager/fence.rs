@@ -18,7 +18,12 @@ impl VolumeManager {
     ) -> Result<(), DriverError> {
         let id = VolumeId { driver: driver.to_owned(), handle: handle.to_owned() };
         let read_from_disk = || {
-            self.records.scan().into_iter().map(|(record, _)| record).find(|record| record.id == id)
+            self.records
+                .scan()
+                .records
+                .into_iter()
+                .map(|(record, _)| record)
+                .find(|record| record.id == id)
         };
         let in_memory =
             self.table().volumes.get(&id).map(|entry| entry.volume_state.record.clone());

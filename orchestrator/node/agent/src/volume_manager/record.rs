@@ -18,7 +18,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::driver::{DriverError, VolumeLocation};
 use crate::config::AgentConfig;
-use crate::filesystem::disk_usage;
 
 /// The identity of a volume. Several PersistentVolumes may refer to the same volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -80,6 +79,13 @@ pub(super) fn digest(text: &str) -> String {
     hex::encode(Sha256::digest(text))
 }
 
+/// The volume records on disk.
+pub(super) struct Scan {
+    pub(super) records: Vec<(Record, MountProgress)>,
+    /// False if a record could not be read.
+    pub(super) is_complete: bool,
+}
+
 /// Storage for volume records. All methods block.
 #[derive(Clone)]
 pub(super) struct Records {
@@ -96,17 +102,33 @@ impl Records {
     }
 
     /// Reads all volume records, skipping corrupt ones.
-    pub(super) fn scan(&self) -> Vec<(Record, MountProgress)> {
-        // Files with an extension are incomplete writes.
-        let whole = disk_usage::entries(&self.disk).filter(|(_, path)| path.extension().is_none());
-        let read = |(name, path): (String, PathBuf)| {
-            let stored = record::read(&path).inspect_err(|error| {
-                tracing::error!(%error, "cannot read a volume record");
-            });
-            let VersionedRecord::V1(known) = stored.ok()??;
-            Some((known, record::read(&self.memory.join(name)).ok().flatten().unwrap_or_default()))
+    pub(super) fn scan(&self) -> Scan {
+        let files = match fs::read_dir(&self.disk) {
+            Ok(files) => files.map(|file| Ok(file?.path())).collect(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            Err(error) => vec![Err(error)],
         };
-        whole.filter_map(read).collect()
+        let mut scan = Scan { records: Vec::new(), is_complete: true };
+        for file in files {
+            match file.and_then(|path| self.read(&path)) {
+                Ok(found) => scan.records.extend(found),
+                Err(error) => {
+                    tracing::error!(error = format_chain(&error), "cannot read a volume record");
+                    scan.is_complete = false;
+                }
+            }
+        }
+        scan
+    }
+
+    fn read(&self, path: &Path) -> io::Result<Option<(Record, MountProgress)>> {
+        // Files with an extension are incomplete writes.
+        let Some(name) = path.file_name().filter(|_| path.extension().is_none()) else {
+            return Ok(None);
+        };
+        let stored = record::read(path).map_err(io::Error::other)?;
+        let progress = record::read(&self.memory.join(name)).ok().flatten().unwrap_or_default();
+        Ok(stored.map(|VersionedRecord::V1(known)| (known, progress)))
     }
 
     pub(super) fn write(&self, known: Record) -> Result<(), DriverError> {
@@ -156,7 +178,9 @@ mod tests {
         let file = dir.path().join(digest("d^h"));
         fs::write(&file, bytes).expect("a record");
         fs::write(dir.path().join("other"), b"\x01\x00torn").expect("damage");
-        let [(known, done)] = <[_; 1]>::try_from(records.scan()).expect("one volume");
+        let scan = records.scan();
+        assert!(!scan.is_complete);
+        let [(known, done)] = <[_; 1]>::try_from(scan.records).expect("one volume");
         let user = PodMount { target: "/t".into(), read_only: true, names: vec!["v".to_owned()] };
         assert_eq!(
             (known.users.get("u"), known.staged, done),

@@ -157,6 +157,52 @@ fn volume_is_staged_once_and_only_while_in_use_and_attached() {
 }
 
 #[test]
+fn only_volumes_without_a_record_are_removed_from_volumes_in_use() {
+    let (machine, disks) = node(json!({}));
+    machine.storage.set_in_use(DRIVER, &["y"]);
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        machine.wait("the release at startup", |_| machine.storage.in_use().is_empty()).await;
+        run(&machine, &agent, "a", claiming("x")).await;
+        machine.storage.set_in_use(DRIVER, &["y", "x", "z"]);
+        machine.wait("the release after a change", |_| machine.storage.in_use() == ["x"]).await;
+    });
+    assert_eq!(disks.calls(), ["stage x", "publish x"]);
+    runtime.shutdown_background();
+}
+
+#[test]
+fn volume_is_not_staged_while_its_stale_entry_is_being_removed() {
+    let (machine, disks) = node(json!({}));
+    machine.storage.set_in_use(DRIVER, &["x"]);
+    machine.storage.set_down(true);
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        machine.wait("a failed removal", |_| machine.storage.count_failures() > 0).await;
+        agent.take(Change::Pod(machine.create("a", claiming("x")))).await;
+        let why = "still releasing";
+        machine.wait("the reason", |known| waiting_message_contains(known, "a", why)).await;
+        machine.storage.set_down(false);
+        machine.wait_running("a", "c", 0).await;
+    });
+    assert_eq!(disks.calls(), ["stage x", "publish x"]);
+    assert_eq!(machine.storage.in_use(), ["x"]);
+    runtime.shutdown_background();
+}
+
+#[test]
+fn volumes_in_use_are_kept_if_a_record_is_unreadable() {
+    let (machine, _) = node(json!({}));
+    machine.storage.set_in_use(DRIVER, &["y"]);
+    fs::create_dir_all(machine.path("claims")).expect("a folder");
+    fs::write(machine.path("claims/damaged"), "torn").expect("a file");
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(run(&machine, &agent, "a", claiming("x")));
+    assert_eq!(machine.storage.in_use(), ["y", "x"]);
+    runtime.shutdown_background();
+}
+
+#[test]
 fn pod_waits_for_a_missing_pvc_and_for_a_read_write_once_pod_volume_in_use() {
     let (machine, _) = node(json!({"accessModes": ["ReadWriteOncePod"]}));
     let (runtime, agent) = start(&machine);

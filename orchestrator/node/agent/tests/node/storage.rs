@@ -18,6 +18,7 @@ struct Inner {
     revision: u64,
     listener: Option<mpsc::UnboundedSender<ObjectKey>>,
     is_down: bool,
+    failures: usize,
 }
 
 /// Builds an object's key. PVCs and ResourceClaims are in the namespace `ns`.
@@ -46,6 +47,11 @@ impl Storage {
 
     pub(crate) fn set_down(&self, is_down: bool) {
         self.inner().is_down = is_down;
+    }
+
+    /// The number of requests that have failed because the API was down.
+    pub(crate) fn count_failures(&self) -> usize {
+        self.inner().failures
     }
 
     pub(crate) fn get(&self, resource: GroupResource, name: &str) -> Value {
@@ -79,6 +85,13 @@ impl Storage {
         self.change(resources::NODES, "n1", |node| node["status"]["volumesAttached"] = attached);
     }
 
+    /// Sets the Node's `volumesInUse` to exactly these volumes.
+    pub(crate) fn set_in_use(&self, driver: &str, handles: &[&str]) {
+        let entry = |handle| json!(format!("kubernetes.io/csi/{driver}^{handle}"));
+        let names = handles.iter().map(entry).collect();
+        self.change(resources::NODES, "n1", |node| node["status"]["volumesInUse"] = names);
+    }
+
     /// The handles of the volumes that the node has in use.
     pub(crate) fn in_use(&self) -> Vec<String> {
         let node = self.get(resources::NODES, "n1");
@@ -102,6 +115,7 @@ impl Inner {
     }
 
     fn reach(&mut self) -> Result<&mut Self, StorageError> {
+        self.failures += usize::from(self.is_down);
         if self.is_down { Err(StorageError::Unavailable("no leader".to_owned())) } else { Ok(self) }
     }
 }

@@ -230,6 +230,10 @@ impl VolumeReconciler {
         let api = &*self.manager.env.storage;
         let node = &self.manager.node;
         self.follow(&storage_api::node_key(node));
+        if self.manager.table().stale_entries.contains(&name) {
+            let reason = "the node is still releasing an earlier use of the volume";
+            return Err(BlockReason::Unattached(reason.to_owned()));
+        }
         let updated_node = storage_api::set_in_use(api, node, &name, true).await?;
         let is_listed_as_attached = storage_api::is_attached(&updated_node, &name);
         let needs_attachment = !self.is_built_in() && storage::needs_attachment(Some(csi_driver));
