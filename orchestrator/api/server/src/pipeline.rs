@@ -14,7 +14,8 @@
 //! The pipeline has no I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`IdSource`] are
 //! injected.
 //!
-//! The write verbs return boxed futures, because each crate that awaits an `async fn` compiles its own copy of it.
+//! The shared code of the write verbs is in boxed futures, because each crate that awaits an `async fn` compiles
+//! its own copy of it.
 
 pub(crate) mod admission_chain;
 mod admit;

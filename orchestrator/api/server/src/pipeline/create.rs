@@ -101,7 +101,7 @@ impl Pipeline {
         Box::pin(async move {
             self.authorize_target(user, "create", target).await?;
             check_verb(target, Verb::Create)?;
-            // `question` is set for review APIs, such as TokenReview, which store nothing.
+            // `review_kind` is set for review APIs, such as TokenReview, which store nothing.
             let result = match (target.resource.definition.review_kind, target.action()) {
                 (Some(review_kind), _) => {
                     self.create_review(user, target, review_kind, input, options).await
