@@ -196,7 +196,7 @@ impl Agent {
     /// context.
     ///
     /// # Errors
-    /// Fails if the kernel returns an error.
+    /// Fails if the kernel returns an error, or if the volume's pods are unknown because its record is unreadable.
     pub fn fence(&self, driver: &str, handle: &str, why: &str) -> Result<(), DriverError> {
         self.host.volume_manager.fence(driver, handle, |uid| {
             let message = format!("The pod was killed to fence its volume {handle}: {why}.");

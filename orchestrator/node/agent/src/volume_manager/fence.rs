@@ -17,18 +17,11 @@ impl VolumeManager {
         stop_pod: impl Fn(&str) -> Result<(), DriverError>,
     ) -> Result<(), DriverError> {
         let id = VolumeId { driver: driver.to_owned(), handle: handle.to_owned() };
-        let read_from_disk = || {
-            self.records
-                .scan()
-                .records
-                .into_iter()
-                .map(|(record, _)| record)
-                .find(|record| record.id == id)
-        };
         let in_memory =
             self.table().volumes.get(&id).map(|entry| entry.volume_state.record.clone());
         // Only the on-disk record exists until the first pod list arrives, which never happens on a partitioned node.
-        let Some(record) = in_memory.or_else(read_from_disk) else { return Ok(()) };
+        let record = if in_memory.is_some() { in_memory } else { self.records.find(&id)? };
+        let Some(record) = record else { return Ok(()) };
         record.users.keys().try_for_each(|uid| stop_pod(uid))?;
         let mut table = self.table();
         if let Some(entry) = table.volumes.get_mut(&id) {

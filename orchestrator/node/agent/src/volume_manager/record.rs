@@ -121,6 +121,15 @@ impl Records {
         scan
     }
 
+    /// Reads the record of one volume. Returns `None` only if there is none.
+    pub(super) fn find(&self, id: &VolumeId) -> Result<Option<Record>, DriverError> {
+        let found = self.read(&self.disk.join(file_name(id))).map_err(|error| {
+            let cause = format_chain(&error);
+            DriverError::new(format!("cannot read the record of volume {}: {cause}", id.handle))
+        })?;
+        Ok(found.map(|(record, _)| record))
+    }
+
     fn read(&self, path: &Path) -> io::Result<Option<(Record, MountProgress)>> {
         // Files with an extension are incomplete writes.
         let Some(name) = path.file_name().filter(|_| path.extension().is_none()) else {

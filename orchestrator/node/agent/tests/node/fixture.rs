@@ -77,6 +77,14 @@ impl Machine {
 
     /// Starts an agent on this node and sends it the pod list.
     pub(crate) async fn agent(&self) -> Agent {
+        let agent = self.start_partitioned_agent().await;
+        let pods = self.known(|known| known.pods.values().cloned().map(Arc::new).collect());
+        agent.take(Change::AllPods(pods)).await;
+        agent
+    }
+
+    /// Starts an agent that has not received the pod list.
+    pub(crate) async fn start_partitioned_agent(&self) -> Agent {
         let host: IpAddr = "10.0.2.15".parse().expect("an address");
         let mut config = AgentConfig::production("n1".to_owned(), vec![host], Vec::new());
         config.run_dir = self.path("run");
@@ -99,10 +107,7 @@ impl Machine {
             tokens: around,
             launcher: Arc::new(self.shims.clone()),
         };
-        let agent = Agent::start(config, env).await.expect("an agent");
-        let pods = self.known(|known| known.pods.values().cloned().map(Arc::new).collect());
-        agent.take(Change::AllPods(pods)).await;
-        agent
+        Agent::start(config, env).await.expect("an agent")
     }
 
     /// Creates a pod in the fake API.

@@ -398,6 +398,29 @@ fn fencing_a_volume_permanently_terminates_only_the_pods_that_use_it() {
 }
 
 #[test]
+fn fencing_fails_only_for_the_volume_whose_record_is_unreadable() {
+    let (machine, _) = node(json!({}));
+    let (first, agent) = start(&machine);
+    first.block_on(run(&machine, &agent, "a", claiming("x")));
+    let mut records = fs::read_dir(machine.path("claims")).expect("a folder");
+    let record_of_x = records.next().expect("a record").expect("its entry").path();
+    first.block_on(run(&machine, &agent, "b", claiming("y")));
+    first.shutdown_background();
+    fs::write(record_of_x, "torn").expect("damage");
+
+    let second = Runtime::new().expect("a runtime");
+    second.block_on(async {
+        let agent = machine.start_partitioned_agent().await;
+        let why = "another node has taken it";
+        let error = agent.fence(DRIVER, "x", why).expect_err("the pods of x are unknown");
+        assert!(error.message.starts_with("cannot read the record of volume x: "), "{error}");
+        agent.fence(DRIVER, "y", why).expect("fenced");
+        agent.fence(DRIVER, "z", why).expect("no pod uses it");
+    });
+    second.shutdown_background();
+}
+
+#[test]
 fn unpublishing_keeps_files_in_the_target_directory() {
     let (machine, disks) = node(json!({}));
     let (runtime, agent) = start(&machine);
