@@ -9,8 +9,8 @@ use std::sync::Arc;
 use podium_types::object::list_at;
 use serde_json::Value;
 
+use super::state::{BACKOFF_INITIAL, BACKOFF_MAX};
 use super::{VolumeManager, storage_api};
-use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX};
 
 impl VolumeManager {
     /// Removes stale entries now and after each change of the Node. All volume records must have been recovered.
@@ -51,6 +51,7 @@ impl VolumeManager {
                 tokio::time::sleep(backoff).await;
                 backoff = BACKOFF_MAX.min(backoff.saturating_mul(2));
             }
+            tracing::info!(volume = name, "released an unused volume");
         }
     }
 }

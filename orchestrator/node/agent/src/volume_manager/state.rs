@@ -16,8 +16,8 @@ use super::source::PodContext;
 
 /// Initial and maximum backoff for a failed volume operation. It starts short because the driver may still be starting.
 /// Object changes trigger an immediate retry.
-const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+pub(super) const BACKOFF_INITIAL: Duration = Duration::from_millis(500);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// A volume operation, usually for the pod with a given UID. Due steps run in variant order, so that a terminating pod
 /// frees the volume for a new one.
