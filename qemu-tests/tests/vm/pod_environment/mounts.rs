@@ -251,6 +251,7 @@ fn documented(word: &str) -> anyhow::Result<Vec<String>> {
 fn what_is_open_and_writable_is_documented(rig: &mut Rig) -> anyhow::Result<()> {
     let (ports, places) = (documented("port ")?, documented("path ")?);
     let sockets = host(rig, "netstat -lntuw | tail -n +3")?;
+    let sockets = sockets.replace(&format!(" {}:", rig.cluster.address(0)), " ADDRESS:");
     for socket in sockets.lines() {
         let words: Vec<_> = socket.split_whitespace().collect();
         let [protocol, _, _, address, ..] = words[..] else { continue };
