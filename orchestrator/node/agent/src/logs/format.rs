@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use super::entry::Entry;
 use super::{LogOptions, LogOrigin};
 
-/// Whether the client's byte limit (`limitBytes`) has been reached.
+/// Whether one of the client's limits (`limitBytes` or `tailLines`) has been reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
     More,
@@ -19,6 +19,8 @@ pub(super) struct Format {
     timestamps: bool,
     /// What remains of `limitBytes`, if that is set.
     remaining_bytes: Option<u64>,
+    /// What remains of `tailLines`, unless the client follows. The container can write more lines during the read.
+    remaining_lines: Option<u64>,
     /// Whether the next log entry begins a new line of output.
     at_line_start: bool,
 }
@@ -30,13 +32,19 @@ impl Format {
             stream: options.stream,
             timestamps: options.timestamps,
             remaining_bytes: options.limit_bytes,
+            remaining_lines: options.tail_lines.filter(|_| !options.follow),
             at_line_start: true,
         }
     }
 
-    /// Formats complete log lines into `out`. Malformed lines are skipped. Stops at the request's byte limit.
+    /// Formats complete log lines into `out`. Malformed lines are skipped. Stops at the request's limits.
     pub(super) fn write(&mut self, lines: &[u8], out: &mut Vec<u8>) -> Progress {
-        for entry in lines.split_inclusive(|byte| *byte == b'\n').filter_map(Entry::parse) {
+        for line in lines.split_inclusive(|byte| *byte == b'\n') {
+            if self.remaining_lines == Some(0) {
+                return Progress::LimitReached;
+            }
+            self.remaining_lines = self.remaining_lines.map(|count| count.saturating_sub(1));
+            let Some(entry) = Entry::parse(line) else { continue };
             if !self.wants(&entry) {
                 continue;
             }

@@ -63,6 +63,30 @@ async fn tail_includes_rotated_files() {
 }
 
 #[tokio::test]
+async fn tail_includes_later_entries_only_when_following() {
+    for (follow, count, expected) in [
+        (false, 0, ""),
+        (false, 1, "8\n"),
+        (false, 4, "5\n6\n7\n8\n"),
+        (true, 0, "9\n"),
+        (true, 1, "8\n9\n"),
+    ] {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = log(&dir);
+        let written_path = path.clone();
+        let written = std::sync::Once::new();
+        // The reader calls this after it has found the start position, and before it reads.
+        let write_and_exit = move || {
+            written.call_once(|| append(&written_path, &line(9, "9")));
+            true
+        };
+        let options = LogOptions { follow, tail_lines: Some(count), ..LogOptions::default() };
+        let stream = open(path, options, Arc::new(write_and_exit));
+        assert_eq!(all(stream).await, expected, "tail {count}, follow {follow}");
+    }
+}
+
+#[tokio::test]
 async fn since_stream_limit_and_timestamps_options_apply() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("0.log");
