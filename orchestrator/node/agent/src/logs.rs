@@ -22,10 +22,9 @@ use futures::Stream;
 use jiff::Timestamp;
 use thiserror::Error;
 use tokio::fs::File;
-use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _, SeekFrom};
+use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc;
 
-use files::LogPosition;
 use format::{Format, Progress};
 
 /// Polling interval when following a log. 100 ms is imperceptible at a terminal and costs one empty `read`.
@@ -140,15 +139,14 @@ impl Reader {
     /// Sends the log, or its last `tail` entries, going through its rotated files from oldest to newest.
     async fn run(&mut self, tail: Option<u64>) -> Result<(), LogError> {
         let log = self.log.clone();
-        let position =
+        let first_part =
             blocking(move || files::begin(&log, tail)).await.map_err(failed(&self.log))?;
-        let Some(LogPosition { mut path, mut offset }) = position else {
+        let Some(mut part) = first_part else {
             return self.wait_for_first_file().await;
         };
         loop {
-            let mut file = File::open(&path).await.map_err(failed(&path))?;
-            file.seek(SeekFrom::Start(offset)).await.map_err(failed(&path))?;
-            let identity = files::identity(&file.metadata().await.map_err(failed(&path))?);
+            let identity = part.identity;
+            let mut file = File::from_std(part.file);
             if let Flow::Stop = self.copy(&mut file, identity).await? {
                 return Ok(());
             }
@@ -157,7 +155,7 @@ impl Reader {
                 .await
                 .map_err(failed(&self.log))?
             {
-                Some(next) => (path, offset) = (next, 0),
+                Some(next_part) => part = next_part,
                 None => return Ok(()),
             }
         }

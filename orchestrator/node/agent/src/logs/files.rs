@@ -1,5 +1,6 @@
 //! Navigation through the rotated files of a container log, from oldest to newest.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::MetadataExt as _;
@@ -8,56 +9,75 @@ use std::path::{Path, PathBuf};
 /// Device and inode, which identify a file across renames.
 pub(super) type FileIdentity = (u64, u64);
 
-/// A read position in a log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct LogPosition {
-    pub(super) path: PathBuf,
-    pub(super) offset: u64,
+/// A file of a log. It is open, so a rotation cannot put another file in its place.
+#[derive(Debug)]
+pub(super) struct LogFile {
+    pub(super) file: File,
+    pub(super) identity: FileIdentity,
 }
 
-pub(super) fn identity(metadata: &Metadata) -> FileIdentity {
+fn identity(metadata: &Metadata) -> FileIdentity {
     (metadata.dev(), metadata.ino())
 }
 
-/// Whether the log path now refers to a different file.
+/// Whether the log has a newer file than `held`. Until a rotation has created `<log>`, the newest is `<log>.1`.
 pub(super) fn is_replaced(log: &Path, held: FileIdentity) -> bool {
-    fs::metadata(log).is_ok_and(|metadata| identity(&metadata) != held)
+    let newest = fs::metadata(log).or_else(|_| fs::metadata(rotated_path(log, 1)));
+    newest.is_ok_and(|metadata| identity(&metadata) != held)
 }
 
-/// Returns the start of the oldest file, or the position `tail` entries before the end. `None` if no file exists.
-pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<LogPosition>> {
-    let parts = parts(log)?;
+fn rotated_path(log: &Path, age: u32) -> PathBuf {
+    let mut path = log.as_os_str().to_owned();
+    path.push(format!(".{age}"));
+    PathBuf::from(path)
+}
+
+/// Opens the log at its start, or `tail` entries before its end. `None` if no file exists.
+pub(super) fn begin(log: &Path, tail: Option<u64>) -> io::Result<Option<LogFile>> {
+    let parts = open_parts(log)?;
     let Some(mut remaining_lines) = tail else {
-        return Ok(parts.into_iter().next().map(|path| LogPosition { path, offset: 0 }));
+        return Ok(parts.into_iter().next_back());
     };
-    let mut start_position = None;
-    for path in parts.into_iter().rev() {
-        let (offset, found_lines) = tail_offset(&path, remaining_lines)?;
-        start_position = Some(LogPosition { path, offset });
+    let mut first_part = None;
+    for mut part in parts {
+        let (offset, found_lines) = tail_offset(&mut part.file, remaining_lines)?;
+        part.file.seek(SeekFrom::Start(offset))?;
+        first_part = Some(part);
         remaining_lines = remaining_lines.saturating_sub(found_lines);
         if remaining_lines == 0 {
             break;
         }
     }
-    Ok(start_position)
+    Ok(first_part)
 }
 
 /// Returns the log file that comes after the open file `held`, which rotation may have renamed. If the open file was
 /// deleted, it counts as older than all remaining files.
-pub(super) fn find_next_file(log: &Path, held: FileIdentity) -> io::Result<Option<PathBuf>> {
-    let parts = parts(log)?;
-    let mut known = Vec::with_capacity(parts.len());
-    for path in parts {
-        let Ok(metadata) = fs::metadata(&path) else { continue };
-        known.push((identity(&metadata), path));
-    }
-    let position = known.iter().position(|(identity, _)| *identity == held);
-    let next = position.map_or(0, |position| position + 1);
-    Ok(known.into_iter().nth(next).map(|(_, path)| path))
+pub(super) fn find_next_file(log: &Path, held: FileIdentity) -> io::Result<Option<LogFile>> {
+    let newer_parts = open_parts(log)?.into_iter().take_while(|part| part.identity != held);
+    Ok(newer_parts.last())
 }
 
-/// The existing files of a log, oldest first: `<log>.n` … `<log>.1`, `<log>`.
-fn parts(log: &Path) -> io::Result<Vec<PathBuf>> {
+/// Opens the files of a log, newest first: `<log>`, `<log>.1` … `<log>.n`. A concurrent rotation moves files in the
+/// same direction, so it may show a file twice but does not hide one.
+fn open_parts(log: &Path) -> io::Result<Vec<LogFile>> {
+    let mut parts: Vec<LogFile> = Vec::new();
+    for path in list_paths(log)? {
+        let file = match File::open(path) {
+            Ok(file) => file,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(error),
+        };
+        let identity = identity(&file.metadata()?);
+        if parts.iter().all(|part| part.identity != identity) {
+            parts.push(LogFile { file, identity });
+        }
+    }
+    Ok(parts)
+}
+
+/// Returns the paths that the files of a log have now or after the next rotation, newest first.
+fn list_paths(log: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(folder), Some(name)) = (log.parent(), log.file_name().and_then(|name| name.to_str()))
     else {
         return Ok(Vec::new());
@@ -67,27 +87,20 @@ fn parts(log: &Path) -> io::Result<Vec<PathBuf>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
     };
-    let mut parts = Vec::new();
+    let mut ages = BTreeSet::from([1_u32]);
     for entry in entries {
-        let entry = entry?;
-        let file = entry.file_name();
-        let Some(rest) = file.to_str().and_then(|file| file.strip_prefix(name)) else { continue };
-        let age = if rest.is_empty() {
-            Some(0)
-        } else {
-            rest.strip_prefix('.').and_then(|age| age.parse::<u32>().ok())
-        };
-        if let Some(age) = age {
-            parts.push((age, entry.path()));
+        let file_name = entry?.file_name();
+        let suffix = file_name.to_str().and_then(|file| file.strip_prefix(name)?.strip_prefix('.'));
+        if let Some(age) = suffix.and_then(|suffix| suffix.parse::<u32>().ok()) {
+            ages.extend([age, age.saturating_add(1)]);
         }
     }
-    parts.sort_by_key(|(age, _)| std::cmp::Reverse(*age));
-    Ok(parts.into_iter().map(|(_, path)| path).collect())
+    let rotated_paths = ages.into_iter().map(|age| rotated_path(log, age));
+    Ok(std::iter::once(log.to_owned()).chain(rotated_paths).collect())
 }
 
 /// Returns the offset of the last `count` lines and the number of lines found. Reads the file backwards in chunks.
-fn tail_offset(path: &Path, count: u64) -> io::Result<(u64, u64)> {
-    let mut file = File::open(path)?;
+fn tail_offset(file: &mut File, count: u64) -> io::Result<(u64, u64)> {
     let length = file.metadata()?.len();
     let mut buffer = vec![0; 64 << 10];
     let mut end = length;

@@ -47,6 +47,14 @@ async fn log_is_read_from_all_rotated_files_in_order() {
 }
 
 #[tokio::test]
+async fn all_rotated_files_are_read_when_the_current_file_is_missing() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = log(&dir);
+    fs::remove_file(&path).expect("a removal");
+    assert_eq!(read(&path, LogOptions::default()).await, "0\n1\n2\n3\n4\n5\n");
+}
+
+#[tokio::test]
 async fn tail_includes_rotated_files() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = log(&dir);
@@ -83,6 +91,32 @@ async fn tail_includes_later_entries_only_when_following() {
         let options = LogOptions { follow, tail_lines: Some(count), ..LogOptions::default() };
         let stream = open(path, options, Arc::new(write_and_exit));
         assert_eq!(all(stream).await, expected, "tail {count}, follow {follow}");
+    }
+}
+
+#[tokio::test]
+async fn tail_is_complete_while_the_log_is_rotated() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = dir.path().join("0.log");
+    append(&path, &(line(0, "0") + &line(0, "1")));
+    for number in 2..100 {
+        let folder = dir.path().to_owned();
+        let rotation = std::thread::spawn(move || {
+            for age in (1..number).rev() {
+                let rotated = |age| folder.join(format!("0.log.{age}"));
+                let _absent = fs::rename(rotated(age), rotated(age + 1));
+            }
+            fs::rename(folder.join("0.log"), folder.join("0.log.1")).expect("a rotation");
+            append(&folder.join("0.log"), &line(0, &number.to_string()));
+        });
+        let before = format!("{}\n{}\n", number - 2, number - 1);
+        let after = format!("{}\n{number}\n", number - 1);
+        while !rotation.is_finished() {
+            let options = LogOptions { tail_lines: Some(2), ..LogOptions::default() };
+            let tail = read(&path, options).await;
+            assert!(tail == before || tail == after, "rotation {number}: {tail:?}");
+        }
+        rotation.join().expect("a rotation");
     }
 }
 
