@@ -12,8 +12,8 @@ FRESH ?= 0
 # Seeds per node-loss guarantee. With fewer, a 99th-percentile bound would apply to every case.
 LOSSES ?= 106
 MINUTES ?= 60
-# The previous release, 0.3.0.
-FROM ?= 904f1129
+# The previous release, 0.4.0.
+FROM ?= 536b37a4
 
 ALL_ARCHES = amd64 arm64
 HOST_ARCH := $(patsubst x86_64,amd64,$(patsubst aarch64,arm64,$(shell uname -m)))
