@@ -25,6 +25,7 @@ pub mod devices;
 pub mod diff;
 pub mod document;
 mod firewall;
+mod level;
 mod machine;
 pub mod manifests;
 mod network;
@@ -42,7 +43,7 @@ pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
 /// Config schema level that this build supports. Increment it for any addition that older releases reject.
-pub const LEVEL: u32 = 9;
+pub const LEVEL: u32 = 10;
 /// Maximum config file size: a few pages of settings plus the cluster's initial manifests.
 pub const BYTES_MAX: usize = 1 << 20;
 /// Length of an Ed25519 public key.

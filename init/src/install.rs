@@ -223,7 +223,7 @@ mod tests {
         };
         let drives: Vec<_> = disks.iter().map(disk).collect();
         let disk = DriveMatch { path: Some(path.to_owned()), ..DriveMatch::default() };
-        let chosen = choose(&drives, &Install { disk, wipe, image: None });
+        let chosen = choose(&drives, &Install { disk, wipe, ..Install::default() });
         chosen.map(|drive| drive.path.clone()).map_err(|error| error.to_string())
     }
 

@@ -29,7 +29,7 @@ pub use client::{Client, ClientError, Events};
 /// Path of PID 1's control socket. Only root may connect.
 pub const SOCKET: &str = "/run/podium/init.sock";
 /// The version of this protocol.
-pub const VERSION: u8 = 5;
+pub const VERSION: u8 = 6;
 
 /// A request to PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,6 +86,16 @@ pub enum Request {
     Reset(WipeScope),
     /// Load a kernel module from the image, with its dependencies. [`Reply::Accepted`] is sent once it is loaded.
     LoadModule(String),
+    /// Give a config to a machine that is not installed, replacing one whose installation was refused. Answered by
+    /// [`Reply::Plan`].
+    Setup {
+        /// YAML.
+        text: String,
+        /// The disk with Podium's data that the installation may erase, as its refusal has named it.
+        overwrite_disk: Option<String>,
+        /// Only report what would happen.
+        dry_run: bool,
+    },
 }
 
 /// The data that a machine reset erases.
@@ -168,6 +178,8 @@ pub struct NodeReport {
     pub role: String,
     /// The voters that are not Ready.
     pub missing: Vec<String>,
+    /// The complete command that a user runs next on their own computer, if the machine waits for one.
+    pub next_command: Option<String>,
 }
 
 /// Node health, used by boot assessment to decide whether to keep the OS version.

@@ -1,12 +1,22 @@
 //! Machine config diff: finds the fields that a new config changes on a cluster member, and rejects changes to
 //! immutable fields.
 
-use super::{MachineConfig, Problem};
+use super::{Cluster, Machine, MachineConfig, Network, Problem};
 use crate::sealing::sha256;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use podium_link::Cidr;
 use serde_json::{Value, json};
+
+/// The fields that define the identity of a machine or its cluster.
+const IMMUTABLE: [&str; 6] = [
+    "cluster.name",
+    "cluster.podCIDR",
+    "cluster.serviceCIDR",
+    "cluster.overlay",
+    "cluster.cloudProvider",
+    "machine.state.encryption",
+];
 
 /// Returns the paths of the changed fields. `name` is the machine's name in the cluster.
 ///
@@ -17,72 +27,97 @@ pub fn between(
     new: &MachineConfig,
     name: &str,
 ) -> Result<Vec<&'static str>, Vec<Problem>> {
-    macro_rules! differing {
-        ($($path:literal: $($field:ident).+),+ $(,)?) => {
-            [$(($path, old.$($field).+ != new.$($field).+)),+]
-                .into_iter()
-                .filter_map(|(path, differs)| differs.then_some(path))
-        };
+    let (mut immutable, changes): (Vec<_>, Vec<_>) =
+        list_differences(old, new).into_iter().partition(|field| IMMUTABLE.contains(field));
+    if new.machine.hostname.as_ref().is_some_and(|hostname| hostname != name) {
+        immutable.push("machine.hostname");
     }
-    let immutable = differing! {
-        "cluster.name": cluster.name,
-        "cluster.podCIDR": cluster.pod_cidr,
-        "cluster.serviceCIDR": cluster.service_cidr,
-        "cluster.overlay": cluster.overlay,
-        "cluster.cloudProvider": cluster.external_cloud,
-        "machine.state.encryption": machine.encryption,
-    };
-    let is_renamed = new.machine.hostname.as_ref().is_some_and(|hostname| hostname != name);
-    let renamed = is_renamed.then_some("machine.hostname");
     let reject = |field: &str| Problem {
         field: field.to_owned(),
         line: None,
         reason: "cannot change on a member of a cluster: reset the machine and set it up again"
             .to_owned(),
     };
-    let problems: Vec<Problem> = immutable.chain(renamed).map(reject).collect();
-    if !problems.is_empty() {
-        return Err(problems);
+    if immutable.is_empty() {
+        Ok(changes)
+    } else {
+        Err(immutable.into_iter().map(reject).collect())
     }
-    let changes = differing! {
-        "cluster.token": cluster.token,
-        "cluster.voterToken": cluster.voter_token,
-        "cluster.joinToken": cluster.join_token,
-        "cluster.adminKey": cluster.admin_key,
-        "cluster.expect": cluster.expect,
-        "cluster.peers": cluster.peers,
-        "cluster.manifests": cluster.manifests,
-        "cluster.storeMiB": cluster.store_mib,
-        "cluster.voters": cluster.voters,
-        "cluster.upgradeKeys": cluster.upgrade_keys,
-        "cluster.podSecurity": cluster.pod_security,
-        "cluster.issuer": cluster.issuer,
-        "cluster.apiNames": cluster.api_names,
-        "cluster.nodeEvictionSeconds": cluster.node_eviction_seconds,
-        "cluster.firewall": cluster.firewall,
-        "machine.hostname": machine.hostname,
-        "machine.install": machine.install,
-        "machine.state.disk": machine.state_disk,
-        "machine.disks": machine.disks,
-        "machine.network.links": machine.network.links,
-        "machine.network.nameservers": machine.network.nameservers,
-        "machine.time": machine.time_servers,
-        "machine.sysctls": machine.sysctls,
-        "machine.modules": machine.modules,
-        "machine.certificates": machine.certificates,
-        "machine.proxy": machine.proxy,
-        "machine.labels": machine.labels,
-        "machine.taints": machine.taints,
-        "machine.maxPods": machine.max_pods,
-        "machine.podPidsLimit": machine.pod_pids_limit,
-        "machine.systemReserved": machine.system_reserved,
-        "machine.devices": machine.devices,
-        "registries": registries,
-        "imageSignatures": image_signatures,
-        "netboot": netboot,
-        "timings": timings,
-    };
-    Ok(changes.collect())
+}
+
+/// Returns the paths of the fields that differ between two values of a struct. The struct is destructured without `..`,
+/// so a new field does not compile until it is listed: with its path, or after the `;` if it is compared elsewhere.
+macro_rules! differing {
+    ($old:expr, $new:expr, $type:ident { $($field:ident: $path:literal),+ $(; $($other:ident),+)? $(,)? }) => {{
+        let $type { $($field,)+ $($($other: _,)+)? } = $old;
+        [$(($path, *$field != $new.$field)),+]
+            .into_iter()
+            .filter_map(|(path, differs)| differs.then_some(path))
+    }};
+}
+
+/// Returns the paths of all fields that differ. A config that differs in none is not applied.
+fn list_differences(old: &MachineConfig, new: &MachineConfig) -> Vec<&'static str> {
+    let cluster = differing!(
+        &old.cluster,
+        new.cluster,
+        Cluster {
+            name: "cluster.name",
+            pod_cidr: "cluster.podCIDR",
+            service_cidr: "cluster.serviceCIDR",
+            overlay: "cluster.overlay",
+            external_cloud: "cluster.cloudProvider",
+            token: "cluster.token",
+            voter_token: "cluster.voterToken",
+            join_token: "cluster.joinToken",
+            admin_key: "cluster.adminKey",
+            expect: "cluster.expect",
+            peers: "cluster.peers",
+            manifests: "cluster.manifests",
+            store_mib: "cluster.storeMiB",
+            voters: "cluster.voters",
+            upgrade_keys: "cluster.upgradeKeys",
+            pod_security: "cluster.podSecurity",
+            issuer: "cluster.issuer",
+            api_names: "cluster.apiNames",
+            node_eviction_seconds: "cluster.nodeEvictionSeconds",
+            firewall: "cluster.firewall",
+        }
+    );
+    let machine = differing!(&old.machine, new.machine, Machine {
+        hostname: "machine.hostname",
+        install: "machine.install",
+        state_disk: "machine.state.disk",
+        encryption: "machine.state.encryption",
+        disks: "machine.disks",
+        time_servers: "machine.time",
+        sysctls: "machine.sysctls",
+        modules: "machine.modules",
+        certificates: "machine.certificates",
+        proxy: "machine.proxy",
+        labels: "machine.labels",
+        taints: "machine.taints",
+        max_pods: "machine.maxPods",
+        pod_pids_limit: "machine.podPidsLimit",
+        system_reserved: "machine.systemReserved",
+        devices: "machine.devices",
+        console_keyboard: "machine.console.keyboard";
+        network
+    });
+    let network = differing!(
+        &old.machine.network,
+        new.machine.network,
+        Network { links: "machine.network.links", nameservers: "machine.network.nameservers" }
+    );
+    // The level follows from the other fields.
+    let rest = differing!(old, new, MachineConfig {
+        registries: "registries",
+        image_signatures: "imageSignatures",
+        netboot: "netboot",
+        timings: "timings";
+        cluster, machine, level
+    });
+    cluster.chain(machine).chain(network).chain(rest).collect()
 }
 
 /// The shared setting for [`list_api_sources`].

@@ -16,7 +16,7 @@ mod network;
 pub use devices::{DeviceResource, DeviceSelector};
 pub use firewall::{Firewall, FirewallRule};
 pub use machine::{
-    Disk, Encryption, Install, Machine, Proxy, State, Storage, SystemReserved, Taint, Time,
+    Console, Disk, Encryption, Install, Machine, Proxy, State, Storage, SystemReserved, Taint, Time,
 };
 pub use network::{Bond, Link, Network, Port, Route, Vlan};
 

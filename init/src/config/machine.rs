@@ -46,6 +46,8 @@ pub struct Machine {
     pub system_reserved: SystemReserved,
     /// Devices that pods request as extended resources.
     pub devices: Vec<DeviceResource>,
+    /// Whether the console accepts commands from the keyboard. `None` selects the default.
+    pub console_keyboard: Option<bool>,
 }
 
 /// Resources that pods cannot request. `None` selects the default.
@@ -64,6 +66,8 @@ pub struct Install {
     pub wipe: bool,
     /// The URL of the image, for a machine that was booted over the network and has fetched its config.
     pub image: Option<String>,
+    /// Whether the UEFI boot order stays unchanged.
+    pub keep_boot_order: bool,
 }
 
 /// Disk selector. A disk must match every field that is set.

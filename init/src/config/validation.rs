@@ -49,13 +49,15 @@ const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 const NO_VALUE: &str = "has no value; set one or remove the key";
 /// Globs for optional fields where treating an empty value, such as an unset template variable, as absent would select
 /// other hardware or turn a protection off.
-const NEVER_EMPTY: [&str; 13] = [
+const NEVER_EMPTY: [&str; 15] = [
     "cluster.firewall",
     "cluster.firewall.*",
     "cluster.voterToken",
     "cluster.joinToken",
     "cluster.podSecurity",
     "cluster.upgradeKeys",
+    "*machine.console",
+    "*machine.console.keyboard",
     "*machine.devices*.selectors*.*",
     "*machine.state.disk",
     "*machine.state.encryption",
@@ -111,7 +113,7 @@ pub(super) fn check(
     };
     validator.expect_text("apiVersion", &document.api_version, API_VERSION);
     validator.expect_text("kind", &document.kind, KIND);
-    let level = level(&document);
+    let level = super::level::of_document(&document);
     let cluster = validator.cluster(document.cluster);
     let machine = validator.machine("machine", document.machine.unwrap_or_default());
     let registries = validator.registries(document.registries);
@@ -133,48 +135,6 @@ pub(super) fn check(
         Ok((config, validator.warnings))
     } else {
         Err(validator.problems)
-    }
-}
-
-/// Returns the lowest config level that can read the document.
-fn level(document: &Document) -> u32 {
-    let cluster = &document.cluster;
-    let netboot_machine = document.netboot.as_ref().map(|netboot| &netboot.machine);
-    if document.machine.iter().chain(netboot_machine).any(|machine| !machine.devices.is_empty()) {
-        return 9;
-    }
-    if cluster.firewall.is_some()
-        || document.machine.iter().chain(netboot_machine).any(machine::needs_level_8)
-    {
-        return 8;
-    }
-    let mut disks =
-        document.machine.iter().chain(netboot_machine).flat_map(|machine| &machine.disks);
-    if disks.clone().any(|disk| disk.wipe.is_some()) {
-        return 7;
-    }
-    if cluster.node_eviction_seconds.is_some()
-        || document.registries.iter().any(registries::needs_level_6)
-    {
-        return 6;
-    }
-    if cluster.join_token.is_some() || !document.image_signatures.is_empty() {
-        return 5;
-    }
-    if disks.any(|disk| disk.volumes.is_some()) {
-        return 4;
-    }
-    if !cluster.api_names.is_empty() || cluster.cloud_provider.is_some() {
-        return 4;
-    }
-    let needs_level_3 = cluster.voter_token.is_some()
-        || cluster.expect == Some(0)
-        || document.netboot.is_some()
-        || document.machine.as_ref().is_some_and(machine::needs_level_3);
-    match needs_level_3 {
-        true => 3,
-        false if cluster.pod_security.is_some() || cluster.issuer.is_some() => 2,
-        false => 1,
     }
 }
 

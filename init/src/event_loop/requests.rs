@@ -40,6 +40,10 @@ fn handle_request(init: &mut Init, request: Request) -> Reply {
         Request::GetConfigText => Reply::Text(init.config.text().unwrap_or_default().to_owned()),
         Request::Configure { text, limit, dry_run } => configure::apply(init, text, limit, dry_run)
             .map_or_else(|error| refuse(&error), Reply::Plan),
+        Request::Setup { text, overwrite_disk: _, dry_run } => {
+            configure::apply(init, text, std::time::Duration::ZERO, dry_run)
+                .map_or_else(|error| refuse(&error), Reply::Plan)
+        }
         Request::KeepConfig { digest } => acknowledge(configure::confirm(init, &digest)),
         Request::Unlock { secret, dry_run } => {
             acknowledge(configure::unlock(init, secret, dry_run))

@@ -59,6 +59,19 @@ pub struct Machine {
     /// Devices that pods request as extended resources.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<DeviceResource>,
+    /// The screen and the serial console.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub console: Option<Console>,
+}
+
+/// Settings of the screen and the serial console.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct Console {
+    /// Allow a user at the keyboard to reboot and erase the machine. Defaults to true, or to false with encrypted STATE or Secure Boot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keyboard: Option<bool>,
 }
 
 /// The difference between a Node's capacity and its allocatable resources.
@@ -82,12 +95,15 @@ pub struct Install {
     /// Selector for candidate disks. The smallest blank match is used.
     #[serde(deserialize_with = "null_as_no_disk")]
     pub disk: Disk,
-    /// Overwrite the disk even if it holds data. The selector must match exactly one disk.
+    /// Overwrite the disk even if it holds data. The selector must match exactly one disk. Does not apply to Podium's own data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wipe: Option<bool>,
     /// The URL of the image, for a machine that boots over the network and fetches its config.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<String>,
+    /// Leave the UEFI boot order unchanged, instead of putting the installed disk first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_boot_order: Option<bool>,
 }
 
 /// Disk selector. A disk must match every field that is set; `{}` matches all disks.

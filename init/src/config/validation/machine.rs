@@ -19,27 +19,6 @@ const NODE_SETTABLE_LABELS: [&str; 2] =
     ["topology.kubernetes.io/region", "topology.kubernetes.io/zone"];
 const NODE_SETTABLE_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
-/// Returns true if the section uses settings that releases before level 3 reject.
-pub(super) fn needs_level_3(machine: &document::Machine) -> bool {
-    let state = |state: &document::State| state.encryption.is_some() || state.disk.is_none();
-    let network = |network: &document::Network| {
-        !network.links.is_empty() || (network.address.is_none() && !network.nameservers.is_empty())
-    };
-    machine.install.is_some()
-        || machine.state.as_ref().is_some_and(state)
-        || machine.network.as_ref().is_some_and(network)
-        || machine.certificates.is_some()
-        || machine.proxy.is_some()
-        || !(machine.disks.is_empty() && machine.sysctls.is_empty() && machine.modules.is_empty())
-        || !(machine.labels.is_empty() && machine.taints.is_empty())
-}
-
-pub(super) fn needs_level_8(machine: &document::Machine) -> bool {
-    machine.max_pods.is_some()
-        || machine.pod_pids_limit.is_some()
-        || machine.system_reserved.is_some()
-}
-
 impl Validator<'_> {
     /// Validates the machine section at the field path `at`. Problems are recorded in `self`.
     pub(super) fn machine(&mut self, at: &str, machine: document::Machine) -> Machine {
@@ -95,6 +74,7 @@ impl Validator<'_> {
             pod_pids_limit: machine.pod_pids_limit,
             system_reserved: SystemReserved { cpu_millicores, memory_mib },
             devices: self.check_devices(&format!("{at}.devices"), machine.devices),
+            console_keyboard: machine.console.and_then(|console| console.keyboard),
         }
     }
 
@@ -130,7 +110,12 @@ impl Validator<'_> {
             self.problem(format!("{at}.image"), format!("must be a URL, found {url:?}"));
         }
         let disk = self.drives(&format!("{at}.disk"), install.disk);
-        Install { disk, wipe: install.wipe == Some(true), image: install.image }
+        Install {
+            disk,
+            wipe: install.wipe == Some(true),
+            image: install.image,
+            keep_boot_order: install.keep_boot_order == Some(true),
+        }
     }
 
     fn state_disk(&mut self, at: &str, disk: &str, installs: bool) {

@@ -3,20 +3,6 @@
 use super::Validator;
 use crate::config::{Credential, Mirror, Registry, document};
 
-pub(super) fn needs_level_6(registry: &document::Registry) -> bool {
-    let is_new = |mirror: &document::Mirror| {
-        mirror.url.starts_with("http://")
-            || mirror.insecure_skip_verify.is_some()
-            || mirror.override_path.is_some()
-    };
-    registry.host == "*"
-        || registry.ca.is_some()
-        || registry.skip_fallback.is_some()
-        || registry.plain_http.is_some()
-        || registry.insecure_skip_verify.is_some()
-        || registry.mirrors.iter().any(is_new)
-}
-
 impl Validator<'_> {
     /// Validates the `registries` section. Each host may be listed once.
     pub(super) fn registries(&mut self, registries: Vec<document::Registry>) -> Vec<Registry> {

@@ -93,7 +93,16 @@ impl Reporter {
             let name = self.name.borrow_and_update().clone();
             let health = self.health.borrow_and_update().clone();
             let (role, missing) = role_and_missing_voters(&self.health_check).unwrap_or_default();
-            init_client::report(NodeReport { ready, name, message, health, role, missing }).await;
+            init_client::report(NodeReport {
+                ready,
+                name,
+                message,
+                health,
+                role,
+                missing,
+                next_command: None,
+            })
+            .await;
             let [join_problem, cluster_problem, cut_off] = &mut self.problems;
             tokio::select! {
                 Ok(()) = join_problem.changed() => {}
