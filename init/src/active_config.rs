@@ -133,6 +133,20 @@ impl ActiveConfig {
         self.active.as_ref().map(|active| &active.config)
     }
 
+    pub(crate) fn parsed(&self) -> Option<&ParsedConfig> {
+        self.active.as_ref()
+    }
+
+    /// Returns the config on the installation medium, unless this machine runs with it or was installed with it.
+    pub(crate) fn find_unused_on_installer(
+        &self,
+        modules: &mut ModuleLoader,
+    ) -> Option<MachineConfig> {
+        let text = sources::read_installer(modules)?;
+        let is_used = self.text() == Some(&text) || self.stored.is_last_external(&text);
+        if is_used { None } else { config::decode(&text).ok() }
+    }
+
     /// Source text of the active config.
     pub(crate) fn text(&self) -> Option<&str> {
         self.active.as_ref().map(|active| active.text.as_str())

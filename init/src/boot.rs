@@ -63,6 +63,8 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase::new("loader", phases::start_module_child),
     // Disks, network interfaces and the hypervisor's config appear here.
     Phase::new("devices", phases::find_devices),
+    // Before any disk is used: an installer must leave an installed one alone.
+    Phase::new("origin", phases::find_origin),
     CONFIG,
     // As early as the config allows, so that DHCP overlaps with disk setup.
     Phase::new("network", phases::start_network),
@@ -109,7 +111,8 @@ pub(crate) const LATE_PHASES: &[Phase] =
     &[CONFIG, STATE, RECORDER, SLOTS, HOSTNAME, HOST, TUNING, NODE];
 
 /// Phases to run after installing to a disk.
-pub(crate) const INSTALLED_PHASES: &[Phase] = &[STATE, RECORDER];
+pub(crate) const INSTALLED_PHASES: &[Phase] =
+    &[Phase::new("state", phases::mount_installed_state), RECORDER];
 
 /// A boot sequence in progress.
 #[derive(Debug)]

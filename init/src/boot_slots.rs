@@ -11,12 +11,15 @@ use podium_init::slots::{self, BootCounter, NoSlot, Partition, Slot, SlotsError}
 use podium_std_ext::format_chain;
 
 use crate::boot_assessment::{BootAssessment, Event, Verdict};
+use crate::boot_origin::Source;
 use crate::devices::firmware;
 use crate::disk::scan::{self, UnreadableDrive};
 use crate::hardware_wait;
 use crate::modules::ModuleLoader;
 
 const NO_BOOT_MANAGER: &str = "the machine was not started by UEFI or BIOS from its disk, so it has no slots: install the disk image, and start the machine from it";
+const FROM_MEDIUM: &str = "the machine runs from its installation medium, so it has no slots: `podium why` says how to install it";
+const FROM_NETWORK: &str = "the machine was started from the network, so it has no slots: install it, and start it from its disk";
 const NO_GRUB_ENVIRONMENT: &str = "GRUB cannot count boots: the EFI system partition has no loader/grubenv. Create an empty file of that name, and reboot";
 const NOT_COUNTED: &str = "the firmware does not count boots: it cannot write to its partition. Look for a newer firmware";
 
@@ -70,6 +73,23 @@ fn assessment_time(uptime: Duration) -> Duration {
 }
 
 impl BootSlots {
+    /// Returns a summary if the image was loaded from outside the machine's disks. A slot may then hold the same image,
+    /// but this boot says nothing about it, and must change none.
+    pub(crate) fn ignore_unless_from_disk(&mut self, source: Source) -> Option<String> {
+        let trouble = match source {
+            Source::Medium => FROM_MEDIUM,
+            Source::Network => FROM_NETWORK,
+            Source::Disk | Source::Unknown => return None,
+        };
+        self.status = SlotsStatus {
+            trouble: Some(trouble.to_owned()),
+            blessed: true,
+            runs_from_medium: source == Source::Medium,
+            ..SlotsStatus::default()
+        };
+        Some(format!("none, because it was {}", source.describe()))
+    }
+
     /// Finds the running version's slot, deactivates other slots that were due to boot, and returns a summary. `factor`
     /// is the timeout multiplier for slow machines.
     pub(crate) fn settle(

@@ -290,6 +290,14 @@ pub fn decode_stored(yaml: &str) -> Result<(MachineConfig, Vec<Problem>), Config
     decode_as(yaml, validation::Origin::Stored)
 }
 
+/// Validates a `machine.network` section that belongs to no config yet.
+///
+/// # Errors
+/// Each invalid value yields one problem.
+pub fn decode_network(network: document::Network) -> Result<Network, ConfigError> {
+    validation::check_network(network).map_err(|problems| ConfigError { problems })
+}
+
 fn decode_as(
     text: &str,
     origin: validation::Origin,

@@ -1,25 +1,25 @@
-//! Runtime configuration requests: applying an initial config, trying a new config, and unlocking STATE. This module
-//! checks a config against the machine and applies it; [`crate::active_config`] tracks which config is active.
+//! Runtime configuration requests: trying a new config, and unlocking STATE. This module checks a config against the
+//! machine and applies it; [`crate::active_config`] tracks which config is active, and [`setup`] takes the first one.
 
 use std::time::Duration;
 
 use podium_init::config::devices::{self, ReservedDeviceError};
 use podium_init::config::{ConfigError, Machine, MachineConfig, diff};
 use podium_init::hardware;
-use podium_init::protocol::{ConfigPlan, ConfigSource, Event, ShutdownKind, StateStatus};
+use podium_init::protocol::{ConfigPlan, Event};
 
 use crate::active_config::{ConfirmError, ParsedConfig};
-use crate::boot::{Boot, INSTALLED_PHASES, LATE_PHASES};
-use crate::console::{info, uptime, warn};
-use crate::devices::firmware;
-use crate::disk::scan;
-use crate::disk::selection::{Contents, Decision, DiskPreference, decide, has_state};
+use crate::boot::{Boot, LATE_PHASES};
+use crate::console::{info, uptime};
 use crate::disk::state::UnlockError;
+use crate::hardware_wait;
 use crate::init::Init;
-use crate::install::InstallError;
+use crate::install::plan::InstallError;
+use crate::network::{self, TypedAddress, TypedAddressError};
 use crate::node_supervisor::Role;
 use crate::settings::sysctl;
-use crate::{hardware_wait, install, network};
+
+pub(crate) mod setup;
 
 /// Bounds of the try mode timeout: long enough to verify a config, and short enough that it is not forgotten.
 const TRY_TIMEOUT_RANGE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
@@ -44,6 +44,14 @@ pub(crate) enum ConfigureError {
     UnmatchedLink(String),
     #[error("this machine belongs to a cluster and does not accept an initial config")]
     AlreadyMember,
+    #[error("the machine is already installing itself")]
+    Installing,
+    #[error("Podium is installed on {0}, which the machine is about to start")]
+    HandingOver(String),
+    #[error("--overwrite: this machine does not install itself, so it overwrites no disk")]
+    NothingToOverwrite,
+    #[error(transparent)]
+    TypedAddress(#[from] TypedAddressError),
     #[error(transparent)]
     Install(#[from] InstallError),
     #[error("{reason}; set machine.install to select the installation disk")]
@@ -67,16 +75,14 @@ pub(crate) fn apply(
     try_timeout: Duration,
     dry_run: bool,
 ) -> Result<ConfigPlan, ConfigureError> {
+    let Some(old) = init.config.get() else { return setup::set_up(init, text, None, dry_run) };
     let new = ParsedConfig::read(text)?;
     if init.shutdown.is_some() {
         return Err(ConfigureError::ShuttingDown);
     }
     check_requirements(init, &new.config.machine)?;
     let digest = new.digest();
-    let changes = match init.config.get() {
-        None => vec![plan_initial_config(init, &new.config.machine)?],
-        Some(old) => plan_change(init, old, &new.config, try_timeout)?,
-    };
+    let changes = plan_change(init, old, &new.config, try_timeout)?;
     if !dry_run && changes.is_empty() {
         // Reapplying the active config acknowledges any earlier rollback.
         init.config.clear_rollback();
@@ -85,18 +91,26 @@ pub(crate) fn apply(
     if dry_run || changes.is_empty() {
         return Ok(ConfigPlan { digest, changes });
     }
-    if init.config.get().is_some() {
-        info(&format!(
-            "config {digest} is tried for {} s: {}",
-            try_timeout.as_secs(),
-            changes.join(", ")
-        ));
-        init.config.schedule_try(uptime(), new, try_timeout);
-    } else {
-        init.config.take(new, ConfigSource::Maintenance);
-        Boot::new(LATE_PHASES).advance(init);
-    }
+    info(&format!(
+        "config {digest} is tried for {} s: {}",
+        try_timeout.as_secs(),
+        changes.join(", ")
+    ));
+    init.config.schedule_try(uptime(), new, try_timeout);
     Ok(ConfigPlan { digest, changes })
+}
+
+/// Gives a machine that is not installed the address that a user has typed on its console.
+pub(crate) fn set_typed_address(
+    init: &mut Init,
+    typed: TypedAddress,
+) -> Result<(), ConfigureError> {
+    let machine = Machine { network: typed.validate()?, ..Machine::default() };
+    check_requirements(init, &machine)?;
+    info("the network is configured from the console");
+    init.network.typed_address = Some(typed);
+    init.network.apply_config(init.config.get(), &mut init.modules.loader);
+    Ok(())
 }
 
 /// Fails if the config needs a module, sysctl or NIC that this machine or its image lacks, or if it would offer a disk
@@ -122,29 +136,6 @@ fn check_requirements(init: &Init, machine: &Machine) -> Result<(), ConfigureErr
     match network::find_unmatched_link(&machine.network) {
         Some(description) => Err(ConfigureError::UnmatchedLink(description)),
         None => Ok(()),
-    }
-}
-
-/// Describes what an unconfigured machine would do with this config.
-fn plan_initial_config(init: &mut Init, machine: &Machine) -> Result<String, ConfigureError> {
-    if !init.config.is_missing() || matches!(init.state.status(), StateStatus::Locked { .. }) {
-        return Err(ConfigureError::AlreadyMember);
-    }
-    // The boot disk may hold a STATE, to which an unauthenticated client must not gain root access.
-    install::check_boot_drive(&mut init.modules.loader)?;
-    let disks = scan::disks();
-    if machine.install.is_some() && !has_state(&disks) {
-        let drive = install::plan(machine, &mut init.modules.loader)?.drive;
-        return Ok(format!("installs itself to {drive}, and reboots"));
-    }
-    match decide(
-        &disks,
-        DiskPreference { named: machine.state_disk.as_deref(), has_late_disk: false },
-    ) {
-        Decision::Refuse { reason } => Err(ConfigureError::NoStateDisk { reason }),
-        Decision::Use { disk, .. } | Decision::Make { disk } => {
-            Ok(format!("starts, with STATE on {disk}"))
-        }
     }
 }
 
@@ -190,16 +181,8 @@ pub(crate) fn unlock(init: &mut Init, secret: [u8; 32], dry_run: bool) -> Result
 
 /// Runs due actions: activates or rolls back a config, or starts an installation.
 pub(crate) fn tick(init: &mut Init) {
-    let now = uptime();
-    if init.installer.next_wake().is_some_and(|at| now >= at) {
-        let should_install = init.state.awaits_install() && init.shutdown.is_none();
-        if should_install && let Some(config) = init.config.get() {
-            init.installer.begin(&config.machine, &mut init.modules.loader);
-        } else {
-            init.installer = install::Installer::Idle;
-        }
-    }
-    let has_config_changed = init.config.tick(now);
+    setup::tick(init);
+    let has_config_changed = init.config.tick(uptime());
     if !has_config_changed || init.shutdown.is_some() {
         return;
     }
@@ -213,25 +196,4 @@ pub(crate) fn tick(init: &mut Init) {
     init.network.apply_config(init.config.get(), &mut init.modules.loader);
     init.node
         .replace(Role::Node(init.config.get().and_then(|config| config.machine.proxy.clone())));
-}
-
-/// Handles the installer's exit. On success, creates STATE on the new disk, stores the config there and reboots from
-/// it.
-pub(crate) fn handle_installer_exit(init: &mut Init, succeeded: bool) {
-    let Some(path) = init.installer.exited(succeeded) else { return };
-    Boot::new(INSTALLED_PHASES).advance(init);
-    if !init.state.is_mounted() {
-        return;
-    }
-    let disk = scan::disks().into_iter().find(|disk| disk.path == path);
-    if firmware::is_uefi()
-        && let Some(Contents::Partitioned(table, _)) = disk.map(|disk| disk.contents)
-        && let Some(esp) = table.partitions.first()
-        && let Err(error) = firmware::boot_first(&mut init.modules.loader, esp)
-    {
-        warn(&format!(
-            "cannot set the UEFI boot order; select {path} in the firmware setup: {error}"
-        ));
-    }
-    init.shut_down(ShutdownKind::Reboot, &format!("installed to {path}"), Duration::from_secs(1));
 }

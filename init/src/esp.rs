@@ -13,6 +13,8 @@ use crate::console::warn;
 use crate::disk::scan;
 use crate::modules::{ModuleList, ModuleLoader};
 
+/// Path of the machine config on the partition.
+pub(crate) const CONFIG_FILE: &str = "podium/config.yaml";
 const MOUNT_POINT: &str = "/run/podium/esp";
 
 /// Returns the devices of all EFI system partitions. If there are any, loads the modules needed to mount them.
@@ -32,8 +34,27 @@ pub(crate) fn with_mounted<T>(
     file_system: &str,
     work: impl FnOnce(&Path) -> io::Result<T>,
 ) -> io::Result<T> {
+    mount_for(device, file_system, MountFlags::RDONLY, work)
+}
+
+/// Deletes the machine config from a partition. One without a config is not written to.
+pub(crate) fn remove_config(device: &Path) -> io::Result<()> {
+    if !with_mounted(device, "vfat", |root| root.join(CONFIG_FILE).try_exists())? {
+        return Ok(());
+    }
+    mount_for(device, "vfat", MountFlags::SYNCHRONOUS, |root| {
+        fs::remove_file(root.join(CONFIG_FILE))
+    })
+}
+
+fn mount_for<T>(
+    device: &Path,
+    file_system: &str,
+    mode: MountFlags,
+    work: impl FnOnce(&Path) -> io::Result<T>,
+) -> io::Result<T> {
     fs::create_dir_all(MOUNT_POINT)?;
-    let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    let flags = mode | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount(device, MOUNT_POINT, file_system, flags, None)?;
     let result = work(Path::new(MOUNT_POINT));
     unmount(MOUNT_POINT, UnmountFlags::DETACH)?;

@@ -14,9 +14,9 @@ use crate::boot::Boot;
 use crate::console::uptime;
 use crate::control_socket::{ControlSocket, Descriptor};
 use crate::devices::watchdog::Watchdog;
-use crate::init::Init;
+use crate::init::{GRACE, Init};
 use crate::shutdown::{self, Shutdown};
-use crate::{boot_assessment, configure, console_screen};
+use crate::{attached_drives, boot_assessment, configure, console_screen};
 
 mod devices;
 mod network;
@@ -25,17 +25,13 @@ mod signals;
 
 pub(crate) use signals::block_signals;
 
-/// Pod grace period for a shutdown triggered by the power button, the guest agent or a signal. Allows for the default
-/// 30 s termination grace period and a preceding preStop hook.
-const GRACE: Duration = Duration::from_secs(90);
-
 /// The event source behind a polled descriptor.
 #[derive(Clone, Copy, Debug)]
 enum EventSource {
     Signals,
     Uevents,
     PowerButton(usize),
-    Keyboard,
+    Console,
     Network,
     Modules,
     Control(Descriptor),
@@ -44,13 +40,15 @@ enum EventSource {
 /// Handles events until the machine shuts down.
 pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> ! {
     crate::devices::block::refresh();
+    attached_drives::refresh(&mut init);
+    init.screen.start();
     loop {
         for ready in wait(&init, signals.as_ref()) {
             match ready {
                 EventSource::Signals => signals::handle(&mut init, signals.as_ref()),
                 EventSource::Uevents => devices::handle_uevents(&mut init),
                 EventSource::PowerButton(index) => devices::handle_power_button(&mut init, index),
-                EventSource::Keyboard => init.screen.read_input(),
+                EventSource::Console => console_screen::handle_command(&mut init),
                 EventSource::Network => network::handle_reports(&mut init),
                 EventSource::Modules => {
                     if init.modules.receive() {
@@ -93,6 +91,7 @@ fn next_wake(init: &Init) -> Option<Duration> {
         init.network.next_wake(),
         init.recorder.next_wake(),
         init.guest_agent.next_wake(),
+        init.screen.next_wake(),
         init.config.next_wake(),
         init.installer.next_wake(),
         init.boot_slots.next_wake(),
@@ -139,7 +138,7 @@ fn descriptors<'a>(
     let buttons = init.devices.power_buttons.iter().enumerate();
     descriptors
         .extend(buttons.map(|(index, button)| (EventSource::PowerButton(index), button.as_fd())));
-    descriptors.extend(init.screen.fd().map(|fd| (EventSource::Keyboard, fd)));
+    descriptors.extend(init.screen.fd().map(|fd| (EventSource::Console, fd)));
     descriptors.extend(init.network.fd().map(|fd| (EventSource::Network, fd)));
     descriptors.extend(init.modules.fd().map(|fd| (EventSource::Modules, fd)));
     let control = init.control.iter().flat_map(ControlSocket::fds);

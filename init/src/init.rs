@@ -8,7 +8,9 @@ use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status
 use podium_std_ext::format_chain;
 
 use crate::active_config::ActiveConfig;
+use crate::attached_drives::AttachedDrives;
 use crate::boot_assessment::{self, Verdict};
+use crate::boot_origin::BootOrigin;
 use crate::boot_slots::{BootSlots, BootSlotsError};
 use crate::console::{info, uptime, warn};
 use crate::console_screen::ConsoleScreen;
@@ -28,7 +30,10 @@ use crate::shutdown::{self, Shutdown};
 
 /// Pod grace period after a failed boot assessment or for a reset. Shorter than usual, because the machine is not
 /// serving.
-const GIVE_UP_GRACE: Duration = Duration::from_secs(10);
+pub(crate) const GIVE_UP_GRACE: Duration = Duration::from_secs(10);
+/// Pod grace period for a shutdown triggered by the power button, the console, the guest agent or a signal. Allows for
+/// the default 30 s termination grace period and a preceding preStop hook.
+pub(crate) const GRACE: Duration = Duration::from_secs(90);
 
 /// The reason why a reset or a reboot into another version does not start.
 #[derive(Debug, thiserror::Error)]
@@ -48,6 +53,8 @@ pub(crate) struct Init {
     pub(crate) waiting_phase: Option<&'static str>,
     pub(crate) modules: Modules,
     pub(crate) devices: Devices,
+    pub(crate) attached: AttachedDrives,
+    pub(crate) origin: BootOrigin,
     pub(crate) config: ActiveConfig,
     pub(crate) state: StatePartition,
     pub(crate) installer: Installer,
@@ -75,6 +82,8 @@ impl Init {
             waiting_phase: None,
             modules: Modules::open("/lib/modules".as_ref()),
             devices: Devices::default(),
+            attached: AttachedDrives::default(),
+            origin: BootOrigin::default(),
             config: ActiveConfig::default(),
             state: StatePartition::default(),
             installer: Installer::default(),
@@ -85,7 +94,7 @@ impl Init {
             node: NodeSupervisor::new(),
             recorder: RecorderSupervisor::new(),
             guest_agent: GuestAgent::new(),
-            screen: ConsoleScreen::default(),
+            screen: ConsoleScreen::new(),
             control: None,
             shutdown: None,
         }
@@ -185,6 +194,7 @@ impl Init {
                 self.network.stop();
                 self.recorder.stop();
                 self.guest_agent.stop();
+                self.screen.stop();
                 shutdown::signal_all(Signal::SIGTERM);
             }
             Some(shutdown::Action::Kill) => shutdown::signal_all(Signal::SIGKILL),

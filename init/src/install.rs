@@ -1,128 +1,144 @@
-//! OS installer, for a machine that booted from installer media or the network and has Podium on no disk.
+//! OS installer, for a machine that booted from an installation medium or the network. [`crate::boot_origin`] chooses
+//! its task.
 //!
 //! ```text
-//!  no disk has STATE ── drives settle ──► select a disk ──► [`child`] writes it ──► create STATE, save config ──► reboot
+//!  Install ── drives settle ──► [`plan`] ──► [`child`] writes the disk ──► create STATE, save the config ──► reboot
+//!                                  └── refused ──► maintenance mode, until the drives or the config change
+//!  HandOver ── countdown ──► reboot into the installed disk
+//!                  └── declined or failed ──► Wait, in maintenance mode
 //! ```
-//!
-//! A machine with Podium on a disk never installs, regardless of its config, so installer media left in a drive are
-//! harmless.
 
 use std::io::Read as _;
 use std::process::{ChildStderr, Command, Stdio};
 use std::time::Duration;
 
-use podium_init::config::{Install, Machine};
+use podium_init::config::Machine;
 use podium_init::hardware::Drive;
-use podium_init::maintenance;
 use podium_std_ext::format_chain;
 
+use crate::boot_origin::{BootOrigin, Source, Task};
 use crate::console::{info, warn};
-use crate::devices::firmware;
-use crate::disk::encryption::{EncryptionHeader, VaultError};
-use crate::disk::selection::{Contents, Disk};
-use crate::disk::{media, scan};
+use crate::disk::selection::Disk;
 use crate::modules::ModuleLoader;
 
 pub(crate) mod child;
+pub(crate) mod plan;
+mod target;
+
+use plan::{InstallError, InstallPlan};
 
 /// Settle time for disks. Those behind USB and RAID controllers appear one by one, and a later one may be a better
 /// match or already have Podium.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
-/// Minimum disk size: the EFI system partition, a minimal STATE and one container image.
-const BYTES_MIN: u64 = 1 << 30;
+/// Time before an installed disk is started: enough to read the screen and to type one word.
+pub(crate) const HAND_OVER_DELAY: Duration = Duration::from_secs(10);
 
-/// The reason why an installation cannot start.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum InstallError {
-    #[error("the config has no machine.install")]
-    NotConfigured,
-    #[error("the drive that this machine was started from has not appeared yet")]
-    BootDriveMissing,
-    #[error("the drive that this machine was started from was not found")]
-    BootDriveUnreadable(#[source] scan::UnreadableDrive),
-    #[error("machine.install.disk matches no disk of 1 GiB or more; the machine has {}", format_drives(.0))]
-    NoMatch(Vec<Drive>),
-    #[error("{drive} holds data ({contents}); `machine.install.wipe: true` destroys it")]
-    NotBlank { drive: Drive, contents: String },
-    #[error("machine.install.disk matches several disks, and all hold data; name one of {}", format_drives(.0))]
-    SeveralMatches(Vec<Drive>),
-    #[error("{drive} is not supported")]
-    Unsupported { drive: Drive, source: scan::SectorSizeError },
-    #[error("machine.state.encryption")]
-    Encryption(#[source] VaultError),
-    #[error(
-        "there is no image to install: boot from `podium image iso`, or send it with `podium machine setup --image`"
-    )]
-    NoImage,
-    #[error(transparent)]
-    Spawn(std::io::Error),
-}
-
-/// The target and source of an installation.
-pub(crate) struct InstallPlan {
-    pub(crate) drive: Drive,
-    /// The path of the image, or of the medium that has it.
-    source: String,
-}
-
-/// State of the installation.
+/// State of the installer.
 #[derive(Debug, Default)]
-pub(crate) enum Installer {
+pub(crate) struct Installer {
+    pub(crate) task: Task,
+    pub(crate) stage: Stage,
+    /// The disk that the next attempt installs to, whatever it holds.
+    confirmed: Option<Drive>,
+}
+
+/// Progress of the installer's task.
+#[derive(Debug, Default)]
+pub(crate) enum Stage {
     #[default]
     Idle,
+    /// The task is carried out at this time.
     Due(Duration),
     Writing {
         pid: u32,
         disk: String,
         stderr: Option<ChildStderr>,
     },
-    /// Installation failed for this reason. Retried when the drives change.
-    Refused(String),
+    /// The installation is retried when the drives or the config change.
+    Refused {
+        reason: String,
+        /// The disk whose confirmation would remove the obstacle.
+        suggested_overwrite: Option<String>,
+    },
+}
+
+/// Decides what a boot does with these disks, as if the disk `overwritten` were already blank.
+pub(crate) fn choose_task(
+    origin: BootOrigin,
+    disks: &[Disk],
+    machine: Option<&Machine>,
+    overwritten: Option<&Drive>,
+) -> Task {
+    let mut disks = disks.to_vec();
+    disks.retain(|disk| overwritten.is_none_or(|drive| drive.path != disk.path));
+    if origin.source == Source::Medium {
+        disks.iter_mut().for_each(plan::forget_empty_state);
+    }
+    origin.choose_task(&disks, machine)
 }
 
 impl Installer {
-    /// Schedules the installation for when no new drive has appeared for a while.
-    pub(crate) fn schedule(&mut self, now: Duration) {
+    /// Chooses the task again, after a change of the disks or the config. A disk that is being written is finished
+    /// first.
+    pub(crate) fn update_task(
+        &mut self,
+        origin: BootOrigin,
+        disks: &[Disk],
+        machine: Option<&Machine>,
+    ) {
         if self.pid().is_none() {
-            *self = Self::Due(now.saturating_add(SETTLE_TIME));
+            self.task = choose_task(origin, disks, machine, self.confirmed.as_ref());
+            self.stage = Stage::Idle;
         }
     }
 
-    /// Time at which to call [`Installer::begin`].
+    /// Allows the next attempt to overwrite this disk.
+    pub(crate) fn confirm(&mut self, drive: Option<Drive>) {
+        self.confirmed = drive;
+    }
+
+    /// Schedules the task for when no new drive has appeared for a while.
+    pub(crate) fn schedule(&mut self, now: Duration) {
+        let is_hand_over = matches!(self.task, Task::HandOver(_));
+        let delay = if is_hand_over { HAND_OVER_DELAY } else { SETTLE_TIME };
+        if self.pid().is_none() {
+            self.stage = Stage::Due(now.saturating_add(delay));
+        }
+    }
+
+    /// Time at which the task is due.
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        match self {
-            Self::Due(at) => Some(*at),
-            Self::Idle | Self::Writing { .. } | Self::Refused(_) => None,
+        match self.stage {
+            Stage::Due(at) => Some(at),
+            Stage::Idle | Stage::Writing { .. } | Stage::Refused { .. } => None,
         }
     }
 
     /// PID of the installer process, if running.
     pub(crate) fn pid(&self) -> Option<u32> {
-        match self {
-            Self::Writing { pid, .. } => Some(*pid),
-            Self::Idle | Self::Due(_) | Self::Refused(_) => None,
+        match self.stage {
+            Stage::Writing { pid, .. } => Some(pid),
+            Stage::Idle | Stage::Due(_) | Stage::Refused { .. } => None,
         }
     }
 
-    /// Starts the installer process, or logs why it cannot.
+    /// Starts the installer process, or records why it cannot.
     pub(crate) fn begin(&mut self, machine: &Machine, modules: &mut ModuleLoader) {
-        *self = Self::spawn(machine, modules)
-            .unwrap_or_else(|error| Self::refuse(&format_chain(&error)));
+        match spawn(machine, self.confirmed.take(), modules) {
+            Ok(stage) => self.stage = stage,
+            Err(error) => {
+                let overwrite = match &error {
+                    InstallError::Target { cause, .. } => cause.suggest_overwrite(),
+                    _ => None,
+                };
+                self.refuse(format_chain(&error), overwrite.map(str::to_owned));
+            }
+        }
     }
 
-    fn spawn(machine: &Machine, modules: &mut ModuleLoader) -> Result<Self, InstallError> {
-        let InstallPlan { drive, source } = plan(machine, modules)?;
-        info(&format!("installing to {drive}"));
-        let mut command = Command::new("/init");
-        command.args(["install", &drive.path, &source]).env_clear();
-        command.stdin(Stdio::null()).stderr(Stdio::piped());
-        let mut child = crate::spawn::spawn(&mut command).map_err(InstallError::Spawn)?;
-        Ok(Self::Writing { pid: child.id(), disk: drive.path, stderr: child.stderr.take() })
-    }
-
-    /// Handles the installer's exit. Returns the target disk on success.
+    /// Handles the exit of the installer process. Returns the target disk on success.
     pub(crate) fn exited(&mut self, succeeded: bool) -> Option<String> {
-        let Self::Writing { disk, stderr, .. } = std::mem::take(self) else {
+        let Stage::Writing { disk, stderr, .. } = std::mem::take(&mut self.stage) else {
             return None;
         };
         if succeeded {
@@ -132,119 +148,30 @@ impl Installer {
         if let Some(mut stderr) = stderr {
             let _ = stderr.read_to_string(&mut message);
         }
-        *self = Self::refuse(&format!("{disk}: {}", message.trim()));
+        self.refuse(format!("{disk}: {}", message.trim()), None);
         None
     }
 
-    fn refuse(reason: &str) -> Self {
-        let message = format!("not installed: {reason}");
-        warn(&message);
-        Self::Refused(message)
+    pub(crate) fn refuse(&mut self, reason: String, suggested_overwrite: Option<String>) {
+        warn(&format!("not installed: {reason}"));
+        self.stage = Stage::Refused { reason, suggested_overwrite };
     }
 }
 
-/// Returns the target disk and the file or medium with the image. Runs every check that is possible without writing to
-/// a disk.
-pub(crate) fn plan(
+fn spawn(
     machine: &Machine,
+    confirmed: Option<Drive>,
     modules: &mut ModuleLoader,
-) -> Result<InstallPlan, InstallError> {
-    let install = machine.install.as_ref().ok_or(InstallError::NotConfigured)?;
-    // The boot disk may already have Podium, and the config may come from installer media left in a drive.
-    check_boot_drive(modules)?;
-    let drive = choose(&scan::drives(), install)?.clone();
-    scan::sector_size(&drive)
-        .map_err(|source| InstallError::Unsupported { drive: drive.clone(), source })?;
-    if let Some(encryption) = &machine.encryption {
-        EncryptionHeader::new(encryption, modules).map_err(InstallError::Encryption)?;
+) -> Result<Stage, InstallError> {
+    let overwrite = confirmed.as_ref().map(|drive| drive.path.as_str());
+    let InstallPlan { drive, source, .. } = plan::make(machine, overwrite, modules)?;
+    if confirmed.is_some_and(|confirmed| confirmed != drive) {
+        return Err(InstallError::Replaced(drive.path));
     }
-    if std::path::Path::new(maintenance::IMAGE).exists() {
-        return Ok(InstallPlan { drive, source: maintenance::IMAGE.to_owned() });
-    }
-    let medium = media::find(media::INSTALLER, modules).ok_or(InstallError::NoImage)?;
-    Ok(InstallPlan { drive, source: medium.device.display().to_string() })
-}
-
-/// Checks that the boot disk has appeared, unless the machine booted from installer media or the network.
-pub(crate) fn check_boot_drive(modules: &mut ModuleLoader) -> Result<(), InstallError> {
-    if !firmware::has_boot_manager(modules) {
-        return Ok(());
-    }
-    let Some(id) = firmware::loader_partition(modules) else { return Ok(()) };
-    match scan::find_partition(&id) {
-        Ok(Some(_)) => Ok(()),
-        Ok(None) => Err(InstallError::BootDriveMissing),
-        Err(error) => Err(InstallError::BootDriveUnreadable(error)),
-    }
-}
-
-/// Selects the smallest matching blank disk, leaving larger ones for data. A non-blank disk is selected only if wiping
-/// is enabled and it is the only match.
-fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Drive, InstallError> {
-    let is_match =
-        |(drive, _): &&(Drive, Disk)| drive.bytes >= BYTES_MIN && install.disk.selects(drive);
-    let matching: Vec<_> = drives.iter().filter(is_match).collect();
-    let blank = matching.iter().filter(|(_, disk)| disk.contents == Contents::Blank);
-    if let Some((drive, _)) = blank.min_by_key(|(drive, _)| drive.bytes) {
-        return Ok(drive);
-    }
-    match matching.as_slice() {
-        [] => Err(InstallError::NoMatch(drives.iter().map(|(drive, _)| drive.clone()).collect())),
-        [(drive, _)] if install.wipe => Ok(drive),
-        [(drive, disk)] => Err(InstallError::NotBlank {
-            drive: drive.clone(),
-            contents: disk.contents.describe().to_owned(),
-        }),
-        several => Err(InstallError::SeveralMatches(
-            several.iter().map(|(drive, _)| drive.clone()).collect(),
-        )),
-    }
-}
-
-fn format_drives(drives: &[Drive]) -> String {
-    let descriptions: Vec<String> = drives.iter().map(ToString::to_string).collect();
-    if descriptions.is_empty() { "none".to_owned() } else { descriptions.join(", ") }
-}
-
-#[cfg(test)]
-mod tests {
-    use podium_init::config::DriveMatch;
-    use podium_init::slots::SectorSize;
-
-    use super::*;
-
-    fn chosen(disks: &[(&str, u64, bool)], path: &str, wipe: bool) -> Result<String, String> {
-        let disk = |(path, gibibytes, is_blank): &(&str, u64, bool)| {
-            let contents =
-                if *is_blank { Contents::Blank } else { Contents::Foreign("XFS".into()) };
-            let drive = Drive { path: (*path).into(), bytes: gibibytes << 30, ..Drive::default() };
-            let (bytes, sector_size) = (drive.bytes, SectorSize::Bytes512);
-            (drive, Disk { path: (*path).into(), bytes, sector_size, contents })
-        };
-        let drives: Vec<_> = disks.iter().map(disk).collect();
-        let disk = DriveMatch { path: Some(path.to_owned()), ..DriveMatch::default() };
-        let chosen = choose(&drives, &Install { disk, wipe, ..Install::default() });
-        chosen.map(|drive| drive.path.clone()).map_err(|error| error.to_string())
-    }
-
-    #[test]
-    fn installer_overwrites_data_only_with_wipe_and_unique_match() {
-        let disks =
-            [("a", 0, true), ("b", 8, false), ("c", 900, true), ("d", 9, true), ("e", 9, false)];
-        assert_eq!(chosen(&disks, "*", false), Ok("d".into()));
-        assert_eq!(chosen(&disks, "*", true), Ok("d".into()), "a blank one comes first");
-        assert_eq!(chosen(&disks, "b", true), Ok("b".into()));
-        for (path, wipe, message) in [
-            ("b", false, "b (8.6 GB, hdd) holds data (XFS); `machine.install.wipe: true`"),
-            ("[be]", true, "machine.install.disk matches several disks"),
-            (
-                "a",
-                true,
-                "machine.install.disk matches no disk of 1 GiB or more; the machine has a (",
-            ),
-        ] {
-            let refusal = chosen(&disks, path, wipe).expect_err(path);
-            assert!(refusal.starts_with(message), "{refusal}");
-        }
-    }
+    info(&format!("installing to {drive}"));
+    let mut command = Command::new("/init");
+    command.args(["install", &drive.path, &source]).env_clear();
+    command.stdin(Stdio::null()).stderr(Stdio::piped());
+    let mut child = crate::spawn::spawn(&mut command).map_err(InstallError::Spawn)?;
+    Ok(Stage::Writing { pid: child.id(), disk: drive.path, stderr: child.stderr.take() })
 }

@@ -1,15 +1,16 @@
 //! Podium's init system (PID 1, in place of systemd) and its helper processes.
 //!
-//! One binary has seven roles. As PID 1 it boots the machine and then handles events until shutdown. `init net`
+//! One binary has eight roles. As PID 1 it boots the machine and then handles events until shutdown. `init net`
 //! configures the network ([`network::child`]), `init modules` loads kernel modules ([`modules::child`]), `init record`
 //! saves logs ([`recorder_supervisor`]), and `init install` installs Podium to a disk ([`install::child`]).
-//! `init guest-agent` answers the hypervisor ([`guest_agent`]). As `modprobe` it serves the kernel's requests
-//! ([`modules::modprobe`]).
+//! `init console` draws the status screen ([`console_screen`]), and `init guest-agent` answers the hypervisor
+//! ([`guest_agent`]). As `modprobe` it serves the kernel's requests ([`modules::modprobe`]).
 //!
 //! Layers of PID 1. No module depends on one above it:
 //!
 //! ```text
 //!  event_loop           dispatches signals, device events, network reports and requests
+//!  console_screen       supervises the console process, and carries out its commands (erase, attached_drives)
 //!  configure            applies an initial config or tries a new one
 //!  boot                 the boot phases
 //!  init                 top-level state, one field per component
@@ -20,7 +21,7 @@
 //!  boot_slots           installed OS versions            boot_assessment  whether to keep the running version
 //!  node_supervisor      supervises the node              network          supervises the network process
 //!  recorder_supervisor  supervises the flight recorder   boot_timeout     detects hangs before the watchdog is armed
-//!  install              installation to disk             console_screen   status on display and serial console
+//!  install              installation to disk             boot_origin      where the image was loaded from
 //!  control_socket       connections of other processes   shutdown         the shutdown sequence
 //!  hardware_wait        time blocked on drivers and disks  guest_agent     supervises the QEMU guest agent
 //! ```
@@ -33,8 +34,10 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod active_config;
+mod attached_drives;
 mod boot;
 mod boot_assessment;
+mod boot_origin;
 mod boot_slots;
 mod boot_timeout;
 mod configure;
@@ -43,6 +46,7 @@ mod console_screen;
 mod control_socket;
 mod devices;
 mod disk;
+mod erase;
 mod esp;
 mod event_loop;
 mod guest_agent;
@@ -81,6 +85,7 @@ fn main() -> ExitCode {
         Some("modules") => modules::child::run(),
         Some("record") => recorder_supervisor::run(),
         Some("install") => install::child::run(),
+        Some(console_screen::ROLE) => console_screen::child::run(),
         Some(guest_agent::ROLE) => guest_agent::child::run(),
         Some(native::PROBE_ARGUMENT) => ExitCode::SUCCESS,
         Some(_) | None if std::process::id() == 1 => process_1(),

@@ -18,6 +18,7 @@ use podium_init::protocol::frame::{self, FrameBuffer};
 use podium_std_ext::format_chain;
 use serde::{Deserialize, Serialize};
 
+use crate::active_config::ParsedConfig;
 use crate::console::warn;
 use crate::modules::ModuleLoader;
 use crate::supervisor::{Event, Supervisor};
@@ -28,6 +29,9 @@ mod link_order;
 mod links;
 mod pins;
 mod time;
+mod typed_address;
+
+pub(crate) use typed_address::{TypedAddress, TypedAddressError};
 
 /// Configuration of the network process, sent once at startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,6 +119,8 @@ pub(crate) enum Report {
 pub(crate) struct NetworkSupervisor {
     /// The most recently reported status.
     pub(crate) status: NetworkStatus,
+    /// Overrides the config until the machine is set up.
+    pub(crate) typed_address: Option<TypedAddress>,
     supervisor: Supervisor,
     child: Option<NetworkChild>,
     /// The desired configuration, or `None` before the first start.
@@ -128,6 +134,7 @@ impl NetworkSupervisor {
     pub(crate) fn new() -> Self {
         Self {
             status: NetworkStatus::default(),
+            typed_address: None,
             supervisor: Supervisor::new(),
             child: None,
             desired: None,
@@ -141,7 +148,11 @@ impl NetworkSupervisor {
         config: Option<&MachineConfig>,
         modules: &mut ModuleLoader,
     ) {
-        let desired = NetworkConfig::from_machine_config(config);
+        let mut desired = NetworkConfig::from_machine_config(config);
+        if let Some(Ok(network)) = self.typed_address.as_ref().map(TypedAddress::validate) {
+            desired.pins = pins::load(Path::new(pins::FILE), &network);
+            desired.network = network;
+        }
         for error in modules_for(&desired.network).filter_map(|name| modules.load(name).err()) {
             warn(&format_chain(&error));
         }
@@ -163,6 +174,14 @@ impl NetworkSupervisor {
                 self.child = None;
             }
         }
+    }
+
+    /// Returns the config with the address that was typed on the console, or `None` if it stays as it is.
+    pub(crate) fn add_typed_address(
+        &self,
+        config: &ParsedConfig,
+    ) -> Result<Option<ParsedConfig>, TypedAddressError> {
+        self.typed_address.as_ref().map_or(Ok(None), |typed| typed.add_to(config))
     }
 
     /// Stores which NIC each link uses, for later boots.

@@ -109,11 +109,14 @@ impl NodeSupervisor {
 
     /// Stores a node report and prints it on the console if the status changed.
     pub(crate) fn take_report(&mut self, report: NodeReport) {
-        let summary =
-            |report: &NodeReport| (report.ready, report.name.clone(), report.message.clone());
+        let summary = |report: &NodeReport| {
+            (report.ready, report.name.clone(), report.message.clone(), report.next_command.clone())
+        };
         if self.report.as_ref().map(summary) != Some(summary(&report)) {
             let state = if report.ready { "ready" } else { "not ready" };
-            info(&format!("node {} is {state}: {}", report.name, report.message));
+            let command = report.next_command.as_ref().map(|command| format!("; run `{command}`"));
+            let command = command.unwrap_or_default();
+            info(&format!("node {} is {state}: {}{command}", report.name, report.message));
         }
         if report.ready {
             self.step(Event::Serving);

@@ -239,6 +239,8 @@ pub struct SlotsStatus {
     pub blessed: bool,
     /// The inactive slot, if any.
     pub other: Option<OtherSlot>,
+    /// Whether the running image is that of an installation medium.
+    pub runs_from_medium: bool,
 }
 
 /// The inactive boot slot.

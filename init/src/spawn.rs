@@ -9,6 +9,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command};
 
 use nix::sys::signal::SigSet;
+use nix::unistd::{Gid, Uid, setgid, setuid};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
 /// Spawns a process with no signals blocked.
@@ -18,6 +19,14 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<Child> {
     // lives on the stack, and it neither allocates nor takes a lock.
     unsafe { command.pre_exec(unblock) };
     command.spawn()
+}
+
+/// Permanently becomes the user `nobody`, without capabilities. As root, a process could use PID 1's control socket.
+pub(crate) fn drop_privileges() -> io::Result<()> {
+    const NOBODY: u32 = 65_534;
+    setgid(Gid::from_raw(NOBODY))?;
+    setuid(Uid::from_raw(NOBODY))?;
+    keep_capabilities(CapabilitySet::empty())
 }
 
 /// Permanently drops all capabilities of this process except the given ones.

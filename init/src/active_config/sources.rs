@@ -16,12 +16,12 @@ use crate::modules::ModuleLoader;
 
 /// sysfs path of the config in QEMU's fw_cfg.
 const FW_CFG: &str = "/sys/firmware/qemu_fw_cfg/by_name/opt/podium/config/raw";
-/// Path of the config on the EFI system partition.
-const ESP_FILE: &str = "podium/config.yaml";
+/// Path of the config on the installation medium.
+const INSTALLER_FILE: &str = "config.yaml";
 /// Config media by file system label: cloud-init NoCloud and the Podium installer.
 const MEDIA: [(&str, &str, ConfigSource); 2] = [
     (media::NO_CLOUD, "user-data", ConfigSource::NoCloud),
-    (media::INSTALLER, "config.yaml", ConfigSource::Medium),
+    (media::INSTALLER, INSTALLER_FILE, ConfigSource::Medium),
 ];
 
 /// Returns the first config found, with its source.
@@ -32,7 +32,7 @@ pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, S
         return Ok(Some((ConfigSource::FwCfg, text)));
     }
     for device in esp::partitions(modules) {
-        if let Some(text) = read_from_device(&device, "vfat", ESP_FILE)? {
+        if let Some(text) = read_from_device(&device, "vfat", esp::CONFIG_FILE)? {
             return Ok(Some((ConfigSource::Esp, text)));
         }
     }
@@ -51,6 +51,12 @@ pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, S
         }
     }
     Ok(None)
+}
+
+/// Returns the config on the installation medium, if there is one and it can be read.
+pub(super) fn read_installer(modules: &mut ModuleLoader) -> Option<String> {
+    let Medium { device, file_system } = media::find(media::INSTALLER, modules)?;
+    read_from_device(&device, file_system, INSTALLER_FILE).ok()?
 }
 
 /// Mounts a device and reads one file from it.

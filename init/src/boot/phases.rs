@@ -7,15 +7,16 @@ use podium_init::protocol::{self, ClockSource, StateStatus};
 use podium_init::uevent::Uevents;
 use podium_std_ext::format_chain;
 
+use crate::boot_origin::{BootOrigin, HandOver, Task};
 use crate::boot_slots::BootSlotsError;
 use crate::boot_timeout;
 use crate::console::{info, uptime, warn};
-use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
 use crate::devices::power::PowerButton;
 use crate::devices::tpm::{Tpm, TpmError};
 use crate::devices::watchdog::Watchdog;
 use crate::disk::scan;
+use crate::disk::selection::Disk;
 use crate::hardware_wait;
 use crate::init::Init;
 use crate::modules::{ModuleList, modprobe, pack};
@@ -126,7 +127,7 @@ pub(super) fn start_module_child(init: &mut Init) -> Outcome {
     Ok("loading what pods need".to_owned())
 }
 
-/// Boot phase: subscribes to uevents, loads the drivers, and opens the power buttons, the screen and the guest agent.
+/// Boot phase: subscribes to uevents, loads the drivers, and opens the power buttons and the guest agent.
 pub(super) fn find_devices(init: &mut Init) -> Outcome {
     // Subscribe before scanning, so that a device added in between is seen twice rather than missed.
     match Uevents::open() {
@@ -139,7 +140,6 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
     let mut failed = modules.load_list(ModuleList::Early);
     failed.extend(modules.load_for_devices());
     init.devices.power_buttons = PowerButton::find();
-    init.screen = ConsoleScreen::open();
     init.guest_agent.start();
     let summary = format!(
         "{} modules, {} disks, {} power buttons",
@@ -153,6 +153,12 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
     } else {
         Err(PhaseError::Steps([vec![summary], failed].concat()))
     }
+}
+
+pub(super) fn find_origin(init: &mut Init) -> Outcome {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+    init.origin = BootOrigin::detect(&mut init.modules.loader);
+    Ok(init.origin.source.describe().to_owned())
 }
 
 pub(super) fn find_config(init: &mut Init) -> Outcome {
@@ -175,14 +181,52 @@ pub(super) fn start_network(init: &mut Init) -> Outcome {
     Ok(if has_static_addresses { "fixed addresses" } else { "asking for an address" }.to_owned())
 }
 
-/// Boot phase: mounts the STATE partition, and reconciles the active config with the one stored there.
+/// Boot phase: chooses the installer's task, and mounts the STATE partition if the node is to run.
 pub(super) fn mount_state(init: &mut Init) -> Outcome {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+    if init.state.is_mounted() || podium_init::native::is_native() {
+        return open_state(init, &[]);
+    }
+    let disks = init.state.scan();
     let machine = init.config.get().map(|config| &config.machine);
-    init.state.mount(machine, init.config.state_disk(), &mut init.modules.loader);
+    init.installer.update_task(init.origin, &disks, machine);
+    let reason = match &init.installer.task {
+        Task::Run => return open_state(init, &disks),
+        Task::Install => "Podium is on no disk yet".to_owned(),
+        Task::HandOver(installation) => format!("Podium is installed on {}", installation.disk),
+        Task::Wait(installation) => explain_waiting(&installation.disk, init.origin.hand_over),
+    };
+    init.state.decline(reason.clone());
+    init.network.apply_config(init.config.get(), &mut init.modules.loader);
+    Ok(reason)
+}
+
+fn explain_waiting(disk: &str, hand_over: HandOver) -> String {
+    let remedy = match hand_over {
+        HandOver::Possible | HandOver::Declined => "reboot to start it",
+        HandOver::Failed => {
+            "to start it, remove the installer and reboot. If that fails, the firmware cannot boot from that disk: check \
+             its boot order, or switch it to UEFI"
+        }
+    };
+    format!("Podium is already installed on {disk}, and is left alone; {remedy}")
+}
+
+/// Boot phase: creates STATE on the disk that the installer has written.
+pub(super) fn mount_installed_state(init: &mut Init) -> Outcome {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+    let disks = init.state.scan();
+    open_state(init, &disks)
+}
+
+/// Mounts the STATE partition, and reconciles the active config with the one stored there.
+fn open_state(init: &mut Init, disks: &[Disk]) -> Outcome {
+    let machine = init.config.get().map(|config| &config.machine);
+    init.state.mount(disks, machine, init.config.state_disk(), &mut init.modules.loader);
     let outcome = match init.state.status() {
         StateStatus::Mounted { device, size_bytes, made, encrypted } => {
             close_tpm();
+            init.network.typed_address = None;
             init.config.reconcile_with_stored(
                 *encrypted,
                 crate::active_config::read_member_name().as_deref(),
@@ -199,8 +243,6 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
             Ok(format!("{encryption}{verb} {device}, {} MiB", size_bytes >> 20))
         }
         StateStatus::Locked { reason, .. } => Err(PhaseError::StateLocked(reason.clone())),
-        // A machine awaiting installation has no STATE, which is not an error.
-        StateStatus::Refused { reason } if init.state.awaits_install() => Ok(reason.clone()),
         StateStatus::Refused { reason } => Err(PhaseError::StateRefused(reason.clone())),
         StateStatus::Pending => Err(PhaseError::StatePending),
     };
@@ -230,6 +272,9 @@ pub(super) fn settle_slots(init: &mut Init) -> Outcome {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let factor = init.factor();
     let modules = &mut init.modules.loader;
+    if let Some(summary) = init.boot_slots.ignore_unless_from_disk(init.origin.source) {
+        return Ok(summary);
+    }
     Ok(init.boot_slots.settle(&init.release.version, init.state.status(), factor, modules)?)
 }
 
@@ -290,13 +335,19 @@ pub(super) fn tune(init: &mut Init) -> Outcome {
 /// Starts the node if it has a config and STATE. Otherwise starts maintenance mode or the installer to obtain them.
 pub(super) fn start_node(init: &mut Init) -> Outcome {
     let is_locked = matches!(init.state.status(), StateStatus::Locked { .. });
+    let task = &init.installer.task;
     let role = match init.config.get() {
+        _ if matches!(task, Task::HandOver(_)) => {
+            init.installer.schedule(uptime());
+            return Ok("starts from the installed disk, after a reboot".to_owned());
+        }
         _ if is_locked || init.config.is_missing() => Role::Maintenance,
         None => return Err(PhaseError::NoConfig),
-        Some(_) if init.state.awaits_install() => {
+        Some(_) if *task == Task::Install => {
             init.installer.schedule(uptime());
             return Ok("starts when Podium is installed".to_owned());
         }
+        Some(_) if matches!(task, Task::Wait(_)) => Role::Maintenance,
         Some(_) if !init.state.is_mounted() => return Err(PhaseError::NoState),
         Some(config) => Role::Node(config.machine.proxy.clone()),
     };

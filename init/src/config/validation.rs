@@ -103,14 +103,7 @@ pub(super) fn check(
     source_map: &SourceMap,
     origin: Origin,
 ) -> Result<(MachineConfig, Vec<Problem>), Vec<Problem>> {
-    let mut validator = Validator {
-        source_map,
-        problems: Vec::new(),
-        origin,
-        warnings: Vec::new(),
-        cluster_ranges: Vec::new(),
-        has_level_6_notation: source_map.has_empty_document(),
-    };
+    let mut validator = Validator::new(source_map, origin);
     validator.expect_text("apiVersion", &document.api_version, API_VERSION);
     validator.expect_text("kind", &document.kind, KIND);
     let level = super::level::of_document(&document);
@@ -138,7 +131,25 @@ pub(super) fn check(
     }
 }
 
-impl Validator<'_> {
+pub(super) fn check_network(network: document::Network) -> Result<super::Network, Vec<Problem>> {
+    let source_map = SourceMap::parse("");
+    let mut validator = Validator::new(&source_map, Origin::New);
+    let network = validator.network("machine.network", network);
+    if validator.problems.is_empty() { Ok(network) } else { Err(validator.problems) }
+}
+
+impl<'a> Validator<'a> {
+    fn new(source_map: &'a SourceMap, origin: Origin) -> Self {
+        Self {
+            source_map,
+            problems: Vec::new(),
+            origin,
+            warnings: Vec::new(),
+            cluster_ranges: Vec::new(),
+            has_level_6_notation: source_map.has_empty_document(),
+        }
+    }
+
     fn problem(&mut self, field: impl Into<String>, reason: impl Into<String>) {
         let field = field.into();
         let line = self.source_map.line_of(&field);

@@ -101,6 +101,11 @@ pub(crate) struct DiskEnds<'a> {
 }
 
 impl Table {
+    /// Whether a partition is STATE or that of a data disk.
+    pub(crate) fn has_podium_data(&self) -> bool {
+        self.partitions.iter().any(|partition| [STATE_TYPE, STORAGE_TYPE].contains(&partition.kind))
+    }
+
     /// Parses the primary table, falling back to the backup. Also returns which was used, because the kernel reads only
     /// the primary.
     pub(crate) fn read(ends: DiskEnds<'_>, sector_size: SectorSize) -> Option<(Self, TableCopy)> {

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use podium_init::hardware;
 use podium_std_ext::format_chain;
@@ -16,6 +16,10 @@ use crate::modules::{ModuleList, ModuleLoader};
 pub(crate) const INSTALLER: &str = "PODIUM";
 /// Label of a cloud-init NoCloud disk.
 pub(crate) const NO_CLOUD: &str = "CIDATA";
+
+/// Label of the second partition of a Ventoy drive.
+const VENTOY: &str = "VTOYEFI";
+pub(crate) const HIDDEN_BY_VENTOY: &str = "Ventoy hides the installer's files and its config from Podium; write the ISO to a USB drive of its own, with dd or a similar program";
 
 /// The location of a file system's magic and label.
 struct Format {
@@ -57,7 +61,26 @@ pub(super) fn is_medium(head: &[u8]) -> bool {
     [INSTALLER, NO_CLOUD].into_iter().any(|label| format_of(head, label).is_some())
 }
 
-fn read_head(path: &str) -> Option<Vec<u8>> {
+pub(crate) fn is_medium_at(path: &str) -> bool {
+    read_head(path).is_some_and(|head| is_medium(&head))
+}
+
+pub(crate) fn has_installer() -> bool {
+    has_label_at(hardware::drives().into_iter().map(|drive| drive.path.into()), INSTALLER)
+}
+
+/// Ventoy boots an ISO that is a file on its drive. Only its hooks for other distributions make that a block device.
+pub(crate) fn has_ventoy() -> bool {
+    let drives = hardware::drives().into_iter();
+    has_label_at(drives.map(|drive| super::scan::partition_device(&drive.path, 2)), VENTOY)
+}
+
+fn has_label_at(mut devices: impl Iterator<Item = PathBuf>, label: &str) -> bool {
+    let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+    devices.any(|device| read_head(device).is_some_and(|head| format_of(&head, label).is_some()))
+}
+
+fn read_head(path: impl AsRef<Path>) -> Option<Vec<u8>> {
     // Without O_NONBLOCK, the kernel closes an open CD tray and waits for it.
     let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
     let file = File::options().read(true).custom_flags(nonblocking).open(path).ok()?;

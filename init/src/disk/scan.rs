@@ -41,7 +41,7 @@ fn read_disk(drive: &Drive) -> Option<Disk> {
     let sector_size = sector_size(drive);
     let contents = match &sector_size {
         Ok(size) => read_contents(&path, bytes, *size).unwrap_or_else(|error| {
-            Some(Contents::Foreign(format!("it cannot be read: {error}")))
+            Some(Contents::Unreadable(format!("it cannot be read: {error}")))
         })?,
         Err(error) => Contents::Foreign(error.to_string()),
     };
@@ -84,10 +84,15 @@ fn classify(head: &[u8], tail: &[u8], sector_size: SectorSize) -> Contents {
     if let Some((table, copy)) = read(sector_size) {
         return Contents::Partitioned(table, copy);
     }
-    if let Some(other) = SectorSize::ALL.into_iter().find(|size| read(*size).is_some()) {
-        return Contents::Foreign(format!(
-            "a partition table for {other}-byte sectors, but its sectors have {sector_size} bytes"
-        ));
+    if let Some((table, _)) = SectorSize::ALL.into_iter().find_map(read) {
+        let description = format!(
+            "a partition table for {}-byte sectors, but its sectors have {sector_size} bytes",
+            table.sector_size
+        );
+        return match table.has_podium_data() {
+            true => Contents::Unreadable(description),
+            false => Contents::Foreign(description),
+        };
     }
     let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
     if is_zero(head) && is_zero(tail) {

@@ -5,9 +5,13 @@
 //! all file systems have a signature there. Even a named disk is rejected if it is not blank, because device names can
 //! change and data loss is permanent.
 
+use std::path::PathBuf;
+
+use podium_init::protocol::WipeScope;
 use podium_init::slots::SectorSize;
 
-use super::gpt::{STATE_TYPE, Table, TableCopy};
+use super::gpt::{ESP_TYPE, Partition, STATE_TYPE, Table, TableCopy};
+use super::scan::partition_device;
 
 /// STATE must hold at least the template's file system.
 pub(crate) const STATE_BYTES_MIN: u64 = 512 << 20;
@@ -33,13 +37,50 @@ pub(crate) enum Contents {
     Partitioned(Table, TableCopy),
     /// Unrecognized data, with a short description.
     Foreign(String),
+    /// Data that may be Podium's but cannot be read here, with the cause.
+    Unreadable(String),
+}
+
+impl Disk {
+    /// Whether the disk has STATE or is a data disk, or cannot be told from one. No config allows to wipe it.
+    pub(crate) fn may_hold_podium_data(&self) -> bool {
+        match &self.contents {
+            Contents::Partitioned(table, _) => table.has_podium_data(),
+            Contents::Unreadable(_) => true,
+            Contents::Blank | Contents::Foreign(_) => false,
+        }
+    }
+
+    pub(crate) fn find_esp(&self) -> Option<&Partition> {
+        let Contents::Partitioned(table, _) = &self.contents else { return None };
+        table.partitions.iter().find(|partition| partition.kind == ESP_TYPE)
+    }
+}
+
+/// The device paths of a STATE partition and its disk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct StateLocation {
+    pub(crate) disk: String,
+    pub(crate) partition: PathBuf,
+}
+
+impl StateLocation {
+    /// Returns the devices to wipe for a reset, in order.
+    pub(crate) fn list_devices(&self, wipe: WipeScope) -> Vec<PathBuf> {
+        let Self { disk, partition } = self.clone();
+        match wipe {
+            WipeScope::State => vec![partition],
+            // Also wipe the first partition, because the next installation starts at the same offset.
+            WipeScope::All => vec![partition, partition_device(&disk, 1), disk.into()],
+        }
+    }
 }
 
 impl Contents {
     /// Describes a disk that is not blank, for an error message.
     pub(crate) fn describe(&self) -> &str {
         match self {
-            Self::Foreign(description) => description,
+            Self::Foreign(description) | Self::Unreadable(description) => description,
             Self::Partitioned(..) | Self::Blank => "it has partitions",
         }
     }
@@ -104,6 +145,13 @@ pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision
 /// Returns true if any disk has a STATE partition.
 pub(crate) fn has_state(disks: &[Disk]) -> bool {
     disks.iter().any(|disk| state_partition(disk).is_some())
+}
+
+/// Returns the disk's STATE if Podium can also boot from that disk.
+pub(crate) fn find_installation(disk: &Disk) -> Option<StateLocation> {
+    disk.find_esp()?;
+    let partition = partition_device(&disk.path, state_partition(disk)?.number);
+    Some(StateLocation { disk: disk.path.clone(), partition })
 }
 
 /// A STATE partition and the disk that it is on.
@@ -191,7 +239,7 @@ fn make_if_blank(disk: &Disk, reason_prefix: &str) -> Decision {
                 "{path} is left alone: {reason_prefix}it has partitions and none is STATE"
             ),
         },
-        Contents::Foreign(description) => Decision::Refuse {
+        Contents::Foreign(description) | Contents::Unreadable(description) => Decision::Refuse {
             reason: format!(
                 "{path} is left alone: {reason_prefix}it holds data ({description}); STATE is made on blank disks only"
             ),
@@ -204,8 +252,27 @@ fn paths<'a>(disks: impl Iterator<Item = &'a Disk>) -> String {
 }
 
 #[cfg(test)]
+pub(crate) mod fixtures {
+    use super::super::gpt::Guid;
+    use super::super::partition_table;
+    use super::*;
+
+    pub(crate) fn blank(path: &str) -> Disk {
+        let sector_size = SectorSize::Bytes512;
+        Disk { path: path.to_owned(), bytes: 4 << 30, sector_size, contents: Contents::Blank }
+    }
+
+    pub(crate) fn with_partitions(path: &str, kinds: &[Guid]) -> Disk {
+        let disk = blank(path);
+        let partitions: Vec<_> = kinds.iter().map(|kind| (*kind, "name", Some(1 << 30))).collect();
+        let table = partition_table::new(disk.sector_size, disk.bytes, &partitions).unwrap();
+        Disk { contents: Contents::Partitioned(table, TableCopy::Primary), ..disk }
+    }
+}
+
+#[cfg(test)]
 mod tests {
-    use super::super::gpt::{ESP_TYPE, Guid, Partition};
+    use super::super::gpt::Guid;
     use super::*;
 
     const GIB: u64 = 1 << 21;

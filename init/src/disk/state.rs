@@ -13,9 +13,10 @@ use podium_std_ext::format_chain;
 use super::encryption::{self, EncryptionHeader, Secret, VaultError};
 use super::ext4::{self, PartitionContents, TemplateError};
 use super::gpt::{STATE_NAME, STATE_TYPE};
-use super::selection::{Contents, Decision, Disk, DiskPreference, decide, has_state};
+use super::selection::{Contents, Decision, Disk, DiskPreference, StateLocation, decide};
 use super::{partition_table, scan};
 use crate::console::warn;
+use crate::devices::firmware;
 use crate::modules::ModuleLoader;
 
 pub(crate) const MOUNT_POINT: &str = "/var";
@@ -92,13 +93,6 @@ pub(crate) enum UnlockError {
     WrongKey,
 }
 
-/// The device paths of the selected STATE partition and its disk.
-#[derive(Clone, Debug)]
-struct Location {
-    disk: String,
-    partition: PathBuf,
-}
-
 /// Setup state of the STATE partition.
 #[derive(Debug, Default)]
 pub(crate) struct StatePartition {
@@ -107,16 +101,31 @@ pub(crate) struct StatePartition {
     first_drives: Option<Vec<String>>,
     /// The drives present at the latest scan.
     latest_drives: Option<Vec<String>>,
-    location: Option<Location>,
+    location: Option<StateLocation>,
     /// Unlock secret supplied by the administrator.
     secret: Option<Secret>,
-    awaits_install: bool,
+    is_empty: bool,
 }
 
 impl StatePartition {
-    /// Selects and mounts STATE. Creates it only if there is a config, which determines its location and encryption.
+    /// Reads the disks, and records which drives are present.
+    pub(crate) fn scan(&mut self) -> Vec<Disk> {
+        let drives = list_drives();
+        self.first_drives.get_or_insert_with(|| drives.clone());
+        self.latest_drives = Some(drives);
+        scan::disks()
+    }
+
+    /// Records why this boot uses no STATE.
+    pub(crate) fn decline(&mut self, reason: String) {
+        self.status = StateStatus::Refused { reason };
+    }
+
+    /// Selects and mounts STATE among the disks of the last scan. Creates it only if there is a config, which determines
+    /// its location and encryption.
     pub(crate) fn mount(
         &mut self,
+        disks: &[Disk],
         machine: Option<&Machine>,
         configured_disk: Option<&str>,
         modules: &mut ModuleLoader,
@@ -129,25 +138,18 @@ impl StatePartition {
             self.status = provided();
             return;
         }
-        let drives = list_drives();
-        let first_drives = self.first_drives.get_or_insert_with(|| drives.clone());
-        let preference =
-            DiskPreference { named: configured_disk, has_late_disk: *first_drives != drives };
-        self.latest_drives = Some(drives);
-        let disks = scan::disks();
-        self.awaits_install =
-            machine.is_some_and(|machine| machine.install.is_some()) && !has_state(&disks);
-        let mounted = match decide(&disks, preference) {
-            _ if self.awaits_install => Ok(refused("Podium is on no disk yet")),
+        let has_late_disk = self.first_drives != self.latest_drives;
+        let mounted = match decide(disks, DiskPreference { named: configured_disk, has_late_disk })
+        {
             Decision::Refuse { reason } => Ok(StateStatus::Refused { reason }),
             Decision::Make { .. } if machine.is_none() => Ok(refused(NOT_CREATED)),
             Decision::Make { disk } => {
-                make_table(&disks, &disk).and_then(|()| self.open(disk, 1, machine, modules))
+                make_table(disks, &disk).and_then(|()| self.open(disk, 1, machine, modules))
             }
             Decision::Use { disk, partition, grow_to, repair } => {
-                complete_bios_loader(&disks, &disk);
+                complete_bios_loader(disks, &disk);
                 let table = match grow_to.is_some() || repair {
-                    true => rewrite_table(&disks, &disk, partition, grow_to),
+                    true => rewrite_table(disks, &disk, partition, grow_to),
                     false => Ok(()),
                 };
                 table.and_then(|()| self.open(disk, partition, machine, modules))
@@ -164,9 +166,21 @@ impl StatePartition {
         matches!(self.status, StateStatus::Mounted { .. })
     }
 
-    /// Returns true if the config has an installation target and Podium is not installed yet.
-    pub(crate) fn awaits_install(&self) -> bool {
-        self.awaits_install
+    pub(crate) fn is_encrypted(&self) -> bool {
+        matches!(
+            self.status,
+            StateStatus::Mounted { encrypted: true, .. } | StateStatus::Locked { .. }
+        )
+    }
+
+    /// The selected partition, even if it could not be mounted.
+    pub(crate) fn location(&self) -> Option<&StateLocation> {
+        self.location.as_ref()
+    }
+
+    /// Whether STATE is empty and waits for a config.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.is_empty
     }
 
     /// Returns true if STATE is unavailable and the drives have changed since. A new drive may hold STATE or a config.
@@ -195,12 +209,7 @@ impl StatePartition {
         if native::is_native() {
             return vec![PROVIDED_DEVICE.into()];
         }
-        let Some(Location { disk, partition }) = self.location.clone() else { return Vec::new() };
-        match wipe {
-            WipeScope::State => vec![partition],
-            // Also wipe the first partition, because the next installation starts at the same offset.
-            WipeScope::All => vec![partition, scan::partition_device(&disk, 1), disk.into()],
-        }
+        self.location.as_ref().map(|location| location.list_devices(wipe)).unwrap_or_default()
     }
 
     /// Opens and mounts a partition. Declining to use it yields a [`StateStatus`], not an error.
@@ -212,12 +221,14 @@ impl StatePartition {
         modules: &mut ModuleLoader,
     ) -> Result<StateStatus, StateError> {
         let device = scan::partition_device(&disk, number);
-        self.location = Some(Location { disk, partition: device.clone() });
+        self.location = Some(StateLocation { disk, partition: device.clone() });
         let unreadable = |source| StateError::Probe { device: device.clone(), source };
         if let Some(header) = EncryptionHeader::read(&device).map_err(unreadable)? {
             return self.open_encrypted(&device, header, modules);
         }
-        match (ext4::probe(&device).map_err(unreadable)?, machine) {
+        let contents = ext4::probe(&device).map_err(unreadable)?;
+        self.is_empty = contents == PartitionContents::Empty && machine.is_none();
+        match (contents, machine) {
             (PartitionContents::Ext4, _) => mount(&device, &device, false),
             (PartitionContents::Foreign, _) => Err(StateError::Foreign(device)),
             (PartitionContents::Zeroed, _) => Err(StateError::Zeroed(device)),
@@ -333,7 +344,7 @@ fn make_table(disks: &[Disk], path: &str) -> Result<(), StateError> {
 fn complete_bios_loader(disks: &[Disk], path: &str) {
     let Some(disk) = disks.iter().find(|disk| disk.path == path) else { return };
     let Contents::Partitioned(table, _) = &disk.contents else { return };
-    if let Err(error) = partition_table::complete_bios_loader(path, table) {
+    if let Err(error) = partition_table::complete_bios_loader(path, table, !firmware::is_uefi()) {
         warn(&format!("cannot write GRUB to {path}, so it does not boot by BIOS: {error}"));
     }
 }

@@ -10,7 +10,7 @@ use podium_init::config::Storage;
 use podium_init::hardware::Drive;
 
 use super::ext4::{self, PartitionContents, TemplateError};
-use super::gpt::{STATE_TYPE, STORAGE_TYPE};
+use super::gpt::STORAGE_TYPE;
 use super::selection::{Contents, Disk, STATE_BYTES_MIN};
 use super::{partition_table, scan};
 use crate::hardware_wait;
@@ -108,7 +108,9 @@ fn choose<'a>(
     storage: &Storage,
 ) -> Result<&'a (Drive, Disk), StorageError> {
     let is_match = |(drive, disk): &&(Drive, Disk)| {
-        disk.bytes > STATE_BYTES_MIN * 2 && storage.disk.selects(drive) && !is_podiums(disk)
+        disk.bytes > STATE_BYTES_MIN * 2
+            && storage.disk.selects(drive)
+            && !disk.may_hold_podium_data()
     };
     let matching: Vec<_> = drives.iter().filter(is_match).collect();
     if let Some(blank) = matching.iter().find(|(_, disk)| disk.contents == Contents::Blank) {
@@ -129,11 +131,6 @@ fn choose<'a>(
         }
     };
     Err(StorageError::NoBlankDisk { hint })
-}
-
-fn is_podiums(disk: &Disk) -> bool {
-    let Contents::Partitioned(table, _) = &disk.contents else { return false };
-    table.partitions.iter().any(|partition| [STATE_TYPE, STORAGE_TYPE].contains(&partition.kind))
 }
 
 fn make_partition(disk: &Disk, name: &str) -> io::Result<()> {
@@ -166,6 +163,7 @@ mod tests {
     use podium_init::config::DriveMatch;
     use podium_init::slots::SectorSize;
 
+    use super::super::gpt::STATE_TYPE;
     use super::*;
     use crate::disk::gpt::{ESP_TYPE, TableCopy};
 

@@ -45,6 +45,9 @@ pub(super) fn handle_uevents(init: &mut Init) {
         let disks = init.config.get().into_iter().flat_map(|config| &config.machine.disks);
         disks.for_each(|disk| drop(storage::mount(disk)));
     }
+    if has_block_events {
+        crate::attached_drives::refresh(init);
+    }
 }
 
 pub(super) fn handle_power_button(init: &mut Init, index: usize) {

@@ -40,8 +40,8 @@ fn handle_request(init: &mut Init, request: Request) -> Reply {
         Request::GetConfigText => Reply::Text(init.config.text().unwrap_or_default().to_owned()),
         Request::Configure { text, limit, dry_run } => configure::apply(init, text, limit, dry_run)
             .map_or_else(|error| refuse(&error), Reply::Plan),
-        Request::Setup { text, overwrite_disk: _, dry_run } => {
-            configure::apply(init, text, std::time::Duration::ZERO, dry_run)
+        Request::Setup { text, overwrite_disk, dry_run } => {
+            configure::setup::set_up(init, text, overwrite_disk.as_deref(), dry_run)
                 .map_or_else(|error| refuse(&error), Reply::Plan)
         }
         Request::KeepConfig { digest } => acknowledge(configure::confirm(init, &digest)),

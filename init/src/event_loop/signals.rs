@@ -78,7 +78,9 @@ fn handle_exit(init: &mut Init, pid: Pid, code: Option<i32>, description: String
     } else if init.recorder.pid() == Some(pid) {
         init.recorder.exited(pid);
     } else if init.installer.pid() == Some(pid) {
-        configure::handle_installer_exit(init, code == Some(0));
+        configure::setup::handle_installer_exit(init, code == Some(0));
+    } else if init.screen.pid() == Some(pid) {
+        init.screen.exited(pid);
     } else if init.guest_agent.pid() == Some(pid)
         && let Some(kind) = init.guest_agent.exited(pid, code)
     {

@@ -6,21 +6,16 @@ use std::process::ExitCode;
 
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;
-use nix::unistd::{Gid, Uid, setgid, setuid};
 use podium_init::protocol::ShutdownKind;
 use podium_link::netlink::{Link, Netlink};
 use rustix::buffer::spare_capacity;
 use rustix::event::epoll;
 use rustix::io::retry_on_intr;
-use rustix::thread::CapabilitySet;
 use serde_json::{Value, json};
 
 use super::session::Session;
 use super::{EXIT_POWER_OFF, EXIT_REBOOT};
 use crate::release::Release;
-
-/// The user and group `nobody`. As root, the process could use PID 1's control socket.
-const NOBODY: u32 = 65_534;
 
 /// Runs until the host requests a shutdown or the port is unplugged.
 pub(crate) fn run() -> ExitCode {
@@ -38,9 +33,7 @@ pub(crate) fn run() -> ExitCode {
 /// requests a shutdown.
 fn serve() -> io::Result<ShutdownKind> {
     let mut session = Session::new(Release::read().version, interfaces);
-    setgid(Gid::from_raw(NOBODY))?;
-    setuid(Uid::from_raw(NOBODY))?;
-    crate::spawn::keep_capabilities(CapabilitySet::empty())?;
+    crate::spawn::drop_privileges()?;
     // While no client is connected on the host, a read returns 0 and poll(2) reports a hangup. Only an edge shows the
     // next connection.
     let port = io::stdin();
