@@ -106,6 +106,14 @@ const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 12] = [
          for details",
     ),
     (
+        "NotInstalled",
+        Reason::NotInstalled,
+        Warning,
+        "Installing erases its disk, so first save its data with `podium backup save cluster.backup`. Then, with the \
+         installer attached, run `podium machine reset NODE --entire-disk`. If it is the only machine, restore the \
+         backup afterwards",
+    ),
+    (
         "LimitReached",
         Reason::LimitReached,
         Warning,

@@ -79,6 +79,8 @@ reasons! {
     DriverMissing,
     /// A machine has rejected a machine config.
     ConfigRefused,
+    /// A machine runs from its installation medium.
+    NotInstalled,
     /// A machine has refused work because of a capacity limit.
     LimitReached,
     /// An unprovisioned machine is waiting for approval.

@@ -7,7 +7,7 @@
 //!  I/O counters of the STATE disk ────► slow_disk        DiskSlow
 //!  I/O counters and store errors ─────► failing_disk     DiskFailing
 //!  PCI bus ───────────────────────────► missing_drivers  DriverMissing
-//!  DNS server and PID 1 ──────────────► dns_and_init     NameserversSilent, ConfigRefused
+//!  DNS server and PID 1 ──────────────► dns_and_init     NameserversSilent, ConfigRefused, NotInstalled
 //!  counters of capacity limits ───────► reached_limits   LimitReached
 //! ```
 //!
@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use podium_agent::{Agent, NodePressure};
 use podium_control_plane::RaftStore;
-use podium_init::protocol::ConfigStatus;
+use podium_init::protocol::{ConfigStatus, SlotsStatus};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -72,6 +72,8 @@ pub struct ProblemDetector {
     pub dns: watch::Receiver<Option<podium_dns::process::Report>>,
     /// The config status from PID 1.
     pub config: watch::Receiver<ConfigStatus>,
+    /// The status of the boot slots from PID 1.
+    pub slots: watch::Receiver<SlotsStatus>,
     /// Source of the pressure conditions.
     pub agent: Agent,
     /// The local store replica, if any.
@@ -118,6 +120,7 @@ impl ProblemDetector {
                     },
                     drivers.observe(missing_drivers::to_problem(&bus.without_driver())),
                     dns_and_init::config(&self.config.borrow()),
+                    dns_and_init::installation(&self.slots.borrow()),
                     limits.check(Instant::now()),
                     space.observe(check_disk_space(&self.agent)),
                 ];

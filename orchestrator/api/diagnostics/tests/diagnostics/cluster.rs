@@ -19,6 +19,7 @@ fn node_problem_conditions_have_remedies() {
         ("NameserversSilent", Reason::NameserversSilent, "machine.network.nameservers"),
         ("DriverMissing", Reason::DriverMissing, "--module"),
         ("LimitReached", Reason::LimitReached, "give n2 more memory"),
+        ("NotInstalled", Reason::NotInstalled, "podium machine reset n2 --entire-disk"),
         ("ConfigRefused", Reason::ConfigRefused, "podium machine apply n2"),
     ] {
         let mut world = Fixture::new(0);

@@ -41,6 +41,7 @@ impl NodeContext {
             state: (partition, Path::new(STATE).join("disk-trial")),
             dns: self.dns.subscribe(),
             config: self.machine.config.clone(),
+            slots: self.machine.slots.clone(),
             agent,
             store: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
         };

@@ -1,9 +1,9 @@
-//! Derives Node conditions for two problems: upstream DNS servers that do not respond, and a machine config that PID 1
-//! has rejected. Does no I/O.
+//! Derives Node conditions for upstream DNS servers that do not respond, a machine config that PID 1 has rejected, and
+//! a machine that is not installed. Does no I/O.
 
 use podium_dns::Upstream;
 use podium_init::config::Problem;
-use podium_init::protocol::ConfigStatus;
+use podium_init::protocol::{ConfigStatus, SlotsStatus};
 
 use super::NodeProblem;
 
@@ -62,6 +62,16 @@ pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
     };
     let message = message.chars().take(MESSAGE_CHARS_MAX).collect();
     Some(NodeProblem { condition: "ConfigRefused", reason, message })
+}
+
+/// Returns the node problem to report if the machine runs from its installation medium.
+pub(super) fn installation(slots: &SlotsStatus) -> Option<NodeProblem> {
+    let message = "Podium is not installed on its disk, so it needs the installer for every boot and cannot be upgraded";
+    slots.runs_from_medium.then(|| NodeProblem {
+        condition: "NotInstalled",
+        reason: "RunsFromMedium",
+        message: message.to_owned(),
+    })
 }
 
 #[cfg(test)]
