@@ -32,7 +32,7 @@ use crate::qmp::Qmp;
 use crate::write_cache::{self, LostWrites, Rng};
 use crate::write_log::WriteLog;
 
-pub use hardware::{Bus, NICS_MAX, Netboot, Serial, VirtualHardware};
+pub use hardware::{BootOrder, Bus, NICS_MAX, Netboot, Serial, VirtualHardware};
 
 /// File name of the UEFI variable store in a machine's directory.
 pub const UEFI_VARIABLES: &str = "uefi-variables.fd";

@@ -153,7 +153,8 @@ impl Vm {
             arguments.push(("-drive", format!("if=none,id=disk{index},{drive}{throttling}")));
             let features = if is_logged { write_cache::DEVICE_PROPERTIES } else { "" };
             let bus = if index == 0 { hardware.bus } else { Bus::Virtio };
-            let properties = hardware.sector_properties() + features;
+            let place = if index == 0 { hardware.boot_order.property(false) } else { "" };
+            let properties = hardware.sector_properties() + features + place;
             let devices = bus.devices(&format!("disk{index}"), false, &properties);
             arguments.extend(devices.into_iter().map(|device| ("-device", device)));
         }

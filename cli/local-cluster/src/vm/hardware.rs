@@ -37,8 +37,9 @@ pub struct VirtualHardware {
     pub guest_agent: bool,
     /// Whether the hypervisor offers the machine config.
     pub offers_config: bool,
-    /// An installation medium, which follows the disk in the boot order.
+    /// An installation medium.
     pub medium: Option<(PathBuf, Bus)>,
+    pub boot_order: BootOrder,
     /// The network boot protocol, which follows the disk in the boot order.
     pub netboot: Option<Netboot>,
     /// Whether the machine has a display and a keyboard.
@@ -85,6 +86,28 @@ pub enum Bus {
     Usb,
 }
 
+/// The order of the system disk and the installation medium.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BootOrder {
+    /// The firmware's own, in which the disk comes first. The guest can change that of UEFI.
+    Firmware,
+    /// The hypervisor imposes this order at every boot.
+    DiskFirst,
+    /// The hypervisor imposes this order at every boot.
+    MediumFirst,
+}
+
+impl BootOrder {
+    /// Returns the device property that gives the medium or the disk its place.
+    pub(super) fn property(self, is_medium: bool) -> &'static str {
+        match (self, is_medium) {
+            (Self::Firmware, _) => "",
+            (Self::DiskFirst, false) | (Self::MediumFirst, true) => ",bootindex=1",
+            (Self::DiskFirst, true) | (Self::MediumFirst, false) => ",bootindex=2",
+        }
+    }
+}
+
 /// A network boot protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Netboot {
@@ -108,6 +131,7 @@ impl Default for VirtualHardware {
             guest_agent: false,
             offers_config: true,
             medium: None,
+            boot_order: BootOrder::Firmware,
             netboot: None,
             screen: false,
             secure_boot: false,
@@ -181,9 +205,8 @@ impl VirtualHardware {
                 "-drive",
                 format!("if=none,id=medium,format=raw,readonly=on,file={}", file.display()),
             ));
-            arguments.extend(
-                bus.devices("medium", true, "").into_iter().map(|device| ("-device", device)),
-            );
+            let devices = bus.devices("medium", true, self.boot_order.property(true));
+            arguments.extend(devices.into_iter().map(|device| ("-device", device)));
         }
         if let Some(file) = &self.data_disk {
             let file = file.display();
