@@ -1,9 +1,11 @@
-//! Maintenance mode protocol, for a machine that cannot run as a node yet because it has no config or cannot unlock
-//! STATE.
+//! Maintenance mode protocol, for a machine that cannot run as a node yet because it has no config, cannot install
+//! itself or cannot unlock STATE.
 //!
 //! A session (`podium_peer::maintenance`) is one postcard-encoded [`MaintenanceRequest`] and one
-//! [`MaintenanceResponse`]. The machine trusts the first client to connect; the client verifies the machine by the
-//! fingerprint on its console. Variant and field order is part of the wire format.
+//! [`MaintenanceResponse`]. A machine without a config trusts the first client to connect. One with a config accepts
+//! changes only from a client whose TLS key is that config's admin key. The client verifies the machine by the
+//! fingerprint on its console. Variant and field order is part of the wire format. A machine of 0.4.0 closes the
+//! connection on the requests that follow [`MaintenanceRequest::Unlock`].
 
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +44,20 @@ pub enum MaintenanceRequest {
         /// The secret that [`crate::sealing::recover`] derived from the machine's challenge.
         secret: [u8; 32],
     },
+    /// Answered by [`MaintenanceResponse::Explanation`].
+    Explain,
+    /// Like [`MaintenanceRequest::Config`], and permits erasing a disk that holds Podium's data.
+    ConfigWithOverwrite {
+        /// YAML.
+        text: String,
+        /// The disk, as the machine's refusal has named it.
+        disk: String,
+        /// Only report what would happen.
+        dry_run: bool,
+    },
+    /// Starts a repair session (`podium_peer::repair`) with a machine that runs as a node. Answered by
+    /// [`MaintenanceResponse::TokenProof`].
+    Repair,
 }
 
 /// A response from a machine in maintenance mode.
@@ -52,8 +68,21 @@ pub enum MaintenanceResponse {
     Done(String),
     /// The request was rejected for this reason.
     Refused(String),
-    /// The machine has already been configured.
+    /// The machine has already been configured. A node sends only this to a client without an admin key.
     Taken,
+    Explanation(WaitExplanation),
+    /// The client's key is accepted. The proof shows that the machine has the cluster token.
+    TokenProof([u8; 32]),
+}
+
+/// The reason why a machine is in maintenance mode, and the clients that may set it up.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WaitExplanation {
+    /// The reason why the machine has not installed itself with the config that it has. If this is set, only that
+    /// config's admin key may replace the config.
+    pub refusal: Option<String>,
+    /// Whether the machine accepts a config from the key that sent the request.
+    pub accepts_client: bool,
 }
 
 /// Description of a machine in maintenance mode.
@@ -77,7 +106,7 @@ mod tests {
 
     #[test]
     fn peer_setup_format_matches_its_fixtures() {
-        podium_formats::Format::new("peer-setup", 1)
+        podium_formats::Format::new("peer-setup", 2)
             .postcard::<MaintenanceRequest>("request")
             .postcard::<MaintenanceResponse>("response")
             .check();

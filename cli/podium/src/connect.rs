@@ -24,6 +24,7 @@ use serde_json::json;
 
 use crate::{cluster_name, progress, rig};
 
+pub(crate) mod admin_credentials;
 pub(crate) mod api;
 mod login;
 mod request;

@@ -58,8 +58,9 @@ impl Rig {
         command: &str,
     ) -> anyhow::Result<[String; 2]> {
         let line = self
-            .wait_for_line(machine, &[&format!("`podium machine {command} "), "--fingerprint"])?;
-        let fingerprint = line.trim_end_matches('`').rsplit(' ').next().unwrap_or_default();
+            .wait_for_line(machine, &[&format!("podium machine {command} "), "--fingerprint "])?;
+        let (_, rest) = line.split_once("--fingerprint ").context("no fingerprint")?;
+        let fingerprint = rest.split([' ', '`']).next().unwrap_or_default().trim();
         Ok([self.forward_port(machine, SETUP_PORT)?.to_string(), fingerprint.to_owned()])
     }
 

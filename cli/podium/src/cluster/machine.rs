@@ -80,9 +80,9 @@ pub(crate) enum Command {
     Get(inspection::GetArgs),
     /// Capture a machine's packets.
     Capture(inspection::CaptureArgs),
-    /// Show the disks and network interfaces of an unconfigured machine.
+    /// Show why a machine waits to be set up, with its disks and network interfaces.
     Inspect(maintenance::AddressArgs),
-    /// Send the initial config to an unconfigured machine.
+    /// Send a config to a machine that has none, or whose installation was refused.
     Setup(maintenance::SetupArgs),
     /// Approve a network-booted machine, or one whose join token requires approval.
     Approve(ApproveArgs),
@@ -169,7 +169,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Get(arguments) => inspection::get(dir, &arguments),
         Command::Capture(arguments) => inspection::capture(dir, &arguments),
         Command::Inspect(address) => maintenance::inspect(&address),
-        Command::Setup(options) => maintenance::set_up(&options),
+        Command::Setup(options) => maintenance::set_up(dir, &options),
         Command::Approve(options) => approve(dir, &options),
         Command::Config(machine) => apply::show(dir, &machine),
         Command::Apply(options) => apply::run(dir, &options),

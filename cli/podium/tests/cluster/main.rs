@@ -9,4 +9,5 @@ mod name_resolution;
 #[path = "../../../../orchestrator/api/server/tests/support/pki.rs"]
 #[allow(dead_code, unreachable_pub, reason = "the API's own tests use more of it")]
 mod pki;
+mod setup;
 mod teams;

@@ -1,6 +1,6 @@
-//! Maintenance-mode sessions with a machine that has no config or cannot unlock its disk.
+//! Maintenance-mode sessions with a machine that is not installed, has no config or cannot unlock its disk.
 //!
-//! Such a machine has no shared secret and trusts no key. It generates a key and prints the fingerprint on its console,
+//! Such a machine has no identity yet. It generates a key and prints the fingerprint on its console,
 //! so that an operator can authenticate it before sending secrets. `podium_init::maintenance` defines the messages.
 
 use std::io;
@@ -30,7 +30,7 @@ const ANSWER_BYTES_MAX: usize = 64 * 1024;
 /// screen.
 const SHOWN_BYTES: usize = 16;
 
-/// An endpoint for maintenance sessions, with an ephemeral key.
+/// An endpoint for maintenance sessions.
 #[derive(Clone)]
 pub struct MaintenanceEndpoint {
     tls: Tls,
@@ -41,8 +41,12 @@ impl MaintenanceEndpoint {
     /// Creates an endpoint with a new key. Fails if no randomness is available.
     pub fn new() -> io::Result<Self> {
         let key = NodeKey::generate().and_then(|pkcs8| NodeKey::from_pkcs8(&pkcs8));
-        let key = key.map_err(io::Error::other)?;
-        let tls = Tls::new(&key, TIMEOUT).map_err(io::Error::other)?;
+        Self::with_key(&key.map_err(io::Error::other)?)
+    }
+
+    /// Creates an endpoint that proves this key: an admin key, or a machine's identity key.
+    pub fn with_key(key: &NodeKey) -> io::Result<Self> {
+        let tls = Tls::new(key, TIMEOUT).map_err(io::Error::other)?;
         Ok(Self { tls, key: key.fingerprint() })
     }
 

@@ -29,6 +29,7 @@ mod leader_environment;
 mod logging;
 mod machine_api;
 mod maintenance;
+mod maintenance_port;
 mod manifests;
 #[cfg(test)]
 mod membership_tests;

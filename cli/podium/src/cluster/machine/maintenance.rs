@@ -1,4 +1,4 @@
-//! Commands for a machine that waits for its initial config or its disk recovery key.
+//! Commands for a machine that waits for its initial config, a corrected config or its disk recovery key.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -8,14 +8,21 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use podium_client::exit::ExitReason;
-use podium_init::maintenance::{MachineDescription, MaintenanceRequest, MaintenanceResponse};
+use podium_init::maintenance::{
+    MachineDescription, MaintenanceRequest, MaintenanceResponse, WaitExplanation,
+};
 use podium_init::sealing;
+use podium_peer::frame::FrameError;
 use podium_peer::maintenance::{self, MaintenanceEndpoint, PORT};
 use serde_json::json;
 
 use super::read_config;
 use crate::cluster::socket;
+use crate::connect::ClusterArgs;
+use crate::connect::admin_credentials::AdminCredentials;
 use crate::{output, progress, secret};
+
+const NOT_WAITING: &str = "the machine is not waiting for a config";
 
 /// The address of a waiting machine.
 #[derive(Debug, Args)]
@@ -40,15 +47,20 @@ struct VerifiedMachineArgs {
 pub(crate) struct SetupArgs {
     #[command(flatten)]
     machine: VerifiedMachineArgs,
-    /// Machine config file.
+    /// Machine config file. Defaults to the `machine.yaml` that `podium cluster new` wrote.
     #[arg(long, short)]
-    file: PathBuf,
+    file: Option<PathBuf>,
+    /// Confirm that this disk, which holds Podium's data, is erased. Name it as the machine's refusal does.
+    #[arg(long, value_name = "DISK")]
+    overwrite: Option<String>,
     /// The machine's running image, such as `podium-0.2.0.efi`. Needed to install a network-booted machine.
     #[arg(long = "image-file", alias = "image", value_name = "FILE")]
     image: Option<PathBuf>,
     /// Show the result without applying it.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    cluster: ClusterArgs,
 }
 
 /// Options of `podium machine unlock`.
@@ -106,7 +118,24 @@ fn describe(
         (fingerprint, MaintenanceResponse::Description(description)) => {
             Ok((fingerprint, description))
         }
+        (_, MaintenanceResponse::Taken) => bail!(NOT_WAITING),
         (_, other) => bail!("unexpected response from {}: {other:?}", target.address),
+    }
+}
+
+/// Asks a machine why it waits, and whether it accepts the endpoint's key. Returns `None` for a machine of 0.4.0.
+fn explain(
+    endpoint: &MaintenanceEndpoint,
+    target: &AddressArgs,
+    fingerprint: &str,
+) -> anyhow::Result<Option<WaitExplanation>> {
+    match send_request(endpoint, target, Some(fingerprint), &MaintenanceRequest::Explain, &[]) {
+        Ok((_, MaintenanceResponse::Explanation(explanation))) => Ok(Some(explanation)),
+        Ok((_, MaintenanceResponse::Taken)) => bail!(NOT_WAITING),
+        Ok((_, MaintenanceResponse::Refused(reason))) => bail!("{reason}"),
+        Ok((_, other)) => bail!("unexpected response from {}: {other:?}", target.address),
+        Err(error) if matches!(error.downcast_ref(), Some(FrameError::Closed)) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -121,17 +150,22 @@ impl VerifiedMachineArgs {
         match send_request(endpoint, &self.target, Some(&self.fingerprint), request, bytes)?.1 {
             MaintenanceResponse::Done(message) => Ok(message),
             MaintenanceResponse::Refused(reason) => bail!("{reason}"),
-            MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => {
-                bail!("the machine is not waiting for a config")
-            }
+            MaintenanceResponse::Taken => bail!(NOT_WAITING),
+            other => bail!("unexpected response from {}: {other:?}", self.target.address),
         }
     }
 }
 
-/// Prints the machine's disks and network interfaces.
+/// Prints why the machine waits, and its disks and network interfaces.
 pub(super) fn inspect(target: &AddressArgs) -> anyhow::Result<()> {
     let (fingerprint, machine) = describe(target, None)?;
-    let awaited = if machine.challenge.is_some() { "its disk recovery key" } else { "a config" };
+    let explanation = explain(&MaintenanceEndpoint::new()?, target, &fingerprint)?;
+    let refusal = explanation.and_then(|explanation| explanation.refusal);
+    let awaited = match (&refusal, machine.challenge) {
+        (Some(reason), _) => format!("a corrected config: {reason}"),
+        (None, Some(_)) => "its disk recovery key".to_owned(),
+        (None, None) => "a config".to_owned(),
+    };
     let heading = format!("{}, Podium {}, waits for {awaited}", machine.hostname, machine.version);
     let disks =
         machine.drives.iter().filter(|drive| drive.is_fixed).map(|drive| format!("disk {drive}"));
@@ -141,16 +175,57 @@ pub(super) fn inspect(target: &AddressArgs) -> anyhow::Result<()> {
     let lines = lines.into_iter().chain(disks).chain(links).map(|line| line.replace('\n', ""));
     let value = json!({
         "hostname": machine.hostname, "version": machine.version, "fingerprint": fingerprint, "hardware": machine.hardware,
-        "locked": machine.challenge.is_some(), "disks": machine.drives, "links": machine.ports,
+        "locked": machine.challenge.is_some(), "disks": machine.drives, "links": machine.ports, "refusal": refusal,
     });
     output::print_result(&value, lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// Sends the initial config.
-pub(super) fn set_up(options: &SetupArgs) -> anyhow::Result<()> {
+/// Returns an endpoint with a key that the machine accepts: a new key, or the admin key of the machine's config.
+fn choose_endpoint(
+    dir: &Path,
+    options: &SetupArgs,
+    file: &Path,
+) -> anyhow::Result<MaintenanceEndpoint> {
+    let VerifiedMachineArgs { target, fingerprint } = &options.machine;
+    let anonymous = MaintenanceEndpoint::new()?;
+    let Some(explanation) = explain(&anonymous, target, fingerprint)? else {
+        anyhow::ensure!(
+            options.overwrite.is_none(),
+            "--overwrite needs a machine that runs Podium 0.5.0 or later"
+        );
+        return Ok(anonymous);
+    };
+    if explanation.refusal.is_none() {
+        return Ok(anonymous);
+    }
+    let credentials = AdminCredentials::find(dir, &options.cluster, Some(file))?;
+    for key in &credentials.keys {
+        let endpoint = MaintenanceEndpoint::with_key(key)?;
+        let explanation = explain(&endpoint, target, fingerprint)?;
+        if explanation.is_some_and(|explanation| explanation.accepts_client) {
+            return Ok(endpoint);
+        }
+    }
+    Err(ExitReason::Denied.because(format!(
+        "the machine has a config, and accepts another only with that config's admin key, but {}: select its \
+         cluster with --name or --credentials",
+        credentials.describe_refused()
+    )))
+}
+
+/// Sends the initial config, or one in place of a config whose installation was refused.
+pub(super) fn set_up(dir: &Path, options: &SetupArgs) -> anyhow::Result<()> {
+    let file = match &options.file {
+        Some(file) => file.clone(),
+        None => {
+            let file = options.cluster.find_machine_config(dir)?;
+            progress::note(format!("Using {}", file.display()));
+            file
+        }
+    };
+    let text = read_config(&file)?;
     // Use one key for the image and the config, so that the machine installs no image from another client.
-    let text = read_config(&options.file)?;
-    let endpoint = MaintenanceEndpoint::new()?;
+    let endpoint = choose_endpoint(dir, options, &file)?;
     if let Some(path) = &options.image {
         let image = std::fs::read(path).with_context(|| path.display().to_string())?;
         options.machine.send(
@@ -159,11 +234,12 @@ pub(super) fn set_up(options: &SetupArgs) -> anyhow::Result<()> {
             &image,
         )?;
     }
-    let message = options.machine.send(
-        &endpoint,
-        &MaintenanceRequest::Config { text, dry_run: options.dry_run },
-        &[],
-    )?;
+    let dry_run = options.dry_run;
+    let request = match options.overwrite.clone() {
+        Some(disk) => MaintenanceRequest::ConfigWithOverwrite { text, disk, dry_run },
+        None => MaintenanceRequest::Config { text, dry_run },
+    };
+    let message = options.machine.send(&endpoint, &request, &[])?;
     let subject = if options.dry_run { "Without --dry-run, the machine" } else { "The machine" };
     output::print_result(
         &json!({"message": message, "dryRun": options.dry_run}),

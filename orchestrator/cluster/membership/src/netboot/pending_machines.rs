@@ -227,7 +227,10 @@ impl ApprovalHandler {
                     );
                 }
                 MaintenanceResponse::Refused(reason) => return Ok(Some(sanitize(&reason))),
-                MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => break,
+                MaintenanceResponse::Taken
+                | MaintenanceResponse::Description(_)
+                | MaintenanceResponse::Explanation(_)
+                | MaintenanceResponse::TokenProof(_) => break,
             }
         }
         Ok(None)
