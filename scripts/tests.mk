@@ -24,6 +24,8 @@ NATIVE = ($(END_TO_END) & test(native::) - $(EXTENDED))
 QEMU = ($(END_TO_END) - test(native::) - $(EXTENDED))
 SMOKE = ($(QEMU) & test(/^smoke::/))
 BOOT = test(/^(boot|boot_slots|crash_logs|machine_config|power_loss|upgrade_validation|extended::disks)::/)
+INSTALL = test(/^installer::/)
+INSTALL_GUIDE = test(/^installer::guide::/)
 FAULTS = test(/^(bootstrap|maintenance_pause|multi_node|replicated_volumes|extended::(fault_injection|recovery|snapshot))::/)
 MIRROR = test(/^kernel::/)
 RECOVERY = test(/^(operations|extended::(stolen_machine|vm_rollback))::/)
@@ -133,8 +135,8 @@ update-schemas: test-deps
 	cp .podium/kubernetes.json $(SCHEMAS)
 
 # The parts of `make test-full`. Each builds what it needs.
-LONG_PARTS = long-boot long-faults long-mirror long-recovery long-other long-unit long-traffic long-seeds planted differential
-ALL_PARTS = build boot workloads native seeds $(LONG_PARTS)
+LONG_PARTS = long-boot long-install long-guide long-faults long-mirror long-recovery long-other long-unit long-traffic long-seeds planted differential
+ALL_PARTS = build boot install workloads native seeds $(LONG_PARTS)
 COMMA = ,
 SELECTED_PARTS = $(or $(subst $(COMMA), ,$(PARTS)),$(ALL_PARTS))
 .PHONY: $(ALL_PARTS:%=full-%)
@@ -153,13 +155,16 @@ full-build: test-build image site
 full-boot: test-build image
 	$(call e2e,$(QEMU) & $(BOOT))
 
+full-install: test-build image
+	$(call e2e,$(QEMU) & $(INSTALL))
+
 full-workloads: test-build image
-	$(call e2e,$(QEMU) - $(BOOT))
+	$(call e2e,$(QEMU) - $(BOOT) - $(INSTALL))
 
 full-native: test-build image
 	$(call e2e,$(NATIVE))
 
-vm: full-boot full-workloads full-native
+vm: full-boot full-install full-workloads full-native
 
 full-seeds full-long-seeds: sim-all loss-all
 full-long-seeds: random-properties
@@ -190,6 +195,12 @@ full-planted planted: test-build
 full-long-boot: test-build image
 	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(BOOT))
 
+full-long-install: test-build image
+	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(INSTALL) - $(INSTALL_GUIDE))
+
+full-long-guide: test-build image
+	$(call e2e,$(END_TO_END) & $(INSTALL_GUIDE))
+
 full-long-faults: test-build image
 	PODIUM_KILLS=20 $(call e2e,$(END_TO_END) & ($(EXTENDED) & $(FAULTS) + test(/^process_restart::/)))
 
@@ -202,7 +213,7 @@ full-long-recovery: test-build image
 full-long-other: test-build image
 	$(call install,buildah mmdebstrap)
 	@scripts/fetch-tools.sh crane
-	$(call e2e,$(END_TO_END) & $(EXTENDED) - ($(BOOT) + $(FAULTS) + $(MIRROR) + $(RECOVERY)))
+	$(call e2e,$(END_TO_END) & $(EXTENDED) - ($(BOOT) + $(INSTALL) + $(FAULTS) + $(MIRROR) + $(RECOVERY)))
 
 full-long-unit: test-build image
 	$(call e2e,$(EXTENDED) - $(END_TO_END) - $(PLANTED) - package(podium-differential))

@@ -19,10 +19,13 @@ jobs:
         target:
           - full-build
           - full-boot
+          - full-install
           - full-workloads
           - full-native
           - full-seeds
           - full-long-boot
+          - full-long-install
+          - full-long-guide
           - full-long-faults
           - full-long-mirror
           - full-long-recovery

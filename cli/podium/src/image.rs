@@ -279,7 +279,7 @@ pub(crate) fn write_iso(
     let decoded = config.map(podium_init::config::decode).transpose()?;
     if decoded.is_some_and(|config| config.machine.install.is_none()) {
         progress::note(
-            "podium: warning: the config has no machine.install, so the ISO does not install Podium, and is needed for every boot",
+            "podium: warning: the config has no machine.install, so the ISO installs only to a machine with a single, blank disk",
         );
     }
     export::iso(&std::fs::read(image.uki())?, config, keys, out)

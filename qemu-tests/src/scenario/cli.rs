@@ -64,6 +64,31 @@ impl Rig {
         Ok([self.forward_port(machine, SETUP_PORT)?.to_string(), fingerprint.to_owned()])
     }
 
+    /// Waits until a machine's status screen shows `podium SUBCOMMAND` as the next command, and returns its arguments.
+    /// The machine's address is replaced by one that the host can reach.
+    pub fn wait_for_next_command(
+        &mut self,
+        machine: u16,
+        subcommand: &str,
+    ) -> anyhow::Result<Vec<String>> {
+        let start = format!("   podium {subcommand} ");
+        let command = self.until(&format!("the screen to show `podium {subcommand}`"), |rig| {
+            let lines: Vec<String> =
+                rig.console(machine).lines().map(|line| line.trim_end().to_owned()).collect();
+            let joined = lines.join("\n").replace("\\\n", "");
+            // The last line may be incomplete.
+            let mut complete = joined.lines().rev().skip(1);
+            Ok(complete.find(|line| line.starts_with(&start)).map(str::to_owned))
+        })?;
+        let reachable = match subcommand.starts_with("machine") {
+            true => self.forward_port(machine, SETUP_PORT)?,
+            false => self.cluster.api_address(machine),
+        };
+        let command =
+            command.replace(&self.cluster.address(machine).to_string(), &reachable.to_string());
+        Ok(command.split_whitespace().skip(1).map(str::to_owned).collect())
+    }
+
     /// Writes the cluster's machine config with `more` appended, and returns the path.
     pub fn config_with(&self, more: &str) -> anyhow::Result<String> {
         let layout = self.cluster.layout();

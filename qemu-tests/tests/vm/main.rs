@@ -21,6 +21,7 @@ mod extended;
 mod hardening;
 mod image_builders;
 mod import;
+mod installer;
 mod kernel;
 mod machine_config;
 mod machine_management;

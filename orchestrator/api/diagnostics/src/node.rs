@@ -28,7 +28,7 @@ const BUDGETS_MAX: usize = 64;
 const CORDONED_BY: &str = "podium.dev/cordoned-by";
 
 /// Node problem conditions and their remedies. NODE is replaced with the node's name.
-const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 12] = [
+const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 13] = [
     (
         "DiskFilling",
         Reason::DiskFilling,
@@ -109,9 +109,10 @@ const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 12] = [
         "NotInstalled",
         Reason::NotInstalled,
         Warning,
-        "Installing erases its disk, so first save its data with `podium backup save cluster.backup`. Then, with the \
-         installer attached, run `podium machine reset NODE --entire-disk`. If it is the only machine, restore the \
-         backup afterwards",
+        "Installing erases its disk, so first back up the cluster: `podium backup key backup.key`, unless you have a key, \
+         and `podium backup save cluster.backup`. Then, with the installer attached, run \
+         `podium machine reset NODE --entire-disk`. If it is the only machine, continue with \
+         `podium backup restore cluster.backup`",
     ),
     (
         "LimitReached",
