@@ -87,6 +87,8 @@ pub(crate) struct ActiveConfig {
     active: Option<ParsedConfig>,
     /// An external config that only an earlier release would accept. STATE records whether one did.
     rejected: Option<ParsedConfig>,
+    /// The text of an external config that was corrected before the installation. Its source still offers it.
+    corrected: Option<String>,
     status: ConfigStatus,
     try_state: Option<TryState>,
     stored: PersistedConfig,
@@ -126,7 +128,9 @@ impl ActiveConfig {
     pub(crate) fn take(&mut self, active: ParsedConfig, source: ConfigSource) {
         self.status.source = Some(source);
         self.status.problems.clear();
-        self.set_active(active);
+        if let Some(previous) = self.set_active(active) {
+            self.corrected.get_or_insert(previous.text);
+        }
     }
 
     pub(crate) fn get(&self) -> Option<&MachineConfig> {
@@ -190,7 +194,8 @@ impl ActiveConfig {
         if let Some(external) = &self.active
             && (stored.is_none() || (may_replace && !self.stored.is_last_external(&external.text)))
         {
-            if let Err(error) = self.stored.save_external(&external.text) {
+            let offered = self.corrected.as_ref().unwrap_or(&external.text);
+            if let Err(error) = self.stored.save_external(&external.text, offered) {
                 warn(&format!("cannot save the machine config on STATE: {error}"));
             }
         } else if let Some(stored) = stored.filter(|stored| self.text() != Some(stored)) {

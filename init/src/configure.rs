@@ -48,6 +48,8 @@ pub(crate) enum ConfigureError {
     Installing,
     #[error("Podium is installed on {0}, which the machine is about to start")]
     HandingOver(String),
+    #[error("Podium is already on a removable disk of this machine; unplug it first")]
+    InstalledOnRemovableDisk,
     #[error("--overwrite: this machine does not install itself, so it overwrites no disk")]
     NothingToOverwrite,
     #[error(transparent)]

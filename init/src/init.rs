@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use podium_init::os_image::OsVersion;
-use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status, WipeScope};
+use podium_init::protocol::{
+    Event, NodeReport, PhaseReport, ShutdownKind, StateStatus, Status, WipeScope,
+};
 use podium_std_ext::format_chain;
 
 use crate::active_config::ActiveConfig;
@@ -110,7 +112,11 @@ impl Init {
             uptime: uptime(),
             phases: self.boot_trace.clone(),
             config: self.config.status().clone(),
-            state: self.state.status().clone(),
+            state: if self.installer.is_busy() {
+                StateStatus::Pending
+            } else {
+                self.state.status().clone()
+            },
             network: self.network.status.clone(),
             clock: self.settings.clock.clone(),
             node: self.node.status(),

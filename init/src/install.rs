@@ -114,6 +114,11 @@ impl Installer {
         }
     }
 
+    /// Whether the task is due or in progress.
+    pub(crate) fn is_busy(&self) -> bool {
+        matches!(self.stage, Stage::Due(_) | Stage::Writing { .. })
+    }
+
     /// PID of the installer process, if running.
     pub(crate) fn pid(&self) -> Option<u32> {
         match self.stage {

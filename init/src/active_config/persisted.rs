@@ -36,10 +36,11 @@ impl PersistedConfig {
         self.read(OFFERED).is_some_and(|offered| offered == text)
     }
 
-    /// Saves an external config. After a power loss between the two writes, the config is treated as new again.
-    pub(super) fn save_external(&self, text: &str) -> io::Result<()> {
+    /// Saves an external config, and the text that its source offers. After a power loss between the two writes, that
+    /// text is treated as new again.
+    pub(super) fn save_external(&self, text: &str, offered: &str) -> io::Result<()> {
         self.save(text)?;
-        self.write(OFFERED, text)
+        self.write(OFFERED, offered)
     }
 
     pub(super) fn note_attempt(&self, digest: &str) -> io::Result<()> {

@@ -60,6 +60,25 @@ fn unconfirmed_config_rolls_back_on_timeout_or_reboot() {
 }
 
 #[test]
+fn config_that_was_corrected_before_the_installation_is_not_replaced_by_its_source() {
+    let state = tempfile::tempdir().expect("a folder");
+    let mut config = ActiveConfig {
+        stored: PersistedConfig(state.path().to_owned()),
+        ..ActiveConfig::default()
+    };
+    config.take(written("refused"), ConfigSource::NoCloud);
+    config.take(written("refused-again"), ConfigSource::Maintenance);
+    config.take(written("corrected"), ConfigSource::Maintenance);
+    config.reconcile_with_stored(false, None);
+    for (offered, expected) in [("refused", "corrected"), ("edited", "edited")] {
+        assert_eq!(
+            name(&boot(state.path(), Some((ConfigSource::NoCloud, offered)), false)),
+            expected
+        );
+    }
+}
+
+#[test]
 fn confirmed_config_persists_until_external_config_changes() {
     let state = tempfile::tempdir().expect("a folder");
     let mut config = trying(state.path());
@@ -108,7 +127,7 @@ fn legacy_config_is_accepted_only_if_already_stored() {
         (name(&config).to_owned(), config.status.problems.len())
     };
     assert_eq!(boot_with_offer(), ("none".to_owned(), 1));
-    kept().save_external(&text).expect("written");
+    kept().save_external(&text, &text).expect("written");
     assert_eq!(boot_with_offer(), ("old".to_owned(), 0));
     assert_eq!(name(&boot(state.path(), None, false)), "old");
 }

@@ -103,9 +103,15 @@ fn plan_setup(
         return Err(ConfigureError::NoStateDisk { reason });
     }
     let plan = plan::make(machine, overwrite_disk, &mut init.modules.loader)?;
+    let confirmed = overwrite_disk.map(|_| plan.drive.clone());
+    // An installation on a removable disk is no target, but is in the way too.
+    if install::choose_task(init.origin, &disks, Some(machine), confirmed.as_ref()) != Task::Install
+    {
+        return Err(ConfigureError::InstalledOnRemovableDisk);
+    }
     let loss = if plan.destroys_data { ", which erases its data" } else { "" };
     let summary = format!("installs itself to {}{loss}, and reboots", plan.drive);
-    Ok(SetupPlan { summary, confirmed: overwrite_disk.map(|_| plan.drive) })
+    Ok(SetupPlan { summary, confirmed })
 }
 
 /// Carries out the installer's task if it is due.

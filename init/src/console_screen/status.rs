@@ -33,9 +33,7 @@ pub(super) fn describe(init: &Init) -> Screen {
     let status = init.status();
     let menu = list_commands(init);
     let Summary { state, mut explanation, is_settled } = summarize(init, &status);
-    let is_busy = status.shutdown.is_some()
-        || init.installer.next_wake().is_some()
-        || init.installer.pid().is_some();
+    let is_busy = status.shutdown.is_some() || init.installer.is_busy();
     if status.network.address().is_none() && !is_busy {
         explanation.push(describe_missing_address(&status, menu.as_ref()));
     }
