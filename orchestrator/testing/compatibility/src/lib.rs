@@ -13,7 +13,7 @@ use tempfile::TempDir;
 /// Fixtures with a plaintext store.
 const PLAINTEXT: &[&str] = &["c244e5a/basic", "fd8940a/upgraded"];
 /// Fixtures with an encrypted store, volumes, a loaded image and a backup, oldest first.
-const FULL: &[&str] = &["fd8940a/full", "4b8b4e37/full", "904f1129/full"];
+const FULL: &[&str] = &["fd8940a/full", "4b8b4e37/full", "904f1129/full", "536b37a4/full"];
 
 /// A writable copy of `/var/lib/podium` of the machine `n1`. All methods panic on failure.
 pub struct Fixture {

@@ -6,6 +6,7 @@ mod encrypted_state;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use podium_init::os_image::OsVersion;
 use podium_local_cluster::disk::partition;
 use podium_qemu_tests::releases::objects::Objects;
 use podium_qemu_tests::releases::{Release, SHUTDOWN_TIMEOUT, application, output, text};
@@ -118,11 +119,13 @@ fn create_volumes(rig: &mut Rig) -> anyhow::Result<Value> {
     Ok(volumes)
 }
 
-/// Snapshots a volume of each class, and deletes the replicated one's claim. Its pod runs on `n2`, because the snapshot is stored with the
-/// secondary replica and only `n1` is archived.
+/// Snapshots a volume of each class, and deletes the replicated one's claim. Only `n1` is archived. Its snapshot is stored
+/// with the primary replica from 0.4.0 on, and with the secondary one before, which decides where its pod runs.
 fn create_snapshots_and_trash(rig: &mut Rig, report: &mut Value) -> anyhow::Result<()> {
     rig.apply(&claim("deleted", "replicated", "16Mi", ""))?;
-    rig.apply(&pod("writer", &["deleted"], &select_machine(1)))?;
+    let version = rig.field("default", "machine/n1", ".status.os.running.version")?;
+    let writer_machine = if version.parse::<OsVersion>()? >= "0.4.0".parse()? { 0 } else { 1 };
+    rig.apply(&pod("writer", &["deleted"], &select_machine(writer_machine)))?;
     rig.wait_for_pods("default", &["writer"])?;
     rig.wait_for_copies("deleted")?;
     let write = "head -c 4096 /dev/urandom | base64 | tee /deleted/data; sync";
