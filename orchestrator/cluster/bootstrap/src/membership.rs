@@ -111,6 +111,15 @@ impl MembershipState {
         }
     }
 
+    /// Whether the machine is listed, but its store has only a part of the log from before its promotion. `applied` is
+    /// the store's applied membership. Such a store may know none of the current members, so the machine must continue
+    /// as a worker, which gets its member lists from the voters.
+    #[must_use]
+    pub fn is_promotion_unfinished(&self, applied: &MemberList) -> bool {
+        let is_missing = |member| !applied.members.contains_key(&member);
+        self.member.is_some_and(is_missing) && applied.at < self.list.at
+    }
+
     /// Returns the newest of the known member lists, whose members may contact the store of a joining learner. The log
     /// alone is not enough, because it replays old memberships that may not include the current leader.
     #[must_use]
@@ -168,6 +177,23 @@ mod tests {
             ],
             [&later; 2]
         );
+    }
+
+    #[test]
+    fn promotion_is_unfinished_until_the_store_has_applied_it() {
+        let promoted = MembershipState { member: Some(9), list: list(70, &[(4, 4), (9, 9)]) };
+        for (applied, is_unfinished) in [
+            (MemberList::default(), true),
+            (list(1, &[(1, 1)]), true),
+            // The machine's previous membership, under another ID.
+            (list(30, &[(1, 1), (8, 9)]), true),
+            (list(60, &[(1, 1), (9, 9)]), false),
+            // Its removal.
+            (list(80, &[(4, 4)]), false),
+        ] {
+            assert_eq!(promoted.is_promotion_unfinished(&applied), is_unfinished, "{applied:?}");
+        }
+        assert!(!MembershipState::default().is_promotion_unfinished(&list(1, &[(1, 1)])));
     }
 
     #[test]

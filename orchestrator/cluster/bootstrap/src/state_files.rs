@@ -37,11 +37,11 @@ impl StateFiles {
         Self { disk }
     }
 
-    /// Reads the membership state. `has_store` means that the store is initialised. Fails if the files are unreadable
-    /// or inconsistent with each other or the store.
+    /// Reads the membership state. `has_store` means that the store is initialised, and on a promoted machine, that it
+    /// has the promotion. Fails if the files are unreadable or inconsistent with each other or the store.
     pub async fn read(&self, has_store: bool) -> Result<BootstrapState, FormError> {
         if let Some(joined) = self.read_joined().await? {
-            // The machine remains a worker until it has received the start of the log.
+            // The machine remains a worker until its store has caught up.
             let is_member = has_store && self.read_membership().await?.member.is_some();
             return Ok(match is_member {
                 true => BootstrapState::Member(joined.cluster),

@@ -179,6 +179,8 @@ pub struct NodeBootstrap {
     voters: Voters,
     /// The Raft membership, served to other machines.
     members: watch::Sender<MemberList>,
+    /// The newest member list with this member that another voter has sent.
+    received_members: watch::Sender<MemberList>,
     /// The latest Raft term that peers have reported, for use while this machine has no store replica.
     pub reported_term: AtomicU64,
     /// Since when and why the cluster has had no leader. `None` while it has one.
@@ -203,6 +205,7 @@ impl NodeBootstrap {
             learner: OnceLock::new(),
             voters,
             members: watch::Sender::default(),
+            received_members: watch::Sender::default(),
             reported_term: AtomicU64::new(0),
             leaderless: watch::Sender::default(),
             forgotten_peers: watch::Sender::default(),
@@ -289,13 +292,31 @@ impl NodeBootstrap {
         });
     }
 
-    /// Tells the peer transport which keys belong to Raft members. If corruption has erased the membership, uses the
-    /// initial members (`first`), so that they can repair the store.
+    /// Records another voter's member list, if it has this member and is the newest so far.
+    pub fn record_member_list(&self, list: &MemberList) {
+        let has_this_member = list.members.contains_key(&self.store.status().member.0);
+        if has_this_member && list.at > self.received_members.borrow().at {
+            self.received_members.send_replace(list.clone());
+        }
+    }
+
+    /// Tells the peer transport which keys belong to Raft members. A received list counts while the log ends before it,
+    /// because the leader may be a member that the log does not have yet. If corruption has erased the membership, uses
+    /// the initial members (`first`), so that they can repair the store.
     pub fn pin_member_keys(&self, others: &PeerClient, cluster: ClusterId, first: &[Member]) {
-        let members = self.store.status().membership.members;
-        let pins = match members.is_empty() {
-            true => list_pinned_keys(cluster, first.iter()),
-            false => list_pinned_keys(cluster, members.values()),
+        let status = self.store.status();
+        let members = &status.membership.members;
+        let received = self.received_members.borrow().clone();
+        // A damaged store may have saved a membership that is newer than its log.
+        let is_log_behind =
+            status.role != Role::Damaged && received.at > self.store.last_position().into();
+        let pins = if is_log_behind {
+            let keys = received.members.into_iter().map(|(id, member)| (MemberId(id), member.key));
+            PinnedKeys { cluster: Some(cluster), keys: keys.collect() }
+        } else if members.is_empty() {
+            list_pinned_keys(cluster, first.iter())
+        } else {
+            list_pinned_keys(cluster, members.values())
         };
         others.peers.pin(pins);
     }

@@ -9,7 +9,8 @@
 //! A voter excluded by quorum recovery is also no longer listed. It polls as soon as its store detects the recovery.
 //!
 //! Nearly every node component depends on whether the machine has a replica, so the process restarts; pods keep
-//! running. A worker keeps working until it has the whole log, so its downtime is that of an ordinary restart.
+//! running. A worker keeps working until it has the whole log, so its downtime is that of an ordinary restart. If it
+//! restarts sooner, it starts as a worker again and resumes.
 //!
 //! [`podium_bootstrap::MembershipState`] decides the local transition. The leader chooses the members.
 
@@ -126,6 +127,7 @@ impl MembershipContext {
                 if self.has_left(store, &reply.list, &worker_settings).await {
                     return "this machine is no longer a Raft member";
                 }
+                self.bootstrap.record_member_list(&reply.list);
             }
             // A voter whose cluster was rolled back to before this machine's promotion has forgotten it. This machine
             // then keeps its history until an administrator asks it to leave.
@@ -207,7 +209,7 @@ impl MembershipContext {
     }
 
     /// If this machine is in the member list, replicates the log as a learner. Returns once it has caught up far enough
-    /// for a linearizable read.
+    /// for a linearizable read, and has closed the store.
     async fn catch_up(&self, state: &MembershipState, received: &watch::Receiver<MemberList>) {
         let Some(member) = state.member.map(MemberId) else { return pending().await };
         tracing::info!(%member, "joining the Raft cluster as a learner");
@@ -223,7 +225,8 @@ impl MembershipContext {
         loop {
             self.pin(&store, state, &received.borrow());
             match store.read().await {
-                Ok(_) => return,
+                // Entries are applied before they are durable, and the process is about to exit.
+                Ok(_) => return store.shutdown().await,
                 Err(error) => tracing::debug!(%error, "waiting to catch up with the Raft log"),
             }
             sleep(RETRY).await;

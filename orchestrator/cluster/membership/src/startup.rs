@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::BoxFuture;
-use podium_bootstrap::{BootstrapState, ClusterId, JoinResponse, MachineIdentity};
+use podium_bootstrap::{BootstrapState, ClusterId, JoinResponse, MachineIdentity, MemberList};
 use podium_bootstrap::{FormationConfig, Host as _, StateFiles};
 use podium_control_plane::{RaftStore, StoreOptions};
 use podium_controllers::machines::node_health::Timings;
@@ -110,7 +110,7 @@ pub struct OpenedMachine {
 pub struct Cluster {
     pub identity: Identity,
     pub id: ClusterId,
-    /// The local store replica. On a worker it is empty and shut down.
+    /// The local store replica. On a worker it is shut down, and has at most the start of the log.
     pub store: Arc<RaftStore>,
     /// On a worker, the response that it received when it joined.
     pub joined: Option<JoinResponse>,
@@ -159,14 +159,21 @@ impl OpenedMachine {
             disk.open_sibling(&directory).context("cannot open the identity directory")?;
         let files = StateFiles::new(Arc::new(identity_disk));
         // Erase the store of a former membership, which would otherwise take part in Raft again.
-        let listed_member = files.read_membership().await?.member.map(MemberId);
-        if files.read_joined().await?.is_some() && listed_member != Some(identity.member) {
+        let membership = files.read_membership().await?;
+        let has_joined = files.read_joined().await?.is_some();
+        if has_joined && membership.member.map(MemberId) != Some(identity.member) {
             podium_store::erase(&disk).await.context("cannot erase the store directory")?;
         }
         let transport = Arc::new(DeferredTransport::default());
         let store = open_store(&options, disk, identity.member, transport.clone()).await?;
         let host = Arc::new(NodeHost::new(Arc::clone(&store)));
-        let bootstrap_state = files.read(store.status().role != Role::Blank).await?;
+        let role = store.status().role;
+        let (at, applied) = store.applied_membership();
+        let applied = MemberList::new(at.into(), &applied);
+        // A damaged store may have lost the promotion, and a leader repairs it as that of a member.
+        let is_catching_up =
+            has_joined && role != Role::Damaged && membership.is_promotion_unfinished(&applied);
+        let bootstrap_state = files.read(role != Role::Blank && !is_catching_up).await?;
         let shutdown_hook = Arc::default();
         Ok(Self {
             identity,
@@ -279,6 +286,7 @@ impl OpenedMachine {
             }
             BootstrapState::Member(_) | BootstrapState::Blank { .. } => {
                 let initial_members = files.first_members().await?;
+                bootstrap.record_member_list(&files.read_membership().await?.list);
                 bootstrap.pin_member_keys(&others, id, &initial_members);
                 voters.replace(voters::pinned(&store.status().membership));
                 bootstrap.count();

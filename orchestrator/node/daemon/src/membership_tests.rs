@@ -1,6 +1,8 @@
 //! Cluster membership tests. Machines run in one process, each on its own killable runtime, and communicate over
 //! loopback.
 
+mod catching_up;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
