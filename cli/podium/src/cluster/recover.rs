@@ -67,10 +67,13 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             report.node
         );
     }
-    options.confirmation.warn(&[format!(
-        "writes that only {} received are lost for ever",
-        options.lost.join(", ")
-    )])?;
+    let lost = options.lost.join(", ");
+    options.confirmation.warn(&[
+        format!("writes that only {lost} received are lost for ever"),
+        format!(
+            "the pods of {lost} are replaced, and replicated volumes fail over to other machines"
+        ),
+    ])?;
     let path = format!("{PATH}?{LOST_PARAMETER}={}", options.lost.join(","));
     // One address may front several machines.
     let survivor = parse_report(api.send("POST", &path, &Value::Null)?)?.node;
@@ -78,7 +81,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     // The node may still be starting.
     let find_leader =
         || api.read(PATH).and_then(parse_report).ok().and_then(|report| report.leader);
-    let activity = format!("recovering on {survivor} without {}", options.lost.join(", "));
+    let activity = format!("recovering on {survivor} without {lost}");
     progress::during(&activity, || {
         progress::until(RECOVERY_TIMEOUT, POLL_INTERVAL, || {
             Ok(find_leader().filter(|leader| *leader == survivor))
@@ -90,7 +93,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         ))
     })?;
     let seconds = started.elapsed().as_secs_f64();
-    let summary = format!("The cluster accepts writes again after {seconds:.0} s.");
+    let summary = format!(
+        "The cluster accepts writes again after {seconds:.0} s. `podium why` shows what still waits for {lost}."
+    );
     output::print_result(&json!({"leader": survivor, "lost": options.lost}), summary)
 }
 

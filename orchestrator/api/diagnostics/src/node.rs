@@ -26,6 +26,8 @@ const BOOTS_WITHIN_SECONDS: i64 = 300;
 const BUDGETS_MAX: usize = 64;
 /// The annotation of a node that an upgrade has cordoned.
 const CORDONED_BY: &str = "podium.dev/cordoned-by";
+/// The reason in the Ready condition of a node that a quorum recovery has left out.
+const DECLARED_LOST: &str = "DeclaredLost";
 
 /// Node problem conditions and their remedies. NODE is replaced with the node's name.
 const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 13] = [
@@ -219,7 +221,11 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
     if ready.is_unknown() {
         // The conditions of an unreachable node are stale, but a failing disk may explain the outage.
         troubles.retain(|trouble| trouble.reason == Reason::DiskFailing);
-        troubles.push(diagnose_unreachable(cache, &subject, is_upgrading, ready.transition_time()));
+        troubles.push(if ready.reason == DECLARED_LOST {
+            diagnose_lost(&subject, ready.transition_time())
+        } else {
+            diagnose_unreachable(cache, &subject, is_upgrading, ready.transition_time())
+        });
         return trouble::rank_and_name(troubles);
     }
     if !ready.is_true() {
@@ -259,6 +265,19 @@ fn check_problem_conditions(node: &Node, subject: &ObjectRef) -> Vec<Trouble> {
     troubles
 }
 
+/// Diagnoses a node that a quorum recovery has left out, and that has not returned.
+fn diagnose_lost(subject: &ObjectRef, since: Option<Timestamp>) -> Trouble {
+    let name = &subject.name;
+    let next = format!(
+        "If you can repair it, power it on: it rejoins with its volumes. Otherwise remove it, which its StatefulSet pods \
+         wait for, and which gives up its local volumes: `kubectl delete node/{name} machine/{name}`"
+    );
+    Finding::new(Reason::NodeDown, "the quorum was recovered without it", next)
+        .with_severity(Critical)
+        .since(since)
+        .into_trouble(subject, &format!("{subject} was declared lost"))
+}
+
 /// Diagnoses a node that has sent no heartbeat `since` then. For a voter, it also reports the margin of the quorum.
 fn diagnose_unreachable(
     cache: &ObjectCache<'_>,
@@ -270,9 +289,12 @@ fn diagnose_unreachable(
     let machine = cache.get(resources::MACHINES, "", name).map(Machine::from).unwrap_or_default();
     let advice =
         format!("Check its power and network; `podium logs {name}` shows its last log messages");
+    // A machine that is down cannot report that it has lost its vote.
+    let is_voter =
+        cache.context.voters.map_or(machine.status.voter, |voters| voters.contains(name));
     let finding = if is_upgrading && cache.is_within(BOOTS_WITHIN_SECONDS, since) {
         Finding::waiting(Reason::Upgrading, "it is rebooting for an upgrade")
-    } else if machine.status.voter && cache.try_charge_search() {
+    } else if is_voter && cache.try_charge_search() {
         let voters = list_voters(cache);
         let total = voters.len();
         let reachable = voters.iter().filter(|voter| voter.is_reachable).count();

@@ -73,6 +73,7 @@ use crate::workloads::autoscaler::{MetricsPoller, Summaries};
 
 mod backlog;
 mod calls;
+mod lost_nodes;
 mod quarantine;
 mod refusals;
 #[cfg(test)]

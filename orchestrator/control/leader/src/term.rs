@@ -25,7 +25,7 @@ use podium_types::{ObjectKey, Step};
 use crate::planted_bugs::{self, Bug};
 use crate::scheduler_metrics::SchedulingCycle;
 use crate::term_store::TermStore;
-use crate::voters::TermVoters;
+use crate::voters::{TermVoters, list_member_keys};
 use crate::{
     ControllerManager, LeaderEnv, RETRY_DELAY, device_selectors, eviction_delay, extenders,
     external_calls, policy_status,
@@ -92,7 +92,11 @@ impl<'a> Term<'a> {
         let servers_changed = environment.servers_other_than(servers);
         let ended = async move { drop(futures::future::select(deposed, servers_changed).await) };
         let driver = Driver::new(controllers(&manager.settings), build_cache(&view));
-        let driver = environment.prepare(driver, pipeline.now());
+        let mut driver = environment.prepare(driver, pipeline.now());
+        let was_recovered = podium_store::era(leader_state.term) > 0;
+        if was_recovered {
+            driver.mark_lost_voters(&list_member_keys(&manager.store.status().membership));
+        }
         let now = pipeline.now().monotonic;
         let (wait_sender, wait_receiver) = mpsc::unbounded();
         Ok(Self {

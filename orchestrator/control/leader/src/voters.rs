@@ -1,6 +1,7 @@
 //! Adds and removes Raft members (control-plane machines). Applies the membership changes that
 //! [`podium_controllers::machines::voters`] decides on, one at a time.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,7 +15,9 @@ use podium_controllers::machines::node_health::eviction_delay;
 use podium_controllers::machines::voters::{
     Change, Member, Members, VoterSelector, VoterTimeouts, corrections, list_candidates,
 };
-use podium_store::{MemberChange, MemberId, MembershipAdmin, MembershipSnapshot, StoreError};
+use podium_store::{
+    MemberChange, MemberId, Membership, MembershipAdmin, MembershipSnapshot, StoreError,
+};
 use podium_types::Step;
 
 /// The reconcile interval, and thus the delay before an administrator's change takes effect.
@@ -102,6 +105,11 @@ fn apply_corrections(pipeline: &Pipeline, steps: Vec<Step>) -> Option<BoxFuture<
     let pipeline = pipeline.clone();
     let user = User::system("controller:voters");
     Some(async move { drop(step_executor::execute_all(&pipeline, &user, steps).await) }.boxed())
+}
+
+/// Lists the identity keys of the voters and learners, in the form used by Machines.
+pub(crate) fn list_member_keys(membership: &Membership) -> BTreeSet<String> {
+    membership.members.values().map(|member| STANDARD.encode(&member.public_key)).collect()
 }
 
 fn list_members(snapshot: &MembershipSnapshot) -> Members {

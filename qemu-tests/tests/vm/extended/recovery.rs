@@ -15,9 +15,24 @@ const ALL: [u16; 3] = [0, 1, 2];
 const SURVIVOR: u16 = 0;
 const LOST: [u16; 2] = [1, 2];
 
-const SCENARIOS: [Scenario; 4] = [
+/// A Deployment that starts on a machine which will be lost.
+const WEB: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{name: shell, image: busybox, command: [sleep, '1000000']}]
+";
+
+const SCENARIOS: [Scenario; 5] = [
     ("without two of three machines what is known is read, and pods go on", what_is_known_is_read),
     ("one command makes the cluster writable again", one_command_makes_it_writable),
+    ("the pods of the lost machines are replaced", pods_of_the_lost_are_replaced),
     ("the lost come back together and make no second truth", the_lost_make_no_second_truth),
     ("a blank machine votes in the place of a destroyed one", a_blank_machine_gets_the_vote),
 ];
@@ -26,6 +41,10 @@ fn what_is_known_is_read(rig: &mut Rig) -> anyhow::Result<()> {
     let node = format!("spec:\n  nodeName: {}", machine_name(SURVIVOR));
     rig.apply(&CLIENT.replace("spec:", &node))?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
+    rig.kubectl.run(&["cordon", &machine_name(SURVIVOR)])?;
+    rig.apply(WEB)?;
+    rig.kubectl.run(&["rollout", "status", "deployment/web", POD_LIMIT])?;
+    rig.kubectl.run(&["uncordon", &machine_name(SURVIVOR)])?;
     ensure!(rig.write(SURVIVOR, "before")?, "it is not written");
     for machine in LOST {
         rig.cluster.inject(&Fault::PowerOff(machine))?;
@@ -61,6 +80,21 @@ fn one_command_makes_it_writable(rig: &mut Rig) -> anyhow::Result<()> {
     ensure!(there.contains("before"), "{there:?}");
     let still = rig.exec(&["hostname"])?;
     ensure!(still.trim() == "client", "{still}");
+    Ok(())
+}
+
+fn pods_of_the_lost_are_replaced(rig: &mut Rig) -> anyhow::Result<()> {
+    let selector =
+        format!("--field-selector=spec.nodeName={},status.phase=Running", machine_name(SURVIVOR));
+    rig.until("web to run on the survivor", |rig| {
+        let pods = rig.kubectl.run(&["get", "pods", "-l", "app=web", &selector, "-o", "name"])?;
+        Ok(pods.contains("web").then_some(()))
+    })?;
+    for name in LOST.map(machine_name) {
+        let trouble = format!("trouble/node.{name}");
+        let text = rig.kubectl.run(&["get", "-n", "kube-system", &trouble, "-o", "json"])?;
+        ensure!(text.contains("was declared lost") && !text.contains("voter"), "{text}");
+    }
     Ok(())
 }
 

@@ -72,6 +72,22 @@ fn unreachable_node_is_classified_as_voter_worker_or_upgrading() {
 }
 
 #[test]
+fn machine_outside_the_raft_membership_is_not_called_a_voter() {
+    let mut world = Fixture::new(0);
+    let voters = ["n1".to_owned()];
+    let mut ready = condition("Ready", "Unknown", "");
+    for (reason, cause, next) in [
+        ("NodeStatusUnknown", "receives no heartbeats", "kubectl delete node n2"),
+        ("DeclaredLost", "Node n2 was declared lost", "kubectl delete node/n2 machine/n2"),
+    ] {
+        ready["reason"] = json!(reason);
+        world.node("n2", &json!({}), std::slice::from_ref(&ready));
+        let context = DiagnosisContext { voters: Some(&voters), ..world.look() };
+        says(&context.at("kube-system", "node.n2").expect("found"), Reason::NodeDown, cause, next);
+    }
+}
+
+#[test]
 fn leaderless_cluster_reports_nothing_as_healthy() {
     let world = Fixture::with(ready());
     let look =

@@ -33,6 +33,9 @@
 //!   passed.
 //! - A node that no voter has heard from since the voters started is *late*: it is probably still booting after a cold
 //!   start, and keeps all its pods for longer.
+//! - A *lost* node is one that a quorum recovery has left out. Its silence is no sign of the leader's own fault, so it is
+//!   dead after one timeout even in a storm, and is never late. The eviction and failover delays still apply. Its first
+//!   heartbeat makes it an ordinary node again.
 //! - A previous leader's assessment is read from the Node, and holds until the node is heard from.
 
 use std::collections::btree_map::Entry;
@@ -111,6 +114,8 @@ pub struct NodeAssessment {
     /// Whether the node has been dead for [`Timings::failover_delay`] beyond the eviction delay, so that its replicated
     /// volumes may fail over.
     pub is_failover_due: bool,
+    /// Whether a quorum recovery has left the node out, and it has sent no heartbeat since.
+    pub is_lost: bool,
     /// The time, on the leader's monotonic clock, since which the node has had each `NoExecute` taint, by key.
     pub tainted: BTreeMap<String, Duration>,
 }
@@ -134,6 +139,7 @@ struct NodeEntry {
     long_unready: bool,
     evicts: Option<EvictionClass>,
     is_failover_due: bool,
+    is_lost: bool,
     tainted: BTreeMap<String, Duration>,
 }
 
@@ -176,6 +182,13 @@ impl NodeHealth {
     #[must_use]
     pub fn with_late_nodes(self, late: BTreeSet<String>) -> Self {
         Self { late, ..self }
+    }
+
+    /// Records that a quorum recovery has left this node out.
+    pub fn mark_lost(&mut self, name: &str) {
+        if let Some(entry) = self.nodes.get_mut(name) {
+            entry.is_lost = true;
+        }
     }
 
     /// Sets the cluster's [`eviction_delays`]. They take effect at the next [`NodeHealth::reassess`].
@@ -288,9 +301,13 @@ impl NodeHealth {
                 .unready_since
                 .is_some_and(|at| now >= at.saturating_add(timings.not_ready_toleration));
             let stays_dead = liveness == Liveness::Dead && entry.liveness == Liveness::Dead;
-            let is_dead_for =
-                |span| pass.may_declare_dead && now.saturating_sub(entry.last_failure) >= span;
-            let may_be_booting = self.late.contains(name);
+            let is_lost = entry.is_lost
+                && entry.last_heartbeat.is_none()
+                && liveness != Liveness::Returning
+                && *name != self.leader_name;
+            let may_act = pass.may_declare_dead || pass.is_confirmed_lost(name, entry);
+            let is_dead_for = |span| may_act && now.saturating_sub(entry.last_failure) >= span;
+            let may_be_booting = self.late.contains(name) && !is_lost;
             let is_evicted = |(class, grace): &(EvictionClass, Duration)| {
                 grace.is_zero()
                     || (stays_dead && (entry.evicts >= Some(*class) || is_dead_for(*grace)))
@@ -305,11 +322,11 @@ impl NodeHealth {
             let given_up = stays_dead
                 && !may_be_booting
                 && (entry.is_failover_due || is_dead_for(failover_delay));
-            let flags = (long_unready, evicts, given_up);
+            let flags = (long_unready, evicts, given_up, is_lost);
             if liveness != entry.liveness
-                || flags != (entry.long_unready, entry.evicts, entry.is_failover_due)
+                || flags != (entry.long_unready, entry.evicts, entry.is_failover_due, entry.is_lost)
             {
-                (entry.long_unready, entry.evicts, entry.is_failover_due) = flags;
+                (entry.long_unready, entry.evicts, entry.is_failover_due, entry.is_lost) = flags;
                 entry.set_liveness(liveness, &timings, now);
                 changed.push(name.clone());
             }
@@ -327,6 +344,7 @@ impl NodeHealth {
             long_unready: entry.long_unready,
             evicts: entry.evicts,
             is_failover_due: entry.is_failover_due,
+            is_lost: entry.is_lost,
             tainted: entry.tainted.clone(),
         })
     }
@@ -427,6 +445,7 @@ impl NodeEntry {
             long_unready: false,
             evicts: None,
             is_failover_due: false,
+            is_lost: condition::is_lost(node),
             tainted: BTreeMap::new(),
         }
     }

@@ -172,6 +172,39 @@ fn unreachable_machine_is_not_reported_ready() {
 }
 
 #[test]
+fn pods_of_voters_lost_in_a_quorum_recovery_are_replaced() {
+    let mut cluster = led(3);
+    for name in ["n1", "n2", "n3"] {
+        cluster.put(json!({
+            "apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": name},
+            "spec": {"identityKey": name}, "status": {"voter": true},
+        }));
+    }
+    cluster.put(objects::deployment("web", 6, "image:1"));
+    cluster.settle_for(FIVE);
+    cluster.silence("n2", true);
+    cluster.silence("n3", true);
+    cluster.settle_for(FIVE * 2);
+    assert!(pods_on(&cluster, "n1").len() < 6, "without a recovery, the pods stay");
+
+    cluster.recover("n1");
+    cluster.settle_for(FIVE);
+    assert_eq!((pods_on(&cluster, "n1").len(), serving(&cluster)), (6, 6));
+    // A later leader reads the loss from the Node.
+    cluster.lead("n1");
+    cluster.settle_for(FIVE);
+    assert_eq!(ready(&cluster, "n2").1, "DeclaredLost");
+    assert_at_rest(&cluster);
+
+    cluster.silence("n2", false);
+    cluster.settle_for(FIVE);
+    assert_eq!((ready(&cluster, "n2").0.as_str(), taints(&cluster, "n2")), ("True", vec![]));
+    cluster.silence("n2", true);
+    cluster.settle_for(FIVE);
+    assert_eq!(ready(&cluster, "n2").1, "NodeStatusUnknown");
+}
+
+#[test]
 fn endpoints_of_a_dead_node_leave_the_service() {
     let mut cluster = led(3);
     cluster.put(objects::service("web", "web"));

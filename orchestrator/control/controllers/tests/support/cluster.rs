@@ -92,6 +92,12 @@ impl Cluster {
         self.step(Input::Woken);
     }
 
+    /// Starts a new leader on node `me`, as the only Raft member after a quorum recovery. Its identity key is its name.
+    pub fn recover(&mut self, me: &str) {
+        self.lead(me);
+        self.driver.mark_lost_voters(&[me.to_owned()].into());
+    }
+
     /// Stops or resumes a node's heartbeats and pod processing.
     pub fn silence(&mut self, node: &str, silent: bool) {
         self.nodes.silence(node, silent);

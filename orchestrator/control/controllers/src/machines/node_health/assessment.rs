@@ -51,6 +51,9 @@ impl AssessmentPass<'_> {
     /// Computes a node's new liveness state.
     pub(super) fn assess_liveness(&self, name: &str, entry: &NodeEntry) -> Liveness {
         match entry.liveness {
+            Liveness::Alive | Liveness::Suspect if self.is_confirmed_lost(name, entry) => {
+                Liveness::Dead
+            }
             Liveness::Alive if !self.is_silent(name, entry) => Liveness::Alive,
             Liveness::Alive if self.is_mass_outage => Liveness::Suspect,
             Liveness::Alive if self.may_declare_dead => Liveness::Dead,
@@ -66,6 +69,11 @@ impl AssessmentPass<'_> {
             Liveness::Returning if self.has_passed_probation(name, entry) => Liveness::Alive,
             Liveness::Returning => Liveness::Returning,
         }
+    }
+
+    /// Whether a quorum recovery has left the node out, and it is indeed silent.
+    pub(super) fn is_confirmed_lost(&self, name: &str, entry: &NodeEntry) -> bool {
+        entry.is_lost && self.is_silent(name, entry)
     }
 
     fn has_passed_probation(&self, name: &str, entry: &NodeEntry) -> bool {

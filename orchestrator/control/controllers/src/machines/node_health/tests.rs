@@ -6,7 +6,7 @@ use std::time::Duration;
 use podium_types::k8s::api::core::v1::{Node, NodeCondition, NodeSpec, NodeStatus, Taint};
 use proptest::prelude::*;
 
-use super::{Liveness, NodeHealth, PeerTracker, Timings};
+use super::{EvictionClass, Liveness, NodeHealth, PeerTracker, Timings};
 use crate::machines::node_lifecycle::taint::UNREACHABLE;
 
 /// [`Timings::heartbeat_interval`] in milliseconds.
@@ -489,4 +489,60 @@ fn late_node_keeps_its_pods_after_a_cold_start() {
         assert_eq!(is_protected, [now < 50_000, now < 300_000, now < 3_500], "at {now} ms");
         assert_eq!(health.assessment("broken").unwrap().is_failover_due, now >= 300_000);
     }
+}
+
+/// Starts a term on n0 in which no other node has been heard from, and n1 and n2 are lost.
+fn health_after_recovery(others: &[&str]) -> NodeHealth {
+    let late = others.iter().map(|name| (*name).to_owned()).collect();
+    let mut health = NodeHealth::new(Timings::default(), "n0", ms(0)).with_late_nodes(late);
+    for name in ["n0"].iter().chain(others) {
+        health.observe(name, Some(&node(name, "True", false)), ms(0));
+    }
+    health.mark_lost("n1");
+    health.mark_lost("n2");
+    health
+}
+
+#[test]
+fn lost_nodes_are_dead_in_a_storm_and_keep_the_delays_of_their_volumes() {
+    let mut health = health_after_recovery(&["n1", "n2", "w1", "w2"]);
+    health.set_eviction_delays(super::EvictionDelays {
+        stateless: ms(0),
+        ..super::EvictionDelays::uniform(ms(30_000))
+    });
+    for now in (0..40_000).step_by(250) {
+        health.reassess(ms(now));
+        let lost = health.assessment("n1").unwrap();
+        let evicts = |class| lost.liveness == Liveness::Dead && lost.evicts >= Some(class);
+        assert_eq!(
+            (
+                evicts(EvictionClass::Stateless),
+                evicts(EvictionClass::Stateful),
+                lost.is_failover_due
+            ),
+            (now >= 3_500, now >= 30_000, now >= 33_000),
+            "at {now} ms"
+        );
+        assert_ne!(health.assessment("w1").unwrap().liveness, Liveness::Dead, "at {now} ms");
+    }
+}
+
+#[test]
+fn lost_node_that_sends_heartbeats_is_an_ordinary_node() {
+    let mut health = health_after_recovery(&["n1", "n2"]);
+    for now in (0..20_000).step_by(250) {
+        for (name, start) in [("n1", 3_000), ("n2", 10_000)] {
+            if now >= start {
+                let peer_contact_ages = BTreeMap::new();
+                let beat = super::Heartbeat { from: name.into(), ready: true, peer_contact_ages };
+                health.record_heartbeat(beat, ms(now));
+            }
+        }
+        health.reassess(ms(now));
+        let [running, returning] = ["n1", "n2"].map(|name| health.assessment(name).unwrap());
+        assert_eq!((running.liveness, running.is_lost), (Liveness::Alive, now < 3_000));
+        let is_dead = returning.liveness == Liveness::Dead;
+        assert_eq!((is_dead, returning.is_lost), ((3_500..10_000).contains(&now), now < 10_000));
+    }
+    assert_eq!(health.assessment("n2").unwrap().liveness, Liveness::Alive);
 }

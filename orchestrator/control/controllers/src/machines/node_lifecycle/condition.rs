@@ -14,6 +14,9 @@ use podium_types::Step;
 const SELF_REPORTED: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
 const REASON: &str = "NodeStatusUnknown";
 const MESSAGE: &str = "Kubelet stopped posting node status.";
+/// The reason for a node that a quorum recovery has left out. Later leaders and `podium why` read it.
+const LOST_REASON: &str = "DeclaredLost";
+const LOST_MESSAGE: &str = "The cluster's quorum was recovered without this machine.";
 
 /// Returns the node's condition of type `kind`.
 #[must_use]
@@ -33,6 +36,13 @@ pub fn is(node: &Node, kind: &str, status: &str) -> bool {
     find(node, kind).is_some_and(|condition| condition.status == status)
 }
 
+/// Whether a leader has recorded that a quorum recovery left the node out. The node's return ends that.
+pub(crate) fn is_lost(node: &Node) -> bool {
+    ready(node).is_some_and(|ready| {
+        ready.status == "Unknown" && ready.reason.as_deref() == Some(LOST_REASON)
+    })
+}
+
 /// The step that aligns the conditions with the health assessment, if they differ.
 pub(super) fn reconcile(
     key: &ObjectKey,
@@ -43,8 +53,10 @@ pub(super) fn reconcile(
     let assessment = assessment?;
     let mut conditions =
         node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+    let cause = if assessment.is_lost { (LOST_REASON, LOST_MESSAGE) } else { (REASON, MESSAGE) };
+    let is_recorded = is(node, "Ready", "Unknown") && is_lost(node) == assessment.is_lost;
     match assessment.liveness {
-        Liveness::Dead | Liveness::Suspect if is(node, "Ready", "Unknown") => return None,
+        Liveness::Dead | Liveness::Suspect if is_recorded => return None,
         Liveness::Dead | Liveness::Suspect => {
             if ready(node).is_none() {
                 conditions
@@ -53,7 +65,7 @@ pub(super) fn reconcile(
             conditions
                 .iter_mut()
                 .filter(|condition| SELF_REPORTED.contains(&condition.type_.as_str()))
-                .for_each(|condition| set(condition, "Unknown", (REASON, MESSAGE), now));
+                .for_each(|condition| set(condition, "Unknown", cause, now));
         }
         Liveness::Alive | Liveness::Returning if !is(node, "Ready", "Unknown") => return None,
         // The node restores its other conditions itself.

@@ -50,7 +50,7 @@ pub fn list_candidates(cache: &Cache) -> Vec<VoterCandidate> {
         let node = node_info.and_then(|node_info| node_info.node.as_deref());
         let is_alive = cache
             .assessment(&key.name)
-            .is_none_or(|assessment| assessment.liveness == Liveness::Alive);
+            .is_none_or(|assessment| assessment.liveness == Liveness::Alive && !assessment.is_lost);
         Some(VoterCandidate {
             name: key.name.clone(),
             key: identity,
