@@ -94,13 +94,22 @@ impl Credentials {
 
     /// Replaces the admin key, including in the directory's machine configs, and returns the changed files. The
     /// previous key is kept as `admin.key.old`, for machines that roll back to a version that only accepts the key in
-    /// its config. The key file stays intact if a write fails.
+    /// its config. Earlier ones become `admin.key.old.N`, because the original of a restored cluster may still need
+    /// them. The key file stays intact if a write fails.
     pub fn replace_key(&self, new: &NewKey) -> anyhow::Result<Vec<PathBuf>> {
         let old_key_pem = self.key_pem()?;
         let old_public_key = encode_public_key(&old_key_pem)?;
         let new_public_key = encode_public_key(&new.key_pem)?;
+        let old_key_file = self.folder.join("admin.key.old");
+        if old_key_file.exists() {
+            let mut paths =
+                (1..).map(|number| old_key_file.with_added_extension(format!("{number}")));
+            let free_path = paths.find(|path| !path.exists()).context("no free name")?;
+            std::fs::rename(&old_key_file, &free_path)
+                .with_context(|| free_path.display().to_string())?;
+        }
         let mut files = vec![
-            (self.folder.join("admin.key.old"), old_key_pem),
+            (old_key_file, old_key_pem),
             (self.key_file(), new.key_pem.clone()),
             (self.certificate_file(), new.administrator_pem()?),
         ];
@@ -305,6 +314,19 @@ mod tests {
         assert!(config() != before && config() == read(&file).expect("a config"));
         std::fs::write(credentials.certificate_file(), &old).expect("written");
         assert_ne!(credentials.certificate_pem().expect("a certificate"), old);
+    }
+
+    #[test]
+    fn key_rotations_keep_every_previous_key() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let credentials = Credentials::create(folder.path()).expect("create");
+        let names = ["admin.key.old.1", "admin.key.old.2", "admin.key.old"];
+        let previous_keys = names.map(|_| {
+            let previous = credentials.key_pem().expect("a key");
+            credentials.replace_key(&NewKey::make().expect("a key")).expect("replaced");
+            previous
+        });
+        assert_eq!(names.map(|name| read(&folder.path().join(name)).expect(name)), previous_keys);
     }
 
     #[test]

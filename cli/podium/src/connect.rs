@@ -212,7 +212,7 @@ impl SecretsDir {
         Api::new(context)
     }
 
-    fn folder(&self, dir: &Path) -> PathBuf {
+    pub(crate) fn folder(&self, dir: &Path) -> PathBuf {
         self.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(self.name()))
     }
 }

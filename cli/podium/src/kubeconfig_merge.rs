@@ -4,6 +4,8 @@
 //! entries, the file mode and symlinks are preserved; comments are lost, as with kubectl. The file is replaced
 //! atomically under kubectl's lock.
 //!
+//! The file may have the only valid admin key, which [`stored_key`] protects.
+//!
 //! A local cluster records the files that it was merged into, and `up` and `down` change only those.
 
 use std::fs::{self, File};
@@ -18,6 +20,8 @@ use podium_local_cluster::layout::Layout;
 use serde_json::{Value, json};
 
 use crate::progress;
+
+pub(crate) mod stored_key;
 
 const LISTS: [&str; 2] = ["clusters", "users"];
 /// The kubeconfig field with a cluster's CA bundle.
@@ -52,7 +56,8 @@ pub(crate) fn choose_file(named: Option<&Path>, dir: &Path) -> anyhow::Result<Pa
 }
 
 /// Adds a cluster to the kubeconfig `file`, makes it the current context, and returns the context name. For a local
-/// cluster (`rig`), the file is also recorded, so that its entry can be updated or removed later.
+/// cluster (`rig`), the file is also recorded, so that its entry can be updated or removed later. `context` comes
+/// from [`stored_key::choose`].
 pub(crate) fn add(file: &Path, context: &Context, rig: Option<&Layout>) -> anyhow::Result<String> {
     let mut name = String::new();
     if let Some(rig) = rig
@@ -63,7 +68,7 @@ pub(crate) fn add(file: &Path, context: &Context, rig: Option<&Layout>) -> anyho
     }
     let context = if rig.is_some() { as_rig(context) } else { context.clone() };
     edit(file, |config| {
-        name = insert_context(config, &context)?;
+        name = insert_context(file, config, &context)?;
         config["current-context"] = json!(name);
         Ok(())
     })?;
@@ -81,9 +86,11 @@ pub(crate) fn describe_merge(file: &Path, context: &str) -> String {
     format!("{} has the context {context}, and it is the current one", file.display())
 }
 
-/// Removes a cluster and returns whether it was present.
-pub(crate) fn remove(file: &Path, cluster: &str) -> anyhow::Result<bool> {
+/// Removes a cluster and returns whether it was present. Its key is backed up, unless it is `saved_key`, which exists
+/// elsewhere.
+pub(crate) fn remove(file: &Path, cluster: &str, saved_key: Option<&str>) -> anyhow::Result<bool> {
     let take = |config: &mut Value| {
+        stored_key::back_up(file, config, cluster, saved_key)?;
         remove_entries(config, &format_entry_name(cluster));
         Ok(())
     };
@@ -92,13 +99,16 @@ pub(crate) fn remove(file: &Path, cluster: &str) -> anyhow::Result<bool> {
 
 /// Updates a restarted local cluster's port in the files that still contain it.
 pub(crate) fn renew(rig: &Layout) -> anyhow::Result<()> {
-    edit_merged_files(rig, |config, context| insert_context(config, &as_rig(context)).map(drop))
-        .map(drop)
+    let update = |file: &Path, config: &mut Value, context: &Context| {
+        let context = stored_key::choose(file, context, stored_key::verify)?;
+        insert_context(file, config, &as_rig(&context)).map(drop)
+    };
+    edit_merged_files(rig, update).map(drop)
 }
 
 /// Removes a local cluster from all files that contain it, and returns them.
 pub(crate) fn forget(rig: &Layout) -> anyhow::Result<Vec<PathBuf>> {
-    edit_merged_files(rig, |config, context| {
+    edit_merged_files(rig, |_, config, context| {
         remove_entries(config, &format_entry_name(&context.name));
         Ok(())
     })
@@ -231,7 +241,7 @@ pub(crate) fn read_local_context(rig: &Layout) -> anyhow::Result<Context> {
 /// Edits each recorded file whose entry still belongs to the local cluster, and returns the changed files.
 fn edit_merged_files(
     rig: &Layout,
-    change: fn(&mut Value, &Context) -> anyhow::Result<()>,
+    change: fn(&Path, &mut Value, &Context) -> anyhow::Result<()>,
 ) -> anyhow::Result<Vec<PathBuf>> {
     let mut changed = Vec::new();
     for file in list_merged_files(rig).into_iter().filter(|file| file.exists()) {
@@ -240,7 +250,7 @@ fn edit_merged_files(
             let stored = find_cluster(config, &format_entry_name(rig.name()));
             let is_same_cluster =
                 stored.is_some_and(|cluster| shares_root(cluster, &context.cluster));
-            if is_same_cluster { change(config, &context) } else { Ok(()) }
+            if is_same_cluster { change(&file, config, &context) } else { Ok(()) }
         };
         if edit(&file, change_own_entry)? {
             changed.push(file);
@@ -283,7 +293,7 @@ fn as_rig(context: &Context) -> Context {
 
 /// Inserts the context and returns its name. A different cluster of that name is overwritten only if it is local,
 /// because the file may hold the last copy of its key.
-fn insert_context(config: &mut Value, context: &Context) -> anyhow::Result<String> {
+fn insert_context(file: &Path, config: &mut Value, context: &Context) -> anyhow::Result<String> {
     let name = format_entry_name(&context.name);
     let may_overwrite = |stored: &Value| is_rig(stored) || shares_root(stored, &context.cluster);
     ensure!(
@@ -292,6 +302,7 @@ fn insert_context(config: &mut Value, context: &Context) -> anyhow::Result<Strin
          --name {}`; if its CA was replaced, run `podium key rotate kubeconfig` with these options",
         context.name
     );
+    stored_key::back_up(file, config, &context.name, read_key(&context.user).as_deref())?;
     let new = context.document(&name, &name);
     for list in LISTS {
         let mut items = config[list].as_array().cloned().unwrap_or_default();
@@ -377,9 +388,8 @@ fn serialize(config: &Value, as_json: bool) -> String {
 /// Replaces a file atomically and durably. A new file is readable only by its owner.
 fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
     let file = file.canonicalize().unwrap_or_else(|_| file.to_owned());
-    let mut new = tempfile::NamedTempFile::new_in(
-        file.parent().context("the kubeconfig path has no parent directory")?,
-    )?;
+    let directory = file.parent().context("the kubeconfig path has no parent directory")?;
+    let mut new = tempfile::NamedTempFile::new_in(directory)?;
     new.write_all(text.as_bytes())?;
     if let Ok(old) = fs::metadata(&file) {
         // Preserve the owner under sudo. Other users cannot chown, and do not need to.
@@ -387,7 +397,9 @@ fn replace(file: &Path, text: &str) -> anyhow::Result<()> {
         new.as_file().set_permissions(old.permissions())?;
     }
     new.as_file().sync_all()?;
-    Ok(new.persist(&file).map(drop)?)
+    new.persist(&file)?;
+    // A rotation revokes the old key next.
+    Ok(File::open(directory)?.sync_all()?)
 }
 
 /// kubectl's `<file>.lock`, which exists during a write.

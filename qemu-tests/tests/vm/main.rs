@@ -4,6 +4,7 @@
 //! [`smoke`], unless they are also in a module named `extended`. `make test-full` runs all except [`suites`].
 
 mod add_ons;
+mod admin_key;
 mod binary_size;
 mod boot;
 mod boot_slots;

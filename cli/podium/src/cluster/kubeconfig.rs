@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use podium_client::credentials::Credentials;
+use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::Context;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -11,8 +13,8 @@ use serde_json::json;
 
 use super::objects::{Machine, Metadata, list_machines};
 use crate::connect::{Api, PORT, SecretsDir};
-use crate::kubeconfig_merge;
-use crate::output;
+use crate::kubeconfig_merge::{self, stored_key};
+use crate::{output, progress};
 
 const ANNOUNCEMENTS: &str = "/apis/podium.dev/v1/announcements";
 
@@ -53,23 +55,40 @@ struct AnnouncementSpec {
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = options.secrets.name();
     if !options.merge && !options.remove {
-        let config = build_portable_context(&options.secrets.api(dir)?).document(name, "admin");
+        let api = options.secrets.api(dir)?;
+        warn_if_refused(api.context());
+        let config = build_portable_context(&api).document(name, "admin");
         return output::print_result(&config, format!("{config:#}"));
     }
     let file = kubeconfig_merge::choose_file(options.kubeconfig.as_deref(), dir)?;
     let path = file.display().to_string();
     if options.remove {
-        let removed = kubeconfig_merge::remove(&file, name)?;
+        let credentials = Credentials::open(&options.secrets.folder(dir));
+        let saved_key = credentials.and_then(|credentials| credentials.key_pem()).ok();
+        let removed = kubeconfig_merge::remove(&file, name, saved_key.as_deref())?;
         let outcome = if removed { "was removed from" } else { "was not in" };
         let result = json!({"kubeconfig": path, "removed": removed});
         return output::print_result(&result, format!("cluster {name} {outcome} {path}"));
     }
-    let context = build_portable_context(&options.secrets.api(dir)?);
+    let offered = options.secrets.api(dir)?;
+    let chosen = stored_key::choose(&file, offered.context(), stored_key::verify)?;
+    warn_if_refused(&chosen);
+    let context = build_portable_context(&Api::new(chosen)?);
     let context = kubeconfig_merge::add(&file, &context, options.secrets.rig(dir).as_ref())?;
     output::print_result(
         &json!({"kubeconfig": path, "context": context}),
         kubeconfig_merge::describe_merge(&file, &context),
     )
+}
+
+fn warn_if_refused(context: &Context) {
+    let is_refusal = |error| ExitReason::of(&error) == ExitReason::Denied;
+    if stored_key::verify(context).is_err_and(is_refusal) {
+        progress::note(format!(
+            "podium: warning: cluster {} refuses this admin key, which a rotation may have revoked",
+            context.name
+        ));
+    }
 }
 
 /// Returns the context of `api` with additional server addresses.

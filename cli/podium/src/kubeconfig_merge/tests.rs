@@ -1,5 +1,8 @@
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 
+use podium_client::credentials::NewKey;
+use podium_client::exit::ExitReason;
+
 use super::*;
 
 const THEIRS: &str = "\
@@ -47,8 +50,8 @@ fn merge_preserves_other_entries_mode_and_symlink() {
     assert_eq!(kubeconfig::read(std::slice::from_ref(&link), None).expect("read"), context);
     assert_eq!(content(&real)["users"].as_array().map(Vec::len), Some(2));
     assert!(!fs::read_to_string(&real).expect("a file").starts_with('{'), "YAML stays YAML");
-    assert!(remove(&link, "demo").expect("removed"));
-    assert!(!remove(&link, "demo").expect("not there"));
+    assert!(remove(&link, "demo", read_key(&context.user).as_deref()).expect("removed"));
+    assert!(!remove(&link, "demo", None).expect("not there"));
     let mut expected = parse(THEIRS).expect("a kubeconfig");
     expected["current-context"] = json!("");
     assert_eq!(content(&real), expected);
@@ -66,7 +69,7 @@ fn context_uses_cluster_name_unless_taken() {
     assert_eq!(add(&file, &context, None).expect("merged"), "demo");
     let work = Context { name: "work".to_owned(), ..context };
     assert_eq!(add(&file, &work, None).expect("merged"), "podium-work");
-    remove(&file, "work").expect("removed");
+    remove(&file, "work", None).expect("removed");
     assert_eq!(content(&file)["contexts"][0], parse(THEIRS).expect("a kubeconfig")["contexts"][0]);
 }
 
@@ -157,4 +160,61 @@ fn rotation_updates_only_matching_ca_and_key() {
     let read = |name| kubeconfig::read(&files, Some(name)).expect("read");
     assert_eq!((read("demo"), read("other")), (new, other));
     add(&files[0], &old, None).expect("it is known as the same cluster");
+}
+
+fn with_key(key: &str) -> Context {
+    Context { user: kubeconfig::user("certificate", key), ..demo("https://10.0.2.11:6443", "one") }
+}
+
+#[test]
+fn stored_key_is_replaced_only_by_a_verified_one() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("config");
+    let choose = |offered: &str, accepted: &[&str], failure: ExitReason| {
+        let verify = |context: &Context| {
+            let key = read_key(&context.user).expect("a key");
+            if accepted.contains(&key.as_str()) { Ok(()) } else { Err(failure.because("no")) }
+        };
+        stored_key::choose(&file, &with_key(offered), verify).ok()
+    };
+    assert_eq!(choose("first", &[], ExitReason::Trouble), Some(with_key("first")));
+    add(&file, &with_key("stored"), None).expect("merged");
+    for failure in [ExitReason::Denied, ExitReason::Unreachable, ExitReason::Trouble] {
+        assert_eq!(choose("stored", &[], failure), Some(with_key("stored")));
+        assert_eq!(choose("other", &["other"], failure), Some(with_key("other")));
+        assert_eq!(choose("other", &["stored"], failure), Some(with_key("stored")));
+        assert_eq!(choose("other", &[], failure), None);
+    }
+}
+
+#[test]
+fn replaced_and_removed_keys_are_backed_up() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("config");
+    for key in ["first", "first", "second"] {
+        add(&file, &with_key(key), None).expect("merged");
+    }
+    remove(&file, "demo", Some("first")).expect("removed");
+    for (name, key) in [("config.podium-demo.1", "first"), ("config.podium-demo.2", "second")] {
+        let backup = folder.path().join(name);
+        assert_eq!(mode(&backup), 0o600);
+        assert_eq!(kubeconfig::read(&[backup], None).expect("read"), with_key(key));
+    }
+    assert_eq!(fs::read_dir(folder.path()).expect("a folder").count(), 3);
+}
+
+#[test]
+fn only_other_admin_keys_of_the_cluster_are_stale() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let admin = |authority: &str| {
+        let key = NewKey::make().expect("a key");
+        let user = kubeconfig::user(&key.administrator_pem().expect("signed"), &key.key_pem);
+        Context { user, ..demo("https://10.0.2.11:6443", authority) }
+    };
+    let contexts = [admin("one"), admin("one"), admin("two"), with_key("a user's key")];
+    let files = ["valid", "stale", "other", "user"].map(|name| folder.path().join(name));
+    for (index, (file, context)) in files.iter().zip(contexts.clone()).enumerate() {
+        add(file, &Context { name: format!("c{index}"), ..context }, None).expect("merged");
+    }
+    assert_eq!(stored_key::list_stale_files(&files, &contexts[0]), files[1..2]);
 }

@@ -23,6 +23,7 @@ use crate::cluster::load_image::Archives;
 use crate::confirm::Confirmation;
 use crate::connect::SecretsDir;
 use crate::kubeconfig_merge;
+use crate::kubeconfig_merge::stored_key;
 use crate::rig::control::{self, Connection, Event, Request};
 use crate::rig::hardware::Hardware;
 use crate::rig::network::{Access, Network};
@@ -322,12 +323,10 @@ pub(crate) fn start(
     loaded.with_context(|| format!("cluster {name} is up, but loading its images failed"))?;
     let summary = if should_merge {
         let file = kubeconfig_merge::choose_file(None, dir)?;
-        let context = kubeconfig_merge::add(
-            &file,
-            &kubeconfig_merge::read_local_context(layout)?,
-            Some(layout),
-        )
-        .with_context(|| format!("cluster {name} is up, but merging its kubeconfig failed"))?;
+        let offered = kubeconfig_merge::read_local_context(layout)?;
+        let context = stored_key::choose(&file, &offered, stored_key::verify)
+            .and_then(|chosen| kubeconfig_merge::add(&file, &chosen, Some(layout)))
+            .with_context(|| format!("cluster {name} is up, but merging its kubeconfig failed"))?;
         kubeconfig_merge::describe_merge(&file, &context)
     } else {
         format!(

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use podium_client::credentials::{Credentials, compute_fingerprint};
+use podium_client::https::cluster_authority;
 
 use super::key_status::KeyStatus;
 use crate::connect::{Api, ClusterArgs};
@@ -12,7 +13,9 @@ use crate::progress;
 
 pub(super) struct CredentialFiles {
     pub(super) kubeconfigs: Vec<PathBuf>,
-    directory: PathBuf,
+    /// The selected credentials directory, and those of the kubeconfigs. A local cluster regenerates its kubeconfig from
+    /// the key beside it.
+    directories: BTreeSet<PathBuf>,
     /// Locks on the directories, because the files are replaced. They end with the process.
     _locks: Vec<File>,
 }
@@ -29,8 +32,8 @@ impl CredentialFiles {
         let parents: BTreeSet<PathBuf> =
             existing.filter_map(|file| file.parent().map(Path::to_owned)).collect();
         let mut locks = Vec::new();
-        for parent in parents {
-            let lock = || File::open(&parent).and_then(|file| file.lock().map(|()| file));
+        for parent in &parents {
+            let lock = || File::open(parent).and_then(|file| file.lock().map(|()| file));
             match progress::during("waiting for another key rotation", lock) {
                 Ok(lock) => locks.push(lock),
                 // NFS cannot lock a directory.
@@ -40,15 +43,21 @@ impl CredentialFiles {
                 )),
             }
         }
-        Ok((Self { kubeconfigs, directory, _locks: locks }, cluster.api(dir)?))
+        let mut directories = parents;
+        directories.extend(directory.canonicalize());
+        Ok((Self { kubeconfigs, directories, _locks: locks }, cluster.api(dir)?))
     }
 
-    /// Opens the credentials directory, if it has one of the cluster's admin keys.
-    pub(super) fn open_credentials(&self, keys: &KeyStatus) -> anyhow::Result<Option<Credentials>> {
-        let key = std::fs::read_to_string(self.directory.join("admin.key"));
-        key.is_ok_and(|pem| is_admin_key(keys, &pem))
-            .then(|| Credentials::open(&self.directory))
-            .transpose()
+    /// Opens the credentials directories of this cluster: those with one of its admin keys, and those that have missed a
+    /// rotation but have its token.
+    pub(super) fn open_credentials(&self, api: &Api, keys: &KeyStatus) -> Vec<Credentials> {
+        let is_of_cluster = |credentials: &Credentials| {
+            let has_token = |address| cluster_authority(address, credentials.token()).is_ok();
+            credentials.key_pem().is_ok_and(|pem| is_admin_key(keys, &pem))
+                || api.addresses().any(has_token)
+        };
+        let all = self.directories.iter().filter_map(|directory| Credentials::open(directory).ok());
+        all.filter(is_of_cluster).collect()
     }
 }
 

@@ -264,7 +264,9 @@ fn perform(
             send_command(&api, "authority?now=true")?;
             (api, _) = renew(&api, &files.kubeconfigs)?;
             send_command(&api, "tokens?now=true")?;
-            (api, _) = admin::replace_key(&api, files, None)?;
+            let copies;
+            (api, copies) = admin::replace_key(&api, files, None)?;
+            progress::note(copies.describe().trim_end());
             // Set the backup key again: until now, the stolen credentials could have replaced it.
             set_backup_key(&api, state, BACK_UP_LATER)?;
         }
@@ -289,8 +291,8 @@ fn replace_config_tokens(
 ) -> anyhow::Result<()> {
     progress::note("replacing cluster.token and cluster.voterToken");
     let Progress { token, voter_token, tasks, .. } = state;
-    let credentials = files.open_credentials(&read_keys(api)?)?;
-    if let Some(credentials) = &credentials {
+    let directories = files.open_credentials(api, &read_keys(api)?);
+    for credentials in &directories {
         credentials.save_next_token(token)?;
     }
     let text =
@@ -302,9 +304,11 @@ fn replace_config_tokens(
             absent.join(", ")
         ));
     }
-    match credentials {
-        Some(credentials) => credentials.replace_tokens(token, voter_token)?,
-        None => tasks.push("Copy cluster.token from `podium machine config NAME` into your `token` file and saved configs.".to_owned()),
+    for credentials in &directories {
+        credentials.replace_tokens(token, voter_token)?;
+    }
+    if directories.is_empty() {
+        tasks.push("Copy cluster.token from `podium machine config NAME` into your `token` file and saved configs.".to_owned());
     }
     // The saved progress no longer needs these secrets.
     token.clear();
