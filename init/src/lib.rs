@@ -11,6 +11,7 @@
 //! - [`sealing`]: key derivation for an encrypted STATE.
 //! - [`heap`]: allocator tuning for `node`.
 //! - [`host_files`]: the files and directories that add-ons expect on a node.
+//! - [`hostname`]: the conversion of a name from DHCP to a valid node name.
 //! - [`log_filter`]: the log filter of `node`, set on the kernel command line.
 //! - [`native`]: machines that run in namespaces on a host's kernel.
 //! - [`os_image`]: OS image metadata, readable without booting the image.
@@ -36,6 +37,7 @@ pub mod hardware;
 #[cfg(target_os = "linux")]
 pub mod heap;
 pub mod host_files;
+pub mod hostname;
 pub mod log_filter;
 pub mod log_line;
 pub mod maintenance;

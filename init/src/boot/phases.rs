@@ -24,7 +24,7 @@ use crate::mounts::{self, MountError};
 use crate::node_supervisor::Role;
 use crate::recorder_supervisor::{self, RecorderError};
 use crate::release::Release;
-use crate::settings::{self, clock, sysctl};
+use crate::settings::{clock, sysctl};
 
 /// A short summary of a phase's result, or its failure.
 pub(super) type Outcome = Result<String, PhaseError>;
@@ -280,7 +280,7 @@ pub(super) fn settle_slots(init: &mut Init) -> Outcome {
 
 pub(super) fn set_hostname(init: &mut Init) -> Outcome {
     let name = init.config.get().and_then(|config| config.machine.hostname.clone());
-    init.settings.set_hostname(&name.unwrap_or_else(settings::default_hostname))?;
+    init.settings.update_hostname(name.as_deref())?;
     Ok(init.settings.hostname.clone())
 }
 

@@ -24,8 +24,8 @@ pub(super) fn handle_reports(init: &mut Init) {
     }
 }
 
-/// Stores and broadcasts a new network status, and updates `resolv.conf`. Adopts the hostname from DHCP unless the
-/// config sets one.
+/// Stores and broadcasts a new network status, and updates `resolv.conf`. Updates the hostname, because DHCP or a
+/// new NIC may have supplied one.
 fn handle_network_status(init: &mut Init, status: NetworkStatus, dhcp_hostname: Option<String>) {
     if status.address() != init.network.status.address() {
         match status.address() {
@@ -36,12 +36,12 @@ fn handle_network_status(init: &mut Init, status: NetworkStatus, dhcp_hostname: 
         }
     }
     write_resolv_conf(&status);
-    let has_configured_hostname =
-        init.config.get().is_some_and(|config| config.machine.hostname.is_some());
-    if let Some(name) =
-        dhcp_hostname.filter(|name| !has_configured_hostname && *name != init.settings.hostname)
-    {
-        let _ = init.settings.set_hostname(&name);
+    if let Some(name) = dhcp_hostname {
+        init.settings.record_dhcp_hostname(&name);
+    }
+    let configured = init.config.get().and_then(|config| config.machine.hostname.as_deref());
+    if let Err(error) = init.settings.update_hostname(configured) {
+        warn(&format!("cannot set the hostname: {error}"));
     }
     init.network.status = status.clone();
     init.pin_nics();

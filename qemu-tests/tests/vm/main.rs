@@ -15,6 +15,7 @@ mod clients;
 mod consistency;
 mod crash_logs;
 mod devices;
+mod dhcp_servers;
 mod diagnosis;
 mod endpoint_draining;
 mod error_reporting;

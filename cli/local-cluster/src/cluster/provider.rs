@@ -15,6 +15,12 @@ impl Cluster {
         if self.native.is_some() { Provider::Native } else { Provider::Qemu }
     }
 
+    /// Returns the network namespace of the bridge `lan` between native machines, in which a test can run servers.
+    #[must_use]
+    pub fn bridge_namespace(&self) -> Option<std::path::PathBuf> {
+        self.native.as_ref().map(|host| host.network.namespace_path())
+    }
+
     /// One sentence for each feature that the provider lacks on this host.
     #[must_use]
     pub fn limitations(&self) -> &[String] {

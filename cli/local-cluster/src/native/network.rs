@@ -100,6 +100,11 @@ impl Network {
         })
     }
 
+    /// Returns a path by which other processes can enter the bridge's network namespace.
+    pub(crate) fn namespace_path(&self) -> std::path::PathBuf {
+        format!("/proc/{}/fd/{}", std::process::id(), self.namespace.as_raw_fd()).into()
+    }
+
     /// Takes QEMU's place at the ports of a running switch.
     pub(crate) fn start_relay(
         &self,

@@ -12,7 +12,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::future::BoxFuture;
-use podium_bootstrap::{BootstrapState, ClusterId, JoinResponse, MachineIdentity, MemberList};
+use podium_bootstrap::{
+    BootstrapState, ClusterId, Hello, JoinResponse, MachineIdentity, MemberList,
+};
 use podium_bootstrap::{FormationConfig, Host as _, StateFiles};
 use podium_control_plane::{RaftStore, StoreOptions};
 use podium_controllers::machines::node_health::Timings;
@@ -27,6 +29,7 @@ use tokio::sync::watch;
 
 use crate::bootstrap::{NodeBootstrap, NodeHost, PeerClient};
 use crate::identity::Identity;
+use crate::node_name::{self, NameSources, conflict};
 use crate::promotion::MembershipContext;
 
 /// File in the identity directory that caches peer addresses.
@@ -76,6 +79,8 @@ impl Options {
 pub struct DiscoveryConfig {
     /// This machine's name.
     pub name: String,
+    /// Whether the machine takes another name if a peer has the same one.
+    pub may_rename: bool,
     /// The cluster's token.
     pub token: Vec<u8>,
     /// The voter token, if this machine has it.
@@ -193,6 +198,18 @@ impl OpenedMachine {
         &self.identity
     }
 
+    /// Whether the machine has neither founded nor joined a cluster.
+    #[must_use]
+    pub fn is_blank(&self) -> bool {
+        self.bootstrap_state.cluster().is_none()
+    }
+
+    /// Chooses and persists the node name.
+    pub fn keep_name(&self, sources: NameSources<'_>) -> anyhow::Result<String> {
+        let key = self.identity.key.fingerprint();
+        node_name::keep(&self.directory, sources, &self.bootstrap_state, key)
+    }
+
     /// Waits for the store to stop unexpectedly, runs the shutdown hook and returns the reason.
     pub fn failure(&self) -> BoxFuture<'static, String> {
         let failure = self.store.failure();
@@ -207,7 +224,8 @@ impl OpenedMachine {
     }
 
     /// Discovers peers and returns once this machine is in a cluster. Starts the peer service, bootstraps or joins a
-    /// cluster, and then starts the background tasks of a worker or a Raft member.
+    /// cluster, and then starts the background tasks of a worker or a Raft member. After the error
+    /// [`node_name::Renamed`], the process must restart.
     pub async fn form_or_join(self, discovery: DiscoveryConfig) -> anyhow::Result<Cluster> {
         let Self {
             identity,
@@ -262,7 +280,7 @@ impl OpenedMachine {
         if may_found_alone {
             search_for_cluster(&others, pace, has_listed_peers).await;
         }
-        let bootstrap_state = bootstrap.form(&others).await?;
+        let bootstrap_state = form(&bootstrap, &others, discovery.may_rename, &directory).await?;
         let id = bootstrap_state.cluster().context("this machine is not in a cluster")?;
         podium_tasks::spawn(follow_addresses(Arc::downgrade(&peers), discovery.addresses));
         podium_tasks::spawn(save_hints(Arc::downgrade(&peers), hints));
@@ -309,6 +327,24 @@ impl OpenedMachine {
             membership,
             shutdown_hook,
         })
+    }
+}
+
+/// Bootstraps or joins a cluster, or stores a new name in `directory` if a peer has this machine's.
+async fn form(
+    bootstrap: &NodeBootstrap,
+    others: &PeerClient,
+    may_rename: bool,
+    directory: &Path,
+) -> anyhow::Result<BootstrapState> {
+    let Hello { machine, standing, .. } = bootstrap.first_hello();
+    let may_rename = may_rename && standing == BootstrapState::Blank { accepted: None };
+    tokio::select! {
+        biased;
+        () = conflict::wait(&others.peers, &machine), if may_rename => {
+            Err(node_name::rename(directory, machine.name.clone(), machine.fingerprint())?.into())
+        }
+        formed = bootstrap.form(others) => Ok(formed?),
     }
 }
 

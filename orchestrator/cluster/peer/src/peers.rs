@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use podium_bootstrap::{
-    Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse, MachineIdentity, MemberSet,
-    PeerRequestError, ReceivedHello,
+    BootstrapState, Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse, MachineIdentity,
+    MemberSet, PeerRequestError, ReceivedHello,
 };
 use podium_std_ext::MutexExt as _;
 use podium_store::{MemberId, Message, Transport};
@@ -210,6 +211,9 @@ pub struct Peers {
     shared: Arc<Shared>,
     /// See [`Peers::set_fallback_addresses`].
     fallback_addresses: Mutex<BTreeMap<Fingerprint, IpAddr>>,
+    /// See [`Peers::has_offered_to_bootstrap`].
+    has_offered_to_bootstrap: AtomicBool,
+    join_refusals: watch::Sender<()>,
     tasks: AbortHandle,
     local: SocketAddr,
 }
@@ -275,6 +279,8 @@ impl Peers {
         Ok(Self {
             shared,
             fallback_addresses: Mutex::default(),
+            has_offered_to_bootstrap: AtomicBool::new(false),
+            join_refusals: watch::Sender::default(),
             tasks: tasks.abort_handle(),
             local,
         })
@@ -283,6 +289,9 @@ impl Peers {
     /// Sets the status message (hello) that this machine sends to its peers, and sends it immediately if it has
     /// changed.
     pub fn publish_hello(&self, hello: Hello) {
+        if hello.choice.is_some() || hello.standing != (BootstrapState::Blank { accepted: None }) {
+            self.has_offered_to_bootstrap.store(true, Ordering::Relaxed);
+        }
         self.shared.published.send_if_modified(|published| {
             let changed = published.hello != hello;
             if changed {
@@ -290,6 +299,19 @@ impl Peers {
             }
             changed
         });
+    }
+
+    /// Whether this machine has ever announced a choice of initial members, or a state that follows one. A peer may
+    /// then be proposing a member set with this machine's name in it.
+    #[must_use]
+    pub fn has_offered_to_bootstrap(&self) -> bool {
+        self.has_offered_to_bootstrap.load(Ordering::Relaxed)
+    }
+
+    /// Subscribes to the refusals of this machine's join requests.
+    #[must_use]
+    pub fn join_refusals(&self) -> watch::Receiver<()> {
+        self.join_refusals.subscribe()
     }
 
     /// Subscribes to the latest status message (hello) of each peer that has had a session with this machine.
@@ -310,7 +332,11 @@ impl Peers {
         to: Fingerprint,
         me: MachineIdentity,
     ) -> Result<JoinResponse, PeerRequestError> {
-        self.send_command(to, |caller| Command::Join(me, caller)).await
+        let result = self.send_command(to, |caller| Command::Join(me, caller)).await;
+        if matches!(result, Err(PeerRequestError::Refused(_))) {
+            self.join_refusals.send_replace(());
+        }
+        result
     }
 
     async fn send_command<T>(

@@ -50,7 +50,7 @@ use podium_images::Images;
 use podium_init::config::{MachineConfig, PEER_PORT};
 use podium_init::protocol::Status as MachineStatus;
 use podium_leader::{ControllerManager, VoterManager};
-use podium_membership::node_name;
+use podium_membership::node_name::{NameSources, Renamed};
 use podium_membership::startup::{Cluster, DiscoveryConfig, OpenedMachine, Options, RestartSender};
 use podium_node_common::init_client::{self, InitEvents};
 use podium_node_health::self_check::HealthCheck;
@@ -155,7 +155,13 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     let store_failure = opened.failure();
     let (restart, mut restart_requested) = watch::channel(None);
     tokio::select! {
-        result = join_and_run(config, machine, opened, console_status, (started, restart)) => result,
+        result = join_and_run(config, machine, opened, console_status, (started, restart)) => match result {
+            Err(error) if error.is::<Renamed>() => {
+                tracing::warn!("{error}; restarting the node process");
+                Ok(())
+            }
+            result => result,
+        },
         reason = store_failure => bail!("the store has stopped, so the node is exiting: {reason}"),
         Ok(reason) = restart_requested.wait_for(Option::is_some) => {
             tracing::info!("{}; restarting the node process, pods keep running", (*reason).unwrap_or_default());
@@ -185,7 +191,7 @@ async fn join_and_run(
     let (_, machine_status) = init_client::fetch_config_and_status().await?;
     let configured = config.machine.hostname.as_deref();
     let name =
-        node_name::keep(&Path::new(STATE).join("identity"), configured, &machine_status.hostname)?;
+        opened.keep_name(NameSources { configured, discovered: &machine_status.hostname })?;
     reported_name.send_replace(name.clone());
     let firewall = firewall::HostFirewall::open(&config)?;
     if expulsion::is_recorded() {
@@ -194,6 +200,7 @@ async fn join_and_run(
     }
     let discovery = DiscoveryConfig {
         name: name.clone(),
+        may_rename: configured.is_none(),
         token: config.cluster.token.as_bytes().to_vec(),
         voter_token: config.cluster.voter_token.as_ref().map(|token| token.as_bytes().to_vec()),
         join_token: config.cluster.join_token.as_ref().map(|token| token.as_bytes().to_vec()),

@@ -107,6 +107,7 @@ impl TestCluster {
         let address = self.address(at);
         let discovery = DiscoveryConfig {
             name: format!("n{}", at + 1),
+            may_rename: false,
             token: TOKEN.to_vec(),
             voter_token: None,
             join_token: None,
