@@ -126,7 +126,7 @@ fn apply_firewall(
 /// Returns the ports of n2 that answer the host: with a TLS alert or an HTTP response.
 fn scan(rig: &Rig) -> anyhow::Result<Vec<u16>> {
     let mut open = Vec::new();
-    for port in [6443, 6444, 10250, 30080, 30081] {
+    for port in [6443, 6444, 6445, 10250, 30080, 30081] {
         let mut stream = TcpStream::connect(rig.forward_port(1, port)?)?;
         stream.set_read_timeout(Some(Duration::from_secs(2)))?;
         if stream
@@ -149,14 +149,14 @@ fn wait_for_ports(rig: &mut Rig, expected: &[u16]) -> anyhow::Result<()> {
 }
 
 fn check_firewall(rig: &mut Rig) -> anyhow::Result<()> {
-    wait_for_ports(rig, &[6443, 6444, 10250, 30080, 30081])?;
+    wait_for_ports(rig, &[6443, 6444, 6445, 10250, 30080, 30081])?;
     let firewall = format!(
         "{{apiFrom: [0.0.0.0/0], joinFrom: [], rules: [{{port: 30081, from: [{ELSEWHERE}]}}]}}"
     );
     for machine in ["n1", "n2"] {
         apply_firewall(rig, machine, &firewall, "300")?;
     }
-    wait_for_ports(rig, &[6443, 30080])?;
+    wait_for_ports(rig, &[6443, 6445, 30080])?;
     refused(
         apply_firewall(rig, "n1", &format!("{{apiFrom: [{ELSEWHERE}]}}"), "8"),
         "not confirmed within 8 s",
@@ -164,7 +164,7 @@ fn check_firewall(rig: &mut Rig) -> anyhow::Result<()> {
     rig.cut_all_power()?;
     rig.cluster.power_on()?;
     rig.wait_ready()?;
-    wait_for_ports(rig, &[6443, 30080])
+    wait_for_ports(rig, &[6443, 6445, 30080])
 }
 
 mod native {

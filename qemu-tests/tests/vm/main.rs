@@ -39,6 +39,7 @@ mod power_loss;
 mod process_restart;
 mod registry;
 mod release;
+mod repair;
 mod replicated_volumes;
 mod single_node;
 mod smoke;

@@ -1,7 +1,8 @@
 //! `podium logs`: prints a machine's log, for the current or an earlier boot.
 //!
 //! For a local cluster it reads the serial console. Otherwise it uses the API, which also has the logs of failed
-//! machines. `--pod` prints a pod's log, which nodes keep for a day after deletion.
+//! machines, or with `--direct` asks the machine itself. `--pod` prints a pod's log, which nodes keep for a day after
+//! deletion.
 
 pub(super) mod times;
 
@@ -13,7 +14,9 @@ use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_local_cluster::console::Console;
 use podium_local_cluster::links::{machine_name, parse_machine};
+use podium_peer::repair::RepairRequest;
 
+use super::machine::direct::{self, DirectArgs, DirectMachine};
 use super::objects::{MACHINES, Machine, list_machines};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
@@ -29,6 +32,8 @@ pub(crate) struct Options {
     cluster: ClusterArgs,
     /// Machine name. Defaults to a local cluster's first machine, or a cluster's only machine.
     machine: Option<String>,
+    #[command(flatten)]
+    direct: DirectArgs,
     /// Boot to show: 0 is the latest, -1 the previous one.
     #[arg(long, allow_negative_numbers = true)]
     boot: Option<i32>,
@@ -45,7 +50,7 @@ pub(crate) struct Options {
     #[arg(long)]
     timestamps: bool,
     /// Print this pod's log instead. Logs are kept for a day after a pod is deleted.
-    #[arg(long, conflicts_with_all = ["machine", "boot", "follow"])]
+    #[arg(long, conflicts_with_all = ["machine", "boot", "follow", "direct"])]
     pod: Option<String>,
     /// Namespace of the pod. Defaults to the context's.
     #[arg(long, short, requires = "pod")]
@@ -63,6 +68,22 @@ impl Options {
         self.timestamps || self.since.is_some()
     }
 
+    /// Returns a clock with wall-clock times if they are requested or stdout is a terminal. That needs the whole log.
+    fn build_clock(
+        &self,
+        read_log: impl FnOnce() -> anyhow::Result<String>,
+    ) -> anyhow::Result<times::LogClock> {
+        let mut clock = times::LogClock { boot_time: None, since: self.since };
+        if self.needs_times() || (std::io::stdout().is_terminal() && !output::is_structured()) {
+            clock.boot_time = times::find_boot_time(&read_log()?);
+            anyhow::ensure!(
+                clock.boot_time.is_some() || !self.needs_times(),
+                "the log of this boot has no wall-clock times: leave out --since and --timestamps"
+            );
+        }
+        Ok(clock)
+    }
+
     fn tail_parameter(&self) -> String {
         self.tail.map(|lines| format!("&tailLines={lines}")).unwrap_or_default()
     }
@@ -72,6 +93,10 @@ impl Options {
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(pod) = &options.pod {
         return show_pod(&options.cluster.api(dir)?, pod, options);
+    }
+    let address = options.machine.as_deref().unwrap_or_default();
+    if let Some(machine) = options.direct.open(dir, &options.cluster, address, None)? {
+        return show_direct(&machine, options);
     }
     let local_cluster = options.cluster.rig(dir);
     let mut machine = options.machine.clone();
@@ -93,7 +118,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         Some(name) => name,
         None => find_only_machine(&api)?,
     };
-    show_machine(&api, &machine, options)
+    show_machine(&api, &machine, options).map_err(direct::suggest)
 }
 
 /// Prints a pod's log. If the pod does not exist, this prints the log of a deleted pod of that name.
@@ -137,18 +162,31 @@ fn find_only_machine(api: &Api) -> anyhow::Result<String> {
     }
 }
 
-/// Prints a machine's log from the API, with wall-clock times if they are requested or stdout is a terminal.
+/// Prints a machine's log from the machine itself.
+fn show_direct(machine: &DirectMachine, options: &Options) -> anyhow::Result<()> {
+    let boot = options.boot.unwrap_or_default();
+    let clock = options.build_clock(|| {
+        let log = machine.read(&RepairRequest::Log { boot, follow: false, tail_lines: None })?;
+        Ok(String::from_utf8_lossy(&log).into_owned())
+    })?;
+    let tail_lines = options.tail.map(u64::from);
+    let mut unprinted = Vec::new();
+    machine.stream(&RepairRequest::Log { boot, follow: options.follow, tail_lines }, |data| {
+        unprinted.extend_from_slice(data);
+        // The last line may continue in the next part.
+        let complete = unprinted.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        let bytes: Vec<u8> = unprinted.drain(..complete).collect();
+        let text = String::from_utf8_lossy(&bytes);
+        let lines: Vec<String> = text.lines().filter_map(|line| clock.convert(line)).collect();
+        output::log(lines.iter().map(String::as_str))
+    })
+}
+
+/// Prints a machine's log from the API.
 fn show_machine(api: &Api, machine: &str, options: &Options) -> anyhow::Result<()> {
     let boot = options.boot.unwrap_or_default();
     let path = format!("{MACHINES}/{}/log?boot={boot}", escaped(machine));
-    let mut clock = times::LogClock { boot_time: None, since: options.since };
-    if options.needs_times() || (std::io::stdout().is_terminal() && !output::is_structured()) {
-        clock.boot_time = times::find_boot_time(&api::text(&api.get(&path)?)?);
-        anyhow::ensure!(
-            clock.boot_time.is_some() || !options.needs_times(),
-            "the log of this boot has no wall-clock times: leave out --since and --timestamps"
-        );
-    }
+    let clock = options.build_clock(|| api::text(&api.get(&path)?))?;
     let path = path + &options.tail_parameter();
     if options.follow
         && let Ok(mut lines) = api.follow(&format!("{path}&follow=true"))?

@@ -1,8 +1,10 @@
 //! `podium machine`: machine setup, configuration, power control and wiping.
 //!
 //! Unconfigured and locked machines are contacted by address ([`maintenance`]), and members by name through the API.
+//! A machine without a working cluster is contacted by address too ([`direct`]).
 
 mod apply;
+pub(super) mod direct;
 mod drain;
 pub(super) mod impact;
 mod inspection;
@@ -10,7 +12,9 @@ mod list;
 mod maintenance;
 pub(super) mod patch;
 mod power;
+mod reset;
 mod selection;
+mod status;
 mod watch;
 
 use std::path::{Path, PathBuf};
@@ -22,13 +26,15 @@ use podium_init::config;
 use podium_types::kinds::podium::machine::PendingMachine;
 use serde_json::{Value, json};
 
-use super::objects::{MACHINES, Machine, NODES};
+use super::objects::{MACHINES, Machine};
 use super::removal;
 use super::voters::{VoterAction, set_voting};
 use crate::confirm::Confirmation;
 use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
+use direct::{DirectArgs, DirectMachine};
+pub(crate) use reset::ResetArgs;
 
 /// Options that select a cluster member.
 #[derive(Debug, Args)]
@@ -51,6 +57,26 @@ impl MachineArgs {
     }
 }
 
+/// Options that select a cluster member, or a machine to connect to directly.
+#[derive(Debug, Args)]
+pub(crate) struct RepairableArgs {
+    #[command(flatten)]
+    direct: DirectArgs,
+    #[command(flatten)]
+    machine: MachineArgs,
+}
+
+impl RepairableArgs {
+    /// With `--direct`, returns a client for the machine. The admin key may also be beside `config_file`.
+    fn open_direct(
+        &self,
+        dir: &Path,
+        config_file: Option<&Path>,
+    ) -> anyhow::Result<Option<DirectMachine>> {
+        self.direct.open(dir, &self.machine.cluster, &self.machine.machine, config_file)
+    }
+}
+
 fn read_machine(api: &Api, name: &str) -> anyhow::Result<Machine> {
     decode(&read_machine_json(api, name)?)
 }
@@ -70,6 +96,8 @@ pub(crate) enum Command {
     /// List machines with their status, role, address and version.
     #[command(visible_alias = "ls")]
     List(ClusterArgs),
+    /// Ask one machine for its status with the admin key. This works without its cluster.
+    Status(status::Options),
     /// Stop a machine's pods gracefully and reboot it. Several machines are drained and rebooted one at a time.
     Reboot(power::Options),
     /// Stop a machine's pods gracefully and power it off. With `--all`, stop the cluster in order.
@@ -87,11 +115,11 @@ pub(crate) enum Command {
     /// Approve a network-booted machine, or one whose join token requires approval.
     Approve(ApproveArgs),
     /// Print a machine's config, including secrets.
-    Config(MachineArgs),
+    Config(RepairableArgs),
     /// Change a machine's config. The machine reverts a change that disconnects it.
     Apply(apply::Options),
     /// Confirm a pending config when `apply` cannot reach the machine's new address.
-    Confirm(MachineArgs),
+    Confirm(RepairableArgs),
     #[command(flatten)]
     ConfigFile(crate::config::Command),
     /// Generate a recovery key for encrypted disks and print its config entry.
@@ -135,34 +163,10 @@ pub(crate) struct DeleteFilesArgs {
     confirmation: Confirmation,
 }
 
-/// Options of `podium machine reset`.
-#[derive(Debug, Args)]
-pub(crate) struct ResetArgs {
-    #[command(flatten)]
-    machine: MachineArgs,
-    #[command(flatten)]
-    scope: WipeScope,
-    #[command(flatten)]
-    confirmation: Confirmation,
-}
-
-#[derive(Debug, Args)]
-#[group(required = true, multiple = false)]
-struct WipeScope {
-    /// Delete container images and reboot. The machine stays in the cluster.
-    #[arg(long)]
-    images: bool,
-    /// Erase the machine's identity, config and all pod data. Podium stays installed.
-    #[arg(long)]
-    state: bool,
-    /// Erase the entire disk, including Podium.
-    #[arg(long = "entire-disk", alias = "all")]
-    all: bool,
-}
-
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::List(cluster) => list::run(dir, &cluster),
+        Command::Status(options) => status::run(dir, &options),
         Command::Reboot(options) => power::run(dir, &options, power::Action::Reboot),
         Command::Shutdown(options) => power::run(dir, &options, power::Action::Shutdown),
         Command::Patch(options) => patch::run(dir, &options),
@@ -171,9 +175,9 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Inspect(address) => maintenance::inspect(&address),
         Command::Setup(options) => maintenance::set_up(dir, &options),
         Command::Approve(options) => approve(dir, &options),
-        Command::Config(machine) => apply::show(dir, &machine),
-        Command::Apply(options) => apply::run(dir, &options),
-        Command::Confirm(machine) => apply::confirm(dir, &machine),
+        Command::Config(machine) => apply::show(dir, &machine).map_err(direct::suggest),
+        Command::Apply(options) => apply::run(dir, &options).map_err(direct::suggest),
+        Command::Confirm(machine) => apply::confirm(dir, &machine).map_err(direct::suggest),
         Command::RecoveryKey { file } => maintenance::make_recovery_key(&file),
         Command::Unlock(options) => maintenance::unlock(&options),
         Command::ConfigFile(command) => crate::config::run(&command),
@@ -181,7 +185,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Demote(machine) => set_voting(dir, &machine, VoterAction::Demote),
         Command::Replace(arguments) => removal::replace(dir, &arguments),
         Command::DeleteFiles(arguments) => delete_files(dir, &arguments),
-        Command::Reset(arguments) => reset(dir, &arguments),
+        Command::Reset(arguments) => reset::run(dir, &arguments),
         Command::Expel(arguments) => super::expulsion::run(dir, &arguments),
     }
 }
@@ -236,40 +240,4 @@ fn delete_files(
         &json!({"machine": name, "deleted": path}),
         format!("Deleted {path} on {name}."),
     )
-}
-
-/// Wipes a machine's images, its state or its whole disk, after confirmation. A voter must be demoted first, unless it
-/// is the only node or loses only its images.
-fn reset(dir: &Path, ResetArgs { machine, scope, confirmation }: &ResetArgs) -> anyhow::Result<()> {
-    let api = machine.cluster.api(dir)?;
-    let name = &machine.machine;
-    let wiped = match scope {
-        WipeScope { images: true, .. } => "images",
-        WipeScope { state: true, .. } => "state",
-        WipeScope { .. } => "all",
-    };
-    let is_voter = machine.read(&api)?.is_voter();
-    let is_alone = api.items(NODES)?.len() == 1;
-    ensure!(
-        scope.images || !is_voter || is_alone,
-        "cannot wipe {name} while it is a voter: run `podium machine demote {name}` first"
-    );
-    let mut losses = vec![match scope.images {
-        true => format!("{name} reboots without its container images"),
-        false => format!(
-            "this erases the identity, the config, and the volumes and pod data on the system disk of {name}"
-        ),
-    }];
-    losses.extend(impact::list_losses(&api, name));
-    confirmation.warn(&losses)?;
-    api.send("POST", &format!("{}/reset?what={wiped}", machine.path()), &Value::Null)?;
-    let summary = if scope.images {
-        format!("{name} is rebooting and will pull its images again")
-    } else {
-        format!(
-            "{name} is wiping its disk and rebooting. `kubectl delete node/{name} machine/{name}` frees its name and \
-             revokes its tokens; use `podium token` to let it join again"
-        )
-    };
-    output::print_result(&json!({"machine": name, "forgets": wiped}), summary)
 }

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use podium_client::credentials::Credentials;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig;
 use podium_peer::NodeKey;
@@ -20,10 +21,11 @@ const CONFIG_FILE: &str = "machine.yaml";
 /// A machine that was off during a rotation knows only the previous key.
 const KEY_FILES: [&str; 2] = ["admin.key", "admin.key.old"];
 
-/// The keys that a machine may accept.
+/// The keys that a machine may accept, and the tokens that it may prove.
 #[derive(Debug, Default)]
 pub(crate) struct AdminCredentials {
     pub(crate) keys: Vec<NodeKey>,
+    pub(crate) tokens: Vec<Vec<u8>>,
     /// The files and kubeconfig contexts that the keys are from.
     sources: Vec<String>,
 }
@@ -83,6 +85,11 @@ impl AdminCredentials {
             let pem = std::fs::read_to_string(file).with_context(|| source.clone())?;
             let key = parse_key(&pem).with_context(|| source.clone())?;
             self.add_key(key, source);
+        }
+        // Without a token, the machine is authenticated by its fingerprint.
+        if let Ok(credentials) = Credentials::open(directory) {
+            self.tokens.push(credentials.token().to_vec());
+            self.tokens.extend(credentials.read_next_token()?);
         }
         Ok(())
     }

@@ -25,6 +25,9 @@ use crate::progress;
 
 /// The progress message for slow requests.
 pub(super) const WAITING: &str = "waiting for the cluster";
+/// The remedy for a cluster that is unreachable or has no leader.
+pub(crate) const DIRECT_HINT: &str =
+    "`podium machine status ADDRESS` reaches a machine without its cluster";
 /// Timeout for handshakes and reads. A busy emulated machine takes seconds.
 pub(super) const READ_LIMIT: Duration = Duration::from_secs(20);
 /// Longer than the API server's own one-minute timeout, so that its error arrives.
@@ -307,7 +310,7 @@ impl Api {
         let name = &self.context.name;
         let cause = servers::describe_error(error);
         ExitReason::Unreachable
-            .because(format!("cluster {name} did not respond ({cause}); {advice}"))
+            .because(format!("cluster {name} did not respond ({cause}); {advice}. {DIRECT_HINT}"))
     }
 }
 
@@ -374,7 +377,7 @@ pub(crate) fn escaped(value: &str) -> String {
 
 /// Returns the error message for a cluster without a responsive server.
 pub(super) fn describe_unreachable(name: &str) -> String {
-    format!("cannot reach cluster {name} (try another machine with --endpoint)")
+    format!("cannot reach cluster {name} (try another machine with --endpoint; {DIRECT_HINT})")
 }
 
 #[cfg(test)]

@@ -110,6 +110,7 @@ fn dead_and_hanging_servers_are_skipped() {
     assert_eq!(world.json(&format!("demote n2 {several}"))["voting"], "Denied");
     world.run(&format!("voters --endpoint {DEAD},{}", world.url)).ok();
     world.run("voters --endpoint 127.0.0.1:1").fails(3, "try another machine with --endpoint");
+    world.run("voters --endpoint 127.0.0.1:1").fails(3, "`podium machine status ADDRESS`");
 }
 
 #[test]

@@ -9,7 +9,7 @@ pub mod bootstrap;
 pub mod clone_guard;
 mod forgotten;
 pub mod fsync_latency;
-mod identity;
+pub mod identity;
 pub mod join_client;
 pub mod join_server;
 mod member_poll;

@@ -12,7 +12,7 @@
 //!   ├─ podium-streams/1 nodes only: one pod stream per connection
 //!   └─ podium-beat/1    nodes only: heartbeats
 //!
-//!  TCP 6445, on a machine that is not in a cluster: podium-setup/1, for clients that know its fingerprint
+//!  TCP 6445, podium-setup/1: maintenance mode, and repair sessions between an admin key and a node
 //! ```
 //!
 //! - An identity is a raw public key (RFC 7250), so there are no certificate dates or names that could be wrong. The
@@ -47,6 +47,7 @@ pub mod maintenance;
 pub mod operator;
 mod peers;
 mod pinned_keys;
+pub mod repair;
 mod store_transport;
 mod timeouts;
 mod tls;

@@ -13,6 +13,7 @@ mod client_certificate;
 pub mod front_proxy;
 mod node_certificate;
 mod propagation;
+pub mod published_admin_keys;
 pub(crate) mod renewal;
 mod root;
 mod rotation;

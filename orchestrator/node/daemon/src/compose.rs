@@ -50,8 +50,9 @@ use podium_images::Images;
 use podium_init::config::{MachineConfig, PEER_PORT};
 use podium_init::protocol::Status as MachineStatus;
 use podium_leader::{ControllerManager, VoterManager};
+use podium_membership::identity::Identity;
 use podium_membership::node_name::{NameSources, Renamed};
-use podium_membership::startup::{Cluster, DiscoveryConfig, OpenedMachine, Options, RestartSender};
+use podium_membership::startup::{Cluster, OpenedMachine, Options, RestartSender};
 use podium_node_common::init_client::{self, InitEvents};
 use podium_node_health::self_check::HealthCheck;
 use podium_node_images::{ImageCollection, LocalImages, PeerSelector};
@@ -83,6 +84,8 @@ use crate::manifests;
 use crate::object_source::Replica;
 use crate::peer_sessions::Sessions;
 use crate::registration::{LabelsAndTaints, Registration};
+use crate::repair::RepairServer;
+use crate::repair::admin_keys::AdminKeys;
 use crate::status_writer::{EventWriter, StatusWriter};
 use crate::streams::local::Streams;
 use crate::streams::proxy::PodStreamProxy;
@@ -90,6 +93,7 @@ use crate::streams::proxy::PodStreamProxy;
 use cidrs::Ranges;
 use console_status::ReportedState;
 use directory_watches::watch_derived;
+use firewall::HostFirewall;
 use membership::{Membership, VoterParts};
 
 const STATE: &str = "/var/lib/podium";
@@ -142,20 +146,31 @@ pub(crate) async fn run() -> anyhow::Result<()> {
         .map_err(|_| anyhow::anyhow!("the TLS crypto provider is already installed"))?;
     let (config, status) = init_client::fetch_config_and_status().await?;
     let machine = init_client::listen()?;
-    let console_status =
-        ReportedState::start(&machine, status.hostname, config.timings.factor.max(1), started);
     let options = Options {
         state: STATE.into(),
         expect: config.cluster.expect,
         encrypts: crate::store_key_rotation::is_the_only_version(&status.slots),
         timing_factor: config.timings.factor.max(1),
     };
+    let key = Identity::open(&options.identity())?.key;
+    let reported = ReportedState::start(
+        &machine,
+        (status.hostname, key.fingerprint()),
+        options.timing_factor,
+        started,
+    );
+    let firewall = HostFirewall::open(&config)?;
+    let repairs = RepairServer::start(&config, &options.identity(), &key)?;
     let opened = OpenedMachine::open(options).await?;
+    if opened.is_blank() {
+        repairs.admin_keys.mark_blank();
+    }
     tracing::info!(milliseconds = started.elapsed().as_millis(), "the store is open");
     let store_failure = opened.failure();
     let (restart, mut restart_requested) = watch::channel(None);
-    tokio::select! {
-        result = join_and_run(config, machine, opened, console_status, (started, restart)) => match result {
+    let access = (firewall, &repairs.admin_keys);
+    let result = tokio::select! {
+        result = join_and_run(config, machine, (opened, reported), access, (started, restart)) => match result {
             Err(error) if error.is::<Renamed>() => {
                 tracing::warn!("{error}; restarting the node process");
                 Ok(())
@@ -167,15 +182,17 @@ pub(crate) async fn run() -> anyhow::Result<()> {
             tracing::info!("{}; restarting the node process, pods keep running", (*reason).unwrap_or_default());
             Ok(())
         }
-    }
+    };
+    repairs.finish().await;
+    result
 }
 
 /// Joins the cluster and runs the components for this machine's role.
 async fn join_and_run(
     config: MachineConfig,
     mut machine: InitEvents,
-    opened: OpenedMachine,
-    reported: ReportedState,
+    (opened, reported): (OpenedMachine, ReportedState),
+    (firewall, admin_keys): (HostFirewall, &Arc<AdminKeys>),
     (started, restart): (Instant, RestartSender),
 ) -> anyhow::Result<()> {
     let ReportedState {
@@ -193,23 +210,11 @@ async fn join_and_run(
     let name =
         opened.keep_name(NameSources { configured, discovered: &machine_status.hostname })?;
     reported_name.send_replace(name.clone());
-    let firewall = firewall::HostFirewall::open(&config)?;
     if expulsion::is_recorded() {
         join_problem.send_replace(Some(expulsion::MESSAGE.to_owned()));
         return unless_shutdown::<()>(&machine, std::future::pending()).await.map(drop);
     }
-    let discovery = DiscoveryConfig {
-        name: name.clone(),
-        may_rename: configured.is_none(),
-        token: config.cluster.token.as_bytes().to_vec(),
-        voter_token: config.cluster.voter_token.as_ref().map(|token| token.as_bytes().to_vec()),
-        join_token: config.cluster.join_token.as_ref().map(|token| token.as_bytes().to_vec()),
-        listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, PEER_PORT)),
-        addresses: machine.addresses.clone(),
-        configured_peers: config.cluster.peers.clone(),
-        multicast: true,
-        problem: cluster_problem,
-    };
+    let discovery = membership::configure_discovery(&config, &name, &machine, cluster_problem);
     let clone_guard = identity::build_guard(&config, &machine, &opened);
     let discover = async {
         clone_guard.check_at_start(&join_problem).await;
@@ -228,9 +233,10 @@ async fn join_and_run(
     let start_role = async {
         match &cluster.joined {
             None => {
+                admin_keys.follow_store(cluster.store.clone());
                 membership::voter(&config, &name, &cluster, &clock, (&join_problem, restart)).await
             }
-            Some(joined) => membership::worker(&name, &cluster, joined, restart),
+            Some(joined) => membership::worker(&name, &cluster, joined, admin_keys, restart),
         }
     };
     let Some(membership) = unless_shutdown(&machine, start_role).await? else {

@@ -38,6 +38,7 @@ mod peer_sessions;
 mod planned_power;
 mod pod_watch;
 mod registration;
+mod repair;
 mod status_writer;
 mod store_key_rotation;
 mod store_level;

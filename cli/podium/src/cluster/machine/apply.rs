@@ -1,21 +1,24 @@
 //! `podium machine config`, `apply` and `confirm`: machine config changes with automatic rollback.
 //!
-//! A machine reverts a new config unless it is confirmed. The CLI confirms through the cluster, and only if the machine
-//! still reaches everything that it reached before.
+//! A machine reverts a new config unless it is confirmed. The CLI confirms through the cluster, or directly, and only
+//! if the machine still reaches everything that it reached before.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use podium_init::config;
+use podium_peer::repair::RepairRequest;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use super::{MachineArgs, read_config};
+use super::direct::DirectMachine;
+use super::{RepairableArgs, read_config};
 use crate::cluster::objects::{MACHINES, WithJson};
-use crate::connect::{Api, api};
+use crate::connect::{Api, ClusterArgs, api};
 use crate::{duration, output, progress};
 
 /// Time for a machine to respond again after a rollback.
@@ -26,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    machine: MachineArgs,
+    target: RepairableArgs,
     /// New machine config file.
     #[arg(long, short)]
     file: PathBuf,
@@ -54,11 +57,19 @@ pub(super) struct TrialArgs {
     pub(super) force: bool,
 }
 
-/// Client for a Machine's config subresource.
+/// Client for a machine's config.
 pub(super) struct Config<'a> {
-    api: &'a Api,
+    route: Route<'a>,
     pub(super) name: &'a str,
-    path: String,
+}
+
+enum Route<'a> {
+    /// The Machine's config subresource.
+    Cluster {
+        api: &'a Api,
+        path: String,
+    },
+    Direct(&'a DirectMachine),
 }
 
 /// A machine's report on the config that it runs.
@@ -90,70 +101,142 @@ struct ConfigPlan {
 
 impl<'a> Config<'a> {
     pub(super) fn new(api: &'a Api, name: &'a str) -> Self {
-        Self { api, name, path: format!("{MACHINES}/{}/config", api::escaped(name)) }
+        let path = format!("{MACHINES}/{}/config", api::escaped(name));
+        Self { route: Route::Cluster { api, path }, name }
     }
 
     pub(super) fn read(&self) -> anyhow::Result<ActiveConfig> {
-        self.api.read_as(&self.path)
+        self.read_as()
+    }
+
+    fn read_as<T: DeserializeOwned>(&self) -> anyhow::Result<T> {
+        match &self.route {
+            Route::Cluster { api, path } => api.read_as(path),
+            Route::Direct(machine) => api::decode(&machine.call(&RepairRequest::ShowConfig)?),
+        }
+    }
+
+    /// Starts the trial of a config, or only validates it.
+    fn submit(&self, text: &str, options: TrialArgs) -> anyhow::Result<ConfigPlan> {
+        let TrialArgs { dry_run, revert_after, .. } = options;
+        let rejected = || format!("{} rejected the config", self.name);
+        let plan = match &self.route {
+            Route::Cluster { api, path } => {
+                let dry_run = if dry_run { "&dryRun=All" } else { "" };
+                let path = format!("{path}?trialSeconds={}{dry_run}", revert_after.as_secs());
+                let response = api.request("PUT", &path, "application/yaml", text.as_bytes())?;
+                api::json(&response).with_context(rejected)?
+            }
+            Route::Direct(machine) => {
+                let seconds = u32::try_from(revert_after.as_secs()).unwrap_or(u32::MAX);
+                let request = RepairRequest::TryConfig { text: text.to_owned(), seconds, dry_run };
+                machine.call(&request).with_context(rejected)?
+            }
+        };
+        api::decode(&plan)
     }
 
     /// Confirms the config with this digest, through any server that accepts the request.
     fn confirm(&self, digest: &str) -> anyhow::Result<()> {
-        let path = format!("{}?digest={digest}", self.path);
+        let (api, path) = match &self.route {
+            Route::Cluster { api, path } => (api, format!("{path}?digest={digest}")),
+            Route::Direct(machine) => {
+                return machine
+                    .read(&RepairRequest::KeepConfig { digest: digest.to_owned() })
+                    .map(drop);
+            }
+        };
         let send = |server: &Api| server.send("POST", &path, &Value::Null);
-        let Err(error) = send(self.api) else { return Ok(()) };
+        let Err(error) = send(api) else { return Ok(()) };
         // A worker hides the client's address, so only a voter can confirm a narrower API rule.
-        let others = self.api.split()?;
+        let others = api.split()?;
         let is_confirmed =
-            others.iter().any(|server| server.url() != self.api.url() && send(server).is_ok());
+            others.iter().any(|server| server.url() != api.url() && send(server).is_ok());
         if is_confirmed { Ok(()) } else { Err(error) }
+    }
+
+    fn is_direct(&self) -> bool {
+        matches!(self.route, Route::Direct(_))
+    }
+}
+
+/// Runs `work` with a client for the selected machine's config. `connect` returns the client for its cluster.
+fn with_config(
+    dir: &Path,
+    (target, file): (&RepairableArgs, Option<&Path>),
+    connect: fn(&ClusterArgs, &Path) -> anyhow::Result<Api>,
+    work: impl FnOnce(&Config<'_>) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    let name = &target.machine.machine;
+    match target.open_direct(dir, file)? {
+        Some(machine) => work(&Config { route: Route::Direct(&machine), name }),
+        None => work(&Config::new(&connect(&target.machine.cluster, dir)?, name)),
     }
 }
 
 /// Prints the machine's config.
-pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
-    let api = machine.cluster.api(dir)?;
-    let config: WithJson<ActiveConfig> = api.read_as(&Config::new(&api, &machine.machine).path)?;
-    output::print_result(&config.json, &config.text)
+pub(super) fn show(dir: &Path, target: &RepairableArgs) -> anyhow::Result<()> {
+    with_config(dir, (target, None), ClusterArgs::api, |config| {
+        let active: WithJson<ActiveConfig> = config.read_as()?;
+        output::print_result(&active.json, &active.text)
+    })
 }
 
 /// Confirms the active config.
-pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
-    let api = machine.cluster.api_with_local_machines(dir)?;
-    let config = Config::new(&api, &machine.machine);
-    let active = config.read()?;
-    if let Some(reason) = &active.rollback_reason {
-        bail!("{reason}");
-    }
-    let name = &machine.machine;
-    let digest = &active.digest;
-    config.confirm(digest)?;
-    output::print_result(
-        &json!({"machine": name, "digest": digest}),
-        format!("{name} confirmed config {digest}"),
-    )
+pub(super) fn confirm(dir: &Path, target: &RepairableArgs) -> anyhow::Result<()> {
+    with_config(dir, (target, None), ClusterArgs::api_with_local_machines, |config| {
+        let active = config.read()?;
+        if let Some(reason) = &active.rollback_reason {
+            bail!("{reason}");
+        }
+        let name = config.name;
+        let digest = &active.digest;
+        config.confirm(digest)?;
+        output::print_result(
+            &json!({"machine": name, "digest": digest}),
+            format!("{name} confirmed config {digest}"),
+        )
+    })
 }
 
 /// Applies a config provisionally, and confirms it if it works.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let new = read_config(&options.file)?;
-    let name = &options.machine.machine;
-    let api = options.machine.cluster.api_with_local_machines(dir)?;
-    let config = Config::new(&api, name);
+    let target = (&options.target, Some(options.file.as_path()));
+    with_config(dir, target, ClusterArgs::api_with_local_machines, |config| {
+        apply(config, &new, options.trial)
+    })
+}
+
+fn apply(config: &Config<'_>, new: &str, trial: TrialArgs) -> anyhow::Result<()> {
+    let name = config.name;
     let previous = config.read()?;
-    let dry_run = options.trial.dry_run;
-    let changes = try_config(&config, &new, &previous, options.trial)?;
+    if let Route::Direct(machine) = config.route {
+        // Any worker can prove the cluster token.
+        ensure!(
+            machine.is_identified() || !reveals_voter_token(&previous.text, new),
+            "{name} does not have this config's cluster.voterToken: to send it, pass the --fingerprint on its console"
+        );
+    }
+    let dry_run = trial.dry_run;
+    let changes = try_config(config, new, &previous, trial)?;
     let summary = match changes.join(", ") {
         changes if changes.is_empty() => format!("{name}: nothing changes"),
         changes if dry_run => format!(
             "{name} would change {changes}\n{}",
-            super::patch::format_differences(&previous.text, &new).unwrap_or_else(|error| format!(
+            super::patch::format_differences(&previous.text, new).unwrap_or_else(|error| format!(
                 "  cannot compare with the active config: {error}\n"
             ))
         ),
         changes => format!("{name} confirmed the config: {changes}"),
     };
     output::print_result(&json!({"machine": name, "changes": changes, "dryRun": dry_run}), summary)
+}
+
+/// Whether the config `new` has a voter token that the config `active` lacks.
+fn reveals_voter_token(active: &str, new: &str) -> bool {
+    let read_token = |text| config::decode_stored(text).ok()?.0.cluster.voter_token;
+    read_token(new).is_some_and(|token| read_token(active) != Some(token))
 }
 
 /// Applies a config provisionally, confirms it once it works, and returns the changed fields. A dry run only validates
@@ -167,14 +250,12 @@ pub(super) fn try_config(
     let name = config.name;
     // The confirmation may travel through another machine, so it does not show that this one's firewall admits the
     // administrator.
-    let mut servers_to_check =
-        if options.force || options.dry_run { Vec::new() } else { config.api.split()? };
+    let mut servers_to_check = match &config.route {
+        Route::Cluster { api, .. } if !options.force && !options.dry_run => api.split()?,
+        Route::Cluster { .. } | Route::Direct(_) => Vec::new(),
+    };
     servers_to_check.retain(responds);
-    let dry_run = if options.dry_run { "&dryRun=All" } else { "" };
-    let path = format!("{}?trialSeconds={}{dry_run}", config.path, options.revert_after.as_secs());
-    let response = config.api.request("PUT", &path, "application/yaml", new.as_bytes())?;
-    let plan = api::json(&response).with_context(|| format!("{name} rejected the config"))?;
-    let ConfigPlan { changes, digest } = api::decode(&plan)?;
+    let ConfigPlan { changes, digest } = config.submit(new, options)?;
     if !changes.is_empty() && !options.dry_run {
         if !changes.iter().any(|field| field == "cluster.firewall") {
             servers_to_check.clear();
@@ -220,7 +301,7 @@ pub(super) fn follow(
         if active.digest != digest {
             return Ok(None);
         }
-        let mut failures = list_new_failures(previous, &active, options.force);
+        let mut failures = list_new_failures(previous, &active, options.force, config.is_direct());
         for server in servers.iter().filter(|server| !responds(server)) {
             failures.push(format!("{} is no longer reachable from this host", server.url()));
         }
@@ -234,18 +315,27 @@ pub(super) fn follow(
         }
         Ok(Some(()))
     })?;
+    let flag = if config.is_direct() { "--direct" } else { "--endpoint" };
     confirmed.with_context(|| {
         format!(
             "{obstacle}, so it has rolled back. If its address was meant to change, run `podium machine confirm \
-             --endpoint` with the new address before the timeout"
+             {flag}` with the new address before the timeout"
         )
     })
 }
 
-/// Returns the connectivity checks that newly fail. Cluster connectivity is always required.
-fn list_new_failures(before: &ActiveConfig, active: &ActiveConfig, force: bool) -> Vec<String> {
-    let counts =
-        |check: &str| check == "cluster" || (!force && !before.failed_checks.contains_key(check));
+/// Returns the connectivity checks that newly fail. Cluster connectivity is required even with `force`. Over a direct
+/// connection, it is required only of a machine that had it.
+fn list_new_failures(
+    before: &ActiveConfig,
+    active: &ActiveConfig,
+    force: bool,
+    is_direct: bool,
+) -> Vec<String> {
+    let counts = |check: &str| {
+        let passed_before = !before.failed_checks.contains_key(check);
+        if check == "cluster" { passed_before || !is_direct } else { passed_before && !force }
+    };
     let failures = active.failed_checks.iter().filter(|(check, _)| counts(check));
     failures.map(|(check, cause)| format!("{check}: {cause}")).collect()
 }
@@ -261,9 +351,12 @@ mod tests {
         let [before, active] =
             [before, active].map(|report| api::decode::<ActiveConfig>(&report).unwrap());
         assert_eq!(
-            list_new_failures(&before, &active, false),
+            list_new_failures(&before, &active, false, false),
             ["cluster: alone", "resolver: silent"]
         );
-        assert_eq!(list_new_failures(&before, &active, true), ["cluster: alone"]);
+        assert_eq!(list_new_failures(&before, &active, true, false), ["cluster: alone"]);
+        assert_eq!(list_new_failures(&before, &active, false, true), ["resolver: silent"]);
+        let healthy = ActiveConfig::default();
+        assert_eq!(list_new_failures(&healthy, &active, true, true), ["cluster: alone"]);
     }
 }

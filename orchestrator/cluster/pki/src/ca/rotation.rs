@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use podium_api::authentication::admin_keys;
 use podium_api::authentication::tokens::{self, StoredKey};
 use podium_api::host_traits::{IdSource as _, SystemIds};
 use podium_api::key_rotation::{RotationInputs, RotationRing, RotationStep};
@@ -21,7 +22,7 @@ use tokio::time::Instant;
 
 use super::root::RootCa;
 use super::trust_bundle::{self, PublishedKeys};
-use super::{CLUSTER, CaPurpose, Roots, bundle, front_proxy};
+use super::{CLUSTER, CaPurpose, Roots, bundle, front_proxy, published_admin_keys};
 
 const DAY_SECONDS: i64 = 24 * 3600;
 /// Rotation period of the token-signing key.
@@ -76,7 +77,8 @@ impl RotationController {
         Box::pin(async move {
             let store = Arc::clone(self.pipeline.store());
             let bundle_key = trust_bundle::key().storage_key();
-            let watched = [CLUSTER.key, front_proxy::PURPOSE.key, tokens::KEY, &bundle_key];
+            let watched =
+                [CLUSTER.key, front_proxy::PURPOSE.key, tokens::KEY, admin_keys::KEY, &bundle_key];
             loop {
                 let leader_state = store.standing();
                 if !leader_state.leads {
@@ -206,7 +208,8 @@ impl RotationController {
         let Some(roots) = roots else { return true };
         let token_keys = self.pipeline.token_keys().map(|keys| keys.ids()).unwrap_or_default();
         let published = PublishedKeys { authority_pem: bundle(&roots), token_keys };
-        let Some(step) = published.step(view) else { return true };
+        let step = published.step(view).or_else(|| published_admin_keys::step(view));
+        let Some(step) = step else { return true };
         let result =
             step_executor::execute_step(&self.pipeline, &User::system("authority"), step).await;
         if let Err(status) = &result {

@@ -320,6 +320,11 @@ async fn revoked_admin_loses_connections_sessions_and_dashboard() {
     cut.await;
     assert!(!voter.authenticates(&voter.admin).await && !passes(&old_pass).await);
     assert!(passes(&pass(&next).await).await);
+    voter.lead(2).await;
+    let view = voter.pipeline.store().local();
+    let published = super::published_admin_keys::load(&view).expect("published for workers");
+    assert!(published.revocation_epoch().is_some());
+    assert_eq!(published, podium_api::authentication::admin_keys::Administrators::load(&view));
 }
 
 #[tokio::test]

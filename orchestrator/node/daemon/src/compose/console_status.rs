@@ -2,14 +2,19 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use podium_bootstrap::Fingerprint;
 use podium_init::protocol::{Health, NodeReport};
 use podium_node_common::init_client::{self, InitEvents};
 use podium_node_health::self_check::{self, HealthCheck};
 use tokio::sync::watch;
 
 use super::API_PORT;
+use crate::repair;
+
+/// Time after its start from which a node with a problem shows the command for repairs. A normal start is shorter.
+const REPAIR_HINT_DELAY: Duration = Duration::from_secs(30);
 
 /// Status published by the node's components.
 pub(super) struct ReportedState {
@@ -29,7 +34,12 @@ pub(super) struct ReportedState {
 
 impl ReportedState {
     /// Starts reporting to PID 1. Must be called early, because PID 1 treats a silent node as hung.
-    pub(super) fn start(machine: &InitEvents, name: String, factor: u32, started: Instant) -> Self {
+    pub(super) fn start(
+        machine: &InitEvents,
+        (name, key): (String, Fingerprint),
+        factor: u32,
+        started: Instant,
+    ) -> Self {
         let health_check = Arc::new(HealthCheck::default());
         let slots = machine.slots.clone();
         let (health_tx, health) = watch::channel(Health::default());
@@ -41,6 +51,7 @@ impl ReportedState {
         let (registered, is_registered) = watch::channel(false);
         let reporter = Reporter {
             name: name_rx,
+            key,
             addresses: machine.addresses.clone(),
             problems: [join_problem_rx, cluster_problem_rx, cut_off_rx],
             is_registered,
@@ -56,6 +67,8 @@ impl ReportedState {
 /// Reports the node's readiness, or what it is waiting for, to PID 1 for the console.
 struct Reporter {
     name: watch::Receiver<String>,
+    /// The machine's identity key.
+    key: Fingerprint,
     addresses: watch::Receiver<Vec<IpAddr>>,
     /// Problem messages, most significant first.
     problems: [watch::Receiver<Option<String>>; 3],
@@ -83,6 +96,11 @@ impl Reporter {
                 was_ready = true;
             }
             let address = self.addresses.borrow().first().copied();
+            let needs_repair =
+                cluster_problem.is_some() && self.started.elapsed() > REPAIR_HINT_DELAY;
+            let next_command = address
+                .filter(|_| needs_repair)
+                .map(|address| repair::build_status_command(address, self.key));
             let message = match (cluster_problem, address) {
                 (Some(problem), _) => problem,
                 (None, Some(address)) if ready => {
@@ -100,7 +118,7 @@ impl Reporter {
                 health,
                 role,
                 missing,
-                next_command: None,
+                next_command,
             })
             .await;
             let [join_problem, cluster_problem, cut_off] = &mut self.problems;

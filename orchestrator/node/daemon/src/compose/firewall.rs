@@ -15,6 +15,7 @@ use podium_dataplane::overlay::{VXLAN_PORT, WIREGUARD_PORT};
 use podium_init::config::{Cidr, IpProtocol, MachineConfig, PEER_PORT};
 use podium_node_common::atomic_file;
 use podium_node_network::ip_families::ClusterCidrs;
+use podium_peer::maintenance::PORT as MAINTENANCE_PORT;
 use podium_types::problem::PortRule;
 use podium_uplink::machine_directory::MachineDirectory;
 use tokio::sync::watch;
@@ -110,12 +111,14 @@ fn read_cache() -> anyhow::Result<BTreeSet<Cidr>> {
     Ok(String::from_utf8(bytes)?.lines().map(str::parse).collect::<Result<_, _>>()?)
 }
 
-/// Translates `cluster.firewall` into rules for the API port, the ports between machines, and the configured ports.
+/// Translates `cluster.firewall` into rules for the administrators' ports, the ports between machines, and the
+/// configured ports.
 fn build_rules(config: &MachineConfig) -> Vec<HostRule> {
     let Some(firewall) = &config.cluster.firewall else { return Vec::new() };
     let port = |protocol: Protocol, number: u16| Ports { protocol, first: number, last: number };
     let mut system_ports = vec![
-        Ports { protocol: Tcp, first: PEER_PORT, last: podium_backup::wire::COPY_PORT },
+        port(Tcp, PEER_PORT),
+        Ports { protocol: Tcp, first: MAINTENANCE_PORT + 1, last: podium_backup::wire::COPY_PORT },
         port(Tcp, podium_api::http::kubelet::PORT),
         port(Udp, PEER_PORT),
         port(Udp, podium_uplink::heartbeat::datagram::PORT),
@@ -132,7 +135,7 @@ fn build_rules(config: &MachineConfig) -> Vec<HostRule> {
     join_from.extend(config.cluster.peers.iter().map(|peer| Cidr::host(peer.ip())));
     let mut rules = vec![
         HostRule {
-            ports: vec![port(Tcp, API_PORT)],
+            ports: vec![port(Tcp, API_PORT), port(Tcp, MAINTENANCE_PORT)],
             from: firewall.api_from.clone(),
             covers_published: false,
         },

@@ -1,5 +1,6 @@
 //! Role-specific startup: a voter runs a store replica and the API server, and a worker watches a voter.
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,7 +20,7 @@ use podium_init::config::MachineConfig;
 use podium_link::Cidr;
 use podium_membership::bootstrap::Listing;
 use podium_membership::join_server::{self, JoinServer};
-use podium_membership::startup::Cluster;
+use podium_membership::startup::{Cluster, DiscoveryConfig};
 use podium_membership::{address_verification, join_client};
 use podium_node_telemetry::metrics::voter::VoterMetrics;
 use podium_pki::ca::{CertificateAuthority, PublishedKeys, front_proxy};
@@ -35,8 +36,9 @@ use podium_uplink::worker::{self, AnyVoter, RemoteClient};
 use tokio::sync::watch;
 
 use super::cidrs::pipeline_config;
-use super::{RestartSender, STATE};
+use super::{InitEvents, PEER_PORT, RestartSender, STATE};
 use crate::machine_api::commands;
+use crate::repair::admin_keys::AdminKeys;
 
 /// A machine's handles to its cluster.
 pub(super) struct Membership {
@@ -69,6 +71,26 @@ impl VoterParts {
         server.set_aggregator(Arc::clone(&self.aggregator));
         let (aggregator, clients) = (Arc::clone(&self.aggregator), Arc::clone(&self.authority));
         podium_tasks::spawn(front_proxy::aggregate(aggregator, self.store.clone(), clients));
+    }
+}
+
+pub(super) fn configure_discovery(
+    config: &MachineConfig,
+    name: &str,
+    machine: &InitEvents,
+    problem: watch::Sender<Option<String>>,
+) -> DiscoveryConfig {
+    DiscoveryConfig {
+        name: name.to_owned(),
+        may_rename: config.machine.hostname.is_none(),
+        token: config.cluster.token.as_bytes().to_vec(),
+        voter_token: config.cluster.voter_token.as_ref().map(|token| token.as_bytes().to_vec()),
+        join_token: config.cluster.join_token.as_ref().map(|token| token.as_bytes().to_vec()),
+        listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, PEER_PORT)),
+        addresses: machine.addresses.clone(),
+        configured_peers: config.cluster.peers.clone(),
+        multicast: true,
+        problem,
     }
 }
 
@@ -160,10 +182,12 @@ pub(super) fn worker(
     name: &str,
     cluster: &Cluster,
     joined: &JoinResponse,
+    admin_keys: &Arc<AdminKeys>,
     restart: RestartSender,
 ) -> anyhow::Result<Membership> {
     let watch_cache = WatchCache::new(cluster.identity.member, HistoryLimits::default());
     let state: Arc<dyn StoreHandle> = Arc::new(watch_cache.clone());
+    admin_keys.follow_watch_cache(Arc::clone(&state));
     let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
     let voter_dialer = Arc::new(any_voter(cluster));
     let client: SharedClient = Arc::new(RemoteClient::new(voter_dialer.clone()));

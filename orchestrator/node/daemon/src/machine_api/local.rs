@@ -74,24 +74,7 @@ impl MachineStreams for ThisMachine {
         machine: &'a str,
         options: BootLog,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
-        Box::pin(async move {
-            let is_own_log = machine == self.name;
-            let machine = machine.to_owned();
-            let recorder = self.recorder.clone();
-            let read =
-                spawn_blocking(move || LogPage::read(&recorder, is_own_log, &machine, options));
-            let page = read
-                .await
-                .map_err(Status::internal)?
-                .map_err(|error| Status::bad_request(error.to_string()))?;
-            let text = stream::once(ready(Ok(Bytes::from(page.text))));
-            // Only the current boot of this machine can be followed.
-            if !(is_own_log && options.follow && options.boot == 0) {
-                return Ok(text.boxed());
-            }
-            let log = KernelLog::open().map_err(Status::internal)?;
-            Ok(text.chain(follow(log, page.until)).boxed())
-        })
+        Box::pin(read_log(self.recorder.clone(), machine == self.name, machine, options))
     }
 
     fn audit<'a>(
@@ -201,6 +184,28 @@ impl MachineStreams for ThisMachine {
             taken.map_err(|refusals| Status::refused_image(machine, &refusals))
         })
     }
+}
+
+/// Streams one boot of this machine's own log, or of the replica of the log of the peer `machine`.
+pub(crate) async fn read_log(
+    recorder: PathBuf,
+    is_own_log: bool,
+    machine: &str,
+    options: BootLog,
+) -> Result<BoxStream<'static, io::Result<Bytes>>, Status> {
+    let machine = machine.to_owned();
+    let read = spawn_blocking(move || LogPage::read(&recorder, is_own_log, &machine, options));
+    let page = read
+        .await
+        .map_err(Status::internal)?
+        .map_err(|error| Status::bad_request(error.to_string()))?;
+    let text = stream::once(ready(Ok(Bytes::from(page.text))));
+    // Only the current boot of this machine can be followed.
+    if !(is_own_log && options.follow && options.boot == 0) {
+        return Ok(text.boxed());
+    }
+    let log = KernelLog::open().map_err(Status::internal)?;
+    Ok(text.chain(follow(log, page.until)).boxed())
 }
 
 /// The part of a boot's log that is already recorded. It is sent before any new lines are streamed.

@@ -1,0 +1,122 @@
+//! `podium machine reset`: wipes a machine's images, its state or its whole disk, through its cluster or directly.
+
+use std::path::Path;
+
+use anyhow::ensure;
+use clap::Args;
+use podium_peer::repair::{RepairRequest, RepairStatus, ResetScope};
+use serde_json::{Value, json};
+
+use super::direct::{self, DirectMachine};
+use super::{MachineArgs, RepairableArgs, impact};
+use crate::cluster::objects::NODES;
+use crate::confirm::Confirmation;
+use crate::{output, progress};
+
+/// Options of `podium machine reset`.
+#[derive(Debug, Args)]
+pub(crate) struct ResetArgs {
+    #[command(flatten)]
+    target: RepairableArgs,
+    #[command(flatten)]
+    scope: WipeScope,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct WipeScope {
+    /// Delete container images and reboot. The machine stays in the cluster.
+    #[arg(long)]
+    images: bool,
+    /// Erase the machine's identity, config and all pod data. Podium stays installed.
+    #[arg(long)]
+    state: bool,
+    /// Erase the entire disk, including Podium.
+    #[arg(long = "entire-disk", alias = "all")]
+    all: bool,
+}
+
+pub(super) fn run(
+    dir: &Path,
+    ResetArgs { target, scope, confirmation }: &ResetArgs,
+) -> anyhow::Result<()> {
+    let scope = match scope {
+        WipeScope { images: true, .. } => ResetScope::Images,
+        WipeScope { state: true, .. } => ResetScope::State,
+        WipeScope { .. } => ResetScope::All,
+    };
+    let name = match target.open_direct(dir, None)? {
+        Some(machine) => reset_directly(&machine, scope, *confirmation)?,
+        None => {
+            reset_member(dir, &target.machine, scope, *confirmation).map_err(direct::suggest)?;
+            target.machine.machine.clone()
+        }
+    };
+    let summary = match scope {
+        ResetScope::Images => format!("{name} is rebooting and will pull its images again"),
+        ResetScope::State | ResetScope::All => format!(
+            "{name} is wiping its disk and rebooting. `kubectl delete node/{name} machine/{name}` frees its name and \
+             revokes its tokens; use `podium token` to let it join again"
+        ),
+    };
+    output::print_result(&json!({"machine": name, "forgets": scope.name()}), summary)
+}
+
+/// Resets a machine through the API, after confirmation. A voter must be demoted first, unless it is the only node or
+/// loses only its images.
+fn reset_member(
+    dir: &Path,
+    machine: &MachineArgs,
+    scope: ResetScope,
+    confirmation: Confirmation,
+) -> anyhow::Result<()> {
+    let api = machine.cluster.api(dir)?;
+    let name = &machine.machine;
+    let is_voter = machine.read(&api)?.is_voter();
+    let is_alone = api.items(NODES)?.len() == 1;
+    ensure!(
+        scope == ResetScope::Images || !is_voter || is_alone,
+        "cannot wipe {name} while it is a voter: run `podium machine demote {name}` first"
+    );
+    let mut losses = vec![describe_loss(name, scope)];
+    losses.extend(impact::list_losses(&api, name));
+    confirmation.warn(&losses)?;
+    let path = format!("{}/reset?what={}", machine.path(), scope.name());
+    api.send("POST", &path, &Value::Null).map(drop)
+}
+
+/// Resets a machine without its cluster, and returns its name. Nothing can tell whether the machine has the last copy of
+/// some data, so a script must confirm too.
+fn reset_directly(
+    machine: &DirectMachine,
+    scope: ResetScope,
+    confirmation: Confirmation,
+) -> anyhow::Result<String> {
+    let RepairStatus { name, ready, .. } = machine.call(&RepairRequest::Status)?;
+    progress::note(format!("podium: warning: {}", describe_loss(&name, scope)));
+    if scope != ResetScope::Images {
+        ensure!(
+            !ready,
+            "{name} is in a working cluster, which can check what would be lost: reset it by name, without --direct"
+        );
+        progress::note(format!(
+            "podium: warning: {name} may have the last copy of a volume or of the cluster's state; `podium cluster \
+             recover` restores a lost quorum"
+        ));
+    }
+    confirmation
+        .require(&output::sanitize(&format!("Reset {name} at {}?", machine.address.ip())))?;
+    machine.read(&RepairRequest::Reset(scope))?;
+    Ok(name)
+}
+
+fn describe_loss(name: &str, scope: ResetScope) -> String {
+    match scope {
+        ResetScope::Images => format!("{name} reboots without its container images"),
+        ResetScope::State | ResetScope::All => format!(
+            "this erases the identity, the config, and the volumes and pod data on the system disk of {name}"
+        ),
+    }
+}
