@@ -5,10 +5,16 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+#[cfg(target_os = "linux")]
+use crate::device_mapper::{DeviceMapper, list_devices};
+
 /// Name prefix of the dm-multipath devices that hold I/O.
 pub const GATE: &str = "podium-gate-";
-/// Name prefix of the MD RAID arrays, in `/dev` and `/sys/block`.
+/// Name prefix of the MD RAID arrays, in `/dev` and `/sys/block`. The files of their [`LINEAR`] devices in `/dev` have
+/// it too, so the mount source of every replicated volume starts with it.
 pub const ARRAY: &str = "md_podium-";
+/// Name prefix of the dm-linear devices above the arrays.
+pub const LINEAR: &str = "podium-linear-";
 /// Prefix of the NVMe Qualified Names of exported replicas.
 pub const EXPORT_PREFIX: &str = "nqn.2026-12.dev.podium:";
 /// The kernel's NVMe target, in configfs.
@@ -25,6 +31,21 @@ pub fn close_export(name: &str) -> io::Result<()> {
     }
     let switch = fs::File::options().write(true).open(namespace(name).join("enable"));
     ignore_not_found(switch.and_then(|mut file| io::Write::write_all(&mut file, b"0")))
+}
+
+/// Stops the arrays that are not in use, after removing the linear devices that keep them open.
+#[cfg(target_os = "linux")]
+pub fn stop_unused_arrays() {
+    if let Ok(mapper) = DeviceMapper::open() {
+        for device in list_devices(LINEAR) {
+            // This fails for a volume that is still mounted, and so does stopping its array.
+            let _ = mapper.remove(&device);
+        }
+    }
+    let devices = Path::new("/sys/block");
+    for array in named(devices, ARRAY) {
+        let _ = fs::write(devices.join(array).join("md/array_state"), "clear");
+    }
 }
 
 /// Returns the configfs directory of an export's only NVMe namespace.

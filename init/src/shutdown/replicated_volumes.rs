@@ -1,13 +1,12 @@
 //! Shutdown teardown of replicated volumes that the node left open or exported. A dm-multipath device that holds writes
 //! would block every `sync` and `reboot(2)` itself, and an NVMe export keeps a file on STATE open for writing.
 
-use std::fs;
 use std::path::Path;
 
 use podium_init::device_mapper::{DeviceMapper, ORIGIN, SNAPSHOT, list_devices};
-use podium_init::replicated_volumes::{ARRAY, EXPORT_PREFIX, GATE, TARGET, close_export, named};
-
-const DEVICES: &str = "/sys/block";
+use podium_init::replicated_volumes::{
+    EXPORT_PREFIX, GATE, TARGET, close_export, named, stop_unused_arrays,
+};
 
 /// Releases all held I/O. Writes that a replica has missed are acknowledged from now on, so all processes must already
 /// have been killed.
@@ -33,9 +32,7 @@ pub(super) fn take_down() {
     for export in named(&Path::new(TARGET).join("subsystems"), EXPORT_PREFIX) {
         let _ = close_export(&export);
     }
-    for array in named(Path::new(DEVICES), ARRAY) {
-        let _ = fs::write(Path::new(DEVICES).join(array).join("md/array_state"), "clear");
-    }
+    stop_unused_arrays();
     remove_unused_devices();
 }
 

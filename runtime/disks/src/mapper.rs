@@ -40,6 +40,20 @@ impl MappedDevice {
         Ok(device)
     }
 
+    /// Activates a table of one target, unless the device runs with one of that type and size. Returns the device
+    /// number.
+    pub(crate) fn activate_if_changed(&self, target: Target) -> Result<u64, DiskError> {
+        let current = self.status()?.filter(|status| {
+            !status.suspended
+                && status.target.kind == target.kind
+                && status.target.sectors == target.sectors
+        });
+        match current {
+            Some(status) => Ok(status.device),
+            None => self.activate(&[target]),
+        }
+    }
+
     pub(crate) fn suspend(&self) -> Result<(), DiskError> {
         self.call("suspend", DeviceMapper::suspend)
     }

@@ -142,15 +142,7 @@ impl Origin {
             self.device.remove()?;
         }
         let target = self.build_target(loop_device)?;
-        let current = self.device.status()?.filter(|status| {
-            !status.suspended
-                && status.target.kind == target.kind
-                && status.target.sectors == target.sectors
-        });
-        let number = match current {
-            Some(status) => status.device,
-            None => self.device.activate(&[target])?,
-        };
+        let number = self.device.activate_if_changed(target)?;
         // A discard would deallocate reserved blocks. On the loop device, this limit would also disable Write Zeroes,
         // until a reboot.
         let limit = mapper::sysfs_directory(number).join("queue/discard_max_bytes");

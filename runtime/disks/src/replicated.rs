@@ -2,8 +2,8 @@
 //! data to new replicas.
 //!
 //! ```text
-//! ext4 ── md RAID 1 ── I/O hold ── error filter ── origin ── loop device ── local replica
-//! (same array)      ── I/O hold ── error filter ── NVMe/TCP ── export ── remote replica
+//! ext4 ── linear ── md RAID 1 ─┬─ I/O hold ── error filter ── origin ── loop device ── local replica
+//!                              └─ I/O hold ── error filter ── NVMe/TCP ── export ── remote replica
 //! ```
 //!
 //! A replica is a file of [`Disks`], created with [`crate::FileSpec::copy`], and expanded and deleted like any other.
@@ -31,6 +31,7 @@ mod initial_sync;
 mod inspection;
 mod io_hold;
 mod ioctl;
+mod linear_device;
 mod nvme_initiator;
 mod nvme_target;
 mod raid;
@@ -54,6 +55,7 @@ use crate::locks::VolumeGuard;
 use crate::loop_device::LoopDevice;
 pub use comparison::Comparison;
 use io_hold::{HoldState, IoHold};
+pub(crate) use linear_device::is_replicated_device;
 use nvme_initiator::Connection;
 use raid::{MemberState, RaidArray};
 use runtime_state::{Flag, RuntimeState};
@@ -303,6 +305,7 @@ impl MirroredVolume<'_> {
         self.fence()?;
         let replica = self.replica_file()?;
         let opened = self.runtime_state.begin(replica.kind.block).and_then(|()| {
+            self.runtime_state.set(Flag::Linear)?;
             let hold = self.create_hold(own_id, &ReplicaLocation::Own, replica.bytes)?;
             self.open_generation(own_id, &hold)?;
             self.array().start(
@@ -441,14 +444,16 @@ impl MirroredVolume<'_> {
         if members.into_keys().any(|member_id| self.runtime_state.has(Flag::Damaged(member_id))) {
             return Err(DiskError::ReplicaDamaged(self.name.to_owned()));
         }
-        self.protect_absent_replicas()?;
+        let device = self.prepare_device(&array)?;
+        self.protect_absent_replicas(&device)?;
         let before_repair = || self.exclude_damaged_replicas();
-        self.disks.mount_device(self.name, &array.device(), array.bytes(), options, before_repair)
+        self.disks.mount_device(self.name, &device, array.bytes(), options, before_repair)
     }
 
     /// The device of a block volume, with 4096-byte sectors. Fails like [`MirroredVolume::mount`].
     pub fn device(&self) -> Result<PathBuf, DiskError> {
-        Ok(self.running_as(true)?.device())
+        let _guard = self.disks.locks.take(self.name)?;
+        self.prepare_device(&self.running_as(true)?)
     }
 
     /// Flushes the file system to the replicas and blocks writes until [`MirroredVolume::thaw`] or
@@ -595,6 +600,7 @@ impl MirroredVolume<'_> {
     }
 
     fn tear_down(&self) -> Result<(), DiskError> {
+        self.linear().remove()?;
         self.array().stop()?;
         self.runtime_state
             .member_ids()

@@ -20,10 +20,9 @@ use crate::files::Disks;
 use crate::loop_device::{DeviceLifetime, LoopDevice};
 use crate::mount;
 use crate::origin::VolumeDevice;
+use crate::replicated::is_replicated_device;
 
 const MOUNTS: &str = "open";
-/// The major device number of Linux software RAID (md) devices.
-const MD: u32 = 9;
 const FROZEN: &str = "frozen";
 /// The ext4 mount options of volumes. `errors=remount-ro` matches the STATE partition. `noinit_itable` is safe because
 /// the file was all zeroes, so no kernel thread needs to zero the inode tables.
@@ -238,10 +237,10 @@ pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
     let entries = fs::read_dir(state.join(MOUNTS)).into_iter().flatten().flatten();
     let markers =
         entries.map(|entry| entry.path()).filter(|path| path.extension() == Some(FROZEN.as_ref()));
-    // Each marker file is next to the mount point of a frozen volume. Replicated volumes are on md devices.
+    // Each marker file is next to the mount point of a frozen volume.
     let (mirrored, plain): (Vec<_>, Vec<_>) = markers.partition(|marker| {
         fs::metadata(marker.with_extension(""))
-            .is_ok_and(|metadata| rustix::fs::major(metadata.dev()) == MD)
+            .is_ok_and(|metadata| is_replicated_device(metadata.dev()))
     });
     for marker in mirrored {
         // A thaw blocks while I/O is held, and only the caller can release the hold.

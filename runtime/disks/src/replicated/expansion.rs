@@ -32,11 +32,12 @@ impl MirroredVolume<'_> {
             self.finish_expansion()?;
             resized?;
         }
-        self.disks.fit_mounted(self.name, &array.device(), array.bytes())
+        let device = self.prepare_device(&array)?;
+        self.disks.fit_mounted(self.name, &device, array.bytes())
     }
 
-    /// Restores the bitmap and unblocks writes, from any point at which an expansion has stopped. Needs the volume's
-    /// lock.
+    /// Restores the bitmap, unblocks writes and extends the linear device, from any point at which an expansion has
+    /// stopped. Needs the volume's lock.
     pub(super) fn finish_expansion(&self) -> Result<(), DiskError> {
         if !self.runtime_state.has(Flag::Expanding) {
             return Ok(());
@@ -51,7 +52,9 @@ impl MirroredVolume<'_> {
     }
 
     pub(super) fn unblock_writes(&self) -> Result<(), DiskError> {
-        self.array().write(BLOCKED_SECTORS, "0")?;
+        let array = self.array();
+        array.write(BLOCKED_SECTORS, "0")?;
+        self.linear().follow_size(&array)?;
         self.runtime_state.clear(Flag::Expanding)
     }
 

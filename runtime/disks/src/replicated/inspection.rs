@@ -2,6 +2,7 @@
 //! all, even if only that one is damaged.
 
 use std::fs::File;
+use std::path::Path;
 
 use podium_init::device_mapper::SNAPSHOT;
 use podium_init::ext4;
@@ -17,13 +18,13 @@ use crate::{mapper, mount};
 impl MirroredVolume<'_> {
     /// Fails if the file system is damaged while a replica is absent, unless a repair was requested. Any write, even
     /// that of a refused mount, would make the resync copy a whole chunk with the damage to that replica.
-    pub(super) fn protect_absent_replicas(&self) -> Result<(), DiskError> {
+    pub(super) fn protect_absent_replicas(&self, device: &Path) -> Result<(), DiskError> {
         let open = self.observe_open()?;
         let is_requested = self.disks.repairs().requested.contains(self.name);
         if open.mounted || is_requested || open.legs.len() >= open.width as usize {
             return Ok(());
         }
-        if !self.shows_damage()? {
+        if !shows_damage(device)? {
             return Ok(());
         }
         // If a present replica is intact, the volume need not wait for the absent one.
@@ -41,16 +42,6 @@ impl MirroredVolume<'_> {
         };
         self.disks.repairs().reports.insert(self.name.to_owned(), report);
         Err(DiskError::AwaitsReplica(self.name.to_owned()))
-    }
-
-    /// Whether the file system has a recorded error, or the kernel would refuse it. Writes nothing.
-    fn shows_damage(&self) -> Result<bool, DiskError> {
-        let device = self.array().device();
-        let file = File::open(&device).map_err(failed("open", &device))?;
-        let read_only = LoopDevice::attach_open(&file, &device, ext4::BLOCK_BYTES as u32)?;
-        let is_refused =
-            mount::probe_read_only(&read_only.path()).is_err_and(|error| ext4::is_damage(&error));
-        Ok(is_refused || ext4::has_errors(&device).map_err(failed("read", &device))?)
     }
 
     /// If some replicas are intact and others are not, marks the others as [`RaidMemberState::Damaged`] and fails. The
@@ -109,4 +100,13 @@ impl MirroredVolume<'_> {
         snapshot.check()?;
         Ok(is_intact)
     }
+}
+
+/// Whether the file system has a recorded error, or the kernel would refuse it. Writes nothing.
+fn shows_damage(device: &Path) -> Result<bool, DiskError> {
+    let file = File::open(device).map_err(failed("open", device))?;
+    let read_only = LoopDevice::attach_open(&file, device, ext4::BLOCK_BYTES as u32)?;
+    let is_refused =
+        mount::probe_read_only(&read_only.path()).is_err_and(|error| ext4::is_damage(&error));
+    Ok(is_refused || ext4::has_errors(device).map_err(failed("read", device))?)
 }

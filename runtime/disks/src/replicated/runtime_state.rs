@@ -17,7 +17,9 @@ const SEEDED: &str = "seeded";
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Flag {
-    /// Writes may be blocked, and the array may lack its bitmap.
+    /// The volume is used through a [linear device](super::linear_device). 0.4.0 opens volumes without one.
+    Linear,
+    /// Writes may be blocked, the array may lack its bitmap, and the linear device may be smaller than the array.
     Expanding,
     /// The array has not been changed since a comparison started.
     Comparing,
@@ -32,6 +34,7 @@ pub(super) enum Flag {
 impl Flag {
     fn file_name(self) -> String {
         match self {
+            Self::Linear => "linear".to_owned(),
             Self::Expanding => "expanding".to_owned(),
             Self::Comparing => "comparing".to_owned(),
             Self::AwaitsReplica => "awaits-replica".to_owned(),

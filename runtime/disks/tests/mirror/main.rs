@@ -3,6 +3,7 @@
 //! The simulated machines share one kernel. Each has its own disk and loopback address.
 
 mod disk_faults;
+mod linear_device;
 mod maintenance;
 mod repair;
 mod rollback;
@@ -191,8 +192,8 @@ impl Machine {
 
     /// The path of one of the array's attributes.
     fn md_attribute(&self, name: &str) -> PathBuf {
-        let device = self.mirror().device().unwrap();
-        Path::new("/sys/block").join(device.file_name().unwrap()).join("md").join(name)
+        let device = fs::metadata(self.mirror().device().unwrap()).unwrap().rdev();
+        list_lower_devices(&sysfs_directory(device))[0].join("md").join(name)
     }
 
     /// Expands the volume as its primary, once the members show the size of their files.
@@ -219,6 +220,15 @@ impl Drop for Machine {
         let device = self.disk.1.text.trim_end_matches(" 0");
         let _ = Command::new("losetup").args(["-d", device]).status();
     }
+}
+
+fn sysfs_directory(device: u64) -> PathBuf {
+    format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device)).into()
+}
+
+/// Lists the sysfs directories of the devices directly below a device.
+fn list_lower_devices(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory.join("slaves")).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
 
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
@@ -498,12 +508,8 @@ fn first_mount_does_not_write_inode_tables() {
     a.open(&[]);
     let folder = a.mirror().mount(&[]).expect("mounted");
     assert!(rustix::fs::statvfs(&folder).expect("a size").f_blocks * 4096 > 128 * MIB);
-    let options = fs::read_dir("/proc/fs/ext4")
-        .expect("ext4")
-        .flatten()
-        .find(|it| it.file_name().to_string_lossy().starts_with("md"));
-    let options =
-        fs::read_to_string(options.expect("mounted").path().join("options")).expect("options");
+    let minor = rustix::fs::minor(fs::metadata(&folder).expect("mounted").dev());
+    let options = fs::read_to_string(format!("/proc/fs/ext4/dm-{minor}/options")).expect("options");
     assert!(
         options.contains("noinit_itable") && options.contains("errors=remount-ro"),
         "{options}"
