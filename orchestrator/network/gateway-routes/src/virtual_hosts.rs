@@ -3,7 +3,7 @@
 //!
 //! A host's own rules come first, then wildcard and catch-all rules. Only rules from namespaces that may serve the host
 //! apply, and for each Gateway only those of its most specific matching listener. Requests do not fall through to other
-//! listeners.
+//! listeners. The Ingresses of a host with an access rule need no HTTPS listener of their own.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -158,7 +158,7 @@ fn build_port(by_host: &BTreeMap<String, HostEntries>) -> Port {
 /// Returns `None` if no listener covers the host.
 fn build_virtual_host(by_host: &BTreeMap<String, HostEntries>, host: &str) -> Option<VirtualHost> {
     let exact = by_host.get(host)?;
-    let namespaces = list_serving_namespaces(host, exact);
+    let mut namespaces = list_serving_namespaces(host, exact);
     // The host itself and the wildcards that cover it, most specific first.
     let matching: Vec<&HostEntries> =
         covering(host).filter_map(|host| by_host.get(&*host)).collect();
@@ -176,12 +176,20 @@ fn build_virtual_host(by_host: &BTreeMap<String, HostEntries>, host: &str) -> Op
     let tls_mode = &tls_listener.tls_mode;
     // No namespace owns the catch-all host, but its certificate belongs to one.
     if host.is_empty() && *tls_mode != TlsMode::Plain {
-        listeners.retain(|listener| listener.owner.namespace == tls_listener.owner.namespace);
+        namespaces.retain(|namespace| **namespace == tls_listener.owner.namespace);
+        listeners.retain(|listener| namespaces.contains(&listener.owner.namespace));
     }
-    let rules = matching
-        .iter()
-        .flat_map(|matching_host| &matching_host.entries)
-        .filter(|entry| rule_applies(entry, &listeners, tls_mode))
+    let entries = || matching.iter().flat_map(|matching_host| &matching_host.entries);
+    let is_ingress_rule =
+        |entry: &Entry| entry.listener.is_none() && namespaces.contains(&entry.owner.namespace);
+    // Without its rule, a restricted path would reach a wider one. The open paths follow, because a login needs them.
+    let shares_certificate = matches!(tls_mode, TlsMode::Terminate(_))
+        && entries().any(|entry| is_ingress_rule(entry) && entry.rank.specificity.0.is_restricted);
+    let rules = entries()
+        .filter(|entry| {
+            rule_applies(entry, &listeners, tls_mode)
+                || (shares_certificate && is_ingress_rule(entry))
+        })
         .map(|entry| entry.rank.rule)
         .collect();
     Some(VirtualHost { tls_mode: tls_mode.clone(), rules })

@@ -127,7 +127,8 @@ fn close(
         if builder.table_quota.take(object::namespace(ingress), 2 * quota::rule(host)).is_err() {
             return;
         }
-        let (condition, specificity) = paths::match_closed(item, uses_regex);
+        let (condition, mut specificity) = paths::match_closed(item, uses_regex);
+        specificity.is_restricted = true;
         let action = builder.add_action(Action {
             route: route_name("Ingress", ingress),
             targets: vec![to_target(1, None)],

@@ -6,6 +6,7 @@ mod acme;
 mod annotations;
 mod backend;
 mod backend_tls;
+mod borrowed_certificates;
 mod cluster;
 mod dedicated;
 mod fixture;
