@@ -7,6 +7,7 @@ mod credentials;
 mod delivery;
 mod inspect;
 mod jobs;
+mod latest;
 mod partial;
 pub(crate) mod restore;
 pub(crate) mod resume;
@@ -44,7 +45,7 @@ pub(crate) enum Command {
     Now(jobs::NowArgs),
     /// Stop the BackupPlan's running task. The next backup reuses what was uploaded.
     Cancel(ClusterArgs),
-    /// Apply the BackupPlan's retention now, as after each backup, and wait for it.
+    /// Apply the BackupPlan's retention now, as after each scheduled backup, and wait for it.
     Prune(ClusterArgs),
     /// Destructive: delete the backup that `--backup` names from a bucket. Its space is freed after the next backup.
     Delete(inspect::DeleteArgs),

@@ -11,6 +11,7 @@ use podium_api::Status;
 use podium_api::http::{BackupRequest, BackupResponse};
 use podium_api::machines::ImageBody;
 use podium_api::revocations::{Revocation, check_expulsions_complete};
+use podium_backup::format::Trigger;
 use podium_backup::{Key, Writer, archive, wire};
 use podium_peer::frame::FrameError;
 use podium_store::{Guard, Operation, StoreHandle as _, TRANSACTION_LIMIT_BYTES, View};
@@ -122,7 +123,8 @@ impl BackupHandler {
         podium_tasks::spawn(async move {
             let mut writer = Writer::new(&key, &sink);
             let write = async {
-                let root = backups.take(&mut writer, view, &Progress::new()).await?.root;
+                let root =
+                    backups.take(&mut writer, view, Trigger::Manual, &Progress::new()).await?.root;
                 anyhow::Ok(writer.finish(&root).await?)
             };
             let failure = write.await.err().map(|error| format!("{error:#}"));

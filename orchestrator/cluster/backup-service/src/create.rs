@@ -12,7 +12,9 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use podium_api::machines::MachineCommand;
-use podium_backup::format::{BackupManifest, MACHINE_CONFIGS, Records, Volume, VolumeKind};
+use podium_backup::format::{
+    BackupManifest, MACHINE_CONFIGS, Provenance, Records, Trigger, Volume, VolumeKind,
+};
 use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse, VolumeChunk};
 use podium_backup::{BackupError, Writer};
 use podium_peer::frame;
@@ -26,7 +28,8 @@ use super::capture::{Captured, list_common_nodes};
 use super::progress::Progress;
 use super::snapshots::{self, SnapshotFile, Source};
 use super::{
-    Backups, FRAME_TIMEOUT, Session, Unavailable, groups, hook_lock, hooks, read_response,
+    Backups, FRAME_TIMEOUT, Session, Unavailable, groups, hook_lock, hooks, read_identity,
+    read_response,
 };
 
 /// Time allowed per MiB, on top of [`FRAME_TIMEOUT`] for the whole volume, so that a slow machine cannot delay other
@@ -68,11 +71,12 @@ impl Backups {
         &self,
         writer: &mut Writer<'_>,
         view: View,
+        trigger: Trigger,
         progress: &Progress,
     ) -> anyhow::Result<WrittenBackup> {
         progress.set_step("cluster state");
         let mut sources = snapshots::list_sources(&view);
-        let mut root = self.take_state(writer, view.clone()).await?;
+        let mut root = self.take_state(writer, view.clone(), trigger).await?;
         let mut unreachable = BTreeSet::new();
         while !sources.is_empty() {
             let first = sources.remove(0);
@@ -119,11 +123,13 @@ impl Backups {
         &self,
         writer: &mut Writer<'_>,
         view: View,
+        trigger: Trigger,
     ) -> anyhow::Result<BackupManifest> {
         let mut root = BackupManifest {
             taken: self.pipeline.now().wall.as_second(),
             revision: view.revision().0,
             settings: self.settings.clone(),
+            provenance: read_identity(&view).map(|cluster| Provenance { cluster, trigger }),
             ..BackupManifest::default()
         };
         let configs = self.read_machine_configs(&view).await;

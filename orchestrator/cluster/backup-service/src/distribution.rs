@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use podium_backup::Writer;
+use podium_backup::format::Trigger;
 use podium_backup::schedule::JobOutcome;
 use podium_backup::wire::{Digest, MachineRequest, MachineResponse, WorkerCopy};
 use podium_peer::frame;
@@ -37,7 +38,7 @@ impl Backups {
             // Dropping the sender ends the stream of entries.
             let sink = sink;
             let mut writer = Writer::new(&key, &sink);
-            let root = self.take_state(&mut writer, view).await?;
+            let root = self.take_state(&mut writer, view, Trigger::Scheduled).await?;
             writer.finish(&root).await?;
             anyhow::Ok(root.name())
         };

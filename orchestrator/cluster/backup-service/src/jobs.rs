@@ -7,10 +7,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::FutureExt as _;
 use podium_backup::bucket::{Credentials, MissingCredential, STALL_TIMEOUT, read_credentials};
-use podium_backup::format::{BackupManifest, Volume, revision_of};
+use podium_backup::format::{BackupManifest, Trigger, Volume, revision_of};
 use podium_backup::schedule::{self, Job, JobOutcome};
 use podium_backup::{
-    BackupError, Bucket, PruneReport, Pruner, Repository, Retention, Writer, gaps,
+    BackupError, Bucket, Expiry, PruneReport, Pruner, Repository, Retention, Writer, gaps,
 };
 use podium_node_common::http_client;
 use podium_store::{LeaderState, StoreHandle as _, View};
@@ -22,7 +22,7 @@ use serde_json::Value;
 use super::create::WrittenBackup;
 use super::plan_controller::is_superseded;
 use super::progress::Progress;
-use super::{Backups, plan_of, read_key, read_object};
+use super::{Backups, plan_of, read_identity, read_key, read_object};
 
 /// The share of STATE that the index leaves free. Pods are evicted below 10 %.
 const RESERVED_PERCENT: u64 = 11;
@@ -63,8 +63,9 @@ impl JobRun<'_> {
         let started = self.backups.pipeline.now().wall;
         self.progress.set_step("reading the bucket's index");
         let mut writer = Writer::open(&repository, view.revision().0, started).await?;
+        let trigger = schedule::find_trigger(&self.plan, started);
         let WrittenBackup { mut root, unreachable } =
-            self.backups.take(&mut writer, view, self.progress).await?;
+            self.backups.take(&mut writer, view, trigger, self.progress).await?;
         root.taken = started.as_second();
         self.progress.set_step("finishing");
         writer.carry_over(&repository, &mut root).await?;
@@ -140,27 +141,15 @@ impl JobRun<'_> {
     /// Deletes the expired backups and their unused data from the bucket, and summarizes the result.
     async fn prune(&self) -> anyhow::Result<JobOutcome> {
         let repository = self.open_repository()?;
-        // The revision of the latest backup that the plan records, or 0 if there is none. An administrator may have
-        // deleted it.
-        let known_revision = match revision_of(&self.plan.status.latest) {
-            Some(revision) => {
-                match repository.reader().root(Some(&self.plan.status.latest)).await {
-                    Err(BackupError::Missing(_)) => 0,
-                    Err(error) if !error.is_damage() => return Err(error.into()),
-                    Ok(_) | Err(_) => revision,
-                }
-            }
-            None => 0,
-        };
-        let system: Value =
-            read_object(&self.backups.store.local(), &ObjectKey::of_namespace(namespace::SYSTEM))
-                .unwrap_or_default();
-        let founded = podium_types::object::creation_timestamp(&system)
+        let (known_revision, trigger) = self.read_latest(&repository).await?;
+        let scope = schedule::choose_expiry(&self.plan, trigger);
+        let cluster = read_identity(&self.backups.store.local())
             .context("kube-system has no creationTimestamp")?;
         let pruner = Pruner {
             repository: &repository,
             retention: Retention {
-                cluster_created_at: founded,
+                cluster: &cluster,
+                scope,
                 spec: &self.plan.spec,
                 now: self.backups.pipeline.now().wall,
             },
@@ -176,9 +165,14 @@ impl JobRun<'_> {
             "deleted {deleted} backups and freed {} KiB; {retained} backups remain",
             freed_bytes >> 10
         );
+        if scope != Expiry::All {
+            message = format!(
+                "{message}; scheduled backups expire only after a scheduled backup or `podium backup prune`"
+            );
+        }
         if foreign > 0 {
             message = format!(
-                "{message}; {foreign} of them are older than this cluster, and only `podium backup delete` removes those"
+                "{message}; {foreign} of them are another cluster's, and only `podium backup delete` removes those"
             );
         }
         if !last_copies.is_empty() {
@@ -188,6 +182,19 @@ impl JobRun<'_> {
             );
         }
         Ok(if freed_bytes > 0 { JobOutcome::Freed(message) } else { JobOutcome::Done(message) })
+    }
+
+    /// Returns the revision and the trigger of the latest backup that the plan records. The revision is 0 if there is
+    /// none: an administrator may have deleted it.
+    async fn read_latest(&self, repository: &Repository) -> anyhow::Result<(u64, Option<Trigger>)> {
+        let name = &self.plan.status.latest;
+        let Some(revision) = revision_of(name) else { return Ok((0, None)) };
+        match repository.reader().root(Some(name)).await {
+            Ok(root) => Ok((revision, root.provenance.map(|provenance| provenance.trigger))),
+            Err(BackupError::Missing(_)) => Ok((0, None)),
+            Err(error) if error.is_damage() => Ok((revision, None)),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Checks with a quorum that this machine still leads, and that the plan still asks for the job.

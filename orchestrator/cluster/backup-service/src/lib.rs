@@ -42,12 +42,13 @@ use podium_api::machines::MachineStreams;
 use podium_api::streams::{PodStreams, Reader, Writer};
 use podium_api::{Pipeline, Status, User, step_executor};
 use podium_backup::Key;
+use podium_backup::format::ClusterIdentity;
 use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse};
 use podium_control_plane::RaftStore;
 use podium_peer::frame;
 use podium_store::View;
 use podium_types::kinds::podium::backup_plan::{self, BackupPlan};
-use podium_types::{GroupResource, ObjectKey, Step};
+use podium_types::{GroupResource, ObjectKey, Step, namespace};
 use serde::de::DeserializeOwned;
 
 pub use api_handler::BackupHandler;
@@ -136,6 +137,10 @@ fn read_key(view: &View) -> anyhow::Result<Key> {
     let record =
         view.get(KEY).context("the cluster has no backup key: set one with `podium backup key`")?;
     Ok(Key::parse(&record.value)?)
+}
+
+fn read_identity(view: &View) -> Option<ClusterIdentity> {
+    ClusterIdentity::of(&read_object(view, &ObjectKey::of_namespace(namespace::SYSTEM))?)
 }
 
 fn plan_key() -> ObjectKey {

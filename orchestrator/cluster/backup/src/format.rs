@@ -1,4 +1,6 @@
 //! Backup data format. The postcard encoding must not change: a new layout needs a new variant of `VersionedManifest`.
+//! A [`Provenance`] follows the manifest in the root. Readers ignore trailing bytes, so earlier releases can still
+//! restore and prune such a backup.
 //!
 //! A backup is a tree. Its root references index pages, which list the chunks that hold the data. In the loose layout,
 //! each of them is an object. Buckets have the [packed](crate::packed) layout instead.
@@ -12,8 +14,10 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use jiff::Timestamp;
+use podium_types::object;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::error::BackupError;
 use crate::key::parse_hex;
@@ -79,6 +83,45 @@ pub struct BackupManifest {
     pub failed: Vec<(String, String)>,
     #[serde(skip)]
     pub layout: Layout,
+    /// `None` in the backups of releases up to 0.4.0.
+    #[serde(skip)]
+    pub provenance: Option<Provenance>,
+}
+
+/// The origin of a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Provenance {
+    pub cluster: ClusterIdentity,
+    pub trigger: Trigger,
+}
+
+/// The identity of a cluster, which is that of its Namespace `kube-system`. A restored cluster has the original's.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClusterIdentity {
+    pub uid: String,
+    /// Unix time in seconds.
+    pub created: i64,
+}
+
+impl ClusterIdentity {
+    /// Reads the identity from the Namespace `kube-system`.
+    #[must_use]
+    pub fn of(system: &Value) -> Option<Self> {
+        let created = object::creation_timestamp(system)?.as_second();
+        Some(Self { uid: object::uid(system).to_owned(), created })
+    }
+}
+
+/// The reason for which a backup was taken.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Trigger {
+    /// A time of the plan's schedule has passed.
+    Scheduled,
+    /// A user has asked for the backup.
+    Manual,
+    /// The plan or the key has changed, or a failed or incomplete backup was repeated outside the schedule.
+    Other,
 }
 
 /// The backup of one volume or snapshot.
@@ -156,8 +199,8 @@ impl From<VersionedManifest> for BackupManifest {
 }
 
 impl BackupManifest {
-    /// Returns the backup name, such as `20270301T030000Z-4711`. Backups are ordered by revision, regardless of their
-    /// timestamps.
+    /// Returns the backup name, such as `20270301T030000Z-4711`. The backups of one cluster are ordered by revision,
+    /// regardless of their timestamps.
     #[must_use]
     pub fn name(&self) -> String {
         let taken = Timestamp::from_second(self.taken).unwrap_or_default();
@@ -173,14 +216,23 @@ impl BackupManifest {
     }
 
     pub(crate) fn encode(&self) -> Result<Vec<u8>, BackupError> {
-        let contents = encode(&match self.layout {
+        let mut contents = encode(&match self.layout {
             Layout::Loose => VersionedManifest::First(self.clone()),
             Layout::Packed => VersionedManifest::Packed(self.clone()),
         });
+        contents.extend(self.provenance.iter().flat_map(encode));
         if contents.len() + 1024 > OBJECT_BYTES_MAX {
             return Err(BackupError::Inconsistent("it has too many volumes".to_owned()));
         }
         Ok(contents)
+    }
+
+    /// Decodes the authenticated contents of the root object `name`.
+    pub(crate) fn decode(name: &str, contents: &[u8]) -> Result<Self, BackupError> {
+        let (versioned, rest) = postcard::take_from_bytes::<VersionedManifest>(contents)
+            .map_err(|_| BackupError::Unknown(name.to_owned()))?;
+        let provenance = if rest.is_empty() { None } else { Some(decode(name, rest)?) };
+        Ok(Self { provenance, ..Self::from(versioned) })
     }
 }
 
@@ -209,13 +261,27 @@ mod tests {
 
     #[test]
     fn backup_format_matches_its_fixtures() {
-        podium_formats::Format::new("backup", 2)
+        podium_formats::Format::new("backup", 3)
             .bytes("archive-magic", crate::archive::MAGIC)
             .postcard::<VersionedManifest>("root")
+            .postcard::<Provenance>("provenance")
             .postcard::<ChunkIndex>("page")
             .postcard::<Records>("records")
             .postcard::<crate::packed::page::HashedPage>("packed-page")
             .postcard::<Vec<crate::packed::pack::Slot>>("pack-header")
             .check();
+    }
+
+    #[test]
+    fn root_with_a_provenance_is_readable_by_earlier_releases() {
+        let cluster = ClusterIdentity { uid: "uid".to_owned(), created: 1 };
+        let plain = BackupManifest { revision: 7, layout: Layout::Packed, ..Default::default() };
+        let provenance = Some(Provenance { cluster, trigger: Trigger::Manual });
+        for root in [plain.clone(), BackupManifest { provenance, ..plain.clone() }] {
+            let contents = root.encode().unwrap();
+            assert_eq!(BackupManifest::decode("root", &contents).unwrap(), root);
+            let as_before: VersionedManifest = postcard::from_bytes(&contents).unwrap();
+            assert_eq!(BackupManifest::from(as_before), plain);
+        }
     }
 }

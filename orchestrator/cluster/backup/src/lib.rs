@@ -10,6 +10,7 @@
 //! - [`packed`]: the layout of buckets.
 //! - [`archive`], [`Bucket`]: storage in a single file or in S3.
 //! - [`schedule`], [`Retention`]: job scheduling and the choice of backups to keep, without I/O.
+//! - [`series`]: the latest backup of each cluster that has used a bucket, without I/O.
 //! - [`restore`]: adapting a backup to different machines, without I/O.
 //! - [`wire`]: the protocol between the CLI, voters and workers.
 //!
@@ -40,6 +41,7 @@ mod read;
 pub mod restore;
 mod retention;
 pub mod schedule;
+pub mod series;
 mod verify;
 pub mod wire;
 mod write;
@@ -50,6 +52,6 @@ pub use key::Key;
 pub use object_store::{ListedObject, ObjectSink, ObjectSource, ObjectStore, Repository};
 pub use prune::{PruneReport, Pruner, delete_backup};
 pub use read::{Batch, Reader};
-pub use retention::Retention;
+pub use retention::{Expiry, Retention};
 pub use verify::VerifyReport;
 pub use write::Writer;

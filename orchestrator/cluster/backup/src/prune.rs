@@ -54,7 +54,7 @@ pub struct Pruner<'a> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PruneReport {
     pub retained: usize,
-    /// How many of the retained backups are [another cluster's](Retention::is_foreign).
+    /// How many of the retained backups are another cluster's.
     pub foreign: usize,
     /// The expired backups that are retained, because they have the last copies of a volume.
     pub last_copies: Vec<String>,
@@ -72,14 +72,15 @@ impl Pruner<'_> {
     /// Prunes by mark and sweep: marks the data of the retained backups, deletes the expired backups, and then deletes
     /// or compacts the objects with unused data.
     pub async fn run(&self) -> Result<PruneReport, BackupError> {
-        let names = self.repository.reader().names().await?;
+        let backups = self.repository.reader().list().await?;
+        let names: Vec<String> = backups.iter().map(|backup| backup.name.clone()).collect();
         let latest = names.last().cloned().unwrap_or_default();
         let latest_revision = revision_of(&latest).unwrap_or_default();
         // A rebuilt cluster has lower revisions, and would prune each of its own backups as the oldest.
         if latest_revision > self.revision {
             return Err(BackupError::Foreign(latest));
         }
-        let selected = self.retention.select(&names);
+        let selected = self.retention.select(&backups);
         let unselected = names.iter().filter(|name| !selected.contains(name)).collect();
         let last_copies = self.find_last_copies(&latest, unselected).await?;
         let (retained, expired): (Vec<&String>, Vec<&String>) = names
@@ -101,7 +102,10 @@ impl Pruner<'_> {
         ];
         Ok(PruneReport {
             retained: retained.len(),
-            foreign: names.iter().filter(|name| self.retention.is_foreign(name)).count(),
+            foreign: backups
+                .iter()
+                .filter(|backup| !backup.is_from(self.retention.cluster))
+                .count(),
             last_copies,
             deleted: expired.len(),
             freed_bytes: freed.iter().sum(),

@@ -8,9 +8,9 @@ use serde::de::DeserializeOwned;
 
 use crate::error::{BackupError, ignore_damage, run_blocking};
 use crate::format::{
-    BackupManifest, ContentId, Layout, ROOTS, Records, VersionedManifest, Volume, decode,
-    revision_of,
+    BackupManifest, ContentId, Layout, ROOTS, Records, Volume, decode, revision_of,
 };
+use crate::series::{self, ListedBackup};
 use crate::{Key, ObjectSource, loose, packed};
 
 /// The most memory that one request and its decoded chunks take.
@@ -32,7 +32,7 @@ pub struct Batch {
 }
 
 impl<'a> Reader<'a> {
-    /// Lists backup names, oldest first.
+    /// Lists the backup names in the order of their revisions.
     pub async fn names(&self) -> Result<Vec<String>, BackupError> {
         let mut sorted = BTreeSet::new();
         for prefix in [ROOTS, packed::ROOTS] {
@@ -45,20 +45,47 @@ impl<'a> Reader<'a> {
         Ok(sorted.into_iter().map(|(_, name)| name).collect())
     }
 
-    /// Reads the root (top-level object) of the named backup, or of the latest backup if no name is given.
+    /// Lists the backups in the order of their revisions, with their provenance. This reads every root.
+    pub async fn list(self) -> Result<Vec<ListedBackup>, BackupError> {
+        let backups = stream::iter(self.names().await?).map(|name| self.describe(name));
+        backups.buffered(self.concurrency()).try_collect().await
+    }
+
+    async fn describe(self, name: String) -> Result<ListedBackup, BackupError> {
+        let provenance = match self.read_root(&name).await {
+            Ok(root) => root.provenance,
+            // The backup stays listed, so that an older one is never taken for the latest.
+            Err(BackupError::Unknown(_)) => None,
+            Err(error) if error.is_damage() => None,
+            Err(error) => return Err(error),
+        };
+        Ok(ListedBackup { name, provenance })
+    }
+
+    /// Reads the root (top-level object) of the named backup. Without a name, reads the latest of the newest
+    /// [series](crate::series).
     pub async fn root(&self, name: Option<&str>) -> Result<BackupManifest, BackupError> {
-        let name = match name {
-            Some(name) => name.to_owned(),
-            None => self.names().await?.pop().ok_or(BackupError::Empty)?,
-        };
-        let root: VersionedManifest = match self.decode(format!("{ROOTS}{name}")).await {
+        if let Some(name) = name {
+            return self.read_root(name).await;
+        }
+        let newest = series::list(&self.list().await?, None).pop().ok_or(BackupError::Empty)?;
+        self.read_root(&newest.latest).await
+    }
+
+    /// Reads either of the two copies of a root.
+    async fn read_root(self, name: &str) -> Result<BackupManifest, BackupError> {
+        match self.decode_root(format!("{ROOTS}{name}")).await {
             Err(error) if error.is_damage() => {
-                ignore_damage(self.decode(format!("{}{name}", packed::ROOTS)).await)?
-                    .ok_or(error)?
+                ignore_damage(self.decode_root(format!("{}{name}", packed::ROOTS)).await)?
+                    .ok_or(error)
             }
-            root => root?,
-        };
-        Ok(root.into())
+            root => root,
+        }
+    }
+
+    async fn decode_root(self, name: String) -> Result<BackupManifest, BackupError> {
+        let contents = self.open(name.clone()).await?;
+        run_blocking(move || BackupManifest::decode(&name, &contents)).await
     }
 
     /// Streams the state records in batches, in key order.

@@ -2,15 +2,21 @@
 //!
 //! A tier retains the last backup of each of its most recent periods. As in restic, only periods that have a backup
 //! count, so a time without backups deletes none.
+//!
+//! Only scheduled backups displace scheduled ones, and only manual backups displace manual ones. The others, such as
+//! those after an edit of the plan, displace neither, and are displaced by scheduled backups and by each other.
 
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use jiff::civil::{Date, DateTime};
+use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use podium_types::kinds::batch::cron_job::named_zone;
 use podium_types::kinds::podium::backup_plan::BackupPlanSpec;
 use podium_types::time::parse_period;
+
+use crate::format::{ClusterIdentity, Trigger};
+use crate::series::ListedBackup;
 
 /// Identifies the day, week or month of a date.
 type PeriodOf = fn(Date) -> (i16, i16);
@@ -19,35 +25,58 @@ type PeriodOf = fn(Date) -> (i16, i16);
 pub struct Retention<'a> {
     pub spec: &'a BackupPlanSpec,
     pub now: Timestamp,
-    /// When the cluster was created. A restored cluster has the time of the original.
-    pub cluster_created_at: Timestamp,
+    /// Only this cluster's backups expire. One that was rebuilt from its manifests must not expire its predecessor's
+    /// data.
+    pub cluster: &'a ClusterIdentity,
+    pub scope: Expiry,
+}
+
+/// The backups that a prune may expire.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expiry {
+    None,
+    Manual,
+    All,
 }
 
 impl Retention<'_> {
-    /// Whether another cluster took this backup. A cluster that was rebuilt from its manifests must not expire its
-    /// predecessor's data.
+    /// Selects the names of the backups to retain. `backups` is ordered by revision. A setting or time that cannot be
+    /// parsed retains more.
     #[must_use]
-    pub fn is_foreign(&self, name: &str) -> bool {
-        parse_time(name).is_none_or(|time| time < self.cluster_created_at)
+    pub fn select<'a>(&self, backups: &'a [ListedBackup]) -> BTreeSet<&'a String> {
+        let (own, mut retained): (Vec<_>, Vec<_>) =
+            backups.iter().partition(|backup| backup.is_from(self.cluster));
+        let (manual, automatic): (Vec<_>, Vec<_>) =
+            own.into_iter().partition(|backup| backup.trigger() == Trigger::Manual);
+        // A new plan's first backup stands in for the schedule. As the oldest, it displaces none.
+        let scheduled: Vec<_> = automatic
+            .iter()
+            .enumerate()
+            .filter(|(index, backup)| *index == 0 || backup.trigger() == Trigger::Scheduled)
+            .map(|(_, backup)| *backup)
+            .collect();
+        for (group, may_expire) in [
+            (manual, self.scope != Expiry::None),
+            (scheduled, self.scope == Expiry::All),
+            (automatic, self.scope == Expiry::All),
+        ] {
+            retained.extend(if may_expire { self.select_among(&group) } else { group });
+        }
+        retained.into_iter().map(|backup| &backup.name).collect()
     }
 
-    /// Selects the backups to retain. `names` is ordered oldest first. A setting or time that cannot be parsed retains
-    /// more.
-    #[must_use]
-    pub fn select<'a>(&self, names: &'a [String]) -> BTreeSet<&'a String> {
+    /// Applies the plan's fields to one group of backups. The result may have duplicates.
+    fn select_among<'a>(&self, group: &[&'a ListedBackup]) -> Vec<&'a ListedBackup> {
         let spec = self.spec;
         let Some(zone) = spec.time_zone.as_deref().map_or(Some(TimeZone::UTC), named_zone) else {
-            return names.iter().collect();
+            return group.to_vec();
         };
-        let (foreign, own): (Vec<&String>, Vec<&String>) =
-            names.iter().partition(|name| self.is_foreign(name));
-        let names = own.into_iter();
-        let mut retained: BTreeSet<&String> =
-            names.clone().rev().take(spec.keep.max(1)).chain(foreign).collect();
+        let backups = group.iter().copied();
+        let mut retained: Vec<_> = backups.clone().rev().take(spec.keep.max(1)).collect();
         if let Some(period) = &spec.keep_for {
             let cutoff = parse_period(period).and_then(|period| self.now.checked_sub(period).ok());
             // A backup that follows a young one is young too, even if the clock went back.
-            retained.extend(names.clone().skip_while(|name| parse_time(name) < cutoff));
+            retained.extend(backups.clone().skip_while(|backup| backup.time() < cutoff));
         }
         let tiers: [(usize, PeriodOf); 3] = [
             (spec.keep_daily, |date| (date.year(), date.day_of_year())),
@@ -59,24 +88,19 @@ impl Retention<'_> {
         for (count, period_of) in tiers {
             // Retain the newest backup of each of the last `count` days, weeks or months that have one.
             let mut periods = BTreeSet::new();
-            let dated = names
+            let dated = backups
                 .clone()
                 .rev()
-                .filter_map(|name| Some((name, zone.to_datetime(parse_time(name)?).date())));
+                .filter_map(|backup| Some((backup, zone.to_datetime(backup.time()?).date())));
             retained.extend(
                 dated
                     .filter(|(_, date)| periods.insert(period_of(*date)))
                     .take(count)
-                    .map(|(name, _)| name),
+                    .map(|(backup, _)| backup),
             );
         }
         retained
     }
-}
-
-fn parse_time(name: &str) -> Option<Timestamp> {
-    let time: DateTime = name.split_once("Z-")?.0.parse().ok()?;
-    TimeZone::UTC.to_timestamp(time).ok()
 }
 
 #[cfg(test)]
@@ -84,14 +108,69 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::format::Provenance;
 
+    /// Selects among backups of 0.4.0.
     fn select(spec: Value, now: &str, names: &[String]) -> Vec<String> {
         let retention = Retention {
             spec: &serde_json::from_value(spec).unwrap(),
-            cluster_created_at: Timestamp::MIN,
+            cluster: &ClusterIdentity { uid: String::new(), created: i64::MIN },
             now: now.parse().unwrap(),
+            scope: Expiry::All,
         };
-        retention.select(names).into_iter().cloned().collect()
+        let backups: Vec<_> = names.iter().map(|name| list(name, None)).collect();
+        retention.select(&backups).into_iter().cloned().collect()
+    }
+
+    fn list(name: &str, provenance: Option<Provenance>) -> ListedBackup {
+        ListedBackup { name: name.to_owned(), provenance }
+    }
+
+    /// Applies `keep: 1` and `keepDaily: 2` to a history with one word per day and one letter per backup: `s` for
+    /// scheduled, `m` for manual, `o` for other, `l` for one of 0.4.0 and `x` for another cluster's. Replaces the expired
+    /// ones with `-`.
+    fn prune(history: &str, scope: Expiry) -> String {
+        let identify = |uid: &str| ClusterIdentity { uid: uid.to_owned(), created: 0 };
+        let mut day = 1;
+        let mut backups = Vec::new();
+        for (index, letter) in history.chars().enumerate() {
+            let (uid, trigger) = match letter {
+                'm' => ("own", Trigger::Manual),
+                'o' => ("own", Trigger::Other),
+                'x' | ' ' => ("other", Trigger::Scheduled),
+                _ => ("own", Trigger::Scheduled),
+            };
+            day += usize::from(letter == ' ');
+            let provenance =
+                (letter != 'l').then(|| Provenance { cluster: identify(uid), trigger });
+            backups.push(list(&format!("202701{day:02}T03{index:02}00Z-{index}"), provenance));
+        }
+        let spec = &BackupPlanSpec { keep: 1, keep_daily: 2, ..BackupPlanSpec::default() };
+        let retention = Retention { spec, cluster: &identify("own"), now: Timestamp::MAX, scope };
+        let retained = retention.select(&backups);
+        let letters = history.chars().zip(&backups);
+        letters.map(|(letter, it)| if retained.contains(&it.name) { letter } else { '-' }).collect()
+    }
+
+    #[test]
+    fn backups_expire_separately_by_trigger() {
+        for (history, expected) in [
+            ("s s sooommm", "- s s--o--m"),
+            ("l l looommm", "- l l--o--m"),
+            ("smo s s", "-m- s s"),
+            ("s so mo mo mo", "s s- -- mo mo"),
+            ("oooo", "o--o"),
+            ("o s s", "- s s"),
+            ("sxx", "sxx"),
+        ] {
+            assert_eq!(prune(history, Expiry::All), expected);
+        }
+    }
+
+    #[test]
+    fn scope_limits_the_backups_that_expire() {
+        assert_eq!(prune("ssoomm", Expiry::None), "ssoomm");
+        assert_eq!(prune("ssoomm", Expiry::Manual), "ssoo-m");
     }
 
     #[test]
@@ -112,16 +191,12 @@ mod tests {
     fn backups_from_before_the_cluster_existed_are_retained_and_not_counted() {
         let names =
             ["20270103T030000Z-1", "20270104T030000Z-2", "20270101T030000Z-3"].map(String::from);
-        let founded = "2027-01-02T00:00:00Z".parse().unwrap();
-        assert_eq!(
-            Retention {
-                spec: &BackupPlanSpec::default(),
-                now: founded,
-                cluster_created_at: founded
-            }
-            .select(&names),
-            [&names[1], &names[2]].into()
-        );
+        let backups = names.each_ref().map(|name| list(name, None));
+        let now: Timestamp = "2027-01-02T00:00:00Z".parse().unwrap();
+        let cluster = &ClusterIdentity { uid: String::new(), created: now.as_second() };
+        let retention =
+            Retention { spec: &BackupPlanSpec::default(), now, cluster, scope: Expiry::All };
+        assert_eq!(retention.select(&backups), [&names[1], &names[2]].into());
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! A job is due when the plan has changed, on request, when a scheduled time has passed since its last attempt, or a
 //! few minutes after a failure. Missed times result in a single catch-up run. Pruning has no schedule: it follows each
-//! backup, also a failed one.
+//! backup, also a failed one, and [`choose_expiry`] limits what it may expire.
 
 use jiff::{SignedDuration, Timestamp};
 use podium_types::kinds::batch::cron_job::Schedule;
@@ -11,6 +11,9 @@ use podium_types::kinds::podium::backup_plan::{
 };
 use podium_types::time::print_time;
 use serde_json::{Value, json};
+
+use crate::Expiry;
+use crate::format::Trigger;
 
 /// Delay before a failed job is retried. Most bucket outages are over by then, and each failed attempt costs two
 /// writes.
@@ -129,15 +132,17 @@ impl Job {
     }
 
     fn find_scheduled_time(self, plan: &BackupPlan) -> Option<Timestamp> {
+        self.find_time_after(plan, self.last_run(&plan.status).tried?)
+    }
+
+    fn find_time_after(self, plan: &BackupPlan, time: Timestamp) -> Option<Timestamp> {
         let schedule = match self {
             Self::Backup => &plan.spec.schedule,
             Self::Rehearsal => &plan.spec.rehearsal_schedule,
             Self::Workers => &plan.spec.worker_schedule,
             Self::Prune => return None,
         };
-        Schedule::parse(schedule, plan.spec.time_zone.as_deref())
-            .ok()?
-            .next(self.last_run(&plan.status).tried?)
+        Schedule::parse(schedule, plan.spec.time_zone.as_deref()).ok()?.next(time)
     }
 }
 
@@ -160,11 +165,48 @@ pub fn has_damage(plan: &BackupPlan) -> bool {
     Job::Rehearsal.has_reason(plan, DAMAGED)
 }
 
-/// Whether the pending backup repeats an incomplete one. It is not repeated again, because many repeats would expire
-/// the older backups.
+/// Whether the pending backup repeats an incomplete one. It is not repeated again, because a machine may come and go
+/// all day.
 #[must_use]
 pub fn is_repeat(plan: &BackupPlan) -> bool {
     plan.status.backup.generation == 0 && Job::Backup.has_reason(plan, INCOMPLETE)
+}
+
+/// Returns the reason for the backup that is due.
+#[must_use]
+pub fn find_trigger(plan: &BackupPlan, now: Timestamp) -> Trigger {
+    let run = &plan.status.backup;
+    // `podium backup now` edits `spec.requested`, whose last value only the rehearsal records.
+    let has_new_spec = Some(run.generation) != plan.metadata.generation;
+    if Job::Backup.is_requested(plan) || (has_new_spec && Job::Rehearsal.is_requested(plan)) {
+        return Trigger::Manual;
+    }
+    // An edit of the schedule can put a scheduled time into the past. The generation 0 marks a repeat, not an edit.
+    if has_new_spec && run.generation != 0 {
+        return Trigger::Other;
+    }
+    // Counting from the last success, the retry of a scheduled backup is scheduled too.
+    let due = run.succeeded.or(run.tried).and_then(|last| Job::Backup.find_time_after(plan, last));
+    if due.is_some_and(|time| time <= now) { Trigger::Scheduled } else { Trigger::Other }
+}
+
+/// Returns the backups that the prune which is due may expire. `latest` is the trigger of the plan's latest backup, if
+/// that is readable.
+#[must_use]
+pub fn choose_expiry(plan: &BackupPlan, latest: Option<Trigger>) -> Expiry {
+    // A full bucket takes no backup until some have expired.
+    if Job::Prune.is_requested(plan) || is_bucket_full(plan) {
+        return Expiry::All;
+    }
+    let run = &plan.status.backup;
+    if run.has_failed() || Some(run.generation) != plan.metadata.generation {
+        return Expiry::None;
+    }
+    match latest {
+        Some(Trigger::Scheduled) => Expiry::All,
+        Some(Trigger::Manual) => Expiry::Manual,
+        Some(Trigger::Other) | None => Expiry::None,
+    }
 }
 
 /// Whether a rehearsal must read all data. After a mere edit of the plan, it reads only the data that is new.

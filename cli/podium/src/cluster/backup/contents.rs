@@ -17,6 +17,7 @@ use podium_types::{ObjectKey, trash};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
+use super::latest::{self, Purpose};
 use super::source::{Source, runtime};
 use crate::cluster::object_restore::add_exit_code;
 use crate::connect::api::escaped;
@@ -64,11 +65,11 @@ pub(super) struct Backup {
 
 impl Backup {
     /// Reads a backup's manifest and its whole state into memory.
-    pub(super) fn open(source: &Source) -> anyhow::Result<Self> {
+    pub(super) fn open(source: &Source, purpose: &Purpose) -> anyhow::Result<Self> {
         let (key, storage) = source.open()?;
         let runtime = runtime()?;
         let reader = Reader { key: &key, storage: &*storage };
-        let root = runtime.block_on(reader.root(source.backup.as_deref()))?;
+        let root = latest::read_root(reader, &runtime, source.backup.as_deref(), purpose)?;
         let records = progress::during("reading the backup", || {
             runtime.block_on(reader.state(&root).try_concat())
         })?;
@@ -167,7 +168,7 @@ fn find_storage(objects: &Objects, claim: &ObjectKey) -> Option<ObjectKey> {
 
 /// Prints the objects in a backup, and for each Machine and claim, whether its data is included.
 pub(super) fn list(arguments: &ListArgs) -> anyhow::Result<()> {
-    let backup = Backup::open(&arguments.source)?;
+    let backup = Backup::open(&arguments.source, &Purpose::Read)?;
     let keys = backup
         .listed_keys()
         .filter(|key| arguments.namespace.as_ref().is_none_or(|name| key.namespace == *name));
@@ -186,7 +187,7 @@ pub(super) fn list(arguments: &ListArgs) -> anyhow::Result<()> {
 /// any.
 pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
     let ExtractArgs { source, objects, namespace, out, volumes } = arguments;
-    let backup = Backup::open(source)?;
+    let backup = Backup::open(source, &Purpose::Read)?;
     let keys = select_keys(&backup, objects, namespace.as_deref())?;
     DirBuilder::new()
         .mode(0o700)

@@ -2,12 +2,13 @@
 
 use anyhow::ensure;
 use clap::Args;
-use podium_backup::format::BackupManifest;
+use podium_backup::format::{BackupManifest, Provenance};
 use podium_backup::gaps::{self, Gap};
-use podium_backup::{Reader, delete_backup};
+use podium_backup::{Reader, delete_backup, series};
 use podium_client::exit::ExitReason;
 use serde_json::{Value, json};
 
+use super::latest::{self, Purpose};
 use super::source::{Source, runtime};
 use crate::confirm::Confirmation;
 use crate::{output, progress};
@@ -28,7 +29,7 @@ pub(super) struct Checked {
 
 pub(super) fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<Checked> {
     let runtime = runtime()?;
-    let root = runtime.block_on(reader.root(name))?;
+    let root = latest::read_root(reader, &runtime, name, &Purpose::Read)?;
     let report =
         progress::during("checking the backup", || runtime.block_on(reader.verify(&root, 0)))?;
     ensure!(
@@ -145,7 +146,13 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
     for name in &names {
         let (backup, line) = match runtime.block_on(reader.root(Some(name))) {
             Ok(root) => {
-                let (backup, summary) = describe(&root);
+                let (mut backup, mut summary) = describe(&root);
+                if let Some(Provenance { cluster, trigger }) = &root.provenance {
+                    backup["cluster"] = json!(cluster.uid);
+                    backup["trigger"] = json!(trigger);
+                    let trigger = backup["trigger"].as_str().unwrap_or_default();
+                    summary = format!("{summary}, trigger: {trigger}, cluster: {:.8}", cluster.uid);
+                }
                 let line =
                     gaps::list(&root).iter().fold(summary, |line, gap| format!("{line}; {gap}"));
                 (backup, line)
@@ -174,15 +181,15 @@ pub(super) fn delete(DeleteArgs { source, confirmation }: &DeleteArgs) -> anyhow
         .open_bucket(&key)?
         .ok_or_else(|| ExitReason::Usage.because("the source must be s3://BUCKET/PREFIX"))?;
     let runtime = runtime()?;
-    let names = runtime.block_on(Reader { key: &key, storage: &bucket }.names())?;
-    if !names.contains(name) {
+    let backups = runtime.block_on(Reader { key: &key, storage: &bucket }.list())?;
+    if backups.iter().all(|backup| backup.name != *name) {
         return Err(ExitReason::NotFound.because(format!("the bucket has no backup {name}")));
     }
     progress::note(format!(
         "The backup {name} will be lost. {} other backups remain.",
-        names.len() - 1
+        backups.len() - 1
     ));
-    if names.last() == Some(name) {
+    if series::list(&backups, None).last().is_some_and(|newest| newest.latest == *name) {
         progress::note(
             "It is the latest. The BackupPlan reports it as restorable until you run `podium backup now`.",
         );

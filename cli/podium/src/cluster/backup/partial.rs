@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use super::contents::{Backup, SEARCH_SCOPE};
 use super::delivery::VolumeSender;
 use super::inspect;
+use super::latest::Purpose;
 use super::restore::Options;
 use crate::cluster::object_restore::{Client, DataSource, add_exit_code};
 use crate::cluster::objects::{Claim, Storage};
@@ -32,7 +33,7 @@ const NO_SPACE: &str = "A restore erases no volume, neither one that it replaces
 
 /// Restores the named objects. Each of their volumes is copied under a new, random handle.
 pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::Result<()> {
-    let backup = Backup::open(&arguments.source)?;
+    let backup = Backup::open(&arguments.source, &Purpose::restore_into(api)?)?;
     let mut options = arguments.selection.to_options()?;
     let resolve = |selector| {
         find_key(

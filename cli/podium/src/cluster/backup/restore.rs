@@ -24,6 +24,7 @@ use serde_json::{Value, json};
 
 use super::credentials::RestoredKeys;
 use super::delivery::{VolumeSender, post, retry};
+use super::latest::{self, Purpose};
 use super::source::{Source, runtime};
 use super::{BackupSupport, inspect, path};
 use crate::cluster::object_restore::{RunArgs, SelectionArgs};
@@ -224,8 +225,8 @@ fn read_manifest(
     // Resume with the same backup, even if the bucket now has a newer one.
     let unfinished =
         earlier_run.filter(|run| run.phase != Phase::Done).map(|run| run.backup.as_str());
-    let mut root =
-        runtime.block_on(reader.root(options.source.backup.as_deref().or(unfinished)))?;
+    let name = options.source.backup.as_deref().or(unfinished);
+    let mut root = latest::read_root(reader, runtime, name, &Purpose::RestoreAll)?;
     inspect::warn_of_unknown(&root, &options.without_volumes);
     root.volumes.retain(|volume| !options.without_volumes.contains(&volume.handle));
     root.failed.retain(|(handle, _)| !options.without_volumes.contains(handle));

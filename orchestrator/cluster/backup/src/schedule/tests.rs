@@ -111,3 +111,57 @@ fn plan_without_bucket_only_distributes_to_workers() {
     assert_eq!(live(&mut plan, "01T10:01", &[]), [Workers]);
     assert_eq!(plan.status.conditions.len(), 1);
 }
+
+/// Runs the jobs that are due, and returns the trigger of the backup and the scope of the prune after it.
+fn trace(plan: &mut BackupPlan, time: &str, backup_outcome: Outcome) -> (Trigger, Expiry) {
+    let mut trigger = None;
+    let mut scope = None;
+    while let NextAction::Do(job) = next(plan, at(time)) {
+        match job {
+            Backup => trigger = Some(find_trigger(plan, at(time))),
+            Prune => scope = Some(choose_expiry(plan, trigger)),
+            Rehearsal | Workers => {}
+        }
+        let outcome = if job == Backup { backup_outcome } else { JobOutcome::Done };
+        plan.status = status_after_job(plan, job, &outcome(String::new()), at(time));
+    }
+    (trigger.unwrap(), scope.unwrap())
+}
+
+fn edit(plan: &mut BackupPlan, change: impl FnOnce(&mut BackupPlan)) {
+    change(plan);
+    plan.metadata.generation = plan.metadata.generation.map(|generation| generation + 1);
+}
+
+#[test]
+fn only_a_scheduled_backup_applies_the_whole_retention() {
+    const SCHEDULED: (Trigger, Expiry) = (Trigger::Scheduled, Expiry::All);
+    const MANUAL: (Trigger, Expiry) = (Trigger::Manual, Expiry::Manual);
+    const OTHER: (Trigger, Expiry) = (Trigger::Other, Expiry::None);
+    let plan = &mut plan();
+    assert_eq!(trace(plan, "01T10:00", JobOutcome::Done), OTHER);
+    assert_eq!(trace(plan, "02T03:00", JobOutcome::Done), SCHEDULED);
+    edit(plan, |plan| plan.spec.schedule = "0 4 * * *".into());
+    assert_eq!(choose_expiry(plan, Some(Trigger::Scheduled)), Expiry::None);
+    assert_eq!(trace(plan, "02T10:00", JobOutcome::Done), OTHER);
+    edit(plan, |plan| plan.spec.requested = "now".into());
+    assert_eq!(trace(plan, "02T10:01", JobOutcome::Done), MANUAL);
+    plan.metadata.annotations = Some([(RUN_BACKUP.into(), "1".into())].into());
+    assert_eq!(trace(plan, "02T10:02", JobOutcome::Done), MANUAL);
+    plan.status.backup.generation = 0;
+    assert_eq!(trace(plan, "02T10:03", JobOutcome::Done), OTHER, "a new key");
+    edit(plan, |plan| plan.spec.keep = 1);
+    assert_eq!(trace(plan, "02T10:04", JobOutcome::Failed), OTHER);
+    assert_eq!(trace(plan, "02T10:14", JobOutcome::Done), OTHER);
+    assert_eq!(trace(plan, "03T04:00", JobOutcome::Failed), (Trigger::Scheduled, Expiry::None));
+    assert_eq!(trace(plan, "03T04:10", JobOutcome::Done), SCHEDULED);
+}
+
+#[test]
+fn requested_prune_and_full_bucket_apply_the_whole_retention() {
+    let plan = &mut plan();
+    assert_eq!(trace(plan, "01T10:00", JobOutcome::BucketFull).1, Expiry::All);
+    assert_eq!(trace(plan, "01T10:10", JobOutcome::Done).1, Expiry::None);
+    plan.metadata.annotations = Some([(RUN_PRUNE.into(), "1".into())].into());
+    assert_eq!(choose_expiry(plan, Some(Trigger::Other)), Expiry::All);
+}

@@ -4,6 +4,7 @@
 mod bucket;
 mod memory;
 mod minio;
+mod provenance;
 mod proxy;
 mod pruning;
 mod repository;
@@ -11,21 +12,24 @@ mod s3;
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use jiff::Timestamp;
 use podium_backup::archive::{self, Archive};
-use podium_backup::format::{BackupManifest, Records, Volume};
+use podium_backup::format::{BackupManifest, ClusterIdentity, Records, Volume};
 use podium_backup::packed::CHUNK_BYTES;
 use podium_backup::{
-    BackupError, Key, ObjectStore, PruneReport, Pruner, Reader, Repository, Retention, Writer,
+    BackupError, Expiry, Key, ObjectStore, PruneReport, Pruner, Reader, Repository, Retention,
+    Writer,
 };
 use podium_types::kinds::podium::backup_plan::BackupPlanSpec;
 
 const MIB: u64 = 1 << 20;
 const NOW: Timestamp = Timestamp::constant(1_800_000_000, 0);
+static CLUSTER: LazyLock<ClusterIdentity> =
+    LazyLock::new(|| ClusterIdentity { uid: "own".to_owned(), created: NOW.as_second() });
 
 /// The data to back up.
 #[derive(Clone)]
@@ -135,7 +139,8 @@ async fn prune_with(
 ) -> Result<PruneReport, BackupError> {
     let retention = Retention {
         spec: &BackupPlanSpec { keep, ..BackupPlanSpec::default() },
-        cluster_created_at: NOW,
+        cluster: &CLUSTER,
+        scope: Expiry::All,
         now: NOW,
     };
     let mut pruner = Pruner {

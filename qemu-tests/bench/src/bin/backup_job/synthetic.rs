@@ -15,14 +15,15 @@ use clap::{Args, ValueEnum};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use jiff::Timestamp;
-use podium_backup::format::{BackupManifest, Layout, Volume};
+use podium_backup::format::{BackupManifest, ClusterIdentity, Layout, Volume};
 use podium_backup::packed::CHUNK_BYTES;
 use podium_backup::packed::synthetic::{
     PACK_CHUNKS, PAGE_CHUNKS, build_chunk, build_pack, build_page, build_root, name_pack,
 };
+use podium_backup::series::ListedBackup;
 use podium_backup::{
-    BackupError, Key, ListedObject, ObjectSink, ObjectSource, ObjectStore, Pruner, Repository,
-    Retention, Writer,
+    BackupError, Expiry, Key, ListedObject, ObjectSink, ObjectSource, ObjectStore, Pruner,
+    Repository, Retention, Writer,
 };
 use podium_types::kinds::podium::backup_plan::BackupPlanSpec;
 
@@ -72,7 +73,8 @@ impl Job {
         };
         let retention = Retention {
             spec: &spec,
-            cluster_created_at: Timestamp::MIN,
+            cluster: &ClusterIdentity { uid: String::new(), created: 0 },
+            scope: Expiry::All,
             now: Timestamp::UNIX_EPOCH,
         };
         let started = Instant::now();
@@ -130,9 +132,9 @@ impl Store {
     }
 
     fn create(&self, retention: Retention<'_>) -> anyhow::Result<()> {
-        let names: Vec<String> =
-            (0..DAYS).map(|day| build_manifest(day, Vec::new()).name()).collect();
-        let retained = retention.select(&names);
+        let names = (0..DAYS).map(|day| build_manifest(day, Vec::new()).name());
+        let backups: Vec<_> = names.map(|name| ListedBackup { name, provenance: None }).collect();
+        let retained = retention.select(&backups);
         let mut serials: Vec<u32> = (0..self.chunks).collect();
         let mut next_serial = self.chunks;
         for day in 0..DAYS {
@@ -140,7 +142,7 @@ impl Store {
                 block[choose_changed(day, number)] = next_serial;
                 next_serial += 1;
             }
-            if !retained.contains(&names[day as usize]) {
+            if !retained.contains(&backups[day as usize].name) {
                 continue;
             }
             let mut volume = Volume::default();

@@ -216,7 +216,8 @@ fn backup_is_cancelled_retakes_a_lost_snapshot_and_names_stale_volumes() -> anyh
     refused(fixture.rig.podium(&["backup", "now"]), "not BackedUp")?;
     let stale = "default/wal is from 2";
     let listed = fixture.run("list", &[])?;
-    ensure!(listed.contains(stale) && listed.lines().count() == 1, "{listed}");
+    let manual: Vec<&str> = listed.lines().filter(|it| it.contains("trigger: manual")).collect();
+    ensure!(matches!(manual[..], [only] if only.contains(stale)), "{listed}");
     ensure!(
         fixture.rig.field("kube-system", "trouble/backupplan.cluster", ".cause")?.contains(stale)
     );
@@ -273,4 +274,41 @@ fn process_that_a_hook_leaves_running_does_not_delay_the_backup() -> anyhow::Res
     fixture.create_plan()?;
     fixture.shell("test -e /data/released")?;
     fixture.rig.podium(&["backup", "now"]).map(drop)
+}
+
+#[test]
+fn edits_expire_no_backup_and_restore_asks_which_cluster_is_meant() -> anyhow::Result<()> {
+    let mut fixture = Fixture::start(native_options("backup-series", 1)?, 1)?;
+    let checksum = fixture.shell(CHECKSUM)?;
+    let read_latest =
+        |fixture: &Fixture| fixture.rig.field("default", "backupplan/cluster", ".status.latest");
+    let count_backups = |fixture: &Fixture| anyhow::Ok(fixture.run("list", &[])?.lines().count());
+    fixture.create_plan()?;
+    fixture.wait_for_plan(".status.prune.generation", "1")?;
+    let first = read_latest(&fixture)?;
+    fixture.shell("echo damaged > /data/rows; sync")?;
+    for generation in [2, 3] {
+        fixture.patch_plan(&json!({"keepDaily": generation}))?;
+        fixture.wait_for_plan(".status.prune.generation", &generation.to_string())?;
+    }
+    for _ in 0..2 {
+        fixture.rig.podium(&["backup", "now"])?;
+    }
+    ensure!(count_backups(&fixture)? == 4, "only the first manual backup is to expire");
+    fixture.rig.podium(&["backup", "prune"])?;
+    ensure!(count_backups(&fixture)? == 3, "one backup of each trigger is to stay");
+
+    fixture.replace_disks()?;
+    fixture.rig.podium(&["backup", "key", &fixture.key])?;
+    fixture.create_plan()?;
+    fixture.wait_for_plan(".status.latest", "Z-")?;
+    let rebuilt = read_latest(&fixture)?;
+    ensure!(fixture.run("check", &[])?.contains(&rebuilt), "the predecessor's backup was checked");
+
+    fixture.replace_disks()?;
+    refused(fixture.run("restore", &[]), &format!("{rebuilt}: name one with --backup"))?;
+    fixture.run("restore", &["--backup", &first])?;
+    fixture.reconnect()?;
+    ensure!(fixture.shell(CHECKSUM)? == checksum, "the first backup has other data");
+    Ok(())
 }

@@ -194,8 +194,14 @@ fn back_up(rig: &Rig, bucket: &s3::Server, key: &str) -> anyhow::Result<()> {
     let begun = Instant::now();
     print!("{}", rig.podium(&["backup", "now"])?);
     print_time(rig, "and once more", begun);
-    let roots: Vec<String> = bucket.with(|it| it.keys().filter(is_root).cloned().collect());
-    ensure!(roots.len() == 1 && roots[0] != first, "one backup is to stay: {roots:?}");
+    let list_roots = || bucket.with(|it| it.keys().filter(is_root).cloned().collect::<Vec<_>>());
+    let earlier = list_roots();
+    rig.podium(&["backup", "now", "--no-rehearsal"])?;
+    let roots = list_roots();
+    ensure!(
+        roots.len() == 2 && roots[0] == first && roots != earlier,
+        "a manual backup is to replace only the manual one: {earlier:?}, then {roots:?}"
+    );
     Ok(())
 }
 

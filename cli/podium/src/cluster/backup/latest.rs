@@ -1,0 +1,125 @@
+//! The choice of a backup when `--backup` names none. A bucket may have the backups of several clusters.
+
+use anyhow::Context as _;
+use podium_backup::format::{BackupManifest, ClusterIdentity};
+use podium_backup::series::{self, Series};
+use podium_backup::{BackupError, Reader};
+use podium_client::exit::ExitReason;
+use tokio::runtime::Runtime;
+
+use crate::connect::Api;
+use crate::progress;
+
+/// The use of a backup, which decides whose latest one it is.
+#[derive(Debug)]
+pub(super) enum Purpose {
+    /// Reading changes no cluster, so it takes the newest backup of all.
+    Read,
+    /// A restore onto blank machines needs a single series.
+    RestoreAll,
+    /// A restore into this cluster prefers its own series.
+    RestoreInto(ClusterIdentity),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Choice<'a> {
+    name: &'a str,
+    warning: Option<String>,
+}
+
+impl Purpose {
+    pub(super) fn restore_into(api: &Api) -> anyhow::Result<Self> {
+        let system = api.read("/api/v1/namespaces/kube-system")?;
+        let cluster =
+            ClusterIdentity::of(&system).context("kube-system has no creationTimestamp")?;
+        Ok(Self::RestoreInto(cluster))
+    }
+
+    fn cluster(&self) -> Option<&ClusterIdentity> {
+        match self {
+            Self::RestoreInto(cluster) => Some(cluster),
+            Self::Read | Self::RestoreAll => None,
+        }
+    }
+}
+
+/// Reads the manifest of the named backup, or of the latest one for this purpose.
+pub(super) fn read_root(
+    reader: Reader<'_>,
+    runtime: &Runtime,
+    name: Option<&str>,
+    purpose: &Purpose,
+) -> anyhow::Result<BackupManifest> {
+    if name.is_some() {
+        return Ok(runtime.block_on(reader.root(name))?);
+    }
+    let series = series::list(&runtime.block_on(reader.list())?, purpose.cluster());
+    let choice = choose(&series, purpose)?;
+    if let Some(warning) = choice.warning {
+        progress::note(format!("podium: warning: {warning}"));
+    }
+    Ok(runtime.block_on(reader.root(Some(choice.name)))?)
+}
+
+fn choose<'a>(series: &'a [Series], purpose: &Purpose) -> anyhow::Result<Choice<'a>> {
+    let newest = series.last().ok_or(BackupError::Empty)?;
+    let names: Vec<&str> = series.iter().map(|series| series.latest.as_str()).collect();
+    let several = format!(
+        "the source has the backups of {} clusters, whose latest are {}",
+        names.len(),
+        names.join(" and ")
+    );
+    let chosen = match purpose {
+        Purpose::Read => Some(newest),
+        Purpose::RestoreAll | Purpose::RestoreInto(_) => series::choose(series, purpose.cluster()),
+    };
+    let chosen = chosen
+        .ok_or_else(|| ExitReason::Usage.because(format!("{several}: name one with --backup")))?;
+    let name = chosen.latest.as_str();
+    let warning = if series.len() > 1 {
+        Some(format!("{several}; using {name}"))
+    } else if purpose.cluster().is_some_and(|own| chosen.cluster.as_ref() != Some(own)) {
+        Some(format!("the source has no backup of this cluster; using {name} of another"))
+    } else {
+        None
+    };
+    Ok(Choice { name, warning })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(uid: &str) -> ClusterIdentity {
+        ClusterIdentity { uid: uid.to_owned(), created: 0 }
+    }
+
+    fn build_series(uid: &str) -> Series {
+        Series { cluster: Some(cluster(uid)), latest: format!("of-{uid}") }
+    }
+
+    #[test]
+    fn restore_takes_its_own_series_or_asks_and_reading_takes_the_newest() {
+        let series = ["old", "new"].map(build_series);
+        let own = choose(&series, &Purpose::RestoreInto(cluster("old"))).unwrap();
+        assert!(own.name == "of-old" && own.warning.is_some());
+        assert_eq!(choose(&series, &Purpose::Read).unwrap().name, "of-new");
+        for purpose in [Purpose::RestoreAll, Purpose::RestoreInto(cluster("third"))] {
+            let error = choose(&series, &purpose).unwrap_err();
+            assert!(error.to_string().contains("of-old and of-new: name one with --backup"));
+        }
+    }
+
+    #[test]
+    fn only_series_is_taken_with_a_warning_if_another_cluster_wrote_it() {
+        let series = [build_series("old")];
+        for (purpose, has_warning) in [
+            (Purpose::RestoreAll, false),
+            (Purpose::RestoreInto(cluster("old")), false),
+            (Purpose::RestoreInto(cluster("new")), true),
+        ] {
+            let choice = choose(&series, &purpose).unwrap();
+            assert_eq!((choice.name, choice.warning.is_some()), ("of-old", has_warning));
+        }
+    }
+}
