@@ -2,6 +2,7 @@
 //! labels.
 
 pub mod devices;
+mod hidden_disks;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,6 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+
+pub use hidden_disks::list_hidden_disks;
 
 /// Node Feature Discovery's label prefix, so that existing node selectors work.
 const LABELS: &str = "feature.node.kubernetes.io";
@@ -34,6 +37,10 @@ const ARM_FEATURES: [&str; 13] = [
 ];
 /// PCI device classes relevant to scheduling: network, display, coprocessors and accelerators.
 const CLASSES: [&str; 4] = ["02", "03", "0b40", "12"];
+/// The drivers of RAID controllers that mark their arrays as removable.
+const REMOVABLE_ARRAY_DRIVERS: [&str; 1] = ["aacraid"];
+/// The SCSI peripheral device type of a disk, as opposed to a CD drive.
+const SCSI_DISK: &str = "0";
 
 /// A physical network interface (NIC port).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,7 +66,7 @@ pub struct Drive {
     pub model: String,
     pub serial: String,
     pub kind: DriveKind,
-    /// True if the drive is writable and not removable.
+    /// True if the drive is writable and its medium is not removable. Only such a drive is ever partitioned.
     pub is_fixed: bool,
 }
 
@@ -108,8 +115,17 @@ impl NetworkPort {
 impl Drive {
     /// Logical sector size, the unit of the partition table.
     pub fn sector_bytes(&self) -> Option<u64> {
-        let folder = Path::new("/sys/block").join(file_name(Path::new(&self.path)));
-        text(&folder.join("queue/logical_block_size")).parse().ok()
+        text(&self.sysfs_directory().join("queue/logical_block_size")).parse().ok()
+    }
+
+    /// Whether this is a writable disk that is not [fixed](Self::is_fixed): a USB stick, or a card in a USB reader.
+    pub fn is_removable_disk(&self) -> bool {
+        let folder = self.sysfs_directory();
+        !self.is_fixed && is_scsi_disk(&folder) && text(&folder.join("ro")) == "0"
+    }
+
+    fn sysfs_directory(&self) -> PathBuf {
+        Path::new("/sys/block").join(file_name(Path::new(&self.path)))
     }
 }
 
@@ -163,6 +179,24 @@ fn is_remote(folder: &Path) -> bool {
     below.chain([device]).any(|directory| text(&directory.join("transport")) == "tcp")
 }
 
+/// Whether the medium of the drive with this directory in `/sys/block` can be removed. The attribute `removable` alone
+/// does not tell, because some RAID controllers set it for their arrays.
+pub fn has_removable_medium(folder: &Path) -> bool {
+    text(&folder.join("removable")) != "0" && !is_removable_array(folder)
+}
+
+fn is_removable_array(folder: &Path) -> bool {
+    let Ok(device) = fs::canonicalize(folder.join("device")) else { return false };
+    let mut drivers =
+        device.ancestors().filter_map(|parent| fs::read_link(parent.join("driver")).ok());
+    is_scsi_disk(folder)
+        && drivers.any(|driver| REMOVABLE_ARRAY_DRIVERS.contains(&file_name(&driver).as_str()))
+}
+
+fn is_scsi_disk(folder: &Path) -> bool {
+    text(&folder.join("device/type")) == SCSI_DISK
+}
+
 /// Reads a drive from its directory in `/sys/block`. Returns `None` for empty, virtual, hidden and remote devices.
 fn drive(folder: &Path) -> Option<Drive> {
     let name = file_name(folder);
@@ -187,7 +221,7 @@ fn drive(folder: &Path) -> Option<Drive> {
         model: read("device/model"),
         serial: serials.into_iter().find(|serial| !serial.is_empty()).unwrap_or_default(),
         kind,
-        is_fixed: read("removable") == "0" && read("ro") == "0",
+        is_fixed: !has_removable_medium(folder) && read("ro") == "0",
     })
 }
 
@@ -327,5 +361,36 @@ mod tests {
         assert_eq!(names, expected);
         let arm = derive_labels("Features\t: fp aes sve2\n", &[], &[]);
         assert_eq!(arm, ["AES", "SVE2"].map(|name| format!("{LABELS}/cpu-cpuid.{name}")).into());
+    }
+
+    #[test]
+    fn removable_drive_is_fixed_only_if_it_is_a_raid_array() {
+        use std::os::unix::fs::symlink;
+        for (driver, scsi_type, removable, read_only, is_fixed) in [
+            ("ahci", "0", "0", "0", true),
+            ("aacraid", "0", "1", "0", true),
+            ("aacraid", "0", "1", "1", false),
+            ("aacraid", "5", "1", "0", false),
+            ("usb-storage", "0", "1", "0", false),
+        ] {
+            let controller = tempfile::tempdir().expect("a directory");
+            let device = controller.path().join("host0/target0:0:0/0:0:0:0");
+            let folder = device.join("block/sda");
+            fs::create_dir_all(&folder).expect("created");
+            symlink("../..", folder.join("device")).expect("linked");
+            symlink("../drivers/sd", device.join("driver")).expect("linked");
+            symlink(format!("../drivers/{driver}"), controller.path().join("driver"))
+                .expect("linked");
+            let files = [
+                ("size", "8"),
+                ("device/type", scsi_type),
+                ("removable", removable),
+                ("ro", read_only),
+            ];
+            for (file, value) in files {
+                fs::write(folder.join(file), format!("{value}\n")).expect("written");
+            }
+            assert_eq!(drive(&folder).expect("a drive").is_fixed, is_fixed, "{driver} {files:?}");
+        }
     }
 }
