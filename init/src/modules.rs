@@ -10,6 +10,7 @@ use crate::console::warn;
 use crate::hardware_wait;
 
 pub(crate) mod child;
+mod coldplug;
 mod loader;
 pub(crate) mod modprobe;
 pub(crate) mod pack;

@@ -9,7 +9,7 @@ use podium_init::hardware::matches;
 use super::list::{LoadStage, ModuleSpec, wanted};
 use super::{ModuleError, ModuleInfo};
 
-/// Buses in addition to [`super::BUSES`]. On most of them a driver creates the devices, which triggers a uevent.
+/// Buses in addition to [`super::BUSES`].
 pub(super) const BUSES: &[&str] = &["usb:", "hid:", "platform:", "mdio:", "mmc:", "cpu:", "mei:"];
 
 /// Soft dependencies: modules that another module requests during initialization, and that must be loaded first.

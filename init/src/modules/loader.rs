@@ -10,8 +10,10 @@ use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
 use podium_init::hardware::matches;
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use super::coldplug::DeviceScan;
 use super::pack;
 use crate::hardware_wait;
 
@@ -38,10 +40,6 @@ pub(crate) enum ModuleList {
     Encryption,
 }
 
-/// Buses that are scanned for devices.
-const BUSES: &[&str] = &["pci", "virtio", "acpi", "vmbus", "xen", "scsi", "platform", "usb"];
-/// The CPU's modalias, which is not found on any of the buses.
-const CPU_MODALIAS: &str = "/sys/devices/system/cpu/modalias";
 /// `MODULE_INIT_COMPRESSED_FILE` of linux/module.h.
 const COMPRESSED: i32 = 4;
 
@@ -165,10 +163,9 @@ impl ModuleLoader {
     /// Loads drivers for all present devices (coldplug), repeating until no new devices appear.
     pub(crate) fn load_for_devices(&mut self) -> Vec<LoadError> {
         let mut failed = Vec::new();
-        let mut seen = BTreeSet::new();
+        let mut scan = DeviceScan::new(Path::new("/sys"));
         loop {
-            let fresh: Vec<String> =
-                modaliases().into_iter().filter(|alias| seen.insert(alias.clone())).collect();
+            let fresh = scan.list_new_modaliases();
             if fresh.is_empty() {
                 return failed;
             }
@@ -245,29 +242,21 @@ impl ModuleLoader {
             opened => opened?,
         };
         match rustix::system::finit_module(file.as_fd(), parameters, flags) {
-            Ok(()) | Err(rustix::io::Errno::EXIST) => {
+            Ok(()) | Err(Errno::EXIST) => {
                 let _ = fs::remove_file(&path);
                 Ok(Insertion::Loaded)
             }
-            Err(rustix::io::Errno::NODEV | rustix::io::Errno::OPNOTSUPP) => Ok(Insertion::Declined),
+            Err(error) if is_declined(module, error) => Ok(Insertion::Declined),
             Err(error) => Err(error.into()),
         }
     }
 }
 
-/// Returns the modaliases of all devices on the scanned buses.
-fn modaliases() -> BTreeSet<String> {
-    let devices = BUSES
-        .iter()
-        .filter_map(|bus| fs::read_dir(format!("/sys/bus/{bus}/devices")).ok())
-        .flatten()
-        .flatten();
-    devices
-        .map(|device| device.path().join("modalias"))
-        .chain([CPU_MODALIAS.into()])
-        .filter_map(|file| fs::read_to_string(file).ok())
-        .map(|text| text.trim().to_owned())
-        .collect()
+/// Whether a module's error means that it does not apply to this machine. An EDAC driver returns `EBUSY` if the
+/// firmware reports memory errors itself, as on HPE servers, or if another EDAC driver has the memory controller.
+fn is_declined(module: &str, error: Errno) -> bool {
+    matches!(error, Errno::NODEV | Errno::OPNOTSUPP)
+        || (error == Errno::BUSY && module.ends_with("_edac"))
 }
 
 #[cfg(test)]
@@ -316,5 +305,11 @@ mod tests {
             loader.load_list(ModuleList::Early).iter().map(ToString::to_string).collect();
         assert_eq!(failed, ["loading the module a", "loading the module c"]);
         assert_eq!(loader.count(), 0);
+    }
+
+    #[test]
+    fn busy_is_an_error_except_from_edac_drivers() {
+        assert!(is_declined("skx_edac", Errno::BUSY) && is_declined("e1000e", Errno::NODEV));
+        assert!(!is_declined("e1000e", Errno::BUSY) && !is_declined("skx_edac", Errno::NOMEM));
     }
 }

@@ -6,7 +6,7 @@ use std::{io, iter, thread};
 use podium_agent::{Agent, CharDevice, DeviceResource};
 use podium_init::config::devices as config;
 use podium_init::hardware::devices::{self as hardware, Device, Node};
-use podium_init::uevent::Uevents;
+use podium_init::uevent::{Notification, Uevents};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// The kernel drops uevents when the socket's buffer is full.
@@ -56,14 +56,18 @@ pub(super) fn watch(resources: Vec<config::DeviceResource>, agent: Agent) -> io:
     thread::Builder::new().name("devices".to_owned()).spawn(rescan_forever).map(drop)
 }
 
-/// Returns after a uevent about a device node, or after [`RESCAN_INTERVAL`].
+/// Returns after a uevent about a device node, after lost uevents, or after [`RESCAN_INTERVAL`].
 fn wait_for_change(uevents: &Uevents) {
     let started = Instant::now();
     while let Some(remaining) = RESCAN_INTERVAL.checked_sub(started.elapsed()) {
         let timeout = Timespec::try_from(remaining).ok();
         let _interrupted = poll(&mut [PollFd::new(uevents, PollFlags::IN)], timeout.as_ref());
         let pending = iter::from_fn(|| uevents.receive());
-        if pending.filter(|event| event.has_node).count() > 0 {
+        let needs_scan = |notification: &Notification| match notification {
+            Notification::Device(event) => event.has_node,
+            Notification::Overrun => true,
+        };
+        if pending.filter(needs_scan).count() > 0 {
             return;
         }
     }
