@@ -15,6 +15,7 @@ pub(crate) mod gpt;
 mod ioctl;
 pub(crate) mod media;
 pub(crate) mod partition_table;
+mod removable;
 mod repair;
 pub(crate) mod scan;
 pub(crate) mod selection;

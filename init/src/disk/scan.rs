@@ -10,8 +10,8 @@ use podium_init::slots::SectorSize;
 use rustix::io::Errno;
 
 use super::gpt::{DiskEnds, ESP_TYPE, Guid, Table};
-use super::media;
 use super::selection::{Contents, Disk};
+use super::{media, removable};
 use crate::hardware_wait;
 
 /// Bytes inspected at each end of a disk. Covers partition tables, boot sectors, and the superblocks of LVM, MD, LUKS,
@@ -23,9 +23,13 @@ const TABLE_BYTES: u64 = 32 << 10;
 pub(super) const KERNEL_SECTOR_BYTES: u64 = 512;
 const BLOCK: &str = "/sys/class/block";
 
-/// Returns all writable, non-removable whole disks, sorted by name. Other drives are unsuitable for STATE.
+/// Returns the disks that may hold STATE: those of [`drives`], and a removable one to which a disk image was written.
 pub(crate) fn disks() -> Vec<Disk> {
-    drives().into_iter().map(|(_, disk)| disk).collect()
+    let fixed = drives().into_iter().map(|(_, disk)| disk).collect();
+    removable::add_system_disks(fixed, || {
+        let removable = hardware::drives().into_iter().filter(Drive::is_removable_disk);
+        removable.filter_map(|drive| read_disk(&drive)).collect()
+    })
 }
 
 /// Returns all writable, non-removable disks with their hardware details.
