@@ -171,23 +171,17 @@ fn state_partition(disk: &Disk) -> Option<ExistingState<'_>> {
 /// Uses an existing STATE partition, growing it to the end of the disk if it is the last partition.
 fn use_partition(state: &ExistingState<'_>) -> Decision {
     let ExistingState { disk, table, number } = *state;
-    let last_used_sector =
-        table.partitions.iter().map(|partition| partition.last).max().unwrap_or(0);
-    let state_end = table
-        .partitions
-        .iter()
-        .find(|partition| partition.number == number)
-        .map_or(0, |partition| partition.last);
-    let (_, usable_end) = table.free_end(disk.bytes);
-    let should_grow = state_end == last_used_sector
-        && table.sector_size.offset(usable_end.saturating_sub(state_end)) >= GROW_BYTES_MIN;
     let repair = matches!(disk.contents, Contents::Partitioned(_, TableCopy::Backup));
-    Decision::Use {
-        disk: disk.path.clone(),
-        partition: number,
-        grow_to: should_grow.then_some(usable_end),
-        repair,
-    }
+    let grow_to = find_grown_end(table, number, disk.bytes);
+    Decision::Use { disk: disk.path.clone(), partition: number, grow_to, repair }
+}
+
+/// Returns the new last sector of a partition, if it is the disk's last one and enough free space follows it.
+pub(super) fn find_grown_end(table: &Table, number: u32, disk_bytes: u64) -> Option<u64> {
+    let last = table.partitions.iter().max_by_key(|partition| partition.last)?;
+    let (_, usable_end) = table.free_end(disk_bytes);
+    let free_bytes = table.sector_size.offset(usable_end.saturating_sub(last.last));
+    (last.number == number && free_bytes >= GROW_BYTES_MIN).then_some(usable_end)
 }
 
 fn make_on_only_disk(disks: &[Disk]) -> Decision {
