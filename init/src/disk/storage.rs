@@ -1,5 +1,5 @@
 //! Data disks (`machine.disks`). Each has one partition with the configured name and is mounted under `/var/mnt`. Only
-//! blank disks are formatted, unless the config asks for a wipe.
+//! blank disks are formatted, unless the config asks for a wipe. An enlarged disk grows when it is mounted.
 
 use std::fs;
 use std::io;
@@ -10,9 +10,10 @@ use podium_init::config::Storage;
 use podium_init::hardware::Drive;
 
 use super::ext4::{self, PartitionContents, TemplateError};
-use super::gpt::STORAGE_TYPE;
-use super::selection::{Contents, Disk, STATE_BYTES_MIN};
+use super::gpt::{STORAGE_TYPE, Table, TableCopy};
+use super::selection::{Contents, Disk, STATE_BYTES_MIN, find_grown_end};
 use super::{partition_table, scan};
+use crate::console::warn;
 use crate::hardware_wait;
 
 const FOLDER: &str = Storage::FOLDER;
@@ -87,8 +88,13 @@ fn find_or_make(storage: &Storage) -> Result<PathBuf, StorageError> {
     let drives = scan::drives();
     let mut partitions = drives.iter().filter_map(|(_, disk)| find_partition(disk, &storage.name));
     match (partitions.next(), partitions.next()) {
-        (Some(first), Some(second)) => return Err(StorageError::DuplicateName(first, second)),
-        (Some(device), None) => return Ok(device),
+        (Some(first), Some(second)) => {
+            return Err(StorageError::DuplicateName(first.device(), second.device()));
+        }
+        (Some(partition), None) => {
+            partition.update_table();
+            return Ok(partition.device());
+        }
         (None, _) if Path::new(USED_NAMES_DIRECTORY).join(&storage.name).exists() => {
             return Err(StorageError::Missing);
         }
@@ -148,14 +154,51 @@ fn make_partition(disk: &Disk, name: &str) -> io::Result<()> {
     partition_table::write(&disk.path, &new, disk.bytes)
 }
 
-/// Returns the device of the disk's data partition with this name.
-fn find_partition(disk: &Disk, name: &str) -> Option<PathBuf> {
-    let Contents::Partitioned(table, _) = &disk.contents else { return None };
+/// An existing data partition and the disk that it is on.
+struct DataPartition<'a> {
+    disk: &'a Disk,
+    table: &'a Table,
+    /// The copy of the table that is intact.
+    copy: TableCopy,
+    number: u32,
+}
+
+impl DataPartition<'_> {
+    fn device(&self) -> PathBuf {
+        scan::partition_device(&self.disk.path, self.number)
+    }
+
+    /// Returns the table to write if the disk was enlarged, or if an earlier write of the table was interrupted.
+    fn plan_table(&self) -> Option<Table> {
+        let grown_end = find_grown_end(self.table, self.number, self.disk.bytes);
+        if grown_end.is_none() && self.copy == TableCopy::Primary {
+            return None;
+        }
+        let mut table = self.table.clone();
+        let partition = table.partitions.iter_mut().find(|it| it.number == self.number)?;
+        partition.last = grown_end.unwrap_or(partition.last);
+        Some(table)
+    }
+
+    /// Writes [`Self::plan_table`]. After a failure, the partition can still be mounted with its old size.
+    fn update_table(&self) {
+        let Disk { path, bytes, .. } = self.disk;
+        if let Some(table) = self.plan_table()
+            && let Err(error) = partition_table::write(path, &table, *bytes)
+        {
+            warn(&format!("cannot update the partition table of {path}: {error}"));
+        }
+    }
+}
+
+/// Returns the disk's data partition with this name.
+fn find_partition<'a>(disk: &'a Disk, name: &str) -> Option<DataPartition<'a>> {
+    let Contents::Partitioned(table, copy) = &disk.contents else { return None };
     let partition = table.partitions.iter().find(|partition| {
         let partition_name = String::from_utf16_lossy(&partition.name);
         partition.kind == STORAGE_TYPE && partition_name.trim_end_matches('\0') == name
     })?;
-    Some(scan::partition_device(&disk.path, partition.number))
+    Some(DataPartition { disk, table, copy: *copy, number: partition.number })
 }
 
 #[cfg(test)]
@@ -163,9 +206,8 @@ mod tests {
     use podium_init::config::DriveMatch;
     use podium_init::slots::SectorSize;
 
-    use super::super::gpt::STATE_TYPE;
     use super::*;
-    use crate::disk::gpt::{ESP_TYPE, TableCopy};
+    use crate::disk::gpt::{ESP_TYPE, STATE_TYPE};
 
     #[test]
     fn data_disk_is_overwritten_only_with_wipe_and_unique_match() {
@@ -204,5 +246,23 @@ mod tests {
             let refusal = chosen(path, wipe).expect_err(path);
             assert!(refusal.ends_with(ending), "{refusal}");
         }
+    }
+
+    #[test]
+    fn table_is_rewritten_only_to_grow_the_last_partition_or_to_repair_it() {
+        let sector_size = SectorSize::Bytes512;
+        let partitions = [(STORAGE_TYPE, "first", Some(1 << 30)), (STORAGE_TYPE, "last", None)];
+        let table = partition_table::new(sector_size, 4 << 30, &partitions).unwrap();
+        let plan = |name, bytes, copy| {
+            let contents = Contents::Partitioned(table.clone(), copy);
+            let disk = Disk { path: "/dev/vdb".into(), bytes, sector_size, contents };
+            find_partition(&disk, name).unwrap().plan_table()
+        };
+        assert_eq!(plan("last", 4 << 30, TableCopy::Primary), None);
+        assert_eq!(plan("first", 8 << 30, TableCopy::Primary), None);
+        assert_eq!(plan("last", 4 << 30, TableCopy::Backup).as_ref(), Some(&table));
+        let mut grown = table.clone();
+        grown.partitions[1].last += sector_size.sectors(4 << 30);
+        assert_eq!(plan("last", 8 << 30, TableCopy::Primary), Some(grown));
     }
 }
