@@ -8,6 +8,7 @@ pub(crate) mod watchdog;
 
 use podium_init::uevent::Uevents;
 
+use crate::disk::trim::TrimTimer;
 use power::PowerButton;
 use watchdog::Watchdog;
 
@@ -18,4 +19,5 @@ pub(crate) struct Devices {
     pub(crate) uevents: Option<Uevents>,
     pub(crate) power_buttons: Vec<PowerButton>,
     pub(crate) watchdog: Option<Watchdog>,
+    pub(crate) trim: TrimTimer,
 }

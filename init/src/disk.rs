@@ -7,6 +7,7 @@
 //! - [`partition_table`] writes and erases partition tables.
 //! - [`encryption`] handles an encrypted STATE: its header and dm-crypt.
 //! - [`storage`] manages additional disks for pods.
+//! - [`trim`] discards the free blocks of STATE and the data disks.
 //! - [`media`] finds read-only file systems by label.
 
 pub(crate) mod encryption;
@@ -21,3 +22,4 @@ pub(crate) mod scan;
 pub(crate) mod selection;
 pub(crate) mod state;
 pub(crate) mod storage;
+pub(crate) mod trim;

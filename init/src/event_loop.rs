@@ -77,6 +77,7 @@ fn tick(init: &mut Init) {
     init.network.tick();
     init.recorder.tick();
     init.guest_agent.tick();
+    init.devices.trim.tick(uptime(), init.state.is_mounted() && init.shutdown.is_none());
     init.step_assessment(boot_assessment::Event::Tick);
     init.feed_watchdog();
     console_screen::show(init);
@@ -92,6 +93,7 @@ fn next_wake(init: &Init) -> Option<Duration> {
         init.recorder.next_wake(),
         init.guest_agent.next_wake(),
         init.screen.next_wake(),
+        Some(init.devices.trim.next_wake()),
         init.config.next_wake(),
         init.installer.next_wake(),
         init.boot_slots.next_wake(),

@@ -1,5 +1,5 @@
-//! ioctls for a mounted ext4 file system: resize, set UUID, freeze and thaw. Each takes an open directory on the file
-//! system.
+//! ioctls for a mounted ext4 file system: resize, set UUID, freeze, thaw and trim. Each takes an open directory on the
+//! file system.
 //!
 //! Unsafe code is needed because the kernel reads buffers whose layout is defined only in its headers.
 #![allow(unsafe_code)]
@@ -19,11 +19,20 @@ mod raw {
         pub(super) uuid: [u8; 16],
     }
 
+    /// `struct fstrim_range` from linux/fs.h, in bytes.
+    #[repr(C)]
+    pub struct TrimRange {
+        pub(super) start: u64,
+        pub(super) length: u64,
+        pub(super) extent_min: u64,
+    }
+
     nix::ioctl_write_ptr!(resize, b'f', 16, u64);
     // The ioctl number encodes only the eight bytes before the flexible array.
     nix::ioctl_write_ptr_bad!(set_uuid, nix::request_code_write!(b'f', 44, 8), FsUuid);
     nix::ioctl_readwrite!(freeze, b'X', 119, i32);
     nix::ioctl_readwrite!(thaw, b'X', 120, i32);
+    nix::ioctl_readwrite!(trim, b'X', 121, TrimRange);
 }
 
 /// Grows the file system to the given block count (EXT4_IOC_RESIZE_FS). Does nothing if it already has that size.
@@ -58,4 +67,16 @@ pub fn thaw(folder: &File) -> io::Result<()> {
         Ok(_) | Err(nix::errno::Errno::EINVAL) => Ok(()),
         Err(error) => Err(error.into()),
     }
+}
+
+/// Discards the free extents of at least `extent_bytes_min` among the `bytes` after the offset `start` (FITRIM).
+/// Returns the number of bytes discarded.
+///
+/// # Errors
+/// `EOPNOTSUPP` if the device does not support discards, and `EINVAL` if `start` is beyond the file system's end.
+pub fn trim(folder: &File, start: u64, bytes: u64, extent_bytes_min: u64) -> io::Result<u64> {
+    let mut range = raw::TrimRange { start, length: bytes, extent_min: extent_bytes_min };
+    // SAFETY: the kernel reads and writes one `fstrim_range`, which lives for the call.
+    unsafe { raw::trim(folder.as_raw_fd(), &raw mut range) }?;
+    Ok(range.length)
 }
