@@ -18,6 +18,7 @@ pub use machine::{
 };
 pub use manifests::Manifests;
 pub use network::{Addressing, Link, LinkKind, Network, PortMatch};
+pub use offloads::{Offload, OffloadRule};
 pub use podium_link::Cidr;
 pub use yaml::{is_foreign_user_data, text_from_bytes};
 
@@ -30,6 +31,7 @@ mod machine;
 pub mod manifests;
 mod network;
 mod notation;
+mod offloads;
 pub mod patch;
 mod source_map;
 mod validation;

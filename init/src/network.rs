@@ -27,6 +27,7 @@ mod bonds_vlans;
 pub(crate) mod child;
 mod link_order;
 mod links;
+mod offloads;
 mod pins;
 mod time;
 mod typed_address;

@@ -107,7 +107,11 @@ fn list_differences(old: &MachineConfig, new: &MachineConfig) -> Vec<&'static st
     let network = differing!(
         &old.machine.network,
         new.machine.network,
-        Network { links: "machine.network.links", nameservers: "machine.network.nameservers" }
+        Network {
+            links: "machine.network.links",
+            nameservers: "machine.network.nameservers",
+            offloads: "machine.network.offloads"
+        }
     );
     // The level follows from the other fields.
     let rest = differing!(old, new, MachineConfig {

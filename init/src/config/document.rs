@@ -18,7 +18,7 @@ pub use firewall::{Firewall, FirewallRule};
 pub use machine::{
     Console, Disk, Encryption, Install, Machine, Proxy, State, Storage, SystemReserved, Taint, Time,
 };
-pub use network::{Bond, Link, Network, Port, Route, Vlan};
+pub use network::{Bond, Link, Network, OffloadRule, Port, Route, Vlan};
 
 /// Podium machine config.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

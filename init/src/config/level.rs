@@ -6,8 +6,8 @@
 
 use super::document::{
     Bond, Cluster, Console, DeviceResource, DeviceSelector, Disk, Document, Encryption, Firewall,
-    FirewallRule, ImageSignatures, Install, Link, Machine, Mirror, Netboot, Network, Port, Proxy,
-    Registry, Route, State, Storage, SystemReserved, Taint, Time, Timings, Vlan,
+    FirewallRule, ImageSignatures, Install, Link, Machine, Mirror, Netboot, Network, OffloadRule,
+    Port, Proxy, Registry, Route, State, Storage, SystemReserved, Taint, Time, Timings, Vlan,
 };
 
 /// The level of the first release's fields.
@@ -147,8 +147,12 @@ fn of_storage(Storage { name: _, disk, volumes, wipe }: &Storage) -> u32 {
 }
 
 fn of_network(network: &Network) -> u32 {
-    let Network { dhcp: _, link: _, address, gateway: _, nameservers, links } = network;
-    highest([since(3, address.is_none() && !nameservers.is_empty()), of_each(links, of_link)])
+    let Network { dhcp: _, link: _, address, gateway: _, nameservers, links, offloads } = network;
+    highest([
+        since(3, address.is_none() && !nameservers.is_empty()),
+        of_each(links, of_link),
+        of_each(offloads, |OffloadRule { port: _, disable: _ }| 10),
+    ])
 }
 
 fn of_link(link: &Link) -> u32 {

@@ -6,8 +6,8 @@ use podium_link::netlink::BondMode;
 use podium_link::routes::StaticRoute;
 use serde::{Deserialize, Serialize};
 
-use super::Cidr;
 use super::machine::matches_optional_glob;
+use super::{Cidr, OffloadRule};
 use crate::hardware::NetworkPort;
 
 /// A machine's network configuration.
@@ -17,6 +17,8 @@ pub struct Network {
     pub links: Vec<Link>,
     /// DNS servers, in order. If empty, those from DHCP are used.
     pub nameservers: Vec<IpAddr>,
+    /// Offloads to turn off. Every rule that selects a NIC applies to it.
+    pub offloads: Vec<OffloadRule>,
 }
 
 /// A configured network interface.
@@ -76,7 +78,7 @@ pub struct Addressing {
 }
 
 impl PortMatch {
-    fn selects(&self, port: &NetworkPort) -> bool {
+    pub(super) fn selects(&self, port: &NetworkPort) -> bool {
         matches_optional_glob(self.name.as_deref(), &port.name) && self.selects_hardware(port)
     }
 

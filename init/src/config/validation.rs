@@ -49,7 +49,7 @@ const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 const NO_VALUE: &str = "has no value; set one or remove the key";
 /// Globs for optional fields where treating an empty value, such as an unset template variable, as absent would select
 /// other hardware or turn a protection off.
-const NEVER_EMPTY: [&str; 15] = [
+const NEVER_EMPTY: [&str; 17] = [
     "cluster.firewall",
     "cluster.firewall.*",
     "cluster.voterToken",
@@ -65,6 +65,8 @@ const NEVER_EMPTY: [&str; 15] = [
     "*machine.network.links*.match",
     "*machine.network.links*.match.*",
     "*machine.network.links*.bond.links?*",
+    "*machine.network.offloads*.match",
+    "*machine.network.offloads*.match.*",
 ];
 
 /// Origin of a config, which determines how [`Validator::problem_if_new`] reports.

@@ -91,6 +91,6 @@ pub(super) fn clear(netlink: &mut Netlink) -> Result<(), NetlinkError> {
 }
 
 /// Virtual links (bridges, veths, overlays) belong to the node.
-fn is_port(link: &Link) -> bool {
+pub(super) fn is_port(link: &Link) -> bool {
     link.ethernet && link.kind.is_none() && !is_part_of_another_nic(&link.name)
 }

@@ -21,6 +21,7 @@ use podium_std_ext::format_chain;
 
 use super::child::report;
 use super::link_order::{self, Candidate, Scope};
+use super::offloads::Offloads;
 use super::{NetworkConfig, Report, bonds_vlans};
 
 /// Route metric of the first link. Earlier links take priority.
@@ -36,6 +37,7 @@ pub(super) struct Links {
     netlink: Netlink,
     watch: LinkWatch,
     links: BTreeMap<u32, ManagedLink>,
+    offloads: Offloads,
     needs_refresh: bool,
     /// See [`link_order::withhold_until`].
     withheld_until: Option<Duration>,
@@ -155,6 +157,7 @@ impl Links {
             netlink,
             watch,
             links: BTreeMap::new(),
+            offloads: Offloads::default(),
             needs_refresh: true,
             withheld_until: None,
             has_reported_lease: false,
@@ -274,6 +277,7 @@ impl Links {
         let desired =
             bonds_vlans::build(&mut self.netlink, &self.config.network, &self.config.pins)?;
         let present = self.netlink.links()?;
+        self.offloads.configure_new_nics(&present, &self.config.network.offloads);
         let is_unwanted = |index: &u32, link: &mut ManagedLink| {
             !desired.iter().any(|(desired_index, addressing)| {
                 desired_index == index && *addressing == link.addressing

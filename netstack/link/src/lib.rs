@@ -2,6 +2,7 @@
 //!
 //! - [`netlink`]: a blocking rtnetlink client for links, addresses and routes.
 //! - [`dhcp`]: an I/O-free DHCPv4 client.
+//! - [`ethtool`]: the offload features of an interface.
 //! - [`routes`]: kernel routes for static or DHCP routes, including gateways outside the subnet.
 //! - [`packet`]: raw Ethernet frames on an interface without an address.
 //! - [`pxe`] and [`tftp`]: the server side of network boot.
@@ -13,6 +14,8 @@
 #[cfg(target_os = "linux")]
 pub mod capture;
 pub mod dhcp;
+#[cfg(target_os = "linux")]
+pub mod ethtool;
 #[cfg_attr(not(target_os = "linux"), path = "netlink/types.rs")]
 pub mod netlink;
 #[cfg(target_os = "linux")]

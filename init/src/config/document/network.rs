@@ -25,6 +25,21 @@ pub struct Network {
     /// Interfaces, bonds and VLANs, in order of route priority.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub links: Vec<Link>,
+    /// NIC offloads to turn off.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub offloads: Vec<OffloadRule>,
+}
+
+/// Offloads to turn off on some NICs.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields, rename_all = "camelCase")]
+pub struct OffloadRule {
+    /// NIC selector. The rule applies to every matching NIC, and by default to all.
+    #[serde(default, rename = "match", skip_serializing_if = "Option::is_none")]
+    pub port: Option<Port>,
+    /// The offloads, by their names in ethtool: `rx`, `tx`, `sg`, `tso`, `gso`, `gro`, `lro`, `rxvlan` or `txvlan`.
+    pub disable: Vec<String>,
 }
 
 /// A network interface. Set exactly one of `match`, `bond` and `vlan`.

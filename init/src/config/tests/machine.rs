@@ -172,6 +172,31 @@ fn unmatchable_or_empty_signature_rule_is_rejected() {
 }
 
 #[test]
+fn offload_rules_select_nics_and_name_their_mistakes() {
+    let section =
+        |rules: &str| format!("machine: {{network: {{dhcp: true, offloads: [{rules}]}}}}");
+    let good = config(&section("{match: {driver: e1000e}, disable: [tso, gso]}, {disable: [gro]}"));
+    let rules = &good.machine.network.offloads;
+    let selected = |driver: &str| -> Vec<&str> {
+        let port = NetworkPort { driver: driver.to_owned(), ..NetworkPort::default() };
+        let rules = rules.iter().filter(|rule| rule.selects(&port));
+        rules.flat_map(|rule| &rule.disable).map(|offload| offload.name()).collect()
+    };
+    assert_eq!((selected("e1000e"), selected("igc")), (vec!["tso", "gso", "gro"], vec!["gro"]));
+    assert_eq!(good.level, 10);
+    assert_eq!(diff::between(&config(""), &good, "a"), Ok(vec!["machine.network.offloads"]));
+    for (rule, field) in [
+        ("{disable: []}", "disable"),
+        ("{disable: [tso, fast]}", "disable[1]"),
+        ("{match: {mac: nonsense}, disable: [tso]}", "match.mac"),
+        ("{match: {driver: ''}, disable: [tso]}", "match.driver"),
+    ] {
+        let error = decode(&with(&section(rule))).expect_err(rule);
+        assert_eq!(error.problems[0].field, format!("machine.network.offloads[0].{field}"));
+    }
+}
+
+#[test]
 fn json_schema_matches_document_types() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/machine-config.schema.json");
     let schema = schemars::schema_for!(document::Document);

@@ -6,7 +6,9 @@ use podium_link::netlink::BondMode;
 use podium_link::routes::StaticRoute;
 
 use super::Validator;
-use crate::config::{Addressing, Cidr, Link, LinkKind, Network, PortMatch, document};
+use crate::config::{
+    Addressing, Cidr, Link, LinkKind, Network, Offload, OffloadRule, PortMatch, document,
+};
 
 /// The kernel's maximum interface name length.
 const NAME_MAX: usize = 15;
@@ -36,14 +38,38 @@ impl Validator<'_> {
         if !links.is_empty() && !links.iter().any(is_addressed) && self.problems.is_empty() {
             self.problem(format!("{at}.links"), "at least one link needs dhcp: true or addresses");
         }
+        let mut offloads = Vec::new();
+        for (number, rule) in network.offloads.into_iter().enumerate() {
+            offloads.push(self.offload_rule(&format!("{at}.offloads[{number}]"), rule));
+        }
         Network {
             links,
+            offloads,
             nameservers: self.check_each(
                 &format!("{at}.nameservers"),
                 &network.nameservers,
                 Self::parsed,
             ),
         }
+    }
+
+    fn offload_rule(&mut self, at: &str, rule: document::OffloadRule) -> OffloadRule {
+        if rule.disable.is_empty() {
+            self.problem(format!("{at}.disable"), "is empty: name an offload, such as tso");
+        }
+        OffloadRule {
+            port: self.port(&format!("{at}.match"), rule.port.unwrap_or_default()),
+            disable: self.check_each(&format!("{at}.disable"), &rule.disable, Self::offload),
+        }
+    }
+
+    fn offload(&mut self, at: &str, name: &str) -> Option<Offload> {
+        let offload = Offload::ALL.into_iter().find(|offload| offload.name() == name);
+        if offload.is_none() {
+            let names = Offload::ALL.map(Offload::name).join(", ");
+            self.problem(at, format!("must be one of {names}, found {name:?}"));
+        }
+        offload
     }
 
     /// Validates the single-interface short form, and returns its link if it has a static address.
