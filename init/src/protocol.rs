@@ -306,6 +306,8 @@ pub enum ConfigSource {
     Medium,
     /// The network: a URL, a cloud metadata service, or a client of maintenance mode.
     Maintenance,
+    /// The user data on OpenStack's config drive. Like that of a metadata service, it never replaces a stored config.
+    ConfigDrive,
 }
 
 impl std::fmt::Display for ConfigSource {
@@ -317,6 +319,7 @@ impl std::fmt::Display for ConfigSource {
             Self::NoCloud => "a NoCloud disk",
             Self::Medium => "the installation medium",
             Self::Maintenance => "the network",
+            Self::ConfigDrive => "a config drive",
         })
     }
 }

@@ -1,5 +1,5 @@
-//! Local machine config sources: the hypervisor (fw_cfg), an EFI system partition, and NoCloud or installer media.
-//! Network sources are handled by `node maintenance`.
+//! Local machine config sources: the hypervisor (fw_cfg), an EFI system partition, a NoCloud disk, OpenStack's config
+//! drive and the installer. Network sources are handled by `node maintenance`.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -18,9 +18,10 @@ use crate::modules::ModuleLoader;
 const FW_CFG: &str = "/sys/firmware/qemu_fw_cfg/by_name/opt/podium/config/raw";
 /// Path of the config on the installation medium.
 const INSTALLER_FILE: &str = "config.yaml";
-/// Config media by file system label: cloud-init NoCloud and the Podium installer.
-const MEDIA: [(&str, &str, ConfigSource); 2] = [
+/// Config media by file system label: cloud-init NoCloud, OpenStack and the Podium installer.
+const MEDIA: [(&str, &str, ConfigSource); 3] = [
     (media::NO_CLOUD, "user-data", ConfigSource::NoCloud),
+    (media::CONFIG_DRIVE, "openstack/latest/user_data", ConfigSource::ConfigDrive),
     (media::INSTALLER, INSTALLER_FILE, ConfigSource::Medium),
 ];
 
@@ -40,7 +41,7 @@ pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, S
         if let Some(Medium { device, file_system }) = media::find(label, modules)
             && let Some(text) = read_from_device(&device, file_system, file)?
         {
-            if source == ConfigSource::NoCloud && config::is_foreign_user_data(&text) {
+            if source != ConfigSource::Medium && config::is_foreign_user_data(&text) {
                 info(&format!(
                     "ignoring {file} on {}: it is not a machine config",
                     device.display()

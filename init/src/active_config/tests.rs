@@ -158,3 +158,12 @@ fn external_config_may_widen_but_not_narrow_the_api_rule_of_a_member() {
     assert_eq!(boot_with("192.0.2.0/26"), ("192.0.2.0/25".to_owned(), 1));
     assert_eq!(boot_with("192.0.2.0/24"), ("192.0.2.0/24".to_owned(), 0));
 }
+
+/// A machine of an earlier release got the same user data from the metadata service, and may have changed it since.
+#[test]
+fn config_drive_does_not_replace_the_stored_config() {
+    let state = tempfile::tempdir().unwrap();
+    boot(state.path(), Some((ConfigSource::Maintenance, "stored")), false);
+    let config = boot(state.path(), Some((ConfigSource::ConfigDrive, "drive")), false);
+    assert_eq!(name(&config), "stored");
+}

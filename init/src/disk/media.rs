@@ -16,6 +16,8 @@ use crate::modules::{ModuleList, ModuleLoader};
 pub(crate) const INSTALLER: &str = "PODIUM";
 /// Label of a cloud-init NoCloud disk.
 pub(crate) const NO_CLOUD: &str = "CIDATA";
+/// Label of an OpenStack config drive.
+pub(crate) const CONFIG_DRIVE: &str = "config-2";
 
 /// Label of the second partition of a Ventoy drive.
 const VENTOY: &str = "VTOYEFI";
@@ -58,7 +60,7 @@ pub(crate) fn find(label: &str, modules: &mut ModuleLoader) -> Option<Medium> {
 
 /// Returns true if a drive's first bytes identify it as an installer or NoCloud medium rather than a disk.
 pub(super) fn is_medium(head: &[u8]) -> bool {
-    [INSTALLER, NO_CLOUD].into_iter().any(|label| format_of(head, label).is_some())
+    [INSTALLER, NO_CLOUD, CONFIG_DRIVE].into_iter().any(|label| format_of(head, label).is_some())
 }
 
 pub(crate) fn is_medium_at(path: &str) -> bool {

@@ -65,6 +65,18 @@ const fn plain(
     Service { dmi_match, path, auth, is_base64: false }
 }
 
+const OPENSTACK: Service =
+    plain(("product_name", "OpenStack"), "/openstack/latest/user_data", AuthMethod::None);
+/// The chassis asset tags of OpenStack clouds with another product name. cloud-init accepts the same ones.
+const OPENSTACK_ASSET_TAGS: [&str; 6] = [
+    "OpenStack Nova",
+    "OpenStack Compute",
+    "HUAWEICLOUD",
+    "OpenTelekomCloud",
+    "Samsung Cloud Platform",
+    "SAP CCloud VM",
+];
+
 const SERVICES: [Service; 7] = [
     plain(("sys_vendor", "Amazon EC2"), "/latest/user-data", AuthMethod::Token),
     // Older Xen-based EC2 instances: `4.11.amazon`.
@@ -86,15 +98,19 @@ const SERVICES: [Service; 7] = [
         auth: AuthMethod::Header("Authorization", "Bearer Oracle"),
         is_base64: true,
     },
-    plain(("product_name", "OpenStack"), "/openstack/latest/user_data", AuthMethod::None),
+    OPENSTACK,
     plain(("sys_vendor", "Hetzner"), "/hetzner/v1/userdata", AuthMethod::None),
 ];
 
 /// Detects the metadata service of this machine's cloud.
 pub(super) fn detect() -> Option<Service> {
-    SERVICES
-        .into_iter()
-        .find(|service| dmi_attribute(service.dmi_match.0).contains(service.dmi_match.1))
+    identify(dmi_attribute)
+}
+
+fn identify(read_dmi: impl Fn(&str) -> String) -> Option<Service> {
+    let is_match = |service: &Service| read_dmi(service.dmi_match.0).contains(service.dmi_match.1);
+    let has_openstack_tag = OPENSTACK_ASSET_TAGS.contains(&read_dmi("chassis_asset_tag").as_str());
+    SERVICES.into_iter().find(is_match).or(has_openstack_tag.then_some(OPENSTACK))
 }
 
 impl Service {
@@ -194,6 +210,21 @@ mod tests {
             let mut presence = Presence::default();
             assert!(!presence.is_absent(first, ABSENT_AFTER / 2));
             assert_eq!(presence.is_absent(&refused, ABSENT_AFTER), is_absent, "{first:?}");
+        }
+    }
+
+    #[test]
+    fn openstack_is_identified_by_its_product_name_or_a_known_asset_tag() {
+        for (field, value, is_openstack) in [
+            ("product_name", "OpenStack Nova", true),
+            ("chassis_asset_tag", "OpenStack Nova", true),
+            ("chassis_asset_tag", "OpenTelekomCloud", true),
+            ("chassis_asset_tag", "OpenStack lab, rack 4", false),
+            ("chassis_asset_tag", "", false),
+        ] {
+            let service = identify(|name| if name == field { value } else { "" }.to_owned());
+            let path = service.map(|service| service.path);
+            assert_eq!(path, is_openstack.then_some(OPENSTACK.path), "{field}: {value}");
         }
     }
 }
