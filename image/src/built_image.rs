@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 
-use crate::host_tools;
+use crate::sparse;
 
 /// Lock file that [`crate::build`] writes next to an image. It lists the packages actually used.
 pub const PACKAGES: &str = "packages.lock";
@@ -28,7 +28,9 @@ impl BuiltImage {
         let optional = [self.uki.with_extension("efi.sig"), self.uki.with_file_name(PACKAGES)];
         let existing = optional.iter().filter(|file| file.exists());
         let mut files = [&self.uki, &self.disk].into_iter().chain(&self.rest).chain(existing);
-        files.try_for_each(|file| host_tools::copy_sparse(file, folder))
+        files.try_for_each(|file| {
+            sparse::copy(file, &folder.join(file.file_name().unwrap_or_default()))
+        })
     }
 }
 

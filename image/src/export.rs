@@ -12,7 +12,7 @@ use podium_init::slots::loader_path;
 
 use crate::cpio::Node;
 use crate::disk::{self, EspFiles};
-use crate::{bios, derive, host_tools};
+use crate::{bios, derive, host_tools, sparse};
 
 /// Fixed creation time of every ISO: 2020-01-01.
 const ISO_SECONDS: &str = "1577836800";
@@ -56,27 +56,26 @@ pub fn disk(
     );
     let folder = tempfile::tempdir_in(out.parent().unwrap_or(Path::new(".")))?;
     let copy = folder.path().join("disk.raw");
-    host_tools::copy_sparse(raw, &copy)?;
-    File::options().write(true).open(&copy)?.set_len(bytes)?;
+    sparse::copy(raw, &copy)?;
     if let Some(config) = config {
         disk::put_config(&copy, config)?;
     }
+    let enlarge = || File::options().write(true).open(&copy)?.set_len(bytes);
     let convert = |options: &[&str]| {
+        enlarge()?;
         let mut command = Command::new("qemu-img");
         command.args(["convert", "-f", "raw", "-O"]).args(options).args([&copy, out]);
         host_tools::run("qemu-utils", &mut command)
     };
     match format {
-        Format::Raw => fs::rename(&copy, out).with_context(|| out.display().to_string()),
+        Format::Raw => {
+            enlarge()?;
+            fs::rename(&copy, out).with_context(|| out.display().to_string())
+        }
         Format::Qcow2 => convert(&["qcow2"]),
         Format::Vhd => convert(&["vpc", "-o", "subformat=fixed,force_size=on"]),
         Format::Vmdk => convert(&["vmdk", "-o", "subformat=streamOptimized"]),
-        Format::Gce => {
-            let mut command = Command::new("tar");
-            command.args(host_tools::TAR_REPRODUCIBLE);
-            command.args(["--format=oldgnu", "-Sczf"]).arg(out).arg("-C").arg(folder.path());
-            host_tools::run("tar", command.arg("disk.raw"))
-        }
+        Format::Gce => sparse::archive(&copy, "disk.raw", bytes, out),
     }
 }
 

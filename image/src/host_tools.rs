@@ -1,6 +1,5 @@
 //! Helpers that run build host tools, used for formats that are not worth reimplementing.
 
-use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
@@ -26,9 +25,4 @@ pub(crate) fn capture(package: &str, command: &mut Command) -> anyhow::Result<St
     let output = command.output().with_context(|| format!("running {name} (package {package})"))?;
     ensure!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr).trim());
     Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-/// Makes a sparse copy of a file. `to` may be a directory.
-pub(crate) fn copy_sparse(from: &Path, to: &Path) -> anyhow::Result<()> {
-    run("coreutils", Command::new("cp").args(["--sparse=always", "--"]).args([from, to]))
 }

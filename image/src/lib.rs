@@ -46,6 +46,7 @@ mod graphics;
 mod host_tools;
 mod microcode;
 mod pin;
+mod sparse;
 mod variant;
 
 pub use assemble::{Artifacts, BuildOptions, build, checksum};
