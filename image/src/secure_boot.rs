@@ -4,12 +4,12 @@
 //! Firmware requires specific variants of RSA, Authenticode and PKCS #7, which openssl and sbsigntools produce. Upgrade
 //! signatures are separate: see [`crate::sign`].
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_init::sealing;
@@ -17,6 +17,7 @@ use ring::rand::SystemRandom;
 use ring::rsa::{KeyPair, PublicKeyComponents};
 use ring::signature::RSA_PKCS1_SHA256;
 
+use crate::built_image::create_dir_atomically;
 use crate::{host_tools, sign};
 
 const KEY: &str = "signing.key";
@@ -35,16 +36,19 @@ const MODULUS_BYTES: usize = 256;
 pub struct Signer(PathBuf);
 
 impl Signer {
-    /// Generates a key in a new directory. `others` are additional DER certificates to trust for booting, such as the
-    /// signer of option ROMs.
+    /// Generates a key in a new directory. `others` are additional certificates to trust for booting, in DER or PEM
+    /// format, such as the signer of option ROMs.
     ///
     /// # Errors
-    /// Fails if the directory exists or a host tool is missing.
+    /// Fails if the directory exists, a file is not one certificate, or a host tool is missing. No directory is left.
     pub fn create(folder: &Path, others: &[PathBuf]) -> anyhow::Result<Self> {
-        DirBuilder::new()
-            .mode(0o700)
-            .create(folder)
-            .with_context(|| folder.display().to_string())?;
+        create_dir_atomically(folder, |partial| Self::generate(partial, others))?;
+        Self::open(folder)
+    }
+
+    /// Writes a new key and its enrollment files into an empty directory.
+    fn generate(folder: &Path, others: &[PathBuf]) -> anyhow::Result<()> {
+        fs::set_permissions(folder, Permissions::from_mode(0o700))?;
         let run = |package, line: String| {
             let mut words = line.split_whitespace();
             let mut command = Command::new(words.next().unwrap_or_default());
@@ -74,7 +78,7 @@ impl Signer {
                 format!("{sign} --output {variable}.auth {variable} {variable}.esl"),
             )?;
         }
-        Self::open(folder)
+        Ok(())
     }
 
     /// Opens an existing key directory.
@@ -141,12 +145,55 @@ impl Signer {
 
 /// `EFI_SIGNATURE_LIST` of one certificate.
 fn signature_list(certificate: &Path) -> anyhow::Result<Vec<u8>> {
+    let der = tempfile::NamedTempFile::new()?;
+    convert_to_der(certificate, der.path())
+        .with_context(|| format!("reading the certificate {}", certificate.display()))?;
     let list = tempfile::NamedTempFile::new()?;
     let mut command = Command::new("sbsiglist");
-    command
-        .args(["--owner", OWNER, "--type", "x509", "--output"])
-        .arg(list.path())
-        .arg(certificate);
+    command.args(["--owner", OWNER, "--type", "x509", "--output"]).arg(list.path()).arg(der.path());
     host_tools::run("sbsigntool", &mut command)?;
     Ok(fs::read(list.path())?)
+}
+
+/// Validates a certificate and writes it in DER format. sbsiglist copies any file, and firmware ignores all but DER.
+fn convert_to_der(certificate: &Path, der: &Path) -> anyhow::Result<()> {
+    let bytes = fs::read(certificate)?;
+    let format =
+        match String::from_utf8_lossy(&bytes).matches("-----BEGIN CERTIFICATE-----").count() {
+            0 => "DER",
+            1 => "PEM",
+            count => bail!("the file has {count} certificates; pass each in a file of its own"),
+        };
+    let mut command = Command::new("openssl");
+    command.args(["x509", "-inform", format, "-outform", "DER", "-in"]).arg(certificate);
+    host_tools::run("openssl", command.arg("-out").arg(der))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extra_certificate_is_enrolled_as_der_or_refused_without_leftovers() {
+        let work = tempfile::tempdir().expect("a folder");
+        let path = |name: &str| work.path().join(name);
+        let other = Signer::create(&path("other"), &[]).expect("a key");
+        let pem = other.read(CERTIFICATE).expect("PEM");
+        fs::write(path("chain.pem"), pem.repeat(2)).expect("written");
+        for (file, cause) in
+            [("chain.pem", "has 2 certificates"), ("other/signing.key", "openssl: ")]
+        {
+            let error = Signer::create(&path("keys"), &[path(file)]).expect_err(file);
+            let error = format!("{error:#}");
+            assert!(error.contains(file) && error.contains(cause), "{error}");
+            assert_eq!(fs::read_dir(&work).expect("listed").count(), 2, "a directory was left");
+        }
+        let both = [CERTIFICATE, CERTIFICATE_DER].map(|name| other.0.join(name));
+        let signer = Signer::create(&path("keys"), &both).expect("a key");
+        let other_list = other.read("db.esl").expect("a list");
+        assert!(other_list.ends_with(&other.read(CERTIFICATE_DER).expect("DER")));
+        assert!(signer.read("db.esl").expect("a list").ends_with(&other_list.repeat(2)));
+        assert_eq!(path("keys").metadata().expect("metadata").permissions().mode() & 0o777, 0o700);
+        Signer::create(&path("keys"), &[]).expect_err("the key must not be replaced");
+    }
 }

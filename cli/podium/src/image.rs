@@ -142,7 +142,7 @@ enum GpuVendor {
 pub(crate) struct SecureBootKey {
     /// Directory to create. Anyone with this key can boot the machines and unlock their disks.
     folder: PathBuf,
-    /// Additional DER certificate to trust, such as Microsoft's for option ROMs. Repeatable.
+    /// Additional certificate to trust, in DER or PEM format, such as Microsoft's for option ROMs. Repeatable.
     #[arg(long = "extra-certificate", alias = "also", value_name = "FILE")]
     also: Vec<PathBuf>,
 }
