@@ -55,9 +55,8 @@ struct IndexKey {
 
 impl IndexKey {
     fn for_role(role: Role) -> Self {
-        let is_graphics = matches!(role, Role::IntelGraphics | Role::AmdGraphics);
-        // Debian 12's GPU firmware is older than the kernel's drivers need.
-        let suites = if is_graphics { DEBIAN_13 } else { DEBIAN_12 };
+        // Debian 12's GPU firmware is older than the kernel's drivers need, and its microcode lags by many months.
+        let suites = if role.component() == "non-free-firmware" { DEBIAN_13 } else { DEBIAN_12 };
         Self { suites, component: role.component(), architecture: role.architecture() }
     }
 }
