@@ -33,6 +33,8 @@ use sbom::{Component, Components, Origin};
 
 /// File name of the archived image directory in the Debian package.
 pub const IMAGE_ARCHIVE: &str = "image.tar.zst";
+/// The same for the bare-metal image, from which the CLI writes installers.
+pub const METAL_IMAGE_ARCHIVE: &str = "image-metal.tar.zst";
 
 /// Returns the part of an image's file names that gives its architecture.
 pub fn architecture_suffix(architecture: Architecture) -> &'static str {
@@ -111,7 +113,8 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
         fs::copy(project.join("CHANGELOG.md"), out.join("CHANGELOG.md"))
             .context("copy CHANGELOG.md")?;
         for image in &images {
-            formats::write(image, out)?;
+            let metal = find_image(&images, Hardware::Metal, image.architecture);
+            formats::write(image, metal.unwrap_or(image), out)?;
             let sbom = components[&image.architecture].image_sbom(image, &commit)?;
             fs::write(image.file(out, ".cdx.json"), sbom)?;
         }
@@ -154,12 +157,20 @@ fn write_cli(
     let sbom = out.join(format!("{name}.cdx.json"));
     formats::pack(programs.path(), &out.join(format!("{name}.tar.gz")))?;
     fs::write(&sbom, components.command_line_sbom(commit)?)?;
-    let mut same_architecture = images.iter().filter(|image| image.architecture == architecture);
-    if let Some(image) = same_architecture.find(|image| image.hardware == Hardware::Cloud) {
-        let documents = [&*sbom, &image.file(out, ".cdx.json")];
-        Package { version, commit, programs: programs.path(), image, documents }.write(out)?;
+    if let Some(image) = find_image(images, Hardware::Cloud, architecture) {
+        let metal_image = find_image(images, Hardware::Metal, architecture);
+        let programs = programs.path();
+        Package { version, commit, programs, image, metal_image, cli_sbom: &sbom }.write(out)?;
     }
     Ok(())
+}
+
+fn find_image<'a>(
+    images: &'a [OsImage<'a>],
+    hardware: Hardware,
+    architecture: Architecture,
+) -> Option<&'a OsImage<'a>> {
+    images.iter().find(|image| image.hardware == hardware && image.architecture == architecture)
 }
 
 fn list_components(

@@ -142,6 +142,8 @@ fn package_has_the_cli_and_the_image(out: &Path) {
     let extract = "dpkg-deb --raw-extract podium_1.2.3_amd64.deb ../deb; cd ../deb; md5sum --check --quiet DEBIAN/md5sums
         test -x usr/bin/podium; cmp usr/bin/podium ../amd64; grep -q 'a notice' usr/share/doc/podium/copyright
         tar -xf usr/share/podium/image.tar.zst; cmp podium-1.2.3.raw ../6.12-cloud-amd64/podium-1.2.3.raw
+        mkdir metal; tar -xf usr/share/podium/image-metal.tar.zst -C metal; cmp metal/podium-1.2.3.efi ../6.12-amd64/podium-1.2.3.efi
+        test -s usr/share/doc/podium/podium-1.2.3-metal.cdx.json
         cd ../release; cmp ../deb/podium-1.2.3.efi.sig podium-1.2.3.efi.sig
         tar -xzOf podium-1.2.3-linux-arm64.tar.gz bin/podium | cmp - ../arm64
         dpkg-deb --show --showformat '${Architecture}: ${Depends}' podium_1.2.3_amd64.deb";
@@ -170,6 +172,7 @@ fn disks_are_the_image(out: &Path) {
         tar -xzf podium-1.2.3-image.tar.gz -C ..; cmp ../image/podium-1.2.3.raw $raw
         cmp ../image/podium-1.2.3.efi.sig podium-1.2.3.efi.sig
         xorriso -osirrox on -indev podium-1.2.3-metal.iso -extract /podium.efi ../efi
+        cmp podium-1.2.3.iso podium-1.2.3-metal.iso
         cmp ../efi podium-1.2.3-metal.efi; tar -tzf podium-1.2.3-linux-amd64.tar.gz bin/podium";
     assert!(shell(out, same).is_some());
 }

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
-use podium_image::publish::{IMAGE_ARCHIVE, architecture_suffix};
+use podium_image::publish::{IMAGE_ARCHIVE, METAL_IMAGE_ARCHIVE, architecture_suffix};
 use podium_init::Architecture;
 
 const DEFAULT_DATA_DIRS: &str = "/usr/local/share:/usr/share";
@@ -88,6 +88,21 @@ impl Locations {
 
     /// Returns the OS image directory: `chosen`, or `image` under the state directory `dir`, or an installed image.
     pub fn image(&self, dir: &Path, chosen: Option<&Path>) -> anyhow::Result<PathBuf> {
+        self.find_image(dir, chosen, &[IMAGE_ARCHIVE])
+    }
+
+    /// Like [`Self::image`], but prefers a package's bare-metal image, whose installer also works on a PC.
+    pub fn installer_image(&self, dir: &Path, chosen: Option<&Path>) -> anyhow::Result<PathBuf> {
+        self.find_image(dir, chosen, &[METAL_IMAGE_ARCHIVE, IMAGE_ARCHIVE])
+    }
+
+    /// `archives` are the file names to look for in each directory, in order.
+    fn find_image(
+        &self,
+        dir: &Path,
+        chosen: Option<&Path>,
+        archives: &[&str],
+    ) -> anyhow::Result<PathBuf> {
         if let Some(chosen) = chosen {
             return Ok(chosen.to_owned());
         }
@@ -95,10 +110,10 @@ impl Locations {
         let searched: Vec<&Path> = [dir].into_iter().chain(installed).collect();
         for folder in &searched {
             let image = folder.join("image");
-            let archive = folder.join(IMAGE_ARCHIVE);
+            let archive = archives.iter().map(|name| folder.join(name)).find(|path| path.is_file());
             if image.is_dir() {
                 return Ok(image);
-            } else if archive.is_file() {
+            } else if let Some(archive) = archive {
                 return unpack(&archive, &self.cache(dir).join("os-images"))
                     .with_context(|| format!("unpack {}", archive.display()));
             }
@@ -213,5 +228,26 @@ mod tests {
         fs::write(system.join(IMAGE_ARCHIVE), "damaged").expect("written");
         let error = locations.image(&state, None).expect_err("damaged").to_string();
         assert!(error.contains(IMAGE_ARCHIVE), "{error}");
+    }
+
+    #[test]
+    fn installer_prefers_the_metal_image_of_a_package() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (locations, system) = (isolated(root.path()), root.path().join("system"));
+        let dir = root.path().join(".podium");
+        fs::create_dir(&system).expect("created");
+        let contents = |image: anyhow::Result<PathBuf>| {
+            fs::read_to_string(image.expect("an image").join("disk")).expect("a disk")
+        };
+        for archive in [IMAGE_ARCHIVE, METAL_IMAGE_ARCHIVE] {
+            let mut shell = std::process::Command::new("sh");
+            let script = format!("printf {archive} >disk; tar --zstd -cf {archive} disk");
+            shell.args(["-ec", &script]).current_dir(&system);
+            crate::debian::run(shell).expect("an archive");
+            assert_eq!(contents(locations.installer_image(&dir, None)), archive);
+            assert_eq!(contents(locations.image(&dir, None)), IMAGE_ARCHIVE);
+        }
+        fs::create_dir_all(dir.join("image")).expect("created");
+        assert_eq!(locations.installer_image(&dir, None).expect("found"), dir.join("image"));
     }
 }

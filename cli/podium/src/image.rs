@@ -21,6 +21,8 @@ use crate::cluster::machine::read_config;
 use crate::{output, progress, publish, secret};
 
 const LOCK_FILE: &str = "image/podium-image.lock";
+/// A driver that every bare-metal image has. The kernel for virtual machines has no USB support.
+const USB_STORAGE_DRIVER: &str = "usb_storage";
 
 /// Subcommands of `podium image`.
 #[derive(Debug, Subcommand)]
@@ -258,15 +260,21 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
             )
         }
         Command::Iso(IsoArgs { export, secure_boot }) => {
-            export.write_output(dir, |image, config, out| {
+            let image =
+                Locations::from_environment().installer_image(dir, export.image.as_deref())?;
+            export.write_output(&image, |image, config, out| {
                 let keys =
                     secure_boot.map(|folder| Signer::open(&folder)?.enrolment()).transpose()?;
                 write_iso(image, config, &keys.unwrap_or_default(), out)
             })
         }
-        Command::Disk(options) => options
-            .export
-            .write_output(dir, |image, config, out| options.write(&image.disk(), config, out)),
+        Command::Disk(options) => {
+            let export = &options.export;
+            let image = Locations::from_environment().image(dir, export.image.as_deref())?;
+            export.write_output(&image, |image, config, out| {
+                options.write(&image.disk(), config, out)
+            })
+        }
     }
 }
 
@@ -282,7 +290,14 @@ pub(crate) fn write_iso(
             "podium: warning: the config has no machine.install, so the ISO installs only to a machine with a single, blank disk",
         );
     }
-    export::iso(&std::fs::read(image.uki())?, config, keys, out)
+    let uki = std::fs::read(image.uki())?;
+    if !podium_init::os_image::Manifest::read(&uki)?.drivers.contains(USB_STORAGE_DRIVER) {
+        progress::note(
+            "podium: warning: this image is for virtual machines, and lacks the drivers for USB drives and for the NICs of PCs; \
+             for a PC, pass --image with an image from `podium image build --hardware metal`",
+        );
+    }
+    export::iso(&uki, config, keys, out)
 }
 
 pub(crate) fn parse_gibibytes(text: &str) -> anyhow::Result<u64> {
@@ -367,12 +382,11 @@ impl ExportArgs {
     /// Opens the image and the config, and lets `write` create the output. An output with a config is private.
     fn write_output(
         &self,
-        dir: &Path,
+        image: &Path,
         write: impl FnOnce(&OsImage, Option<&str>, &Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         secret::refuse_overwrite(&self.out)?;
-        let image =
-            OsImage::open(&Locations::from_environment().image(dir, self.image.as_deref())?)?;
+        let image = OsImage::open(image)?;
         let config = self.config.as_deref().map(read_config).transpose()?;
         progress::during("writing", || match &config {
             Some(config) => {

@@ -1,4 +1,5 @@
-//! Debian package with the CLI and the OS image for local clusters, built by dpkg-deb (deb(5), Debian Policy 5 and 12).
+//! Debian package with the CLI and the OS images for local clusters and for installers, built by dpkg-deb (deb(5),
+//! Debian Policy 5 and 12).
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -8,7 +9,7 @@ use podium_init::Architecture;
 
 use super::git_history::Commit;
 use super::notices::{NOTICES, SOURCES};
-use super::{IMAGE_ARCHIVE, OsImage, formats};
+use super::{IMAGE_ARCHIVE, METAL_IMAGE_ARCHIVE, OsImage, formats};
 use crate::host_tools;
 
 /// Turns a `/usr/local` layout into Debian's. Prints the installed size in KiB, independently of the file system.
@@ -27,8 +28,8 @@ pub(super) struct Package<'a> {
     /// The CLI of the image's architecture and its supporting files, laid out like `/usr/local`.
     pub(super) programs: &'a Path,
     pub(super) image: &'a OsImage<'a>,
-    /// Files of the release directory to install as documentation.
-    pub(super) documents: [&'a Path; 2],
+    pub(super) metal_image: Option<&'a OsImage<'a>>,
+    pub(super) cli_sbom: &'a Path,
 }
 
 impl Package<'_> {
@@ -44,9 +45,14 @@ impl Package<'_> {
             Command::new("cp").arg("-r").arg(self.programs).arg(root.join("usr")),
         )?;
         fs::create_dir_all(&data)?;
-        self.write_image(work.path(), &data.join(IMAGE_ARCHIVE))?;
-        for document in self.documents {
-            fs::copy(document, documents.join(document.file_name().unwrap_or_default()))?;
+        let mut sboms = vec![self.cli_sbom.to_owned()];
+        let metal = self.metal_image.map(|image| (image, METAL_IMAGE_ARCHIVE));
+        for (image, archive) in [(self.image, IMAGE_ARCHIVE)].into_iter().chain(metal) {
+            Self::write_image(image, work.path(), &data.join(archive))?;
+            sboms.push(image.file(out, ".cdx.json"));
+        }
+        for sbom in &sboms {
+            fs::copy(sbom, documents.join(sbom.file_name().unwrap_or_default()))?;
         }
         fs::copy(out.join("CHANGELOG.md"), documents.join("changelog"))?;
         fs::write(
@@ -76,10 +82,11 @@ impl Package<'_> {
 
     /// An image directory has the kernel and initramfs three times: alone, in the UKI and on the disk. A long window
     /// stores them once.
-    fn write_image(&self, work: &Path, archive: &Path) -> anyhow::Result<()> {
-        let folder = work.join("image");
-        let tar = work.join("image.tar");
-        self.image.copy_to(&folder)?;
+    fn write_image(image: &OsImage<'_>, parent: &Path, archive: &Path) -> anyhow::Result<()> {
+        let work = tempfile::tempdir_in(parent)?;
+        let folder = work.path().join("image");
+        let tar = work.path().join("image.tar");
+        image.copy_to(&folder)?;
         formats::pack(&folder, &tar)?;
         let mut encoder = zstd::Encoder::new(File::create(archive)?, 3)?;
         encoder.long_distance_matching(true)?;
@@ -104,8 +111,8 @@ impl Package<'_> {
              Installed-Size: {kibibytes}\nDepends: ca-certificates, gpgv, {qemu}, skopeo\nRecommends: {firmware}, qemu-utils, xorriso\n\
              Suggests: kubectl, openssl, sbsigntool\nSection: admin\nPriority: optional\nHomepage: {homepage}\n\
              Description: immutable Linux image with a Kubernetes-compatible orchestrator\n \
-             This package has the podium command, which manages clusters, and the OS image\n \
-             that \"podium up\" boots in QEMU. It starts no service on this computer.\n"
+             This package has the podium command, which manages clusters, and the OS images\n \
+             for QEMU and for installers. It starts no service on this computer.\n"
         )
     }
 }

@@ -21,13 +21,17 @@ const IMPORTED_GIBIBYTES: u64 = 1;
 const SECTOR_BYTES: usize = 512;
 
 /// Writes an image in each of its release formats. Only cloud images get the formats of cloud providers, and the
-/// archive that `podium up` boots.
-pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
+/// archive that `podium up` boots. The ISO gets the image `installer`, because users boot any ISO on a PC.
+pub(super) fn write(
+    image: &OsImage<'_>,
+    installer: &OsImage<'_>,
+    out: &Path,
+) -> anyhow::Result<()> {
     let raw = &image.built.disk;
     let file = |ending: &str| image.file(out, ending);
     fs::write(file(".efi"), &image.uki)?;
     fs::write(file(".efi.sig"), format!("{}\n", image.signature))?;
-    export::iso(&image.uki, None, &[], &file(".iso"))?;
+    export::iso(&installer.uki, None, &[], &file(".iso"))?;
     compress(raw, &file(".raw.zst"))?;
     let work = tempfile::tempdir_in(out)?;
     // Replaces the random IDs that qemu-img writes, so that the files are reproducible.

@@ -23,3 +23,27 @@ fn release_artifacts_are_complete_and_signed() -> anyhow::Result<()> {
     shell.args(["-exc", lines, &image]).current_dir(&out);
     debian::run(shell).context("what a user does with a release").map(drop)
 }
+
+#[test]
+fn installer_from_the_image_for_virtual_machines_has_a_warning() -> anyhow::Result<()> {
+    let work = tempfile::tempdir()?;
+    let mut shell = Command::new("sh");
+    let line = r#""$PODIUM" image iso podium.iso --image "$0" 2>&1"#;
+    shell.args(["-ec", line]).arg(image()?).current_dir(&work);
+    let output = String::from_utf8(debian::run(shell)?)?;
+    anyhow::ensure!(output.contains("lacks the drivers for USB drives"), "{output}");
+    Ok(())
+}
+
+#[test]
+fn raw_and_google_disks_need_no_host_tools() -> anyhow::Result<()> {
+    let work = tempfile::tempdir()?;
+    let lines = r#"
+        PATH=/nonexistent "$PODIUM" image disk plain.raw --format raw --size 1 --image "$0"
+        PATH=/nonexistent "$PODIUM" image disk google.tar.gz --format gce --size 1 --image "$0"
+        tar -xzf google.tar.gz; qemu-img compare disk.raw plain.raw; qemu-img compare plain.raw "$0"/podium-*.raw
+        test "$(stat -c %s disk.raw plain.raw | uniq)" = 1073741824"#;
+    let mut shell = Command::new("sh");
+    shell.args(["-exc", lines]).arg(image()?).current_dir(&work);
+    debian::run(shell).map(drop)
+}

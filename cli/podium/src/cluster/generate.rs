@@ -99,11 +99,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     patch::check_numbers(&patch::parse_yaml(&source)?, &source).with_context(file_name)?;
     patch::check_values(&source).with_context(file_name)?;
     let patches = cluster.build_patches().with_context(file_name)?;
-    let image = if options.iso || options.disk.is_some() {
-        Some(OsImage::open(&Locations::from_environment().image(dir, options.image.as_deref())?)?)
-    } else {
-        None
-    };
+    let images = Images::open(dir, options)?;
     let credentials =
         options.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(&cluster.name));
     if !credentials.join("machine.yaml").try_exists()? {
@@ -144,15 +140,32 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         .with_context(|| options.out.display().to_string())?;
     let mut files = Vec::new();
     for (name, config) in &config_texts {
-        files.extend(write_machine_files(options, image.as_ref(), name, config)?);
+        files.extend(write_machine_files(options, &images, name, config)?);
     }
     output::print_result(&json!({"files": files}), files.join("\n"))
+}
+
+/// The OS images of the requested boot media.
+struct Images {
+    disk: Option<OsImage>,
+    installer: Option<OsImage>,
+}
+
+impl Images {
+    fn open(dir: &Path, options: &Options) -> anyhow::Result<Self> {
+        let locations = Locations::from_environment();
+        let chosen = options.image.as_deref();
+        let disk = options.disk.map(|_| OsImage::open(&locations.image(dir, chosen)?));
+        let installer =
+            options.iso.then(|| OsImage::open(&locations.installer_image(dir, chosen)?));
+        Ok(Self { disk: disk.transpose()?, installer: installer.transpose()? })
+    }
 }
 
 /// Writes a machine's config and the requested boot media, and returns their paths.
 fn write_machine_files(
     options: &Options,
-    image: Option<&OsImage>,
+    images: &Images,
     machine: &str,
     config: &str,
 ) -> anyhow::Result<Vec<String>> {
@@ -163,7 +176,7 @@ fn write_machine_files(
         progress::during(&format!("writing {}", path.display()), || secret::replace(&path, write))
     };
     write_file("yaml", &|path| secret::write(path, config))?;
-    if let Some(image) = image
+    if let Some(image) = &images.disk
         && let Some(format) = options.disk
     {
         write_file(format.extension(), &|path| {
@@ -175,9 +188,7 @@ fn write_machine_files(
             )
         })?;
     }
-    if let Some(image) = image
-        && options.iso
-    {
+    if let Some(image) = &images.installer {
         write_file("iso", &|path| write_iso(image, Some(config), &[], path))?;
     }
     Ok(files)
