@@ -21,6 +21,7 @@ mod endpoint_draining;
 mod error_reporting;
 mod extended;
 mod hardening;
+mod hardware;
 mod image_builders;
 mod import;
 mod installer;

@@ -93,6 +93,10 @@ impl Vm {
     fn nics(&self) -> Arguments {
         let hardware = &self.hardware;
         let mut arguments = Vec::new();
+        let is_usb = hardware.nic_model == "usb-net";
+        if is_usb {
+            arguments.push(("-device", "qemu-xhci,id=nics".to_owned()));
+        }
         let first_position = u8::from(!hardware.management_nic);
         for position in first_position..=hardware.nics {
             let is_connected = position == hardware.connected_nic;
@@ -115,11 +119,13 @@ impl Vm {
                 mac.0[3] = 0x80 | position;
                 properties += &format!(",id=spare{position}");
             }
-            // Without its iPXE ROM, a NIC boots from the network as it does with server firmware.
-            if hardware.netboot.is_some()
+            if is_usb {
+                properties += ",bus=nics.0";
+            } else if hardware.netboot.is_some()
                 || !is_connected
                 || self.architecture != Architecture::Amd64
             {
+                // Without its iPXE ROM, a NIC boots from the network as it does with server firmware.
                 properties += ",romfile=";
             }
             arguments.push(("-netdev", format!("{backend},id={id}")));

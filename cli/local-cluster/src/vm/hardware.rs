@@ -84,6 +84,10 @@ pub enum Bus {
     Nvme,
     /// xHCI. Installation media appear as a USB drive.
     Usb,
+    /// xHCI, with a drive that reports itself as removable.
+    UsbStick,
+    /// An SD host controller. A card's size must be a power of two, and its sectors have 512 bytes.
+    SdCard,
 }
 
 /// The order of the system disk and the installation medium.
@@ -161,6 +165,8 @@ impl Bus {
             Self::Sata if is_medium => vec![ahci, format!("ide-cd,{attachment}")],
             Self::Sata => vec![ahci, format!("ide-hd,{attachment},serial={drive}")],
             Self::Usb => vec![xhci, format!("usb-storage,{attachment},removable={is_medium}")],
+            Self::UsbStick => vec![xhci, format!("usb-storage,{attachment},removable=true")],
+            Self::SdCard => vec!["sdhci-pci".to_owned(), format!("sd-card,drive={drive}")],
         }
     }
 }
