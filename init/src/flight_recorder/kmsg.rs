@@ -126,8 +126,8 @@ impl KmsgWriter {
         let Some(mut device) = self.device.get() else { return };
         for piece in chunks(text) {
             // At level 6 (info), the `quiet` kernel parameter keeps the message from appearing on the console a second
-            // time.
-            let _ = device.write_all(format!("<6>{}: {piece}", self.name).as_bytes());
+            // time. Without the newline, the kernel withholds the record from readers until the next one is written.
+            let _ = device.write_all(format!("<6>{}: {piece}\n", self.name).as_bytes());
         }
     }
 }

@@ -115,7 +115,7 @@ mod tests {
         writer.write_all(br"<6>init: C:\x41").expect("written");
         let mut early = open();
         let first = early.line().expect("a line");
-        writer.write_all(b"<6>node: a;b").expect("written");
+        writer.write_all(b"<6>node: a;b\n").expect("written");
         let second = early.line().expect("a line");
         assert_eq!([&first.text, &second.text], [r"init: C:\x41", "node: a;b"]);
         assert!(first.at < second.at);
