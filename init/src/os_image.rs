@@ -10,6 +10,10 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+mod tolerated_failures;
+
+pub use tolerated_failures::ToleratedFailures;
+
 /// Number of leading bytes needed to read an image's [`Manifest`].
 pub const HEAD_BYTES: usize = 256 * 1024;
 /// The store's feature level; a test of the node keeps it equal to `podium_store::FeatureLevel::SUPPORTED`.
@@ -130,6 +134,32 @@ pub struct Manifest {
     pub bios: bool,
     /// SHA-256 of `.linux` and `.initrd`.
     pub contents: BTreeMap<String, [u8; 32]>,
+    /// `None` in images before version 0.5.0.
+    pub record: Option<BuildRecord>,
+}
+
+/// An image's build options, and what they have added besides kernel modules. The manifest has it as one line of JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BuildRecord {
+    /// The options of `podium image build`, such as `--module=tcp_bbr`, without host paths and URLs.
+    pub options: Vec<String>,
+    /// The kernel parameters that the options have added or replaced.
+    pub parameters: Vec<String>,
+    /// The RuntimeClass handlers of extensions.
+    pub runtimes: BTreeSet<String>,
+    /// Firmware files by the driver that names them. An empty set stands for more files than the manifest can list.
+    pub firmware: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl BuildRecord {
+    /// The key in [`Self::firmware`] of the files that no driver names.
+    pub const UNKNOWN_DRIVER: &str = "-";
+}
+
+/// Returns the name of a kernel parameter such as `pcie_aspm=off`. The kernel treats dashes in it as underscores.
+pub fn parameter_name(parameter: &str) -> String {
+    parameter.split_once('=').map_or(parameter, |(name, _)| name).replace('-', "_")
 }
 
 /// Reason why a file is not a valid Podium image.
@@ -155,7 +185,8 @@ impl Manifest {
 
     /// Serializes the manifest.
     pub fn to_text(&self) -> String {
-        let Self { version, build, architecture, config, store, drivers, bios, contents } = self;
+        let Self { version, build, architecture, config, store, drivers, bios, contents, record } =
+            self;
         let drivers: Vec<&str> = drivers.iter().map(String::as_str).collect();
         let mut text = format!(
             "version={version}\narchitecture={architecture}\nconfig={config}\nstore={store}\ndrivers={}\n",
@@ -164,6 +195,10 @@ impl Manifest {
         text.extend(build.map(|build| format!("build={build}\n")));
         if *bios {
             text.push_str("bios=true\n");
+        }
+        // Strings and lists of them always serialize.
+        if let Some(Ok(json)) = record.as_ref().map(serde_json::to_string) {
+            text.push_str(&format!("record={json}\n"));
         }
         for (section, digest) in contents {
             text.push_str(&format!("{section}={}\n", hex::encode(digest)));
@@ -196,6 +231,7 @@ impl Manifest {
             let digest = unhex(value).ok_or(NotAnImage::Field("contents"))?;
             contents.insert((*section).to_owned(), digest);
         }
+        let record = lines.get("record").map(|json| serde_json::from_str(json)).transpose();
         Ok(Self {
             version: version.ok_or(NotAnImage::Field("version"))?,
             build: BuildId::find_in(text),
@@ -210,6 +246,7 @@ impl Manifest {
                 .collect(),
             bios: lines.get("bios") == Some(&"true"),
             contents,
+            record: record.map_err(|_| NotAnImage::Field("record"))?,
         })
     }
 }
@@ -306,6 +343,10 @@ pub(crate) mod tests {
             drivers: ["nvme", "virtio_blk"].map(str::to_owned).into(),
             bios: true,
             contents: [(".linux".to_owned(), [7; 32])].into(),
+            record: Some(BuildRecord {
+                options: vec!["--extension=a\nbuild=1\n.linux=b".to_owned()],
+                ..BuildRecord::default()
+            }),
         }
     }
 
@@ -360,6 +401,14 @@ pub(crate) mod tests {
         assert_eq!(Manifest::read(cut), Err(NotAnImage::Truncated));
     }
 
+    /// Version 0.4.0 ignores an unknown key, unless it starts with a dot.
+    #[test]
+    fn build_record_adds_only_one_line_with_a_new_key() {
+        let text = manifest().to_text();
+        let known = text.split_inclusive('\n').filter(|line| !line.starts_with("record="));
+        assert_eq!(String::from_iter(known), Manifest { record: None, ..manifest() }.to_text());
+    }
+
     #[test]
     fn invalid_image_is_rejected_with_reason() {
         assert_eq!(Manifest::read(b"#!/bin/sh"), Err(NotAnImage::Pe));
@@ -380,11 +429,13 @@ pub(crate) mod tests {
         let text = "version=0.1.0\narchitecture=amd64\nconfig=5\nstore=3\ndrivers=igb nbd\n";
         let text = format!("{text}.linux={}\n", "ab".repeat(32));
         let rewritten = |more| Manifest::parse(&format!("{text}{more}")).expect("valid").to_text();
-        podium_formats::Format::new("os-manifest", 3)
+        let record = r#"record={"options":["--firmware"],"parameters":["a=b"],"runtimes":["runsc"],"firmware":{"ice":["ice.pkg"]}}"#;
+        podium_formats::Format::new("os-manifest", 4)
             .bytes("section", SECTION)
             .bytes("text", rewritten(""))
             .bytes("with-build-id", rewritten("build=0123456789ab\n"))
             .bytes("with-bios", rewritten("bios=true\n"))
+            .bytes("with-record", rewritten(record))
             .check();
     }
 }
