@@ -154,6 +154,15 @@ impl Boot {
     }
 }
 
+/// Reruns the phase `tuning` while its failure keeps an image from being blessed, because a data disk or the interface
+/// of a sysctl may appear late.
+pub(crate) fn retry_tuning(init: &mut Init) {
+    let has_failed = init.find_new_failure().is_some_and(|phase| phase.name == TUNING.name);
+    if has_failed && init.shutdown.is_none() {
+        run(&TUNING, uptime(), init);
+    }
+}
+
 /// Runs a phase and records it in the boot trace.
 fn run(phase: &Phase, began: Duration, init: &mut Init) {
     let (outcome, detail) = match (phase.run)(init) {

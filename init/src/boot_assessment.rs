@@ -7,10 +7,13 @@
 //!     │  └── no cluster leader: the LIMIT timer pauses
 //!     └── LIMIT expired and a fallback version exists ──► GiveUp: reboot, using up one boot attempt
 //! ```
+//!
+//! A serving node also counts as unhealthy while a boot phase hangs, or fails although it did not on the previous image.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use podium_init::protocol::Health;
+use podium_init::protocol::{Health, PhaseOutcome, PhaseReport};
 
 /// Time for which the node must be continuously healthy. Not scaled for slow machines, which have to do the same work
 /// in that time.
@@ -21,6 +24,9 @@ const LIMIT: Duration = Duration::from_secs(120);
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 const NODE_EXITED_REASON: &str = "the node has ended";
+/// The boot phases whose failure is not held against an image. They fail on a bad external config or on a late, locked,
+/// full or unwritable disk, or PID 1 recovers from the failure. The node's health shows whether it matters.
+const EXEMPT_PHASES: [&str; 6] = ["loader", "config", "state", "recorder", "slots", "node"];
 
 /// Input to the boot assessment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,12 +51,30 @@ pub(crate) enum Verdict {
     },
 }
 
+/// Returns the first failed phase of a boot that is held against its image.
+pub(crate) fn find_new_failure<'a>(
+    boot_trace: &'a [PhaseReport],
+    tolerated: &BTreeSet<String>,
+) -> Option<&'a PhaseReport> {
+    let mut failed = boot_trace.iter().filter(|phase| phase.outcome == PhaseOutcome::Failed);
+    failed.find(|phase| {
+        !EXEMPT_PHASES.contains(&phase.name.as_str()) && !tolerated.contains(&phase.name)
+    })
+}
+
 /// Combines the node's health with the state of the boot. The node starts before the last phases, and can serve while
-/// one of them hangs.
-pub(crate) fn include_boot(node: Health, waiting_phase: Option<&str>) -> Health {
-    match waiting_phase {
-        Some(phase) => Health::Lacking(format!("the boot phase `{phase}` has not finished")),
-        None => node,
+/// one of them hangs or after one has failed.
+pub(crate) fn include_boot(
+    node: Health,
+    waiting_phase: Option<&str>,
+    new_failure: Option<&PhaseReport>,
+) -> Health {
+    match (waiting_phase, new_failure) {
+        (Some(phase), _) => Health::Lacking(format!("the boot phase `{phase}` has not finished")),
+        (None, Some(PhaseReport { name, detail, .. })) if node == Health::Serving => {
+            Health::Lacking(format!("the boot phase `{name}` fails only on this image: {detail}"))
+        }
+        (None, _) => node,
     }
 }
 
@@ -217,11 +241,45 @@ mod tests {
 
     #[test]
     fn version_is_not_marked_good_while_a_boot_phase_hangs() {
-        let report = Event::HealthReport(include_boot(Health::Serving, Some("late")));
+        let report = Event::HealthReport(include_boot(Health::Serving, Some("late"), None));
         let (at, found) =
             verdict(BootAssessment::new(1, true), &every_ten(&report, 15, 200), 200).unzip();
         assert_eq!((at, found), (Some(120), gives_up("the boot phase `late` has not finished")));
-        assert_eq!(include_boot(Health::Serving, None), Health::Serving);
+        assert_eq!(include_boot(Health::Serving, None, None), Health::Serving);
+    }
+
+    /// Returns the report of a serving node after a boot in which one phase has failed.
+    fn serving_after_failure(phase: &str, tolerated: &str) -> Event {
+        let report = |name: &str, outcome| PhaseReport {
+            name: name.to_owned(),
+            began: Duration::ZERO,
+            took: Duration::ZERO,
+            outcome,
+            detail: "no tcp_bbr".to_owned(),
+        };
+        let trace = [report("root", PhaseOutcome::Done), report(phase, PhaseOutcome::Failed)];
+        let failure = find_new_failure(&trace, &[tolerated.to_owned()].into());
+        Event::HealthReport(include_boot(Health::Serving, None, failure))
+    }
+
+    #[test]
+    fn version_is_not_marked_good_if_a_boot_phase_newly_fails() {
+        let timeline = every_ten(&serving_after_failure("tuning", "watchdog"), 15, 200);
+        let (at, found) = verdict(BootAssessment::new(1, true), &timeline, 200).unzip();
+        let reason = "the boot phase `tuning` fails only on this image: no tcp_bbr";
+        assert_eq!((at, found), (Some(120), gives_up(reason)));
+    }
+
+    #[test]
+    fn tolerated_exempt_or_temporary_phase_failure_causes_no_rollback() {
+        assert_eq!(serving_after_failure("tuning", "tuning"), SERVING);
+        assert_eq!(serving_after_failure("recorder", "tuning"), SERVING);
+        let failing = every_ten(&serving_after_failure("tuning", "watchdog"), 10, 100);
+        let timeline = [failing, every_ten(&SERVING, 100, 200)].concat();
+        assert_eq!(
+            verdict(BootAssessment::new(1, true), &timeline, 200),
+            Some((130, Verdict::Bless))
+        );
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use podium_init::os_image::OsVersion;
+use podium_init::os_image::{OsVersion, ToleratedFailures};
 use podium_init::protocol::{
     Event, NodeReport, PhaseReport, ShutdownKind, StateStatus, Status, WipeScope,
 };
@@ -209,9 +209,18 @@ impl Init {
         }
     }
 
+    /// Returns the failed boot phase that keeps an image on trial from being blessed, if any.
+    pub(crate) fn find_new_failure(&self) -> Option<&PhaseReport> {
+        let build = self.release.build.filter(|_| self.boot_slots.is_assessing())?;
+        let tolerated = ToleratedFailures::read(build)?;
+        boot_assessment::find_new_failure(&self.boot_trace, &tolerated.phases)
+    }
+
     /// Handles a status report from the node.
     pub(crate) fn handle_node_report(&mut self, report: NodeReport) {
-        let health = boot_assessment::include_boot(report.health.clone(), self.waiting_phase);
+        let failure = self.find_new_failure();
+        let health =
+            boot_assessment::include_boot(report.health.clone(), self.waiting_phase, failure);
         self.node.take_report(report);
         self.step_assessment(boot_assessment::Event::HealthReport(health));
     }

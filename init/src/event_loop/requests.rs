@@ -3,8 +3,8 @@
 use podium_init::protocol::{Event, Reply, Request};
 use podium_std_ext::format_chain;
 
-use crate::configure;
 use crate::init::Init;
+use crate::{boot, configure};
 
 /// Replies to the pending requests of the control connection `token`. A new subscriber also receives the current state.
 pub(super) fn serve(init: &mut Init, token: u64) {
@@ -32,6 +32,7 @@ fn handle_request(init: &mut Init, request: Request) -> Reply {
             Reply::Accepted
         }
         Request::ReportNode(report) => {
+            boot::retry_tuning(init);
             init.handle_node_report(report);
             Reply::Accepted
         }
