@@ -21,6 +21,7 @@ use crate::variant::device_tree_name;
 use crate::{Variant, bios, disk, elf, file_systems, firmware, modules, uki};
 
 mod inputs;
+mod record;
 
 use inputs::{Inputs, kernel_release, single_match};
 
@@ -163,6 +164,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
             store: STORE_LEVEL,
             drivers: drivers.collect(),
             bios: bios_loader.is_some(),
+            record: Some(record::describe(variant, &files, &modules.firmware)?),
             ..Manifest::default()
         },
         command_line: &command_line,
@@ -174,16 +176,13 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     })?;
 
     let artifacts = Artifacts::in_directory(&options.out, version, command_line, notes);
-    fs::create_dir_all(&options.out)
-        .with_context(|| format!("creating {}", options.out.display()))?;
-    for (path, bytes) in [
+    let outputs: [(&Path, &[u8]); 4] = [
         (&artifacts.uki, &uki),
         (&artifacts.kernel, kernel),
         (&artifacts.initramfs, &initramfs),
         (&options.out.join(PACKAGES), &inputs.used.to_string().into_bytes()),
-    ] {
-        fs::write(path, bytes).with_context(|| format!("writing {}", path.display()))?;
-    }
+    ];
+    write_files(&options.out, &outputs)?;
     let mut files = disk::esp_files(variant.architecture, version, &uki, boot_manager);
     files.extend(esp_additions);
     disk::write(&artifacts.disk, &files, esp_bytes)?;
@@ -191,6 +190,15 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         disk::add_bios_loader(&artifacts.disk, loader)?;
     }
     Ok(artifacts)
+}
+
+/// Creates `directory`, and writes files into it.
+fn write_files(directory: &Path, files: &[(&Path, &[u8])]) -> Result<()> {
+    fs::create_dir_all(directory).with_context(|| format!("creating {}", directory.display()))?;
+    for (path, bytes) in files {
+        fs::write(path, bytes).with_context(|| format!("writing {}", path.display()))?;
+    }
+    Ok(())
 }
 
 /// Selects the image's kernel modules from the kernel `package` and the extensions. Adds a note for each listed module

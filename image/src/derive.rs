@@ -27,6 +27,8 @@ pub struct Change {
     pub command_line: String,
     /// Replacement root file system, if any. [`root`] extracts the original.
     pub root: Option<Tree>,
+    /// Drivers to remove from the manifest.
+    pub unlisted_drivers: Vec<String>,
     /// Lets the kernel load modules that were changed in `root`.
     pub no_lockdown: bool,
     /// Corruption to inject, if any.
@@ -47,7 +49,8 @@ pub enum Corruption {
 /// # Errors
 /// Fails if `uki` is not a Podium image or `stub` is not a valid EFI stub.
 pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8>> {
-    let original = Manifest::read(uki)?;
+    let mut original = Manifest::read(uki)?;
+    original.drivers.retain(|driver| !change.unlisted_drivers.contains(driver));
     let section = |name: &str| section(uki, name);
     let text = |name: &str| anyhow::Ok(std::str::from_utf8(section(name)?)?);
     let uname = text(".uname")?;

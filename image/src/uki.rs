@@ -3,7 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use podium_init::os_image::{Manifest, SECTION};
+use anyhow::ensure;
+use podium_init::os_image::{HEAD_BYTES, Manifest, NotAnImage, SECTION};
 use sha2::{Digest as _, Sha256};
 
 use crate::secure_boot::Signer;
@@ -32,7 +33,7 @@ pub struct UkiSections<'a> {
 /// Assembles the UKI.
 ///
 /// # Errors
-/// Fails if the stub has no space for the sections or signing fails.
+/// Fails if the stub has no space for the sections, the manifest is too large, or signing fails.
 pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
     let digest = |bytes: &[u8]| -> [u8; 32] { Sha256::digest(bytes).into() };
     let contents = BTreeMap::from([
@@ -59,11 +60,43 @@ pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
     // os-release goes last: the boot manager skips images where it is unreadable, and therefore skips truncated images.
     sections.push(os_release);
     let mut plain = pe::append(parts.stub, &sections)?;
+    // Machines of every release read only this much to find the manifest.
+    let head = plain.get(..HEAD_BYTES).unwrap_or(&plain);
+    ensure!(
+        Manifest::read(head) != Err(NotAnImage::Truncated),
+        "the image's manifest is too large for machines to read: add fewer modules and firmware files"
+    );
     if parts.manifest.bios {
         bios::write_entry(&mut plain, parts.command_line)?;
     }
     match parts.signer {
         Some(signer) => signer.sign(&plain),
         None => Ok(plain),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manifest_that_machines_cannot_read_is_rejected() {
+        let stub = std::fs::read("/usr/lib/systemd/boot/efi/linuxx64.efi.stub").unwrap();
+        let assemble_with = |name_bytes: usize| {
+            let drivers = ["a".repeat(name_bytes)].into();
+            assemble(&UkiSections {
+                stub: &stub,
+                manifest: &Manifest { drivers, bios: true, ..Manifest::default() },
+                command_line: "quiet",
+                os_release: "",
+                uname: "6.12",
+                kernel: b"kernel",
+                initramfs: b"initramfs",
+                signer: None,
+            })
+        };
+        assemble_with(59 * 1024).expect("it fits");
+        let error = assemble_with(60 * 1024).map(drop).expect_err("too large");
+        assert!(error.to_string().contains("manifest is too large"), "{error}");
     }
 }

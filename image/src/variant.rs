@@ -6,12 +6,20 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use podium_init::Architecture;
 use podium_init::hardware::matches;
+use podium_init::os_image::parameter_name;
 
 use crate::graphics::GpuVendor;
 use crate::initramfs::CompressionLevel;
 use crate::lock::Role;
 use crate::microcode::CpuVendor;
 use crate::secure_boot::Signer;
+
+mod kernel_parameters;
+mod options;
+
+/// The kernel keeps 2,047 bytes of its command line, and GRUB adds two parameters.
+const COMMAND_LINE_BYTES_MAX: usize = 1900;
+const SCREEN_CONSOLE: &str = "console=tty0";
 
 /// The Raspberry Pi 4 family, and the servers that have a device tree. Newer servers describe themselves with ACPI
 /// only.
@@ -58,6 +66,10 @@ pub struct Variant {
     pub modules: Vec<String>,
     /// The files that describe the [extensions](crate::extension).
     pub extensions: Vec<PathBuf>,
+    /// Parameters to append to the kernel command line.
+    pub kernel_parameters: Vec<String>,
+    /// `PORT[,SPEED]` or `none`, in place of the architecture's usual serial console.
+    pub serial_console: Option<String>,
     /// URL from which an unconfigured machine fetches its config.
     pub config_url: Option<String>,
     /// Key for the Secure Boot and TPM policy signatures.
@@ -81,6 +93,8 @@ impl Default for Variant {
             graphics: BTreeSet::new(),
             modules: Vec::new(),
             extensions: Vec::new(),
+            kernel_parameters: Vec::new(),
+            serial_console: None,
             config_url: None,
             signer: None,
             enrols: false,
@@ -108,21 +122,50 @@ impl Variant {
     }
 
     pub(crate) fn command_line(&self, has_own_modules: bool) -> anyhow::Result<String> {
-        let mut common = command_line(self.architecture, self.hardware);
+        let mut line = command_line(self.architecture, self.hardware);
         if self.no_forced_pti {
-            common = common.replace(" pti=on", "");
+            line = line.replace(" pti=on", "");
         }
         if !self.no_lockdown && !has_own_modules {
-            common += LOCKDOWN;
+            line += LOCKDOWN;
         }
-        let Some(url) = &self.config_url else { return Ok(common) };
-        let is_url = url.starts_with("https://") || url.starts_with("http://");
-        let is_word = url.chars().all(|c| c.is_ascii_graphic() && c != '"');
+        let mut parameters: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        if self.serial_console.is_some() {
+            parameters.retain(|parameter| parameter_name(parameter) != "console");
+        }
+        // Of two values for one parameter, the kernel usually takes the later.
+        parameters.extend(self.list_added_parameters()?);
+        if let Some(url) = &self.config_url {
+            let is_url = url.starts_with("https://") || url.starts_with("http://");
+            let is_word = url.chars().all(|c| c.is_ascii_graphic() && c != '"');
+            ensure!(
+                is_url && is_word,
+                "{url:?} is not an HTTP(S) URL that can be put on the kernel command line"
+            );
+            parameters.push(format!("{}={url}", podium_init::maintenance::CONFIG_URL));
+        }
+        let line = parameters.join(" ");
         ensure!(
-            is_url && is_word,
-            "{url:?} is not an HTTP(S) URL that can be put on the kernel command line"
+            line.len() <= COMMAND_LINE_BYTES_MAX,
+            "the kernel command line has {} bytes, and at most {COMMAND_LINE_BYTES_MAX} fit: shorten --kernel-parameter or --config-url",
+            line.len()
         );
-        Ok(format!("{common} {}={url}", podium_init::maintenance::CONFIG_URL))
+        Ok(line)
+    }
+
+    /// Returns the kernel parameters that the user has chosen. The serial port follows the screen, and so becomes
+    /// `/dev/console`.
+    pub(crate) fn list_added_parameters(&self) -> anyhow::Result<Vec<String>> {
+        let mut parameters = Vec::new();
+        if let Some(console) = &self.serial_console {
+            parameters.push(SCREEN_CONSOLE.to_owned());
+            parameters.extend(kernel_parameters::select_console(console)?);
+        }
+        for parameter in &self.kernel_parameters {
+            kernel_parameters::check(parameter)?;
+            parameters.push(parameter.clone());
+        }
+        Ok(parameters)
     }
 
     /// Returns true if a file of the kernel package is a device tree for the image's EFI system partition.
@@ -182,6 +225,25 @@ mod tests {
         let (forced, automatic) = (line(false), line(true));
         let dropped: Vec<_> = forced.split(' ').filter(|word| !automatic.contains(word)).collect();
         assert_eq!(dropped, ["pti=on"]);
+    }
+
+    #[test]
+    fn chosen_console_replaces_the_default_and_parameters_come_last() {
+        let line = |console: &str, parameter: &str| {
+            let variant = Variant {
+                architecture: Architecture::Amd64,
+                serial_console: Some(console.to_owned()),
+                kernel_parameters: vec![parameter.to_owned()],
+                ..Variant::default()
+            };
+            variant.command_line(false)
+        };
+        let chosen = line("ttyS1", "panic=0").unwrap();
+        assert!(chosen.ends_with(" console=tty0 console=ttyS1,115200 panic=0"), "{chosen}");
+        assert_eq!(chosen.matches("console=").count(), 2, "{chosen}");
+        assert!(!line("none", "a").unwrap().contains("ttyS"));
+        let too_long = line("ttyS1", &"a".repeat(1900)).unwrap_err().to_string();
+        assert!(too_long.contains("at most 1900 fit"), "{too_long}");
     }
 
     #[test]
