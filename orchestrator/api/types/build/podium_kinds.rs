@@ -267,6 +267,7 @@ fn os_order() -> Value {
             "image": own("OsImage", "OS image of this version."),
             "boot": flag("Whether to boot the version. Otherwise it is only staged in the inactive boot slot."),
             "generation": number("int64", "Generation of the ClusterUpgrade. A failed version is retried only under a new generation."),
+            "acceptedLosses": list(&json!({"type": "string"}), "The ClusterUpgrade's acceptedLosses."),
         }),
     )
 }
@@ -309,6 +310,8 @@ fn os_status() -> Value {
             "phase": text("Idle, Fetching, Refused, Staged, Booting, Trying, Running or FellBack."),
             "message": text("The step that is being waited for, or the cause of the failure."),
             "refusals": list(&json!({"$ref": "#/$defs/dev.podium.v1.OsRefusal"}), "Reasons why the machine rejects the image."),
+            "buildOptions": list(&json!({"type": "string"}), "Options of podium image build that the running image has recorded."),
+            "warnings": list(&json!({"type": "string"}), "What the machine would lose by booting the image in the inactive slot."),
         }),
     )
 }
@@ -354,6 +357,8 @@ fn cluster_upgrade_spec() -> Value {
             "architectures": releases("OS image for each CPU architecture (amd64, arm64), instead of image. An entry's version defaults to spec.version."),
             "apply": flag("Whether machines boot the version. Otherwise it is only staged on all of them. Default: true."),
             "maxUnavailable": number("int32", "Maximum number of machines that may be unavailable at once. Voters are always upgraded one at a time. Default: 1."),
+            "acceptedLosses": list(&json!({"type": "string"}), "What machines may lose although they use it: module/NAME, firmware/DRIVER, \
+             runtime/HANDLER, parameter/NAME or phase/NAME."),
             "channel": own("OsChannel", "Release channel that the cluster checks for new versions automatically."),
         }),
     )

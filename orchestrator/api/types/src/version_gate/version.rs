@@ -21,6 +21,8 @@ impl Version {
     const COPY_ON_WRITE: Self = Self([0, 4, 0]);
     /// The first version whose nodes write a Machine's `status.shuttingDown` and `status.keyRevision`.
     const SHUTDOWN_AND_KEY_STATUS: Self = Self([0, 4, 0]);
+    /// The first version whose images record their build options.
+    const BUILD_RECORD: Self = Self([0, 5, 0]);
 
     /// Whether a machine that reports this version takes copy-on-write snapshots. Test images, which report no release,
     /// do.
@@ -34,6 +36,13 @@ impl Version {
     #[must_use]
     pub fn has_shutdown_and_key_status(reported: &str) -> bool {
         Self::SHUTDOWN_AND_KEY_STATUS.is_reached_by(reported)
+    }
+
+    /// Whether a machine that reports this version checks an upgrade for losses, and keeps its `status.os.buildOptions`
+    /// and `status.os.warnings` current.
+    #[must_use]
+    pub fn has_build_record(reported: &str) -> bool {
+        Self::BUILD_RECORD.is_reached_by(reported)
     }
 
     fn is_reached_by(self, reported: &str) -> bool {

@@ -277,7 +277,12 @@ fn transition_event(
 fn set_order(cache: &Cache, name: &str, order: &OsOrder) -> Option<Step> {
     let machine = cache.named::<Machine>("", name)?;
     let preconditions = (&machine.metadata.uid, &machine.metadata.resource_version);
-    Some(patch(Machine::RESOURCE, name, preconditions, json!({"spec": {"os": order}})))
+    let mut os = json!(order);
+    if order.accepted_losses.is_empty() {
+        // A merge patch would keep those of the previous order.
+        os["acceptedLosses"] = Value::Null;
+    }
+    Some(patch(Machine::RESOURCE, name, preconditions, json!({"spec": {"os": os}})))
 }
 
 /// Cordons a node for its upgrade, or uncordons it.

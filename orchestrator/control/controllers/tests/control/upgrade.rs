@@ -107,6 +107,23 @@ fn pods(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
+fn accepted_losses_reach_the_machines_and_end_with_their_request() {
+    let mut cluster = machines();
+    request_upgrade(&mut cluster, "0.2.0");
+    for (version, losses) in [("0.2.0", json!(["module/tcp_bbr"])), ("0.3.0", Value::Null)] {
+        let image = json!({"digest": digest(version)});
+        let spec = json!({"version": version, "image": image, "acceptedLosses": losses});
+        cluster.patch(&upgrade_key(), None, json!({"spec": spec}));
+        finish(&mut cluster, "");
+        for name in MACHINES {
+            let machine = cluster.api.get(&machine_key(name)).expect("a machine");
+            let order = &machine["spec"]["os"];
+            assert_eq!((&order["version"], &order["acceptedLosses"]), (&json!(version), &losses));
+        }
+    }
+}
+
+#[test]
 fn upgrade_drains_within_pdbs_and_uncordons() {
     let mut cluster = machines();
     cluster.put(objects::deployment("web", 6, "image:1"));

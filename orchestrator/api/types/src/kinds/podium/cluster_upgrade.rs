@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Time
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::os::{OsImage, OsRelease, version_numbers};
+use super::os::{LossKind, OsImage, OsRelease, version_numbers};
 use crate::GroupResource;
 use crate::defaults::set_default;
 use crate::object::{annotation, at, child_mut, ensure_map, i64_at, list_at};
@@ -89,6 +89,12 @@ impl Rules for ClusterUpgradeRules {
                 max_unavailable.clone(),
                 "must be greater than 0",
             );
+        }
+        let losses = path.child("acceptedLosses");
+        for (index, name) in items(spec, "acceptedLosses").iter().enumerate() {
+            if name.as_str().and_then(LossKind::split).is_none() {
+                report.invalid(&losses.index(index), name.clone(), LossKind::NAME_RULE);
+            }
         }
         if let Some(channel) = spec.get("channel") {
             check_channel(report, &path.child("channel"), channel);
@@ -264,6 +270,9 @@ pub struct ClusterUpgradeSpec {
     /// Maximum number of machines unavailable at once. Voters are always upgraded one at a time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_unavailable: Option<i32>,
+    /// The parts of the running images that the machines may lose although they use them. See [`LossKind`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub accepted_losses: Vec<String>,
     /// The release channel that the cluster checks automatically.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub channel: Option<OsChannel>,

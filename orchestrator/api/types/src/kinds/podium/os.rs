@@ -39,6 +39,57 @@ pub struct OsOrder {
     pub boot: bool,
     /// The ClusterUpgrade's generation. A version that failed is retried only when the generation changes.
     pub generation: i64,
+    /// The ClusterUpgrade's accepted losses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub accepted_losses: Vec<String>,
+}
+
+/// The kind of a loss that an upgrade can cause. A loss is named `KIND/SUBJECT`, such as `module/tcp_bbr`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LossKind {
+    /// A kernel module.
+    Module,
+    /// Firmware files. The subject is their driver.
+    Firmware,
+    /// A container runtime. The subject is its RuntimeClass handler.
+    Runtime,
+    /// A kernel parameter.
+    Parameter,
+    /// A boot phase that no longer succeeds.
+    Phase,
+}
+
+impl LossKind {
+    /// The rule for the name of a loss, for error messages.
+    pub const NAME_RULE: &str =
+        "must be module/NAME, firmware/DRIVER, runtime/HANDLER, parameter/NAME or phase/NAME";
+    const ALL: [Self; 5] =
+        [Self::Module, Self::Firmware, Self::Runtime, Self::Parameter, Self::Phase];
+
+    /// Returns the name of the loss of `subject`.
+    #[must_use]
+    pub fn qualify(self, subject: &str) -> String {
+        format!("{}{subject}", self.prefix())
+    }
+
+    /// Splits the name of a loss into its kind and subject, if it is valid.
+    #[must_use]
+    pub fn split(name: &str) -> Option<(Self, &str)> {
+        let mut kinds = Self::ALL.into_iter();
+        let (kind, subject) = kinds.find_map(|kind| Some((kind, name.strip_prefix(kind.prefix())?)))?;
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        (!subject.is_empty() && subject.bytes().all(is_allowed)).then_some((kind, subject))
+    }
+
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Module => "module/",
+            Self::Firmware => "firmware/",
+            Self::Runtime => "runtime/",
+            Self::Parameter => "parameter/",
+            Self::Phase => "phase/",
+        }
+    }
 }
 
 /// `Machine.status.os`: the upgrade progress. Written by the node.
@@ -59,6 +110,12 @@ pub struct OsStatus {
     /// Why the image was rejected, with one entry per failed check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refusals: Vec<OsRefusal>,
+    /// The options of `podium image build` that the running image has recorded.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub build_options: Vec<String>,
+    /// What the machine would lose by booting the image in the inactive slot.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 /// The image in one boot slot.
@@ -145,7 +202,17 @@ impl OsSlot {
 
 #[cfg(test)]
 mod tests {
-    use super::OsRelease;
+    use super::{LossKind, OsRelease};
+
+    #[test]
+    fn loss_name_has_a_known_kind_and_a_subject() {
+        for kind in LossKind::ALL {
+            assert_eq!(LossKind::split(&kind.qualify("a-b_c.d")), Some((kind, "a-b_c.d")));
+        }
+        for invalid in ["tcp_bbr", "module/", "driver/a", "phase/a b", "module/a,module/b"] {
+            assert_eq!(LossKind::split(invalid), None, "{invalid}");
+        }
+    }
 
     #[test]
     fn versions_compare_numerically() {

@@ -428,7 +428,8 @@ impl Rollout<'_> {
     ) -> Option<(String, OsOrder)> {
         let OsRelease { version, image } = machine.target?.clone();
         let boot = kind == OrderKind::Boot;
-        let order = OsOrder { version, image, boot, generation: self.generation };
+        let accepted_losses = self.upgrade.spec.accepted_losses.clone();
+        let order = OsOrder { version, image, boot, generation: self.generation, accepted_losses };
         Some((machine.member.name.to_owned(), order))
     }
 
