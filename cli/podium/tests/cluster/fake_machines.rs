@@ -8,10 +8,10 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
 use podium_api::authentication::certificate_signer::ClientCertSigner;
 use podium_api::machines::{
-    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams,
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams, OsImageUpload,
 };
+use podium_types::OsRefusal;
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
-use podium_types::{OsImage, OsRefusal};
 use serde_json::{Value, json};
 
 type ResponseFuture<'a, T> = BoxFuture<'a, Result<T, Status>>;
@@ -54,7 +54,7 @@ impl MachineStreams for FakeMachines {
     fn take_image<'a>(
         &'a self,
         machine: &'a str,
-        image: OsImage,
+        upload: OsImageUpload,
         _: u64,
         mut body: ImageBody,
     ) -> ResponseFuture<'a, ()> {
@@ -63,7 +63,10 @@ impl MachineStreams for FakeMachines {
             while let Some(piece) = body.next().await {
                 bytes += piece.map_err(Status::internal)?.len();
             }
-            let found = format!("{bytes} bytes, {:?}", image.signature);
+            let found = format!(
+                "{bytes} bytes, {:?}, {:?}",
+                upload.image.signature, upload.accepted_losses
+            );
             let refusal =
                 OsRefusal { check: "image".to_owned(), found, advice: "take another".to_owned() };
             Err(Status::refused_image(machine, &[refusal]))

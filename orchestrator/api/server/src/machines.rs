@@ -14,6 +14,14 @@ use serde_json::Value;
 use crate::status::Status;
 use crate::streams::Connection;
 
+/// The parameters of an OS image upload.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OsImageUpload {
+    pub image: OsImage,
+    /// The losses for which the machine does not refuse the image, as in a ClusterUpgrade.
+    pub accepted_losses: Vec<String>,
+}
+
 /// Backend of the Machine subresources. Requests are already authorized.
 pub trait MachineStreams: Send + Sync {
     /// `machines/<name>/log`. If the machine is unreachable, returns the copy that its peers hold.
@@ -56,7 +64,7 @@ pub trait MachineStreams: Send + Sync {
     fn take_image<'a>(
         &'a self,
         machine: &'a str,
-        image: OsImage,
+        upload: OsImageUpload,
         bytes: u64,
         body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>>;

@@ -156,6 +156,8 @@ fn parse_newer_release(
         None => Err(ChannelError::NoImage { version: version.clone(), architecture: name.clone() }),
     };
     let mut spec = json!({"version": version, "image": null, "architectures": null});
+    // The administrator has accepted losses only for the previous release.
+    spec["acceptedLosses"] = Value::Null;
     if offered.architectures.is_empty() {
         spec["image"] = verify(&offered.image)?;
     } else if let [only] = Vec::from_iter(architectures)[..] {
@@ -231,9 +233,9 @@ mod tests {
         let mut file = json!({"version": "0.3.0", "image": image(1), "architectures": {
             "amd64": {"image": image(1)}, "arm64": {"version": "0.1.0", "image": image(2)},
         }});
-        let single = json!({"version": "0.3.0", "image": image(2), "architectures": null});
+        let single = json!({"version": "0.3.0", "image": image(2), "architectures": null, "acceptedLosses": null});
         assert_eq!(spec(&file, &["arm64"]), Ok(single));
-        let mixed = json!({"version": "0.3.0", "image": null, "architectures": {
+        let mixed = json!({"version": "0.3.0", "image": null, "acceptedLosses": null, "architectures": {
             "amd64": {"version": null, "image": image(1)}, "arm64": {"version": null, "image": image(2)},
         }});
         assert_eq!(spec(&file, &["amd64", "arm64"]), Ok(mixed));

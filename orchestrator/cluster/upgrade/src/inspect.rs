@@ -2,6 +2,7 @@
 
 use std::io::{self, Read};
 use std::ops::Range;
+use std::sync::Arc;
 
 use podium_images::Digest;
 use podium_init::os_image::{HEAD_BYTES, Manifest, NotAnImage, sections};
@@ -17,8 +18,8 @@ pub(crate) struct ImageInfo {
     pub(crate) digest: String,
     /// The reason why the image would not boot, if any.
     pub(crate) damage: Option<String>,
-    /// The store feature level that the image supports, or 0 if unspecified.
-    pub(crate) store_level: u32,
+    /// The manifest, if it is readable.
+    pub(crate) manifest: Option<Arc<Manifest>>,
 }
 
 /// A section of the image that has its own digest.
@@ -37,7 +38,7 @@ pub(crate) fn examine(mut image: impl Read) -> io::Result<ImageInfo> {
         Ok(sections_to_hash) => (sections_to_hash, None),
         Err(error) => (Vec::new(), Some(error.to_string())),
     };
-    let store_level = Manifest::read(&piece).map_or(0, |manifest| manifest.store);
+    let manifest = Manifest::read(&piece).ok().map(Arc::new);
     let mut file_hasher = Context::new(&SHA256);
     let mut offset = 0;
     while !piece.is_empty() {
@@ -55,7 +56,7 @@ pub(crate) fn examine(mut image: impl Read) -> io::Result<ImageInfo> {
         }
     }
     let digest = Digest::from_bytes(file_hasher.finish().as_ref()).to_string();
-    Ok(ImageInfo { digest, damage, store_level })
+    Ok(ImageInfo { digest, damage, manifest })
 }
 
 fn list_sections(head: &[u8]) -> Result<Vec<ImageSection>, NotAnImage> {
@@ -124,7 +125,8 @@ pub(super) mod tests {
         let damage = |bytes: &[u8]| examine(bytes).expect("read").damage;
         let examined = examine(whole.as_slice()).expect("read");
         let digest = Digest::of(&whole).to_string();
-        assert_eq!(examined, ImageInfo { digest, damage: None, store_level: 7 });
+        assert_eq!((examined.digest, examined.damage), (digest, None));
+        assert_eq!(examined.manifest.map(|manifest| manifest.store), Some(7));
         let kernel = Some("its section .linux is damaged".to_owned());
         assert_eq!(damage(&whole[..whole.len() - 1]), kernel);
         let mut changed = whole.clone();

@@ -8,8 +8,8 @@
 //!        └──► Machine.status.os; peers download slot images through podium_node_images::peer_to_peer_protocol
 //! ```
 //!
-//! [`planner`] and [`preflight`] decide without I/O, whenever the request or the slots change. Other components handle
-//! rollout order (`podium_controllers::machines::cluster_upgrade`), crash-safe slot writes (`podium_init::slots`) and
+//! [`planner`], [`preflight`] and [`losses`] decide without I/O, whenever the request or the slots change. Other components
+//! handle rollout order (`podium_controllers::machines::cluster_upgrade`), crash-safe slot writes (`podium_init::slots`) and
 //! boot assessment (PID 1, using `podium_node_health::self_check`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
@@ -19,6 +19,7 @@ pub mod channel;
 mod fetch;
 mod inspect;
 mod last_attempt;
+mod losses;
 mod planner;
 mod preflight;
 mod previous_image;
@@ -26,6 +27,8 @@ mod reboot_notification;
 mod receive;
 mod required_drivers;
 mod slot_inventory;
+mod tolerated_failures;
+mod usage;
 
 use std::fs;
 use std::io::Read;
@@ -36,6 +39,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures::future::BoxFuture;
 use podium_api::client::SharedClient;
+use podium_api::machines::OsImageUpload;
 use podium_control_plane::RaftStore;
 use podium_init::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 use podium_init::protocol::SlotsStatus;
@@ -47,7 +51,7 @@ use podium_store::FeatureLevel;
 use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
 use podium_types::time::InstantExt as _;
-use podium_types::{Machine, ObjectKey, OsImage, OsOrder, OsRefusal, OsSlot, OsStatus};
+use podium_types::{Machine, ObjectKey, OsOrder, OsRefusal, OsSlot, OsStatus};
 use podium_uplink::informer::{Informer, InformerEvent};
 use podium_uplink::worker::Session;
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -57,10 +61,13 @@ use tokio::time::{Instant, sleep_until};
 use fetch::ImageStream;
 use last_attempt::BootAttempts;
 use planner::{Action, Slots};
-use preflight::{PreflightInputs, check_manifest, check_request, check_space, refusal};
+use preflight::{
+    PreflightInputs, check_losses, check_manifest, check_request, check_space, refusal,
+};
 use reboot_notification::announce;
 use receive::{ExpectedImage, ReceiveError, receive};
 use slot_inventory::DigestCache;
+use usage::Usage;
 
 pub use fetch::Sources;
 pub use receive::Body;
@@ -96,6 +103,8 @@ pub struct UpgradeContext {
     pub keys: Vec<[u8; 32]>,
     /// The config format version (level) that an OS version must support to read this machine's config.
     pub config: u32,
+    /// The `machine` section of the config. The node restarts when it changes.
+    pub machine: podium_init::config::Machine,
     /// The local store replica, if any.
     pub member: Option<Arc<RaftStore>>,
     /// Path of the last boot attempt record on the STATE partition.
@@ -150,9 +159,9 @@ impl Progress {
         self.work.is_empty() && (!self.is_checked || self.is_due())
     }
 
-    fn record_check(&mut self, result: Result<Manifest, ReceiveError>) {
+    fn record_check(&mut self, result: Result<(), ReceiveError>) {
         match result {
-            Ok(_) => self.reset(),
+            Ok(()) => self.reset(),
             Err(error) => self.back_off(error),
         }
         self.is_checked = true;
@@ -229,7 +238,7 @@ impl OsUpgrader {
                         progress.work.spawn(async move { upgrader.fetch(&order).await });
                     }
                     (Action::Check, Some(order)) if progress.is_check_due() => {
-                        progress.record_check(self.check_staged(&order).await);
+                        progress.record_check(self.check_staged(&order).await.map(drop));
                         continue;
                     }
                     (Action::Boot, Some(order)) if progress.is_due() => {
@@ -263,7 +272,7 @@ impl OsUpgrader {
     /// Stages an uploaded image of `bytes` bytes in the inactive boot slot. Nothing is written if it is rejected.
     pub async fn take(
         &self,
-        image: &OsImage,
+        OsImageUpload { image, accepted_losses }: &OsImageUpload,
         bytes: u64,
         body: Body,
     ) -> Result<(), Vec<OsRefusal>> {
@@ -273,7 +282,7 @@ impl OsUpgrader {
         if !refusals.is_empty() {
             return Err(refusals);
         }
-        let expected = ExpectedImage { image, version: None, bytes: Some(bytes) };
+        let expected = ExpectedImage { image, version: None, bytes: Some(bytes), accepted_losses };
         self.stage(expected, body, &machine).await.map_err(|error| match error {
             ReceiveError::Refused(refusals) => refusals,
             ReceiveError::Broken(message) => {
@@ -338,6 +347,10 @@ impl OsUpgrader {
         if status.message.is_empty() {
             status.message.clone_from(&progress.last_error);
         }
+        let record =
+            inventory.running_manifest.as_ref().and_then(|manifest| manifest.record.as_ref());
+        status.build_options = record.map(|record| record.options.clone()).unwrap_or_default();
+        status.warnings.clone_from(&inventory.warnings);
         self.status.send_if_modified(|current| {
             let has_changed = *current != status;
             *current = status;
@@ -355,8 +368,14 @@ impl OsUpgrader {
         let scanned =
             spawn_blocking(move || (slot_inventory::scan(&status, running, &mut cache), cache));
         match scanned.await {
-            Ok((inventory, cache)) => {
+            Ok((mut inventory, cache)) => {
                 *digests = cache;
+                if let (Some(running), Some(next)) =
+                    (&inventory.running_manifest, &inventory.inactive_manifest)
+                {
+                    let usage = self.observe_usage().await;
+                    inventory.warnings = losses::list_warnings(running, next, &usage);
+                }
                 self.inventory.send_if_modified(|current| {
                     let has_changed = *current != inventory;
                     *current = inventory;
@@ -365,6 +384,14 @@ impl OsUpgrader {
             }
             Err(error) => tracing::error!(%error, "cannot inspect the boot slots"),
         }
+    }
+
+    async fn observe_usage(&self) -> Usage {
+        let config = self.context.machine.clone();
+        let state = self.context.sources.state.local();
+        let observe = move || Usage::observe(&config, Path::new("/sys"), &state);
+        // The task fails only if the runtime is shutting down.
+        spawn_blocking(observe).await.unwrap_or_default()
     }
 
     /// Collects the inputs to the preflight checks. `will_reboot` means that the machine will reboot into the image.
@@ -383,9 +410,12 @@ impl OsUpgrader {
             )
         };
         let previous_digest = spawn_blocking(find_previous_digest).await.unwrap_or_default();
+        let usage = self.observe_usage().await;
         PreflightInputs {
             name: self.name().to_owned(),
             running: self.running,
+            running_manifest: inventory.running_manifest,
+            usage,
             slots: self.context.slots.borrow().clone(),
             keys: self.context.keys.clone(),
             previous_digest,
@@ -425,7 +455,12 @@ impl OsUpgrader {
         let opened = self.context.sources.open(&order.image).await;
         let ImageStream { bytes, body } =
             opened.map_err(|error| ReceiveError::Broken(error.to_string()))?;
-        let expected = ExpectedImage { image: &order.image, version: Some(&order.version), bytes };
+        let expected = ExpectedImage {
+            image: &order.image,
+            version: Some(&order.version),
+            bytes,
+            accepted_losses: &order.accepted_losses,
+        };
         self.stage(expected, body, &machine).await
     }
 
@@ -471,23 +506,37 @@ impl OsUpgrader {
     }
 
     /// Evaluates the preflight checks for the image in the inactive slot, because the cluster may have changed since it
-    /// was written.
-    async fn check_staged(&self, order: &OsOrder) -> Result<Manifest, ReceiveError> {
+    /// was written. Returns its manifest, and what it was checked against.
+    async fn check_staged(
+        &self,
+        order: &OsOrder,
+    ) -> Result<(Manifest, PreflightInputs), ReceiveError> {
         let machine = self.collect_preflight_inputs(order.boot).await;
         let manifest = self.read_staged_manifest(order).await.map_err(|error| {
             ReceiveError::Broken(format!("cannot read the inactive boot slot: {error:#}"))
         })?;
         let mut refusals = check_request(&order.image, Some(&order.version), &machine);
         refusals.extend(check_manifest(&manifest, Some(&order.version), None, &machine));
-        if refusals.is_empty() { Ok(manifest) } else { Err(ReceiveError::Refused(refusals)) }
+        refusals.extend(check_losses(&manifest, &order.image, &order.accepted_losses, &machine));
+        if refusals.is_empty() {
+            Ok((manifest, machine))
+        } else {
+            Err(ReceiveError::Refused(refusals))
+        }
     }
 
     /// Reboots into the inactive slot. Returns only on failure.
     async fn boot(&self, order: &OsOrder, tried: &mut BootAttempts) -> ReceiveError {
-        let manifest = match self.check_staged(order).await {
-            Ok(manifest) => manifest,
+        let (manifest, machine) = match self.check_staged(order).await {
+            Ok(checked) => checked,
             Err(error) => return error,
         };
+        if let Err(error) = tolerated_failures::record(order, &manifest, &machine).await {
+            return ReceiveError::Broken(format!("cannot prepare the boot assessment: {error:#}"));
+        }
+        for warning in &self.inventory.borrow().warnings {
+            tracing::warn!("OS upgrade to {}: {warning}", manifest.version);
+        }
         let _write_lock = self.writing.lock().await;
         if let Err(error) = announce(&*self.context.client, self.name(), order).await {
             return ReceiveError::Broken(format!(

@@ -119,7 +119,7 @@ mod tests {
     /// An upgrade request for 0.2.0 at generation 7.
     fn order(boot: bool) -> OsOrder {
         let image = OsImage { digest: "sha256:0.2.0".to_owned(), ..OsImage::default() };
-        OsOrder { version: "0.2.0".to_owned(), image, boot, generation: 7 }
+        OsOrder { version: "0.2.0".to_owned(), image, boot, generation: 7, ..OsOrder::default() }
     }
 
     #[test]

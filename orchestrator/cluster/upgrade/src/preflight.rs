@@ -5,6 +5,7 @@
 //! partition until all pass.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,6 +16,9 @@ use podium_init::protocol::SlotsStatus;
 use podium_types::{OsImage, OsRefusal};
 use ring::signature::{ED25519, UnparsedPublicKey};
 
+use crate::losses::{self, Loss};
+use crate::usage::Usage;
+
 /// The machine state that an image is checked against.
 #[derive(Clone, Debug)]
 pub(crate) struct PreflightInputs {
@@ -22,6 +26,9 @@ pub(crate) struct PreflightInputs {
     pub(crate) name: String,
     /// The running image.
     pub(crate) running: OsImageId,
+    /// Its manifest. Without one, the check `fallback` fails.
+    pub(crate) running_manifest: Option<Arc<Manifest>>,
+    pub(crate) usage: Usage,
     pub(crate) slots: SlotsStatus,
     /// Trusted Ed25519 signing keys from the machine config, if any.
     pub(crate) keys: Vec<[u8; 32]>,
@@ -43,6 +50,19 @@ pub(crate) struct PreflightInputs {
     pub(crate) fallback: Result<(), String>,
     /// All voters and whether each is Ready. Empty if the machine will not reboot.
     pub(crate) voters: Vec<(String, bool)>,
+}
+
+impl PreflightInputs {
+    /// Whether a reboot into this image returns to the one that ran before.
+    pub(crate) fn is_rollback(&self, image: &OsImage) -> bool {
+        self.previous_digest.as_ref() == Some(&image.digest)
+    }
+
+    /// Lists what the machine would lose with the image that has this manifest.
+    pub(crate) fn find_losses(&self, next: &Manifest) -> Vec<Loss> {
+        let running = self.running_manifest.as_ref();
+        running.map(|running| losses::find(running, next, &self.usage)).unwrap_or_default()
+    }
 }
 
 pub(crate) fn refusal(check: &str, found: impl Into<String>, advice: &str) -> OsRefusal {
@@ -67,8 +87,7 @@ pub(crate) fn check_request(
     });
     // The boot loader falls back to that image anyway, and the cluster knows no signature of the one that was first
     // installed.
-    let is_previous = machine.previous_digest.as_ref() == Some(&image.digest);
-    let keys = if is_previous { &[] } else { machine.keys.as_slice() };
+    let keys = if machine.is_rollback(image) { &[] } else { machine.keys.as_slice() };
     [check_firmware(&machine.slots), check_signature(image, keys), version]
         .into_iter()
         .chain([fallback.err(), quorum.err()])
@@ -199,6 +218,33 @@ fn check_drivers(manifest: &Manifest, used: &BTreeMap<String, String>) -> Option
             "use an image with drivers for this machine's disks and network interfaces",
         )
     })
+}
+
+/// Rejects an image that lacks something which the machine uses, unless that loss is `accepted`. A rollback and an image
+/// without a build record only cause [warnings](losses::list_warnings).
+pub(crate) fn check_losses(
+    manifest: &Manifest,
+    image: &OsImage,
+    accepted: &[String],
+    machine: &PreflightInputs,
+) -> Option<OsRefusal> {
+    if machine.is_rollback(image) || manifest.record.is_none() {
+        return None;
+    }
+    let mut used = machine.find_losses(manifest);
+    used.retain(Loss::is_in_use);
+    let refused = used.iter().filter(|loss| !accepted.contains(&loss.name()));
+    let refused: Vec<String> = refused.map(Loss::describe).collect();
+    if refused.is_empty() {
+        return None;
+    }
+    let names: Vec<String> = used.iter().map(Loss::name).collect();
+    let advice = format!(
+        "build the image with `--like {}`, or upgrade with `--accept-loss {}`",
+        machine.name,
+        names.join(",")
+    );
+    Some(refusal("loss", format!("the image lacks {}", refused.join(", ")), &advice))
 }
 
 /// Checks that an image of this size fits in the boot partition and in memory.

@@ -104,7 +104,13 @@ mod tests {
         );
         let api = LocalClient::new(pipeline, "n1");
         let image = OsImage { digest: "sha256:0.2.0".to_owned(), ..OsImage::default() };
-        let order = OsOrder { version: "0.2.0".to_owned(), image, boot: true, generation: 7 };
+        let order = OsOrder {
+            version: "0.2.0".to_owned(),
+            image,
+            boot: true,
+            generation: 7,
+            ..OsOrder::default()
+        };
         let machine = json!({
             "apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": "n1"},
             "spec": {"os": order},

@@ -32,6 +32,7 @@ pub(crate) struct ExpectedImage<'a> {
     pub(crate) version: Option<&'a str>,
     /// The size in bytes, if known.
     pub(crate) bytes: Option<u64>,
+    pub(crate) accepted_losses: &'a [String],
 }
 
 /// The reason why an image was not accepted. The boot partition is unchanged.
@@ -65,13 +66,16 @@ pub(crate) async fn receive(
     {
         head.extend_from_slice(&piece);
     }
-    let ExpectedImage { image, version, bytes } = expected;
+    let ExpectedImage { image, version, bytes, accepted_losses } = expected;
     let manifest = Manifest::read(&head).map_err(|error| {
         refusal("image", error.to_string(), "use the file podium-<version>.efi of a release")
     })?;
     let refusals = preflight::check_manifest(&manifest, version, bytes, machine);
     if !refusals.is_empty() {
         return Err(ReceiveError::Refused(refusals));
+    }
+    if let Some(refusal) = preflight::check_losses(&manifest, image, accepted_losses, machine) {
+        return Err(refusal.into());
     }
     let file = buffer_image(head, body, machine, directory).await?;
     let (ImageInfo { digest, damage, .. }, file) =

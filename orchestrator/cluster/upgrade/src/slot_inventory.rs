@@ -1,8 +1,9 @@
 //! Inventory of the machine's A/B boot slots, by image digest.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use podium_init::os_image::OsImageId;
+use podium_init::os_image::{Manifest, OsImageId};
 use podium_init::protocol::SlotsStatus;
 use podium_init::slots::{Partition, Slot, booted_from};
 use podium_types::OsSlot;
@@ -22,6 +23,10 @@ pub struct SlotInventory {
     pub failed: Option<String>,
     /// The images in the slots, by digest.
     pub(crate) images: BTreeMap<String, OsImageId>,
+    pub(crate) running_manifest: Option<Arc<Manifest>>,
+    pub(crate) inactive_manifest: Option<Arc<Manifest>>,
+    /// What the machine would lose by booting the inactive slot. [`scan`] leaves it empty.
+    pub(crate) warnings: Vec<String>,
     /// Size of the largest image that can be staged.
     pub(crate) free_bytes: u64,
     /// The store format version (feature level) that the images in all slots support. `None` until a slot has been
@@ -59,8 +64,9 @@ pub(crate) fn scan(
     inventory.free_bytes = partition.free_bytes();
     let running = booted_from(partition.slots(), running).unwrap_or(running);
     for slot in partition.slots() {
-        let ImageInfo { digest, damage, store_level } =
+        let ImageInfo { digest, damage, manifest } =
             cache.entry((slot.image, slot.bytes)).or_insert_with(|| read(&partition, slot)).clone();
+        let store_level = manifest.as_ref().map_or(0, |manifest| manifest.store);
         inventory.store_level = inventory.store_level.into_iter().chain([store_level]).min();
         inventory.images.insert(digest.clone(), slot.image);
         if slot.image == running {
@@ -68,10 +74,12 @@ pub(crate) fn scan(
             inventory.rollback_obstacle =
                 damage.map(|damage| format!("{running}: {damage}")).or(on_trial);
             inventory.running.digest = digest;
+            inventory.running_manifest = manifest;
         } else {
             // A power loss can leave two inactive slots. The later one is newer.
             let version = slot.image.version.to_string();
             inventory.inactive = Some(OsSlot { version, digest, blessed: slot.tries.is_none() });
+            inventory.inactive_manifest = manifest;
             let reported =
                 status.other.as_ref().filter(|other| other.version == slot.image.version);
             inventory.failed = reported.and_then(|other| other.failed.clone());
@@ -85,7 +93,7 @@ fn read(partition: &Partition, slot: &Slot) -> ImageInfo {
     let examined = examined.and_then(|file| Ok(examine(file)?));
     examined.unwrap_or_else(|error| ImageInfo {
         digest: String::new(),
-        store_level: 0,
+        manifest: None,
         damage: Some(format!("cannot read the image: {error:#}")),
     })
 }

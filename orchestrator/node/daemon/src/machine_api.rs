@@ -23,13 +23,12 @@ use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
 use podium_api::machines::{
     BootLog, ImageArchive, ImageBody, Inspection, LoadedImage, MachineCommand, MachineStreams,
-    MetricsEndpoint,
+    MetricsEndpoint, OsImageUpload,
 };
 use podium_api::streams::Connection;
 use podium_node_common::peer_session;
 use podium_node_telemetry::crash_log::replica_candidates;
 use podium_peer::{Peers, Protocol};
-use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use podium_uplink::machine_directory::MachineDirectory;
 use serde_json::Value;
@@ -225,15 +224,15 @@ impl MachineStreams for Machines {
     fn take_image<'a>(
         &'a self,
         machine: &'a str,
-        image: OsImage,
+        upload: OsImageUpload,
         bytes: u64,
         body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             if machine == self.name {
-                return self.local.take_image(machine, image, bytes, body).await;
+                return self.local.take_image(machine, upload, bytes, body).await;
             }
-            remote::machine_image(self.open(machine).await?, machine, image, bytes, body).await
+            remote::machine_image(self.open(machine).await?, machine, upload, bytes, body).await
         })
     }
 }

@@ -323,6 +323,7 @@ async fn start(
         slots: watch::channel(SlotsStatus::default()).1,
         keys: Vec::new(),
         config: 1,
+        machine: podium_init::config::Machine::default(),
         member: None,
         attempt_file: disk.join("tried"),
     });

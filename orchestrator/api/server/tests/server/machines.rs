@@ -8,10 +8,10 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
 use podium_api::machines::{
-    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams,
+    BootLog, ImageArchive, ImageBody, LoadedImage, MachineCommand, MachineStreams, OsImageUpload,
 };
+use podium_types::OsRefusal;
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
-use podium_types::{OsImage, OsRefusal};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -113,12 +113,12 @@ impl MachineStreams for Machines {
     fn take_image<'a>(
         &'a self,
         _: &'a str,
-        image: OsImage,
+        upload: OsImageUpload,
         bytes: u64,
         mut body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            if image.digest != "right" {
+            if upload.image.digest != "right" {
                 return Err(refused("digest"));
             }
             let mut taken = 0;

@@ -1,4 +1,4 @@
-use podium_init::os_image::BuildId;
+use podium_init::os_image::{BuildId, BuildRecord};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 
 use super::*;
@@ -27,6 +27,8 @@ fn machine() -> PreflightInputs {
     PreflightInputs {
         name: "n1".to_owned(),
         running: OsImageId { version: "0.1.0".parse().expect("a version"), build: None },
+        running_manifest: None,
+        usage: Usage::default(),
         slots: SlotsStatus { partition: Some("/dev/vda1".into()), ..SlotsStatus::default() },
         keys: Vec::new(),
         previous_digest: None,
@@ -52,6 +54,7 @@ fn manifest() -> Manifest {
         drivers: ["virtio-blk", "nvme"].map(str::to_owned).into(),
         bios: false,
         contents: BTreeMap::new(),
+        record: Some(BuildRecord::default()),
     }
 }
 
@@ -175,4 +178,26 @@ fn rollback_to_the_image_that_ran_before_needs_no_signature() {
     assert_eq!(refusals(&upgrade)[0].0, "signature");
     upgrade.machine.previous_digest = Some(upgrade.image.digest.clone());
     assert_eq!(refusals(&upgrade), []);
+}
+
+#[test]
+fn loss_of_a_used_module_is_refused_unless_accepted_or_a_rollback() {
+    let mut running = manifest();
+    running.drivers.extend(["cp210x", "tcp_bbr", "unused"].map(str::to_owned));
+    let mut machine = PreflightInputs { running_manifest: Some(Arc::new(running)), ..machine() };
+    for (module, user) in [("cp210x", "the device 1-2"), ("tcp_bbr", "machine.modules")] {
+        machine.usage.modules.insert(module.to_owned(), user.to_owned());
+    }
+    let accepted = ["module/cp210x", "module/tcp_bbr"].map(str::to_owned);
+    let expected = refusal(
+        "loss",
+        "the image lacks module/tcp_bbr (used by machine.modules)",
+        "build the image with `--like n1`, or upgrade with `--accept-loss module/cp210x,module/tcp_bbr`",
+    );
+    assert_eq!(check_losses(&manifest(), &image(), &accepted[..1], &machine), Some(expected));
+    assert_eq!(check_losses(&manifest(), &image(), &accepted, &machine), None);
+    let unrecorded = Manifest { record: None, ..manifest() };
+    assert_eq!(check_losses(&unrecorded, &image(), &[], &machine), None);
+    machine.previous_digest = Some(image().digest);
+    assert_eq!(check_losses(&manifest(), &image(), &[], &machine), None);
 }

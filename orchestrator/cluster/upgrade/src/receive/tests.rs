@@ -12,6 +12,8 @@ fn machine() -> PreflightInputs {
     PreflightInputs {
         name: "n1".to_owned(),
         running: OsImageId { version: "0.1.0".parse().expect("a version"), build: None },
+        running_manifest: None,
+        usage: crate::usage::Usage::default(),
         slots: SlotsStatus::default(),
         keys: Vec::new(),
         previous_digest: None,
@@ -41,7 +43,8 @@ async fn send(
     let pieces: Vec<_> = bytes.chunks(100_000).map(|it| Ok(Bytes::copy_from_slice(it))).collect();
     let body = stream::iter(pieces.into_iter().chain(end.map(Err))).boxed();
     let image = OsImage { digest: digest.to_owned(), ..OsImage::default() };
-    let expected = ExpectedImage { image: &image, version: Some("0.2.0"), bytes: None };
+    let expected =
+        ExpectedImage { image: &image, version: Some("0.2.0"), bytes: None, accepted_losses: &[] };
     let taken = receive(expected, body, &machine(), folder.path()).await;
     assert_eq!(fs::read_dir(folder.path()).expect("it").count(), 0, "nothing is left behind");
     let (version, mut file) = taken?;

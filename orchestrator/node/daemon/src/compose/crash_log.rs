@@ -33,9 +33,9 @@ impl NodeContext {
         podium_tasks::spawn(replicator.run(self.machine_status.clone()));
         let folder = Path::new(FOLDER);
         let peer_logs = PeerLogs { name: name.clone(), directory: folder.join(COPIES), machines };
-        let take_image: Box<TakeImage> = Box::new(move |image, bytes, body| {
+        let take_image: Box<TakeImage> = Box::new(move |upload, bytes, body| {
             let os = Arc::clone(&os);
-            Box::pin(async move { os.take(&image, bytes, body).await })
+            Box::pin(async move { os.take(&upload, bytes, body).await })
         });
         let endpoints = self.start_telemetry(agent.clone(), progress);
         let metrics: Box<Metrics> =

@@ -63,6 +63,7 @@ impl NodeContext {
             slots: self.machine.slots.clone(),
             keys,
             config: self.config.level,
+            machine: self.config.machine.clone(),
             member: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
             attempt_file: Path::new(STATE).join("os").join("tried"),
         });

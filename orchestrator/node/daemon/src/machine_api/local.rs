@@ -14,7 +14,7 @@ use jiff::Timestamp;
 use podium_api::http::Recovery as _;
 use podium_api::machines::{
     BootLog, ImageArchive, ImageBody, Inspection, LoadedImage, MachineCommand, MachineStreams,
-    MetricsEndpoint,
+    MetricsEndpoint, OsImageUpload,
 };
 use podium_api::streams::Connection;
 use podium_api::{Status, audit};
@@ -25,8 +25,8 @@ use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
 use podium_membership::quorum_recovery::QuorumRecovery;
 use podium_node_telemetry::crash_log::KernelLog;
 use podium_tasks::spawn_blocking;
+use podium_types::OsRefusal;
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
-use podium_types::{OsImage, OsRefusal};
 use serde_json::Value;
 
 use super::{capture, commands, image_import, inspection};
@@ -35,8 +35,9 @@ use super::{capture, commands, image_import, inspection};
 pub(crate) const AUDIT_DIR: &str = "/var/lib/podium/audit";
 
 /// Writes an OS image of the given size to the inactive slot, or returns the failed checks.
-pub(crate) type TakeImage =
-    dyn Fn(OsImage, u64, ImageBody) -> BoxFuture<'static, Result<(), Vec<OsRefusal>>> + Send + Sync;
+pub(crate) type TakeImage = dyn Fn(OsImageUpload, u64, ImageBody) -> BoxFuture<'static, Result<(), Vec<OsRefusal>>>
+    + Send
+    + Sync;
 
 /// Returns the resource usage of the machine and its pods.
 pub(crate) type StatsFn =
@@ -175,12 +176,12 @@ impl MachineStreams for ThisMachine {
     fn take_image<'a>(
         &'a self,
         machine: &'a str,
-        image: OsImage,
+        upload: OsImageUpload,
         bytes: u64,
         body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let taken = (self.take_image)(image, bytes, body).await;
+            let taken = (self.take_image)(upload, bytes, body).await;
             taken.map_err(|refusals| Status::refused_image(machine, &refusals))
         })
     }

@@ -5,13 +5,14 @@ use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use podium_api::Status;
 use podium_api::machines::{
     BootLog, ImageArchive, ImageBody, Inspection, LoadedImage, MachineCommand, MetricsEndpoint,
+    OsImageUpload,
 };
 use podium_api::streams::{
     Connection, ExecExit, ExecRequest, ExecSession, LogOptions, LogOutput, TerminalSize,
 };
 use podium_peer::frame::{self, FrameError};
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
-use podium_types::{OsImage, object};
+use podium_types::object;
 use podium_uplink::worker::Session;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -137,11 +138,16 @@ async fn fetch_json<T: DeserializeOwned>(
 pub(crate) async fn machine_image(
     session: impl Session,
     machine: &str,
-    image: OsImage,
+    OsImageUpload { image, accepted_losses }: OsImageUpload,
     bytes: u64,
     body: ImageBody,
 ) -> Result<(), Status> {
-    let stream_request = StreamRequest::MachineImage { machine: machine.to_owned(), image, bytes };
+    let machine = machine.to_owned();
+    // Version 0.4.0 knows only the first form.
+    let stream_request = match accepted_losses.is_empty() {
+        true => StreamRequest::MachineImage { machine, image, bytes },
+        false => StreamRequest::MachineImageWithLosses { machine, image, bytes, accepted_losses },
+    };
     upload(session, stream_request, body).await?.accepted()
 }
 

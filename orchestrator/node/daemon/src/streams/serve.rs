@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::TryFutureExt as _;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use podium_api::Status;
-use podium_api::machines::{ImageBody, MachineStreams};
+use podium_api::machines::{ImageBody, MachineStreams, OsImageUpload};
 use podium_api::streams::{
     Connection, ExecSession, LogOptions, LogOutput, PodStreams, Reader, TerminalSize, Writer,
 };
@@ -87,11 +87,12 @@ where
             .await;
         }
         StreamRequest::MachineImage { machine: name, image, bytes } => {
-            let take = |body| machine.take_image(&name, image, bytes, body);
-            return receive_file(stream, bytes, |body| {
-                take(body).map_ok(|()| StreamResponse::Taken)
-            })
-            .await;
+            let upload = OsImageUpload { image, accepted_losses: Vec::new() };
+            return receive_os_image(stream, machine, &name, upload, bytes).await;
+        }
+        StreamRequest::MachineImageWithLosses { machine: name, image, bytes, accepted_losses } => {
+            let upload = OsImageUpload { image, accepted_losses };
+            return receive_os_image(stream, machine, &name, upload, bytes).await;
         }
         StreamRequest::MachineArchive { machine: name, archive } => {
             let bytes = archive.bytes;
@@ -194,6 +195,18 @@ fn to_json_stream(
 ) -> stream::BoxStream<'static, std::io::Result<Bytes>> {
     let text = serde_json::to_vec(&value).map(Bytes::from).map_err(std::io::Error::other);
     stream::iter([text]).boxed()
+}
+
+async fn receive_os_image<S: AsyncRead + AsyncWrite + Unpin>(
+    session: S,
+    machine: &dyn MachineStreams,
+    name: &str,
+    upload: OsImageUpload,
+    bytes: u64,
+) -> Result<(), FrameError> {
+    let take =
+        |body| machine.take_image(name, upload, bytes, body).map_ok(|()| StreamResponse::Taken);
+    receive_file(session, bytes, take).await
 }
 
 /// Receives a file, and asks the client to send it only when `take` starts reading. `take` may reject the file before

@@ -64,6 +64,13 @@ pub(super) enum StreamRequest {
     MachineBackups { machine: String },
     /// Read a table of the kernel, or capture packets.
     MachineInspection { machine: String, inspection: Inspection },
+    /// Like `MachineImage`, with the losses that the administrator accepts.
+    MachineImageWithLosses {
+        machine: String,
+        image: OsImage,
+        bytes: u64,
+        accepted_losses: Vec<String>,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -232,7 +239,7 @@ mod tests {
 
     #[test]
     fn peer_streams_format_matches_its_fixtures() {
-        podium_formats::Format::new("peer-streams", 3)
+        podium_formats::Format::new("peer-streams", 4)
             .postcard::<StreamRequest>("request")
             .postcard::<StreamResponse>("response")
             .postcard::<ClientFrame>("input")

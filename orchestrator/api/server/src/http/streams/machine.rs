@@ -25,7 +25,7 @@ use crate::http::route::ResourcePath;
 use crate::http::watch_stream::closed;
 use crate::http::{RequestContext, Server};
 use crate::machines::{
-    BootLog, ImageArchive, ImageBody, Inspection, MachineCommand, MachineStreams,
+    BootLog, ImageArchive, ImageBody, Inspection, MachineCommand, MachineStreams, OsImageUpload,
 };
 use crate::status::{self, Status};
 
@@ -232,7 +232,10 @@ impl Server {
         let digest = require_parameter(context, "digest")?;
         let bytes = parse_content_length(context)?;
         let image = OsImage { digest, signature: text("signature"), ..OsImage::default() };
-        let take = |body| machines.take_image(&path.name, image, bytes, body);
+        let losses = text("acceptedLosses").unwrap_or_default();
+        let accepted_losses = losses.split_terminator(',').map(str::to_owned).collect();
+        let upload = OsImageUpload { image, accepted_losses };
+        let take = |body| machines.take_image(&path.name, upload, bytes, body);
         self.upload(context, request.into_body(), take).await?;
         Ok(response::json(&status::success(&path.resource.names, &path.name, "")))
     }

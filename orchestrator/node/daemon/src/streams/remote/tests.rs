@@ -1,6 +1,7 @@
 use futures::future::BoxFuture;
 use podium_api::machines::MachineStreams;
 use podium_api::streams::PodStreams;
+use podium_types::OsImage;
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
 use serde_json::json;
 
@@ -168,7 +169,7 @@ impl MachineStreams for Echo {
     fn take_image<'a>(
         &'a self,
         _: &'a str,
-        image: OsImage,
+        upload: OsImageUpload,
         bytes: u64,
         mut body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>> {
@@ -176,7 +177,7 @@ impl MachineStreams for Echo {
             let mut came = 0;
             while let Some(part) = body.next().await {
                 came += part.map_err(|_| Status::bad_request("cut short"))?.len() as u64;
-                if image.digest == "sha256:bad" {
+                if upload.image.digest == "sha256:bad" && upload.accepted_losses != ["module/a"] {
                     let cause = ("room".to_owned(), "it is too large".to_owned(), String::new());
                     return Err(image_rejected("not this one".to_owned(), vec![cause]));
                 }
@@ -339,13 +340,16 @@ async fn remote_machine_serves_log_and_report() {
 async fn image_upload_completes_or_is_rejected_early() {
     const PARTS: u64 = 20;
     let part = || Ok(Bytes::from(vec![7; CHUNK_BYTES]));
-    let give = |digest: &str, parts: Vec<std::io::Result<Bytes>>| {
+    let give_accepting = |digest: &str, accepted_losses, parts: Vec<std::io::Result<Bytes>>| {
         let image = OsImage { digest: digest.to_owned(), ..OsImage::default() };
+        let upload = OsImageUpload { image, accepted_losses };
         let bytes = PARTS * CHUNK_BYTES as u64;
-        machine_image(session().0, "n2", image, bytes, stream::iter(parts).boxed())
+        machine_image(session().0, "n2", upload, bytes, stream::iter(parts).boxed())
     };
+    let give = |digest: &str, parts| give_accepting(digest, Vec::new(), parts);
     let whole = || (0..PARTS).map(|_| part()).collect::<Vec<_>>();
     give("sha256:good", whole()).await.expect("taken");
+    give_accepting("sha256:bad", vec!["module/a".to_owned()], whole()).await.expect("accepted");
     let refused = give("sha256:bad", whole()).await.expect_err("refused");
     assert_eq!((refused.code, refused.message.as_str()), (422, "not this one"));
     assert_eq!(refused.details.causes.len(), 1);
