@@ -17,7 +17,7 @@ const INSTALLER_DEADLINE: Duration = Duration::from_secs(120);
 pub(crate) struct AttachedDrives {
     pub(crate) drives: Vec<Drive>,
     pub(crate) has_installer: bool,
-    /// Sentences about disks and media that are attached, but that Linux cannot see.
+    /// Messages about disks and media that are attached, but that Linux cannot see.
     pub(crate) hidden: Vec<String>,
     /// A sentence about the installer's config, if this machine runs with another.
     pub(crate) unused_config: Option<String>,
@@ -26,12 +26,14 @@ pub(crate) struct AttachedDrives {
 /// Reads the drives again if one was added or removed.
 pub(crate) fn refresh(init: &mut Init) {
     let drives = hardware::drives();
-    if drives == init.attached.drives || init.shutdown.is_some() {
+    // An empty list is no sign that nothing has changed: a controller may hide the only disk.
+    let is_unchanged = !drives.is_empty() && drives == init.attached.drives;
+    if is_unchanged || init.shutdown.is_some() {
         return;
     }
     let has_installer = media::has_installer();
     let is_running = init.state.is_mounted();
-    let mut hidden = Vec::new();
+    let mut hidden = hardware::list_hidden_disks();
     if !is_running && !has_installer && media::has_ventoy() {
         hidden.push(media::HIDDEN_BY_VENTOY.to_owned());
     }

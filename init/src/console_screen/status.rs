@@ -39,7 +39,7 @@ pub(super) fn describe(init: &Init) -> Screen {
     }
     explanation.extend(init.attached.unused_config.clone());
     if !init.state.is_mounted() && !matches!(init.installer.stage, Stage::Refused { .. }) {
-        explanation.extend(init.attached.hidden.iter().map(|sentence| format!("{sentence}.")));
+        explanation.extend(init.attached.hidden.iter().map(|problem| to_sentence(problem)));
     }
     explanation.retain(|paragraph| !paragraph.is_empty());
     let name = status.node.report.as_ref().map_or(&status.hostname, |report| &report.name);

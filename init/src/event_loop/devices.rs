@@ -83,7 +83,7 @@ pub(super) fn handle_uevents(init: &mut Init) {
         let disks = init.config.get().into_iter().flat_map(|config| &config.machine.disks);
         disks.for_each(|disk| drop(storage::mount(disk)));
     }
-    if has_block_events {
+    if changes.may_affect("block") {
         crate::attached_drives::refresh(init);
     }
 }

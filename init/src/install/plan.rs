@@ -22,8 +22,8 @@ pub(crate) enum InstallError {
     BootDriveMissing,
     #[error("the drive that this machine was started from was not found")]
     BootDriveUnreadable(#[source] scan::UnreadableDrive),
-    /// `notes` has a sentence for each disk that may be the intended one, but could not be considered.
-    #[error("{cause}{}", .notes.iter().map(|note| format!(". {note}")).collect::<String>())]
+    /// `notes` has a clause for each disk that may be the intended one, but could not be considered.
+    #[error("{cause}{}", .notes.iter().map(|note| format!("; {note}")).collect::<String>())]
     Target { cause: Box<TargetError>, notes: Vec<String> },
     #[error("{0} was replaced after it was confirmed")]
     Replaced(String),
@@ -108,11 +108,10 @@ pub(super) fn forget_empty_state(disk: &mut Disk) {
     }
 }
 
-/// Returns a sentence for each disk that Podium cannot install to, other than its own media.
+/// Returns a clause for each disk that Podium cannot install to, other than its own media.
 fn describe_unusable() -> Vec<String> {
     let unusable = hardware::drives().into_iter().filter(|drive| !drive.is_fixed);
     let unusable = unusable.filter(|drive| !media::is_medium_at(&drive.path));
-    unusable
-        .map(|drive| format!("{drive} is not used, because it is removable or read-only"))
-        .collect()
+    let unusable = unusable.map(|drive| format!("{drive} is not used, because it is removable or read-only"));
+    unusable.chain(hardware::list_hidden_disks()).collect()
 }

@@ -50,7 +50,7 @@ pub(crate) struct SetupArgs {
     /// Machine config file. Defaults to the `machine.yaml` that `podium cluster new` wrote.
     #[arg(long, short)]
     file: Option<PathBuf>,
-    /// Confirm that this disk, which holds Podium's data, is erased. Name it as the machine's refusal does.
+    /// Confirm that this disk and all data on it are erased. Name it as the machine's refusal does.
     #[arg(long, value_name = "DISK")]
     overwrite: Option<String>,
     /// The machine's running image, such as `podium-0.2.0.efi`. Needed to install a network-booted machine.
