@@ -1,5 +1,6 @@
 //! `podium image`: builds and signs OS images, updates their package lock, and exports ISOs and disk images.
 
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -12,13 +13,17 @@ use podium_image::secure_boot::Signer;
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::{BuildOptions, Variant, build, check_lock, checksum, export, pin};
 use podium_init::Architecture;
+use podium_init::os_image::HEAD_BYTES;
 use podium_local_cluster::boot::{Manifest, OsImage};
 use podium_local_cluster::locations::Locations;
 use serde_json::json;
 
 use crate::cluster::load_image;
 use crate::cluster::machine::read_config;
+use crate::connect::ClusterArgs;
 use crate::{output, progress, publish, secret};
+
+mod like;
 
 const LOCK_FILE: &str = "image/podium-image.lock";
 /// A driver that every bare-metal image has. The kernel for virtual machines has no USB support.
@@ -35,7 +40,7 @@ pub(crate) enum Command {
     /// Unpin a loaded container image so that it can be garbage-collected.
     Unload(load_image::UnloadArgs),
     /// Build the OS image: a UKI, a separate kernel and initramfs, and a raw disk.
-    Build(BuildArgs),
+    Build(Box<BuildArgs>),
     /// Update the lock file to the newest package of each series.
     Pin(PinArgs),
     /// Generate an OS image signing key and print its config entry.
@@ -57,14 +62,17 @@ pub(crate) enum Command {
 /// Options of `podium image build`.
 #[derive(Debug, Args)]
 pub(crate) struct BuildArgs {
+    /// Use the build options of this machine's running image, or of this .efi file. Other options add to them.
+    #[arg(long, value_name = "MACHINE|FILE", conflicts_with = "hardware")]
+    like: Option<String>,
     /// Directory with the static binaries init, node and shim. Defaults to this executable's directory.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     programs: Option<PathBuf>,
     /// CPU architecture of the image and its binaries: amd64 or arm64. Defaults to this executable's.
     #[arg(long)]
     arch: Option<Architecture>,
     /// The lock file. Outside a source tree, the default is the one built into this executable.
-    #[arg(long, default_value = LOCK_FILE)]
+    #[arg(long, default_value = LOCK_FILE, hide_short_help = true)]
     lock: PathBuf,
     #[command(flatten)]
     archive: ArchiveArgs,
@@ -75,7 +83,7 @@ pub(crate) struct BuildArgs {
     #[arg(long)]
     allow_newer: bool,
     /// Compress quickly, for test builds. The image is larger.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     fast: bool,
     /// Target hardware.
     #[arg(long, value_enum, default_value_t = Hardware::Cloud)]
@@ -98,6 +106,12 @@ pub(crate) struct BuildArgs {
     /// YAML file that lists kernel modules, firmware and container runtimes to include. Repeatable.
     #[arg(long, value_name = "FILE")]
     extension: Vec<PathBuf>,
+    /// Additional kernel parameter, such as pcie_aspm=off. Repeatable.
+    #[arg(long, value_name = "PARAMETER")]
+    kernel_parameter: Vec<String>,
+    /// Serial port of the console, such as ttyS1 or ttyS1,9600, or none. The default speed is 115200 baud.
+    #[arg(long, value_name = "PORT")]
+    serial_console: Option<String>,
     /// URL from which an unconfigured machine downloads its config. {mac}, {serial} and {uuid} are substituted.
     #[arg(long)]
     config_url: Option<String>,
@@ -105,7 +119,7 @@ pub(crate) struct BuildArgs {
     #[arg(long)]
     secure_boot: Option<PathBuf>,
     /// Enroll the keys at first boot if the firmware has none. Option ROMs signed by other vendors then no longer load.
-    #[arg(long = "enroll", alias = "enrol", requires = "secure_boot")]
+    #[arg(long = "enroll", alias = "enrol", requires = "secure_boot", hide_short_help = true)]
     enrol: bool,
     /// Let privileged pods load unsigned kernel modules and change the running kernel.
     #[arg(long, hide_short_help = true)]
@@ -113,6 +127,41 @@ pub(crate) struct BuildArgs {
     /// Isolate the kernel's page tables only on CPUs with Meltdown, which makes system calls cheaper on the others.
     #[arg(long, hide_short_help = true)]
     no_forced_pti: bool,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+impl BuildArgs {
+    /// Returns the variant that the options select, including those that `--like` refers to.
+    fn select_variant(&self, dir: &Path) -> anyhow::Result<Variant> {
+        let given = Variant {
+            architecture: self.arch.unwrap_or(Architecture::HOST),
+            hardware: match self.hardware {
+                Hardware::Cloud => podium_image::Hardware::Cloud,
+                Hardware::Metal => podium_image::Hardware::Metal,
+            },
+            firmware: self.firmware.clone(),
+            kernel: self.kernel.clone(),
+            microcode: self.microcode.iter().copied().map(Into::into).collect(),
+            graphics: self.graphics.iter().copied().map(Into::into).collect(),
+            modules: self.module.clone(),
+            extensions: self.extension.clone(),
+            kernel_parameters: self.kernel_parameter.clone(),
+            serial_console: self.serial_console.clone(),
+            config_url: self.config_url.clone(),
+            signer: self.secure_boot.as_deref().map(Signer::open).transpose()?,
+            enrols: self.enrol,
+            no_lockdown: self.no_lockdown,
+            no_forced_pti: self.no_forced_pti,
+        };
+        let Some(source) = &self.like else { return Ok(given) };
+        let mut variant = like::read_options(dir, source, &self.cluster)
+            .and_then(|recorded| given.inherit(&recorded))
+            .with_context(|| format!("--like {source}"))?;
+        variant.architecture = self.arch.unwrap_or(variant.architecture);
+        progress::note(format!("build options: {}", variant.list_options().join(" ")));
+        Ok(variant)
+    }
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -247,7 +296,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Unload(options) => load_image::unload(dir, &options),
         Command::Bundle(options) => publish::bundle(dir, options),
         Command::Release(options) => publish::release(dir, options),
-        Command::Build(options) => build_image(dir, create_package_cache(dir)?, options),
+        Command::Build(options) => build_image(dir, create_package_cache(dir)?, *options),
         Command::Pin(options) => pin_packages(&create_package_cache(dir)?, &options),
         Command::Key(options) => generate_key(&options.file),
         Command::Sign(options) => sign(&options),
@@ -399,6 +448,13 @@ impl ExportArgs {
     }
 }
 
+/// Reads the start of an OS image file, which has its manifest.
+pub(crate) fn read_head(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut head = Vec::new();
+    std::fs::File::open(path)?.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
+    Ok(head)
+}
+
 /// Returns the package cache.
 fn create_package_cache(dir: &Path) -> anyhow::Result<PathBuf> {
     let cache = Locations::from_environment().cache(dir).join("packages");
@@ -444,6 +500,7 @@ fn print_file_name(path: &Path) -> anyhow::Result<()> {
 /// Builds the OS image, writes its manifest, and prints the checksums.
 fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result<()> {
     let started = Instant::now();
+    let variant = options.select_variant(dir)?;
     let executable = std::env::current_exe()?;
     let programs = match (options.programs, executable.parent()) {
         (Some(programs), _) => programs,
@@ -460,24 +517,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
         version: env!("CARGO_PKG_VERSION").to_owned(),
         allow_newer: options.allow_newer,
         compression: if options.fast { CompressionLevel::Fast } else { CompressionLevel::Best },
-        variant: Variant {
-            architecture: options.arch.unwrap_or(Architecture::HOST),
-            hardware: match options.hardware {
-                Hardware::Cloud => podium_image::Hardware::Cloud,
-                Hardware::Metal => podium_image::Hardware::Metal,
-            },
-            firmware: options.firmware,
-            kernel: options.kernel,
-            microcode: options.microcode.into_iter().map(Into::into).collect(),
-            graphics: options.graphics.into_iter().map(Into::into).collect(),
-            modules: options.module,
-            extensions: options.extension,
-            config_url: options.config_url,
-            signer: options.secure_boot.as_deref().map(Signer::open).transpose()?,
-            enrols: options.enrol,
-            no_lockdown: options.no_lockdown,
-            no_forced_pti: options.no_forced_pti,
-        },
+        variant,
     };
     let artifacts = progress::during("building the image", || build(&build_options))?;
     for note in &artifacts.notes {

@@ -3,29 +3,31 @@
 //! The command writes the ClusterUpgrade object and the cluster does the rest. An image file is uploaded to one machine
 //! of its architecture, which verifies it and shares it with the others, bypassing the store.
 
-use std::fs::File;
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
 use podium_client::exit::ExitReason;
-use podium_client::https::HttpResponse;
-use podium_image::checksum;
 use podium_init::Architecture;
 use podium_types::ClusterUpgrade;
-use serde::Deserialize;
+use podium_types::kinds::podium::os::LossKind;
 use serde_json::{Value, json};
 
-use super::objects::{MACHINES, Machine, find_leader};
-use crate::connect::api::{self, escaped};
-use crate::connect::{Api, ClusterArgs};
+use super::objects::{MACHINES, Machine, list_machines};
+use super::version::SHORT_DIGEST_BYTES;
+use crate::connect::{Api, ClusterArgs, api};
 use crate::{output, progress};
 
+mod findings;
 mod request;
 mod target;
+mod upload;
 
-use target::{ByArchitecture, Image, Release, UpgradeReleases};
+use findings::WarningPrinter;
+use target::{ByArchitecture, Release, UpgradeReleases};
+use upload::Upload;
 
 const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 const UPGRADE: &str = "/apis/podium.dev/v1/clusterupgrades/cluster";
@@ -33,8 +35,6 @@ const UPGRADE: &str = "/apis/podium.dev/v1/clusterupgrades/cluster";
 const ASKED: &str = "podium.dev/asked";
 /// Annotation with the digests that the last `--rollback` has requested.
 const ROLLBACK_TO: &str = "podium.dev/rollback-to";
-/// An emulated machine writes an image, and reads it back, in a minute or two.
-const IMAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the API may be unavailable while machines reboot.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,6 +75,9 @@ pub(crate) struct Options {
     /// Roll back to the previous image.
     #[arg(long = "rollback", alias = "back")]
     back: bool,
+    /// Upgrade although the image lacks this part that a machine uses, such as module/tcp_bbr. Repeatable.
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_loss)]
+    accept_loss: Vec<String>,
     /// Maximum number of machines down at once. Voters always reboot one at a time.
     #[arg(long, value_name = "COUNT")]
     max_unavailable: Option<u16>,
@@ -91,26 +94,6 @@ enum Command {
     Status(ClusterArgs),
 }
 
-/// The Status with which a machine rejects an image.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Rejection {
-    details: RejectionDetails,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct RejectionDetails {
-    causes: Vec<Cause>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Cause {
-    reason: String,
-    message: String,
-}
-
 /// Requests the upgrade, rollback or activation that the options select, and follows it. Without any, prints the
 /// status.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -122,14 +105,21 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let current = read(&api)?;
     let machine_objects = api.items(MACHINES)?;
     let machines = api::decode_all(&machine_objects)?;
+    let recorded: UpgradeReleases =
+        current.as_ref().map(api::decode).transpose()?.unwrap_or_default();
     let releases = if !options.file.is_empty() {
-        Some(upload_all(&api, &options.file, &target::group_by_architecture(machines))?)
+        let upload = Upload {
+            files: &options.file,
+            accepted_losses: &options.accept_loss,
+            requested_digests: &target::list_digests(&recorded.spec),
+        };
+        Some(upload.provide_all(&api, &target::group_by_architecture(machines))?)
     } else if !options.url.is_empty() || !options.image.is_empty() {
+        findings::warn_of_older_machines(&api, &machines, None);
         Some(target::assign_remote(options, &target::group_by_architecture(machines))?)
     } else if options.back {
         let fleet = target::group_by_architecture(machines);
-        let recorded = current.as_ref().map(api::decode).transpose()?;
-        let releases = target::choose_rollback(&recorded.unwrap_or_default(), &fleet)?;
+        let releases = target::choose_rollback(&recorded, &fleet)?;
         if releases.as_ref().is_some_and(|releases| target::is_run_by_all(releases, &fleet)) {
             progress::note(
                 "No machine has left the previous image, so this only cancels the requested upgrade.",
@@ -139,23 +129,67 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     } else if options.apply {
         None
     } else {
+        if !options.accept_loss.is_empty() {
+            return Err(
+                ExitReason::Usage.because("--accept-loss needs an image, --activate or --rollback")
+            );
+        }
         return print_status(current.as_ref(), &machine_objects, &machines);
     };
-    let upgrade = build_request(current, releases, options)?;
-    let version = api::decode::<UpgradeReleases>(&upgrade)?.spec.version;
-    if !options.stage {
-        super::plan::preview_upgrade(&api, options.max_unavailable);
-    }
-    let generation = request::write(&api, &upgrade)?;
+    let upgrade = build_request(current.clone(), releases, options)?;
+    submit(&api, current.as_ref(), &upgrade, options)
+}
+
+/// Prints the machines' warnings, writes the `upgrade` in place of the `current` one, and follows it.
+fn submit(
+    api: &Api,
+    current: Option<&Value>,
+    upgrade: &Value,
+    options: &Options,
+) -> anyhow::Result<()> {
+    let requested = api::decode::<UpgradeReleases>(upgrade)?.spec;
+    let version = &requested.version;
+    let digests = target::list_digests(&requested).into_iter().map(str::to_owned);
+    let mut warnings = WarningPrinter::new(digests.collect());
+    let machines = list_machines(api)?;
+    warnings.print_new(&machines);
+    let repeated =
+        current.filter(|current| !options.file.is_empty() && current["spec"] == upgrade["spec"]);
+    let repeated: Option<ClusterUpgrade> = repeated.map(podium_types::from_value).transpose()?;
+    let generation =
+        match repeated.and_then(|upgrade| find_generation_to_follow(&upgrade, &machines)) {
+            Some(generation) => generation,
+            None => {
+                if !options.stage {
+                    super::plan::preview_upgrade(api, options.max_unavailable);
+                }
+                request::write(api, upgrade)?
+            }
+        };
     let summary = if options.no_wait {
         format!(
             "requested an upgrade to {version}; run `podium upgrade status` to see its progress"
         )
     } else {
-        progress::during("upgrading the machines", || follow(&api, generation))?
+        progress::during("upgrading the machines", || follow(api, generation, &mut warnings))?
     };
     let result = json!({"version": version, "staged": options.stage, "done": !options.no_wait});
     output::print_result(&result, summary)
+}
+
+/// Returns the generation of an upgrade that is requested again, unless it needs a retry. A new generation would forget
+/// the previous image once no machine runs it.
+fn find_generation_to_follow(upgrade: &ClusterUpgrade, machines: &[Machine]) -> Option<i64> {
+    let has_failed = upgrade.status.as_ref().is_some_and(|status| status.failed.is_some());
+    let is_stuck = |machine: &Machine| {
+        let os = &machine.status.os;
+        ["Refused", "FellBack"].contains(&os.phase.as_str()) || !os.message.is_empty()
+    };
+    upgrade.metadata.generation.filter(|_| !has_failed && !machines.iter().any(is_stuck))
+}
+
+fn parse_loss(name: &str) -> Result<String, &'static str> {
+    LossKind::split(name).map(|_| name.to_owned()).ok_or(LossKind::NAME_RULE)
 }
 
 /// Structured output has the objects' own fields, so this takes the Machines both as JSON and decoded.
@@ -192,12 +226,24 @@ fn build_request(
     let mut upgrade = current.unwrap_or_else(|| {
         json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"}})
     });
+    let recorded = api::decode::<UpgradeReleases>(&upgrade)?.spec;
+    let mut accepted_losses = BTreeSet::from_iter(&recorded.accepted_losses);
     if let Some(releases) = releases {
         target::set(&mut upgrade["spec"], &releases);
         let digests: Vec<&str> =
             releases.values().map(|release| release.image.digest.as_str()).collect();
+        if digests != target::list_digests(&recorded) {
+            accepted_losses.clear();
+        }
         let rollback_to = if options.back { digests.join(",") } else { String::new() };
         upgrade["metadata"]["annotations"][ROLLBACK_TO] = json!(rollback_to);
+    }
+    accepted_losses.extend(&options.accept_loss);
+    // An API server of version 0.4.0 does not know the field, so an empty list is left out.
+    if !accepted_losses.is_empty() {
+        upgrade["spec"]["acceptedLosses"] = json!(accepted_losses);
+    } else if let Some(spec) = upgrade["spec"].as_object_mut() {
+        spec.remove("acceptedLosses");
     }
     upgrade["spec"]["apply"] = json!(!options.stage);
     if let Some(max_unavailable) = options.max_unavailable {
@@ -209,112 +255,11 @@ fn build_request(
     Ok(upgrade)
 }
 
-/// Uploads one file for each architecture, after checking that none is missing.
-fn upload_all(
-    api: &Api,
-    files: &[PathBuf],
-    fleet: &ByArchitecture<Vec<Machine>>,
-) -> anyhow::Result<ByArchitecture<Release>> {
-    let mut releases = ByArchitecture::new();
-    for (architecture, file) in target::assign_files(files, fleet)? {
-        let release = provide_image(api, file, &fleet[&architecture], fleet.len() > 1)?;
-        releases.insert(architecture, release);
-    }
-    Ok(releases)
-}
-
-/// Makes an OS image file available in the cluster, and returns its release. It uploads the file to one of `machines`,
-/// which verifies it and reports its version. If the cluster has several architectures (`is_mixed`) and one of
-/// `machines` already runs the image, nothing is uploaded.
-fn provide_image(
-    api: &Api,
-    file: &Path,
-    machines: &[Machine],
-    is_mixed: bool,
-) -> anyhow::Result<Release> {
-    let digest = format!("sha256:{}", progress::during("reading the image", || checksum(file))?);
-    let signature = read_signature(file)?;
-    let leader = find_leader(api).unwrap_or_default();
-    let mut running = machines.iter().map(|machine| &machine.status.os.running);
-    let version = match running.find(|slot| slot.digest == digest) {
-        Some(slot) if is_mixed => slot.version.clone(),
-        _ => {
-            let name = file.display();
-            let machine = choose_receiver(machines, &leader).with_context(|| {
-                format!("no machine is ready to receive {name}; see `podium status`")
-            })?;
-            let version = progress::during(&format!("{machine} is receiving {name}"), || {
-                upload(api, &machine, file, &digest, signature.as_deref())?;
-                wait_for_version(api, &machine, &digest)
-            })?;
-            progress::note(format!("{machine} has {version}"));
-            version
-        }
-    };
-    Ok(Release { version, image: Image::new(&digest, signature.as_ref()) })
-}
-
-/// Reads `FILE.sig`, if it exists.
-fn read_signature(file: &Path) -> anyhow::Result<Option<String>> {
-    let mut path = file.as_os_str().to_owned();
-    path.push(".sig");
-    match std::fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(text.trim().to_owned())),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).context(PathBuf::from(path).display().to_string()),
-    }
-}
-
-/// Chooses the upload target with the least impact: a worker, or else a follower.
-fn choose_receiver(machines: &[Machine], leader: &str) -> Option<String> {
-    let ready = machines.iter().filter(|machine| machine.is_ready());
-    let receiver = ready
-        .min_by_key(|machine| (machine.name() == leader, machine.is_voter(), machine.name()))?;
-    Some(receiver.name().to_owned())
-}
-
-/// Sends an image file to a machine, which verifies it.
-fn upload(
-    api: &Api,
-    machine: &str,
-    file: &Path,
-    digest: &str,
-    signature: Option<&str>,
-) -> anyhow::Result<()> {
-    let image = File::open(file).with_context(|| file.display().to_string())?;
-    let signature =
-        signature.map(|signature| format!("&signature={}", escaped(signature))).unwrap_or_default();
-    let path = format!("{MACHINES}/{machine}/image?digest={digest}{signature}");
-    let response = api.upload(&path, &image, IMAGE_TIMEOUT)?;
-    check_upload_response(machine, &response)
-}
-
-/// Checks the upload response. A rejection lists one reason per line.
-fn check_upload_response(machine: &str, response: &HttpResponse) -> anyhow::Result<()> {
-    // A body that is not a Status has no causes, and the HTTP code decides.
-    let rejection = serde_json::from_slice(&response.body).unwrap_or_default();
-    let causes = api::decode::<Rejection>(&rejection).unwrap_or_default().details.causes;
-    if response.status != 422 || causes.is_empty() {
-        return api::text(response).map(drop);
-    }
-    let format_cause = |cause: &Cause| format!("\n  {}: {}", cause.reason, cause.message);
-    bail!("{machine} rejected the image{}", causes.iter().map(format_cause).collect::<String>())
-}
-
-/// Waits until the machine reports the uploaded image's version.
-fn wait_for_version(api: &Api, machine: &str, digest: &str) -> anyhow::Result<String> {
-    let version = progress::until(IMAGE_TIMEOUT, POLL_INTERVAL, || {
-        let Machine { status, .. } = api.read_as(&format!("{MACHINES}/{machine}"))?;
-        Ok(status.os.find_slot(digest).map(|slot| slot.version.clone()))
-    })?;
-    let timeout_message =
-        format!("timed out waiting for {machine} to report the image; see `podium logs {machine}`");
-    version.ok_or_else(|| ExitReason::Late.because(timeout_message))
-}
-
-/// Prints the progress of the ClusterUpgrade until this `generation` has finished, and returns the summary.
-fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
+/// Prints the progress of the ClusterUpgrade until this `generation` has finished, and returns the summary. Fails
+/// early if a machine refuses the image for a reason that lasts.
+fn follow(api: &Api, generation: i64, warnings: &mut WarningPrinter) -> anyhow::Result<String> {
     let mut printed_lines = Vec::new();
+    let mut is_machine_list_stale = true;
     let mut last_response = Instant::now();
     let outcome = progress::until(Duration::MAX, POLL_INTERVAL, || match read(api) {
         Ok(Some(object)) => {
@@ -327,7 +272,16 @@ fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
             }
             let lines = describe_progress(&upgrade);
             lines.iter().filter(|line| !printed_lines.contains(*line)).for_each(progress::note);
+            // A machine's status changes the progress. If the API is unavailable, the next poll reads it.
+            is_machine_list_stale |= lines != printed_lines;
             printed_lines = lines;
+            if is_machine_list_stale && let Ok(machines) = list_machines(api) {
+                is_machine_list_stale = false;
+                warnings.print_new(&machines);
+                if let Some(refusal) = findings::find_lasting_refusal(&machines, generation) {
+                    bail!(refusal);
+                }
+            }
             find_outcome(&upgrade, generation).transpose()
         }
         Ok(None) => bail!("the ClusterUpgrade was deleted"),
@@ -338,11 +292,27 @@ fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
     outcome.context("the upgrade has not finished")
 }
 
+/// Returns names for the requested and the previous release: their versions, and between builds of one version also
+/// the digests that `podium version` shows.
+fn name_releases(upgrade: &ClusterUpgrade) -> [String; 2] {
+    let spec = &upgrade.spec;
+    let before = upgrade.status.as_ref().and_then(|status| status.before.clone());
+    let before = before.unwrap_or_default();
+    if before.version != spec.version {
+        return [spec.version.clone(), before.version];
+    }
+    let name = |digest: &str, fallback: &str| match digest.get(..SHORT_DIGEST_BYTES) {
+        Some(short) if spec.architectures.is_empty() => format!("{} ({short})", spec.version),
+        Some(_) | None => format!("the {fallback} build of {}", spec.version),
+    };
+    [name(&spec.image.digest, "requested"), name(&before.image.digest, "previous")]
+}
+
 /// Describes the number of updated machines and the pending steps.
 fn describe_progress(upgrade: &ClusterUpgrade) -> Vec<String> {
     let status = upgrade.status.clone().unwrap_or_default();
-    let summary =
-        format!("{} of {} machines run {}", status.updated, status.machines, upgrade.spec.version);
+    let [requested, _] = name_releases(upgrade);
+    let summary = format!("{} of {} machines run {requested}", status.updated, status.machines);
     // The first status of an upgrade has not counted the machines yet.
     (status.machines > 0).then_some(summary).into_iter().chain(status.waits_for).collect()
 }
@@ -359,10 +329,9 @@ fn find_outcome(upgrade: &ClusterUpgrade, generation: i64) -> Option<anyhow::Res
     if status.observed_generation < generation || !has_condition("Progressing", "False") {
         return None;
     }
-    let version = &upgrade.spec.version;
+    let [version, previous] = name_releases(upgrade);
     if has_condition("Failed", "True") {
         let failure = status.failed.clone().unwrap_or_default();
-        let previous = status.before.as_ref().map_or("", |release| &release.version);
         return Some(Err(anyhow::anyhow!(
             "{version} did not work on {} ({}); all machines run {previous} again",
             failure.machine,
@@ -410,23 +379,12 @@ fn format_status(upgrade: Option<&ClusterUpgrade>, machines: &[Machine]) -> Stri
 mod tests {
     use super::*;
 
-    fn machine(name: &str, votes: bool, ready: &str, os: Value) -> Machine {
+    pub(super) fn machine(name: &str, votes: bool, ready: &str, os: Value) -> Machine {
         let machine = json!({"metadata": {"name": name}, "status": {
             "voter": votes, "version": "0.1.0", "os": os,
             "conditions": [{"type": "Ready", "status": ready}],
         }});
         api::decode(&machine).unwrap()
-    }
-
-    #[test]
-    fn upload_prefers_worker_then_follower() {
-        let mut machines = vec![machine("n1", true, "True", Value::Null)];
-        assert_eq!(choose_receiver(&machines, "n1").as_deref(), Some("n1"), "there is no other");
-        machines.push(machine("n2", true, "True", Value::Null));
-        assert_eq!(choose_receiver(&machines, "n1").as_deref(), Some("n2"));
-        machines.push(machine("n3", false, "Unknown", Value::Null));
-        machines.push(machine("n4", false, "True", Value::Null));
-        assert_eq!(choose_receiver(&machines, "n1").as_deref(), Some("n4"));
     }
 
     fn upgrade(progressing: &str, failed: Value) -> ClusterUpgrade {
@@ -468,6 +426,36 @@ n3       0.1.0
     }
 
     #[test]
+    fn builds_of_one_version_are_named_by_their_digests() {
+        let mut failed = upgrade("False", json!({"machine": "n2", "reason": "the API is silent"}));
+        failed.spec.version = "0.1.0".to_owned();
+        failed.spec.image.digest = format!("sha256:{}", "a".repeat(64));
+        let before = failed.status.as_mut().unwrap().before.as_mut().unwrap();
+        before.image.digest = format!("sha256:{}", "b".repeat(64));
+        assert_eq!(
+            describe_progress(&failed)[0],
+            "1 of 3 machines run 0.1.0 (sha256:aaaaaaaaaaaa)"
+        );
+        let error = find_outcome(&failed, 3).unwrap().unwrap_err().to_string();
+        assert!(error.ends_with("all machines run 0.1.0 (sha256:bbbbbbbbbbbb) again"), "{error}");
+    }
+
+    #[test]
+    fn repeated_request_is_followed_unless_it_needs_a_retry() {
+        let find = |failed: Value, phase: &str| {
+            let mut upgrade = upgrade("True", failed);
+            upgrade.metadata.generation = Some(3);
+            find_generation_to_follow(
+                &upgrade,
+                &[machine("n1", true, "True", json!({"phase": phase}))],
+            )
+        };
+        assert_eq!(find(Value::Null, "Trying"), Some(3));
+        assert_eq!(find(Value::Null, "FellBack"), None);
+        assert_eq!(find(json!({"machine": "n1"}), "Running"), None);
+    }
+
+    #[test]
     fn upgrade_result_requires_matching_generation() {
         let told = |object: &ClusterUpgrade, generation| {
             let end = find_outcome(object, generation)?;
@@ -480,17 +468,5 @@ n3       0.1.0
         let failed = upgrade("False", json!({"machine": "n2", "reason": "the API is silent"}));
         let line = "0.2.0 did not work on n2 (the API is silent); all machines run 0.1.0 again";
         assert_eq!(told(&failed, 3).as_deref(), Some(line));
-    }
-
-    #[test]
-    fn image_rejection_lists_one_reason_per_line() {
-        let cause =
-            json!({"reason": "firmware", "message": "none; podium down, then podium up --uefi"});
-        let body = json!({"details": {"causes": [cause]}}).to_string().into_bytes();
-        let refused =
-            check_upload_response("n1", &HttpResponse { status: 422, body }).expect_err("refused");
-        let expected =
-            "n1 rejected the image\n  firmware: none; podium down, then podium up --uefi";
-        assert_eq!(refused.to_string(), expected);
     }
 }

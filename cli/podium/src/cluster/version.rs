@@ -12,7 +12,7 @@ use crate::output;
 
 const CLIENT: &str = env!("CARGO_PKG_VERSION");
 /// `sha256:` and twelve digits, as container tools abbreviate digests.
-const SHORT_DIGEST_BYTES: usize = 19;
+pub(super) const SHORT_DIGEST_BYTES: usize = 19;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {

@@ -84,11 +84,25 @@ fn upgrade_uploads_or_references_image() {
     world.write("work/new.efi.sig", "a+b/=\n");
     world
         .run("upgrade new.efi")
-        .fails(1, "n1 rejected the image\n  image: 600000 bytes, Some(\"a+b/=\")");
+        .fails(1, "n1 rejected the image\n  image: 600000 bytes, Some(\"a+b/=\"), []");
+    world.run("upgrade new.efi --accept-loss tcp_bbr").fails(2, "must be module/NAME");
+    world.run("upgrade --accept-loss module/a").fails(2, "--accept-loss needs an image");
     let url =
         format!("--url https://example.com/podium-0.2.0.efi --digest sha256:{}", "0".repeat(64));
     assert_eq!(world.json(&format!("upgrade {url} --no-wait"))["done"], false);
     assert_eq!(world.json("upgrade")["upgrade"]["spec"]["version"], "0.2.0");
+
+    // Accepted losses last as long as their image is the requested one.
+    let accepted_after = |arguments: &str| {
+        world.json(&format!("upgrade {arguments} --no-wait"));
+        world.json("upgrade")["upgrade"]["spec"]["acceptedLosses"].clone()
+    };
+    assert_eq!(
+        accepted_after(&format!("{url} --stage --accept-loss module/a")),
+        json!(["module/a"])
+    );
+    assert_eq!(accepted_after("--activate --accept-loss phase/b"), json!(["module/a", "phase/b"]));
+    assert_eq!(accepted_after(&url.replace("sha256:0", "sha256:1")), json!(null));
 }
 
 #[test]

@@ -1,9 +1,9 @@
 //! A Machine, as commands read it.
 
-use podium_types::StoreKey;
 use podium_types::kinds::podium::allotment::DiskCapacity;
 use podium_types::kinds::podium::machine::PendingMachine;
 use podium_types::version_gate::Version;
+use podium_types::{OsRefusal, StoreKey};
 use serde::Deserialize;
 
 use super::{Conditions, Metadata};
@@ -57,12 +57,17 @@ pub(crate) struct Address {
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(crate) struct OsStatus {
     pub(crate) running: BootSlot,
     pub(crate) other: BootSlot,
     pub(crate) phase: String,
     pub(crate) message: String,
+    pub(crate) generation: i64,
+    pub(crate) refusals: Vec<OsRefusal>,
+    /// This field and `warnings` are stale unless [`Machine::has_build_record`].
+    pub(crate) build_options: Vec<String>,
+    pub(crate) warnings: Vec<String>,
 }
 
 /// The OS image in one of the two boot slots. The fields of an empty slot are empty.
@@ -88,6 +93,16 @@ impl Machine {
 
     pub(crate) fn is_shutting_down(&self) -> bool {
         self.status.shutting_down && Version::has_shutdown_and_key_status(&self.status.version)
+    }
+
+    /// Whether the machine's version records its build options, and checks an upgrade for losses.
+    pub(crate) fn has_build_record(&self) -> bool {
+        Version::has_build_record(&self.status.version)
+    }
+
+    /// Whether the machine runs Debian's full kernel, which only images for bare metal have.
+    pub(crate) fn has_metal_kernel(&self) -> bool {
+        !self.status.kernel.is_empty() && !self.status.kernel.contains("-cloud-")
     }
 
     /// Whether the machine itself reports that it is ready. Its Node shows whether the cluster hears from it.

@@ -1,18 +1,17 @@
 //! The images that `podium upgrade` requests: one for each CPU architecture in the cluster.
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use podium_client::exit::ExitReason;
-use podium_init::os_image::{HEAD_BYTES, Manifest};
+use podium_init::os_image::Manifest;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::super::objects::{Machine, Metadata};
 use super::{Options, ROLLBACK_TO};
+use crate::image::read_head;
 
 /// The releases that a ClusterUpgrade requests and records.
 #[derive(Default, Deserialize)]
@@ -24,11 +23,12 @@ pub(super) struct UpgradeReleases {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(super) struct RequestedReleases {
     pub(super) version: String,
     image: Image,
     architectures: ByArchitecture<Release>,
+    pub(super) accepted_losses: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -120,11 +120,7 @@ pub(super) fn assign_files<'a>(
     let mut first_image = None;
     for file in files {
         let name = file.display();
-        let mut head = Vec::new();
-        File::open(file)
-            .and_then(|image| image.take(HEAD_BYTES as u64).read_to_end(&mut head))
-            .with_context(|| name.to_string())?;
-        let manifest = Manifest::read(&head);
+        let manifest = Manifest::read(&read_head(file).with_context(|| name.to_string())?);
         if manifest.is_err() && files.len() == 1 && fleet.len() == 1 {
             // The machine gives the reason and the remedy.
             offered.push((None, file.as_path()));
@@ -187,7 +183,7 @@ fn extract_version(name: &str) -> Option<String> {
 }
 
 /// Lists the digests that a ClusterUpgrade's spec requests.
-fn list_digests(spec: &RequestedReleases) -> Vec<&str> {
+pub(super) fn list_digests(spec: &RequestedReleases) -> Vec<&str> {
     let images = spec.architectures.values().map(|release| &release.image).chain([&spec.image]);
     images.map(|image| image.digest.as_str()).filter(|digest| !digest.is_empty()).collect()
 }
