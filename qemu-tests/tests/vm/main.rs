@@ -47,6 +47,7 @@ mod smoke;
 mod suites;
 mod traffic;
 mod undelete;
+mod upgrade_losses;
 mod upgrade_validation;
 mod volume_repair;
 mod volumes;
