@@ -112,6 +112,7 @@ pub(super) fn forget_empty_state(disk: &mut Disk) {
 fn describe_unusable() -> Vec<String> {
     let unusable = hardware::drives().into_iter().filter(|drive| !drive.is_fixed);
     let unusable = unusable.filter(|drive| !media::is_medium_at(&drive.path));
-    let unusable = unusable.map(|drive| format!("{drive} is not used, because it is removable or read-only"));
+    let unusable =
+        unusable.map(|drive| format!("{drive} is not used, because it is removable or read-only"));
     unusable.chain(hardware::list_hidden_disks()).collect()
 }

@@ -27,6 +27,8 @@ const EXEMPT_TYPES: &[&str] = &[
     "key, stage",
     "signer, others",
     "keys",
+    // One line of a text format; `os-manifest` has a sample.
+    "options, parameters, runtimes, firmware",
     // A record in memory-backed storage, which ends with the boot.
     "id, layers",
     // Not part of any record or message.
@@ -50,6 +52,12 @@ const EXEMPT_TYPES: &[&str] = &[
     "network, pins, hostname, time_servers, seed, cluster, is_another",
     "Network, Time, Warning",
     "Loaded, Failed, Done",
+    "title, state, is_settled, explanation, next_command, details, menu, refusal",
+    "nics, erase, can_stay",
+    "name, mac, has_cable",
+    "disk, description, scope",
+    "SetAddress, Erase, Reboot, Stay",
+    "mac, vlan, address, gateway, nameserver",
     "Early, Data, Late, Esp, Guard, SoftGuard, Variables, Medium, Encryption",
     // Messages to and from the download and unpack processes, which run the same executable.
     "layer_download_bytes, layer_bytes, ratio, ratio_from_bytes, layer_entries, free_percent",
