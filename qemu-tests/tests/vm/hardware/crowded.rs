@@ -4,12 +4,13 @@
 use anyhow::ensure;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::Firmware;
-use podium_local_cluster::vm::{Bus, VirtualHardware};
+use podium_local_cluster::vm::{BootOrder, Bus, VirtualHardware};
 use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, podium, project};
 use serde_json::json;
 
 use super::{run_on_host, start_host_pod};
 
+const IMAGE: &str = ".podium/crowded-image";
 /// A vmxnet3 NIC has a queue for each CPU in each direction, and an AHCI controller has six ports.
 const EXTRA_DEVICES: &[&str] = &[
     "vmxnet3,romfile=",
@@ -21,6 +22,27 @@ const EXTRA_DEVICES: &[&str] = &[
     "ahci",
     "ahci",
 ];
+
+fn install_to_card(rig: &mut Rig) -> anyhow::Result<()> {
+    let iso = rig.cluster.layout().cluster().join("podium.iso");
+    let [file, image] = [&iso, &project().join(IMAGE)].map(|path| path.display().to_string());
+    podium(&["image", "iso", &file, "--image", &image])?;
+    let machine = rig.cluster.machine(0);
+    machine.empty_disk()?;
+    machine.hardware.medium = Some((iso, Bus::Sata));
+    machine.hardware.boot_order = BootOrder::MediumFirst;
+    rig.cluster.power_on()?;
+    rig.wait_for_line(0, &["rebooting: installed to /dev/mmcblk0"])?;
+
+    // A BIOS reads an emulated card slowly.
+    let machine = rig.cluster.machine(0);
+    machine.cut_power()?;
+    machine.hardware.medium = None;
+    machine.change_firmware(Firmware::Direct)?;
+    rig.cluster.power_on()?;
+    rig.wait_for_line(0, &["] state ", "on /dev/mmcblk0p2"])?;
+    rig.wait_ready()
+}
 
 fn check_no_event_was_dropped(rig: &mut Rig) -> anyhow::Result<()> {
     // PID 1's socket has the protocol NETLINK_KOBJECT_UEVENT and the port 1. The ninth column is `Drops`.
@@ -50,14 +72,13 @@ fn boot_from_removable_stick(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 #[test]
-fn crowded_machine_finds_all_its_devices() -> anyhow::Result<()> {
-    let image = project().join(".podium/crowded-image");
+fn crowded_machine_installs_and_finds_all_its_devices() -> anyhow::Result<()> {
+    let image = project().join(IMAGE);
     let out = image.display().to_string();
     podium(&["image", "build", "--fast", "--allow-newer", "--hardware", "metal", "--out", &out])?;
     let offloads = json!([{"match": {"driver": "vmxnet3"}, "disable": ["tso", "gro"]}]);
     let mut rig = Rig::prepare(&ClusterOptions {
         image,
-        // Puts the disk image on the card.
         firmware: Firmware::Bios,
         processors: 2,
         memory_mebibytes: 1024,
@@ -73,12 +94,8 @@ fn crowded_machine_finds_all_its_devices() -> anyhow::Result<()> {
         )?),
         ..blank("vm-crowded")?
     })?;
-    // A BIOS reads an emulated card slowly.
-    rig.cluster.machine(0).change_firmware(Firmware::Direct)?;
-    rig.cluster.power_on()?;
-    rig.wait_for_line(0, &["state", "made on /dev/mmcblk0p2"])?;
-    rig.wait_ready()?;
     rig.run(&[
+        ("the installer writes to the SD card", install_to_card),
         ("a pod is pulled through the USB NIC to the SD card", start_host_pod),
         ("no device event was dropped", check_no_event_was_dropped),
         ("the selected NICs have no offloads", check_offloads),

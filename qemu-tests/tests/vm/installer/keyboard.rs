@@ -76,7 +76,6 @@ fn set_up(rig: &mut Rig, computer: &Computer) -> anyhow::Result<()> {
     computer.run(&rig.wait_for_next_command(0, "kubeconfig")?)?;
     let nodes = computer.kubectl(rig, &["get", "nodes", "--no-headers"])?;
     ensure!(nodes.split_whitespace().nth(1) == Some("Ready"), "{nodes}");
-    rig.wait_for_line(0, &["version", "is blessed"])?;
     take_screenshot(rig, "ready")
 }
 
@@ -84,6 +83,7 @@ fn start_over(rig: &mut Rig) -> anyhow::Result<()> {
     let [first, second] = [Computer::new(rig, "first")?, Computer::new(rig, "second")?];
     rig.cluster.power_on()?;
     set_up(rig, &first)?;
+    rig.wait_for_line(0, &["version", "is blessed"])?;
     first.kubectl(rig, &["create", "secret", "generic", "old"])?;
 
     // Without the installer, the machine keeps its OS.
