@@ -5,13 +5,19 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use podium_init::hardware::has_removable_medium;
+
+/// The line by which a partition's `uevent` file identifies STATE.
+const STATE_PARTITION: &str = "PARTNAME=PODIUM-STATE";
+
 /// Returns the loaded or built-in modules that drive disks and interfaces, each with one device that needs it. Skips
-/// removable devices. `sys` is the sysfs root.
+/// removable disks without STATE. `sys` is the sysfs root.
 pub(crate) fn in_use(sys: &Path) -> BTreeMap<String, String> {
     let mut drivers = BTreeMap::new();
-    for (class, is_needed) in
-        [("block", is_fixed as fn(&Path) -> bool), ("net", has_carrier as fn(&Path) -> bool)]
-    {
+    for (class, is_needed) in [
+        ("block", is_fixed_or_has_state as fn(&Path) -> bool),
+        ("net", has_carrier as fn(&Path) -> bool),
+    ] {
         for entry in fs::read_dir(sys.join("class").join(class)).into_iter().flatten().flatten() {
             let directory = entry.path();
             let device = entry.file_name().to_string_lossy().into_owned();
@@ -32,8 +38,14 @@ fn has_contents(file: &Path, expected: &str) -> bool {
     fs::read_to_string(file).is_ok_and(|text| text.trim() == expected)
 }
 
-fn is_fixed(disk: &Path) -> bool {
-    has_contents(&disk.join("removable"), "0")
+fn is_fixed_or_has_state(disk: &Path) -> bool {
+    !has_removable_medium(disk) || has_state(disk)
+}
+
+fn has_state(disk: &Path) -> bool {
+    let entries = fs::read_dir(disk).into_iter().flatten().flatten();
+    let mut uevents = entries.filter_map(|it| fs::read_to_string(it.path().join("uevent")).ok());
+    uevents.any(|uevent| uevent.lines().any(|line| line == STATE_PARTITION))
 }
 
 fn has_carrier(link: &Path) -> bool {
@@ -94,6 +106,10 @@ mod tests {
         let found: Vec<_> =
             found.iter().map(|(driver, device)| (driver.as_str(), device.as_str())).collect();
         assert_eq!(found, [("e1000e", "eth0"), ("virtio_blk", "vda"), ("virtio_pci", "vda")]);
+
+        let state = make("class/block/sda/sda2").join("uevent");
+        fs::write(state, "PARTN=2\nPARTNAME=PODIUM-STATE\n").expect("written");
+        assert_eq!(in_use(sys)["usb_storage"], "sda", "the machine runs from the USB drive");
         assert!(in_use(&sys.join("nothing")).is_empty());
     }
 }
