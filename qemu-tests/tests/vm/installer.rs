@@ -307,8 +307,10 @@ fn machine_that_runs_from_its_installer_is_told_how_to_install() -> anyhow::Resu
         machine.rig.kubectl.run(&["get", "configmap", "kept"])?;
 
         let advice = machine.rig.until("the advice", |rig| {
-            let output =
-                rig.podium(&["why", "node/n1"]).unwrap_or_else(|error| format!("{error:#}"));
+            // The exit code is not 0 if there is a finding.
+            let mut why = Command::new(std::env::var_os("PODIUM").context("PODIUM is not set")?);
+            let output = why.args(rig.podium_arguments(&["why", "node/n1"])).output()?;
+            let output = String::from_utf8(output.stdout)?;
             Ok(output
                 .contains("not installed")
                 .then(|| output.split_whitespace().collect::<Vec<_>>().join(" ")))
