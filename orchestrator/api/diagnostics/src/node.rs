@@ -25,7 +25,7 @@ const BOOTS_WITHIN_SECONDS: i64 = 300;
 /// Maximum PodDisruptionBudgets per namespace that are matched against pods.
 const BUDGETS_MAX: usize = 64;
 /// The annotation of a node that an upgrade has cordoned.
-const CORDONED_BY: &str = "podium.dev/cordoned-by";
+pub(crate) const CORDONED_BY: &str = "podium.dev/cordoned-by";
 /// The reason in the Ready condition of a node that a quorum recovery has left out.
 const DECLARED_LOST: &str = "DeclaredLost";
 

@@ -14,6 +14,7 @@ use serde_json::Value;
 use super::PodView;
 use crate::Reason;
 use crate::namespace::NamespaceView;
+use crate::node::CORDONED_BY;
 use crate::objects::decode;
 use crate::objects::pod::{Container, NodeRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration};
 use crate::summary::{ObjectSummary, mentions};
@@ -263,6 +264,10 @@ fn explain_volume_node(pod: PodView<'_, '_>) -> Finding {
             format!("its PersistentVolume's nodeAffinity names node {name}, which does not exist"),
             "Add that node, or recreate the PersistentVolume for another one",
         ),
+        Some(node) if node.spec.unschedulable && is_being_upgraded(pod, &name) => Finding::waiting(
+            Reason::Upgrading,
+            format!("its volume is on node {name}, which is being upgraded"),
+        ),
         Some(node) if node.spec.unschedulable => Finding::new(
             Reason::Cordoned,
             format!("its volume is on node {name}, which is cordoned"),
@@ -292,6 +297,9 @@ fn explain_no_eligible_node(pod: PodView<'_, '_>, rejections: &[NodeRejection<'_
     let taint_findings = taints.filter_map(|(key, value)| {
         let Some(nodes) = &selected_nodes else { return Some(explain_taint(key, value, None)) };
         let node = nodes.iter().find(|node| node.taints.iter().any(|taint| taint == key))?;
+        if key == CORDONED && is_being_upgraded(pod, &node.name) {
+            return Some(Finding::waiting(Reason::Upgrading, "a matching node is being upgraded"));
+        }
         Some(explain_taint(key, value, context.has_cluster_access.then_some(node.name.as_str())))
     });
     if let Some(finding) = taint_findings.min_by_key(Finding::rank) {
@@ -307,6 +315,11 @@ fn explain_no_eligible_node(pod: PodView<'_, '_>, rejections: &[NodeRejection<'_
         "no node is eligible",
         "Check the nodes and the scheduler's extenders",
     )
+}
+
+/// Whether the cluster has cordoned the node, and will uncordon it.
+fn is_being_upgraded(pod: PodView<'_, '_>, node: &str) -> bool {
+    pod.view.node(node).is_some_and(|node| node.annotation(CORDONED_BY).is_some())
 }
 
 /// Describes a nodeSelector or nodeAffinity that matches no node.

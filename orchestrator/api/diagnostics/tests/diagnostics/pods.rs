@@ -222,6 +222,19 @@ fn probe_failure_during_warm_up_is_not_a_warning() {
 }
 
 #[test]
+fn pod_waits_for_a_node_that_an_upgrade_has_cordoned() {
+    let mut world = Fixture::with(unscheduled("1 node(s) were unschedulable"));
+    let spec = json!({"unschedulable": true});
+    world.node("n1", &spec, &[]);
+    says(&world.at("pod.a"), Reason::Cordoned, "are cordoned", "kubectl uncordon n1");
+
+    let metadata = json!({"annotations": {"podium.dev/cordoned-by": "upgrade"}});
+    world.put(resources::NODES, "n1", json!({"metadata": metadata, "spec": spec}));
+    let trouble = world.at("pod.a");
+    assert_eq!((trouble.reason, trouble.severity), (Reason::Upgrading, Severity::Waiting));
+}
+
+#[test]
 fn unschedulable_pod_diagnosis_names_the_constraint_that_fails_on_eligible_nodes() {
     let mut large = unscheduled("1 node(s) had untolerated taint {gpu: }, 2 Insufficient cpu");
     large["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "8"}});
