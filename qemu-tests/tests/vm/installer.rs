@@ -103,6 +103,8 @@ impl Machine {
     }
 
     fn erase_from_console(&mut self) -> anyhow::Result<()> {
+        // The console discards what was typed before it started.
+        self.rig.wait_for_line(0, &["Erase this machine and start over"])?;
         self.type_line("erase", "To erase, type sda.")?;
         self.type_line("sda", "/dev/sda is blank")
     }
