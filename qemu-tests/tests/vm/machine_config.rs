@@ -55,7 +55,8 @@ fn it_is_set_up(rig: &mut Rig) -> anyhow::Result<()> {
     refused(set_up("", &fingerprint), "there is more than one")?;
     set_up(FIRST, &fingerprint)?;
     rig.wait_ready()?;
-    rig.wait_for_line(0, &["role", "voter, ready"]).map(drop)
+    rig.wait_for_line(0, &["is ready: https"])?;
+    rig.wait_for_line(0, &["Cluster", "as a voter"]).map(drop)
 }
 
 fn has_the_better_config(rig: &mut Rig) -> anyhow::Result<()> {
@@ -134,5 +135,6 @@ fn disk_image_started_by_uefi_accepts_its_first_config() -> anyhow::Result<()> {
     let file = rig.config_with("")?;
     podium(&["machine", "setup", &address, "--fingerprint", &fingerprint, "--file", &file])?;
     rig.wait_ready()?;
-    rig.wait_for_line(0, &["role", "voter, ready"]).map(drop)
+    rig.wait_for_line(0, &["is ready: https"])?;
+    rig.wait_for_line(0, &["Cluster", "as a voter"]).map(drop)
 }
