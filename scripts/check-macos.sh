@@ -17,4 +17,5 @@ ring=ring_core_$(cargo pkgid --locked ring | sed 's/.*@//; s/\./_/g')_
 for library in "$ring" lzma zstd; do
     set -- "$@" --config "target.$target.$library.rustc-link-lib=[]"
 done
-exec cargo check --locked -p podium --target $target "$@"
+# That of blake3 has no such name, but compiles no C with the feature `pure`.
+exec cargo check --locked -p podium --features blake3/pure --target $target "$@"

@@ -49,6 +49,7 @@ pub mod native {
 
     #[rustfmt::skip]
     impl Network {
+        pub(crate) fn namespace_path(&self) -> PathBuf { match self.never {} }
         pub(crate) fn start_relay(&self, _: impl Iterator) -> Result<()> { match self.never {} }
         pub(crate) fn set_through_switch(&self, _: u16, _: bool) -> Result<()> { match self.never {} }
     }
