@@ -76,7 +76,8 @@ impl LossKind {
     #[must_use]
     pub fn split(name: &str) -> Option<(Self, &str)> {
         let mut kinds = Self::ALL.into_iter();
-        let (kind, subject) = kinds.find_map(|kind| Some((kind, name.strip_prefix(kind.prefix())?)))?;
+        let (kind, subject) =
+            kinds.find_map(|kind| Some((kind, name.strip_prefix(kind.prefix())?)))?;
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         (!subject.is_empty() && subject.bytes().all(is_allowed)).then_some((kind, subject))
     }
