@@ -10,10 +10,12 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
+use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 use podium_types::object;
 use serde_json::{Value, json};
 
 use super::objects::MACHINES;
+use super::volumes::VOLUMES;
 use crate::confirm::Confirmation;
 use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
@@ -70,8 +72,10 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let lost = options.lost.join(", ");
     options.confirmation.warn(&[
         format!("writes that only {lost} received are lost for ever"),
+        format!("the pods of {lost} are replaced"),
         format!(
-            "the pods of {lost} are replaced, and replicated volumes fail over to other machines"
+            "pods with replicated volumes restart, and a volume with a replica on {lost} stays closed until that \
+             machine returns or you choose another replica"
         ),
     ])?;
     let path = format!("{PATH}?{LOST_PARAMETER}={}", options.lost.join(","));
@@ -93,10 +97,37 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         ))
     })?;
     let seconds = started.elapsed().as_secs_f64();
+    // The recovery has succeeded even if this fails, and `podium why` reports the volumes too.
+    let volumes: Vec<ReplicatedVolume> = api.items_as(VOLUMES).unwrap_or_default();
     let summary = format!(
-        "The cluster accepts writes again after {seconds:.0} s. `podium why` shows what still waits for {lost}."
+        "The cluster accepts writes again after {seconds:.0} s. `podium why` shows what still waits for {lost}.{}",
+        describe_closed_volumes(&volumes, &options.lost)
     );
     output::print_result(&json!({"leader": survivor, "lost": options.lost}), summary)
+}
+
+/// Names the volumes that wait for one of the `lost` machines, each with the command that continues without it.
+fn describe_closed_volumes(volumes: &[ReplicatedVolume], lost: &[String]) -> String {
+    let mut commands = String::new();
+    for volume in volumes.iter().filter(|volume| volume.suspension().is_some()) {
+        let (on_lost, on_others): (Vec<&CopyOrder>, Vec<&CopyOrder>) =
+            volume.spec.members().partition(|copy| lost.contains(&copy.node_name));
+        let survivor = on_others.iter().find(|copy| volume.status.in_sync.contains(&copy.id));
+        if let Some(survivor) = survivor.filter(|_| !on_lost.is_empty()) {
+            let name = volume.metadata.name.as_deref().unwrap_or_default();
+            commands += &format!(
+                "\n    podium volume accept-loss {name} --keep {}    # {}",
+                survivor.node_name, volume.spec.claim
+            );
+        }
+    }
+    if commands.is_empty() {
+        return commands;
+    }
+    format!(
+        "\n\nThese volumes are closed, because a lost machine may have newer writes. They resume if it returns. To continue \
+         without those writes:\n{commands}"
+    )
 }
 
 /// Resolves diverged voter histories in favour of the voter `name`. If that voter has diverged, the quorum is recovered

@@ -17,4 +17,5 @@ pub mod netboot;
 pub mod node_name;
 mod promotion;
 pub mod quorum_recovery;
+pub mod recovered_volumes;
 pub mod startup;

@@ -27,6 +27,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::bootstrap::{Listing, NodeBootstrap};
+use crate::recovered_volumes;
 use crate::startup::RestartSender;
 
 /// Delay between responding to a recovery request and restarting. A client that misses the response asks the restarted
@@ -123,6 +124,9 @@ impl QuorumRecovery {
         if !discards_own_history && !keeps_own_history {
             check_lost(&survey, lost)?;
             check_stopped(&survey.missing, &self.bootstrap.list_running_members())?;
+            recovered_volumes::mark_recovery().map_err(|error| {
+                Status::service_unavailable(format!("cannot record the recovery: {error}"))
+            })?;
         }
         tracing::warn!(lost, "an administrator requested quorum recovery without the lost voters");
         let result = if discards_own_history {

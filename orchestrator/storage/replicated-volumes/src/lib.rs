@@ -40,7 +40,8 @@
 //! is stale and hung, and applies rule 5.
 //!
 //! **8. Store rollback.** A node saves the newest record that it has seen. If the store later returns an older one, all
-//! nodes close the volume until one replica is proven to be the newest, or is chosen.
+//! nodes close the volume until one replica is proven to be the newest, or is chosen. A quorum recovery starts
+//! the same procedure, because the only nodes that have seen a newer record may be down.
 //!
 //! The reconciler never acts on an older record than before. It reads the first one directly from the store, because
 //! the node's cache may predate a previous reconciler's actions. Otherwise its state may be lost at any time.

@@ -457,3 +457,40 @@ fn volume_keeps_its_newest_data_when_a_worker_returns() -> anyhow::Result<()> {
     assert_eq!(run_in(rig, "db", "cat /data/file")?.trim(), "newest");
     rig.wait_for_copies("data-db-0").map(drop)
 }
+
+/// A replica's machine fails first, so it does not learn that its replica is stale. It then survives a loss of quorum.
+#[test]
+fn stale_replica_is_not_opened_after_a_quorum_recovery() -> anyhow::Result<()> {
+    let rig = &mut Rig::boot(&ClusterOptions { machines: 3, ..blank("recovery-volumes")? })?;
+    rig.kubectl.run(&["cordon", "n3"])?;
+    for name in ["waits", "continues"] {
+        deploy(rig, name, "replicated")?;
+        run_in(rig, name, "echo old >/data/file; sync")?;
+        rig.wait_for_copies(&format!("data-{name}-0"))?;
+    }
+    rig.kubectl.run(&["cordon", "n1"])?;
+    rig.kubectl.run(&["delete", "pod", "waits-0", "continues-0"])?;
+    for name in ["waits", "continues"] {
+        run_in(rig, name, "true")?;
+        rig.wait_for_copies(&format!("data-{name}-0"))?;
+    }
+    rig.kubectl.run(&["uncordon", "n1"])?;
+    rig.cluster.machine(0).cut_power()?;
+    run_in(rig, "waits", "echo newest >/data/file; sync")?;
+    (1..3).try_for_each(|machine| rig.cluster.machine(machine).cut_power())?;
+    rig.cluster.machine(0).power_on()?;
+    let report = rig
+        .until("the recovery", |rig| recover_through(rig, 0, &["--lost", "n2,n3"]).map(Some))?;
+
+    let advice = report.lines().find_map(|line| line.strip_suffix("# default/data-continues-0"));
+    let words: Vec<&str> = advice.with_context(|| report.clone())?.split_whitespace().collect();
+    assert_eq!(words[..2], ["podium", "volume"]);
+    rig.podium_volumes(&[&words[2..], &["--yes"]].concat())?;
+    rig.kubectl.run(&["delete", "pods", "--all", "--force", "--grace-period=0"])?;
+    assert_eq!(run_in(rig, "continues", "cat /data/file")?.trim(), "old");
+    assert_ne!(rig.field("default", "pod/waits-0", ".status.phase")?, "Running");
+
+    rig.cluster.machine(1).power_on()?;
+    assert_eq!(run_in(rig, "waits", "cat /data/file")?.trim(), "newest");
+    Ok(())
+}

@@ -21,7 +21,7 @@ use podium_link::Cidr;
 use podium_membership::bootstrap::Listing;
 use podium_membership::join_server::{self, JoinServer};
 use podium_membership::startup::{Cluster, DiscoveryConfig};
-use podium_membership::{address_verification, join_client};
+use podium_membership::{address_verification, join_client, recovered_volumes};
 use podium_node_telemetry::metrics::voter::VoterMetrics;
 use podium_pki::ca::{CertificateAuthority, PublishedKeys, front_proxy};
 use podium_pki::node_credential::CredentialRenewer;
@@ -123,6 +123,9 @@ pub(super) async fn voter(
             .with_validator(Arc::new(crate::config_patches::PatchValidator))
             .with_webhook_client(https.clone())
             .with_leaders(cluster.bootstrap.clone());
+    recovered_volumes::suspend_after_recovery(&pipeline)
+        .await
+        .context("cannot complete the quorum recovery")?;
     let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();
     let in_cloud = config.cluster.external_cloud;

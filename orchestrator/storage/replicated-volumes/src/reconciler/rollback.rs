@@ -47,11 +47,17 @@ impl VolumeReconciler {
         let is_open_here = observed.open_volume.is_some();
         let is_exported = observed.export_name.is_some();
         if is_open_here {
-            self.self_fence("machines were rolled back, so the volume may lack writes");
+            self.self_fence("the cluster's state was rolled back, so the volume may lack writes");
         } else if is_exported {
             operations.disk.push(DiskOperation::Fence);
         }
         let saved_history = self.history()?;
+        // A machine that was reinstalled cannot confirm that its earlier replica had no newer writes.
+        let awaits_confirmation =
+            volume.suspension().is_some_and(|rollback| rollback.newest().is_none());
+        if awaits_confirmation && !saved_history.newer && observed.bytes.is_none() {
+            return None;
+        }
         let status_with_history = volume.report_history(saved_history);
         if status_with_history != volume.status {
             return Some(status_with_history);

@@ -1,5 +1,8 @@
 //! The store returns to an earlier revision while the replicas keep their data.
 
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::kinds::podium::replicated_volume::rollback::RollbackStatus;
+
 use super::scenarios::{flushes_within, runs_on, story, within};
 use crate::faults::Fault;
 use crate::simulation::{NAMES, Node, Simulation};
@@ -102,4 +105,60 @@ fn replica_that_the_store_has_forgotten_can_be_chosen() {
         within(world, 30_000, runs_on(2));
         assert!(!world.store.is_outdated);
     });
+}
+
+/// The survivor of a quorum recovery has the volume as it was at `revision`, and suspends it.
+fn recover_quorum(world: &mut Simulation, revision: u64) {
+    if revision < world.store.revision() {
+        world.roll_back_store(revision);
+    }
+    world.store.is_outdated = true;
+    let mut volume = ReplicatedVolume::clone(world.store.volume());
+    assert!(volume.needs_confirmation_after_recovery());
+    volume.status.rollback = Some(RollbackStatus::default());
+    world.write(volume);
+}
+
+#[test]
+fn stale_replica_waits_for_the_lost_machine_after_a_quorum_recovery() {
+    story(2, |world| {
+        let revision = world.store.revision();
+        fail_over(world);
+        world.harm(1, Fault::PowerCut, 120_000);
+        recover_quorum(world, revision);
+        world.placed = Some(0);
+        world.pass(90_000);
+        assert!(is_suspended(world) && !runs_on(0)(world));
+        let reason = world.store.volume().describe_suspension().unwrap();
+        assert!(reason.contains("no newer writes: n1."), "{reason}");
+        expect_recovery(world);
+    });
+}
+
+#[test]
+fn machine_without_its_replica_confirms_nothing_after_a_quorum_recovery() {
+    story(2, |world| {
+        let revision = world.store.revision();
+        fail_over(world);
+        world.harm(1, Fault::PowerCut, 50_000);
+        world.machines[1].file = None;
+        world.machines[1].history = None;
+        recover_quorum(world, revision);
+        world.placed = Some(0);
+        world.pass(120_000);
+        assert!(is_suspended(world) && !runs_on(0)(world));
+    });
+}
+
+#[test]
+fn volume_that_all_machines_confirm_resumes_without_a_full_resync() {
+    for copies in [2, 3] {
+        story(copies, |world| {
+            recover_quorum(world, world.store.revision());
+            within(world, 30_000, |world| !is_suspended(world));
+            let status = &world.store.volume().status;
+            assert!(status.copies.iter().all(|copy| copy.was_in_sync), "{status:?}");
+            expect_recovery(world);
+        });
+    }
 }

@@ -3,6 +3,9 @@
 //! Each node saves a [`ReplicaHistory`] on its own disk. A node whose history is newer than the stored object adds it
 //! to the status, which suspends the volume: all nodes close it and add their histories. The volume resumes from the
 //! replica that these prove to be the newest, or that an administrator chooses.
+//!
+//! A quorum recovery may roll the store back without any surviving node knowing. It therefore suspends a volume with no
+//! history at all, and the volume resumes unchanged once all its nodes have reported none that is newer.
 
 use std::collections::BTreeSet;
 
@@ -125,6 +128,35 @@ impl ReplicatedVolume {
         self.status.rollback.as_ref().filter(|rollback| !rollback.resolved && !self.spec.erase)
     }
 
+    /// Whether a quorum recovery must suspend the volume, because its status may name a stale replica as in sync.
+    #[must_use]
+    pub fn needs_confirmation_after_recovery(&self) -> bool {
+        self.suspension().is_none()
+            && self.spec.members().count() > 1
+            && !self.status.in_sync.is_empty()
+    }
+
+    /// The nodes with replicas that have not reported since the volume was suspended.
+    fn list_unreported(&self, rollback: &RollbackStatus) -> Vec<&str> {
+        let nodes = self.spec.members().map(|copy| copy.node_name.as_str());
+        nodes
+            .filter(|node| rollback.histories.iter().all(|history| history.node_name != *node))
+            .collect()
+    }
+
+    /// Whether all nodes of a suspended volume have confirmed that the store has lost nothing of it.
+    fn is_confirmed(&self) -> bool {
+        self.suspension().is_some_and(|rollback| {
+            rollback.newest().is_none() && self.list_unreported(rollback).is_empty()
+        })
+    }
+
+    /// The replica that an administrator has chosen during this suspension.
+    fn find_chosen_replica(&self) -> Option<CopyId> {
+        let choice = self.spec.accepted_loss?;
+        (choice == self.choose_replica(choice.copy)).then_some(choice.copy)
+    }
+
     /// The decision to resume a suspended volume from this replica. Its epoch is one that no decision before the
     /// suspension can have.
     #[must_use]
@@ -137,10 +169,11 @@ impl ReplicatedVolume {
     #[must_use]
     pub fn find_replica_to_resume(&self) -> Option<CopyId> {
         let rollback = self.suspension()?;
-        if let Some(choice) =
-            self.spec.accepted_loss.filter(|choice| *choice == self.choose_replica(choice.copy))
-        {
-            return Some(choice.copy).filter(|id| self.spec.is_member(*id));
+        if let Some(chosen) = self.find_chosen_replica() {
+            return self.spec.is_member(chosen).then_some(chosen);
+        }
+        if self.is_confirmed() {
+            return self.spec.members().map(|copy| copy.id).next();
         }
         let newest = rollback.newest()?;
         if !rollback.list_missing().is_empty() {
@@ -168,12 +201,15 @@ impl ReplicatedVolume {
     }
 
     /// Returns the status that resumes from a replica of this size. The others need a full resync, because their dirty
-    /// bits may belong to different histories.
+    /// bits may belong to different histories. A volume whose status all nodes have confirmed resumes unchanged.
     #[must_use]
     pub fn resume_from(&self, id: CopyId, bytes: u64) -> ReplicatedVolumeStatus {
         let mut next = self.status.clone();
         let rollback = next.rollback.get_or_insert_default();
         rollback.resolved = true;
+        if self.is_confirmed() && self.find_chosen_replica().is_none() {
+            return next;
+        }
         let epochs = rollback.histories.iter().map(|history| history.epoch);
         next.epoch = epochs.fold(self.choose_replica(id).epoch, u64::max).saturating_add(1);
         next.writer = Some(id);
@@ -201,12 +237,20 @@ impl ReplicatedVolume {
     #[must_use]
     pub fn describe_suspension(&self) -> Option<String> {
         let rollback = self.suspension()?;
-        let newest: Vec<&str> = rollback.newest()?.in_sync.iter().map(String::as_str).collect();
+        let name = self.metadata.name.as_deref().unwrap_or_default();
+        let Some(newest) = rollback.newest() else {
+            let unreported = self.list_unreported(rollback).join(", ");
+            return Some(format!(
+                "the cluster was recovered from a loss of quorum, and the volume resumes once these machines have confirmed that \
+                 they have no newer writes: {unreported}. If they are lost for ever, run `podium volume accept-loss {name} --keep \
+                 MACHINE`"
+            ));
+        };
+        let newest: Vec<&str> = newest.in_sync.iter().map(String::as_str).collect();
         let stored = self.spec.members().filter(|copy| self.status.in_sync.contains(&copy.id));
         let stored: Vec<&str> = stored.map(|copy| copy.node_name.as_str()).collect();
         let [newest, stored, missing] = [newest, stored, rollback.list_missing()]
             .map(|nodes| if nodes.is_empty() { "none".to_owned() } else { nodes.join(", ") });
-        let name = self.metadata.name.as_deref().unwrap_or_default();
         Some(format!(
             "machines were rolled back, and all replicas are kept until one is known to be the newest (last in sync before the \
              rollback: {newest}; in sync according to the cluster: {stored}; no report from: {missing}). To choose, run \
