@@ -111,7 +111,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
             (PlanRequest::Lose { machines, zone }, cluster.api(dir)?)
         }
         Command::Upgrade { max_unavailable, cluster } => {
-            (PlanRequest::Upgrade { max_unavailable }, cluster.api(dir)?)
+            (PlanRequest::Upgrade { max_unavailable, stop_in_place: None }, cluster.api(dir)?)
         }
         Command::Apply { filename, kustomize, namespace, cluster } => {
             let (flag, objects) = match kustomize {
@@ -168,8 +168,12 @@ fn list_namespaces(request: &PlanRequest) -> BTreeSet<&str> {
 }
 
 /// Prints the plan of an upgrade to stderr. The upgrade does not depend on it, so an error is only reported.
-pub(super) fn preview_upgrade(api: &Api, max_unavailable: Option<u16>) {
-    match fetch(api, &PlanRequest::Upgrade { max_unavailable }) {
+pub(super) fn preview_upgrade(
+    api: &Api,
+    max_unavailable: Option<u16>,
+    stop_in_place: Option<bool>,
+) {
+    match fetch(api, &PlanRequest::Upgrade { max_unavailable, stop_in_place }) {
         Ok(report) => progress::note(output::sanitize(&render(&report))),
         Err(error) => progress::note(format!("continuing without a plan: {error:#}")),
     }

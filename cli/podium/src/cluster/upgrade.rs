@@ -7,18 +7,19 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 use podium_client::exit::ExitReason;
 use podium_init::Architecture;
 use podium_types::ClusterUpgrade;
 use podium_types::kinds::podium::os::LossKind;
+use podium_types::problem::UpgradeWait;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, Machine, list_machines};
 use super::version::SHORT_DIGEST_BYTES;
 use crate::connect::{Api, ClusterArgs, api};
-use crate::{output, progress};
+use crate::{duration, output, progress};
 
 mod findings;
 mod request;
@@ -81,6 +82,12 @@ pub(crate) struct Options {
     /// Maximum number of machines down at once. Voters always reboot one at a time.
     #[arg(long, value_name = "COUNT")]
     max_unavailable: Option<u16>,
+    /// Let a pod that fits no other machine stop while its machine reboots, although its PodDisruptionBudget forbids that.
+    #[arg(long)]
+    stop_in_place: bool,
+    /// Stop waiting after this time. The upgrade continues.
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse, conflicts_with = "no_wait")]
+    timeout: Option<Duration>,
     /// Return without waiting for completion.
     #[arg(long)]
     no_wait: bool,
@@ -129,10 +136,13 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     } else if options.apply {
         None
     } else {
-        if !options.accept_loss.is_empty() {
-            return Err(
-                ExitReason::Usage.because("--accept-loss needs an image, --activate or --rollback")
-            );
+        let flags = [
+            ("--accept-loss", !options.accept_loss.is_empty()),
+            ("--stop-in-place", options.stop_in_place),
+        ];
+        if let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given) {
+            let message = format!("{flag} needs an image, --activate or --rollback");
+            return Err(ExitReason::Usage.because(message));
         }
         return print_status(current.as_ref(), &machine_objects, &machines);
     };
@@ -161,7 +171,11 @@ fn submit(
             Some(generation) => generation,
             None => {
                 if !options.stage {
-                    super::plan::preview_upgrade(api, options.max_unavailable);
+                    // An API server of version 0.4.0 refuses the field, so it is sent only for a change.
+                    let stops_in_place = |upgrade: &Value| upgrade["spec"]["stopInPlace"] == true;
+                    let is_changed = current.is_some_and(stops_in_place) != stops_in_place(upgrade);
+                    let setting = is_changed.then(|| stops_in_place(upgrade));
+                    super::plan::preview_upgrade(api, options.max_unavailable, setting);
                 }
                 request::write(api, upgrade)?
             }
@@ -171,7 +185,10 @@ fn submit(
             "requested an upgrade to {version}; run `podium upgrade status` to see its progress"
         )
     } else {
-        progress::during("upgrading the machines", || follow(api, generation, &mut warnings))?
+        let time_limit = options.timeout.unwrap_or(Duration::MAX);
+        progress::during("upgrading the machines", || {
+            follow(api, generation, time_limit, &mut warnings)
+        })?
     };
     let result = json!({"version": version, "staged": options.stage, "done": !options.no_wait});
     output::print_result(&result, summary)
@@ -228,12 +245,15 @@ fn build_request(
     });
     let recorded = api::decode::<UpgradeReleases>(&upgrade)?.spec;
     let mut accepted_losses = BTreeSet::from_iter(&recorded.accepted_losses);
+    let mut stops_in_place = upgrade["spec"]["stopInPlace"] == true;
     if let Some(releases) = releases {
         target::set(&mut upgrade["spec"], &releases);
         let digests: Vec<&str> =
             releases.values().map(|release| release.image.digest.as_str()).collect();
         if digests != target::list_digests(&recorded) {
             accepted_losses.clear();
+            // With a channel, it is the setting for automatic upgrades.
+            stops_in_place &= !upgrade["spec"]["channel"].is_null();
         }
         let rollback_to = if options.back { digests.join(",") } else { String::new() };
         upgrade["metadata"]["annotations"][ROLLBACK_TO] = json!(rollback_to);
@@ -244,6 +264,11 @@ fn build_request(
         upgrade["spec"]["acceptedLosses"] = json!(accepted_losses);
     } else if let Some(spec) = upgrade["spec"].as_object_mut() {
         spec.remove("acceptedLosses");
+    }
+    if stops_in_place || options.stop_in_place {
+        upgrade["spec"]["stopInPlace"] = json!(true);
+    } else if let Some(spec) = upgrade["spec"].as_object_mut() {
+        spec.remove("stopInPlace");
     }
     upgrade["spec"]["apply"] = json!(!options.stage);
     if let Some(max_unavailable) = options.max_unavailable {
@@ -257,11 +282,16 @@ fn build_request(
 
 /// Prints the progress of the ClusterUpgrade until this `generation` has finished, and returns the summary. Fails
 /// early if a machine refuses the image for a reason that lasts.
-fn follow(api: &Api, generation: i64, warnings: &mut WarningPrinter) -> anyhow::Result<String> {
+fn follow(
+    api: &Api,
+    generation: i64,
+    time_limit: Duration,
+    warnings: &mut WarningPrinter,
+) -> anyhow::Result<String> {
     let mut printed_lines = Vec::new();
     let mut is_machine_list_stale = true;
     let mut last_response = Instant::now();
-    let outcome = progress::until(Duration::MAX, POLL_INTERVAL, || match read(api) {
+    let outcome = progress::until(time_limit, POLL_INTERVAL, || match read(api) {
         Ok(Some(object)) => {
             last_response = Instant::now();
             let upgrade: ClusterUpgrade = podium_types::from_value(&object)?;
@@ -289,7 +319,12 @@ fn follow(api: &Api, generation: i64, warnings: &mut WarningPrinter) -> anyhow::
         Err(error) if last_response.elapsed() > OUTAGE_TIMEOUT => Err(error),
         Err(_) => Ok(None),
     })?;
-    outcome.context("the upgrade has not finished")
+    outcome.ok_or_else(|| {
+        ExitReason::Late.because(format!(
+            "timed out: {}. The upgrade continues; follow it with `podium upgrade status`",
+            printed_lines.join("; ")
+        ))
+    })
 }
 
 /// Returns names for the requested and the previous release: their versions, and between builds of one version also
@@ -313,8 +348,18 @@ fn describe_progress(upgrade: &ClusterUpgrade) -> Vec<String> {
     let status = upgrade.status.clone().unwrap_or_default();
     let [requested, _] = name_releases(upgrade);
     let summary = format!("{} of {} machines run {requested}", status.updated, status.machines);
+    let has_immovable_pod = status
+        .waits_for
+        .iter()
+        .any(|line| matches!(UpgradeWait::find(line), Some(UpgradeWait::Immovable { .. })));
+    let advice = (has_immovable_pod && !upgrade.spec.stop_in_place).then(|| {
+        "Unless an operator releases that pod, let it stop while its machine reboots: `podium upgrade --activate \
+         --stop-in-place`"
+            .to_owned()
+    });
     // The first status of an upgrade has not counted the machines yet.
-    (status.machines > 0).then_some(summary).into_iter().chain(status.waits_for).collect()
+    let summary = (status.machines > 0).then_some(summary);
+    summary.into_iter().chain(status.waits_for).chain(advice).collect()
 }
 
 /// Returns the summary or the failure of this generation of the upgrade, or `None` while it is in progress.

@@ -103,6 +103,18 @@ fn upgrade_uploads_or_references_image() {
     );
     assert_eq!(accepted_after("--activate --accept-loss phase/b"), json!(["module/a", "phase/b"]));
     assert_eq!(accepted_after(&url.replace("sha256:0", "sha256:1")), json!(null));
+
+    // So does the permission to stop pods in place.
+    let stops_after = |arguments: &str| {
+        world.json(&format!("upgrade {arguments} --no-wait"));
+        world.json("upgrade")["upgrade"]["spec"]["stopInPlace"].clone()
+    };
+    world.run("upgrade --stop-in-place").fails(2, "--stop-in-place needs an image");
+    assert_eq!(stops_after("--activate --stop-in-place"), json!(true));
+    assert_eq!(stops_after("--activate"), json!(true));
+    assert_eq!(stops_after(&url), json!(null));
+
+    world.run("upgrade --activate --timeout 1s").fails(7, "The upgrade continues");
 }
 
 #[test]

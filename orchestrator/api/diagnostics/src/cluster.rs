@@ -147,13 +147,13 @@ pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
     let updated_count = format!("{} of {} machines", status.updated, status.machines);
     if progressing.is_false() {
         let is_staged = spec.apply == Some(false);
-        let hint = if is_staged { "; `podium upgrade --apply` boots it" } else { "" };
+        let hint = if is_staged { "; `podium upgrade --activate` boots it" } else { "" };
         return subject.report_healthy_as(format!(
             "The upgrade has no pending steps: {updated_count} run {version}{hint}."
         ));
     }
-    let worst_wait =
-        status.waits_for.iter().map(|line| explain_wait(line)).min_by_key(Finding::rank);
+    let waits = status.waits_for.iter().map(|line| explain_wait(line, spec.stop_in_place));
+    let worst_wait = waits.min_by_key(Finding::rank);
     worst_wait
         .unwrap_or_else(|| Finding::waiting(Reason::Upgrading, "it is in progress"))
         .since(progressing.transition_time())
@@ -161,7 +161,7 @@ pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
 }
 
 /// Converts one entry of a ClusterUpgrade's `status.waitsFor` into a finding.
-fn explain_wait(line: &str) -> Finding {
+fn explain_wait(line: &str, stops_in_place: bool) -> Finding {
     let message = quote(line);
     match UpgradeWait::find(line) {
         Some(UpgradeWait::Refused { .. }) => Finding::new(
@@ -173,6 +173,15 @@ fn explain_wait(line: &str) -> Finding {
             Reason::UpgradeFailed,
             message,
             "Check the machine's log from that boot: `podium logs MACHINE --boot -1`",
+        ),
+        Some(UpgradeWait::Immovable { .. }) if stops_in_place => {
+            Finding::waiting(Reason::Upgrading, message)
+        }
+        Some(UpgradeWait::Immovable { .. }) => Finding::new(
+            Reason::DrainBlocked,
+            message,
+            "Unless an operator releases the pod, let it stop while its machine reboots: `podium upgrade --activate \
+             --stop-in-place`",
         ),
         Some(
             UpgradeWait::Budget { .. }

@@ -235,7 +235,8 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
             .since(ready.transition_time());
         troubles.push(finding.into_trouble(&subject, &format!("{subject} is not ready")));
     }
-    if let Some(finding) = blockers.get(name) {
+    // The upgrade has its own diagnosis, which knows whether the pod may stop in place.
+    if let Some(finding) = blockers.get(name).filter(|_| !is_upgrading) {
         troubles
             .push(finding.clone().into_trouble(&subject, &format!("{subject} cannot be drained")));
     } else if node.spec.unschedulable {

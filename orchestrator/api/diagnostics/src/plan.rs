@@ -46,7 +46,12 @@ pub enum PlanRequest {
         zone: Option<String>,
     },
     /// Runs a rolling OS upgrade of all machines.
-    Upgrade { max_unavailable: Option<u16> },
+    Upgrade {
+        max_unavailable: Option<u16>,
+        /// Overrides the ClusterUpgrade's setting.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        stop_in_place: Option<bool>,
+    },
     /// Applies objects in order. `namespace` is the default for namespaced objects.
     Apply { namespace: String, objects: Vec<Value> },
     /// Creates objects as `podium cluster import` does, and reports all their problems.

@@ -359,6 +359,7 @@ fn cluster_upgrade_spec() -> Value {
             "maxUnavailable": number("int32", "Maximum number of machines that may be unavailable at once. Voters are always upgraded one at a time. Default: 1."),
             "acceptedLosses": list(&json!({"type": "string"}), "What machines may lose although they use it: module/NAME, firmware/DRIVER, \
              runtime/HANDLER, parameter/NAME or phase/NAME."),
+            "stopInPlace": flag("Whether a pod that fits no other machine stops with its machine, although a PodDisruptionBudget forbids that."),
             "channel": own("OsChannel", "Release channel that the cluster checks for new versions automatically."),
         }),
     )
@@ -376,6 +377,7 @@ fn cluster_upgrade_status() -> Value {
             "machines": number("int32", "Total number of machines."),
             "updated": number("int32", "Number of machines that run the version and have passed boot assessment."),
             "waitsFor": list(&json!({"type": "string"}), "Blockers that the upgrade is waiting for."),
+            "blockedSince": {"type": "object", "additionalProperties": {"$ref": TIME}, "description": "Time since which a PodDisruptionBudget has blocked each machine's last drain."},
             "conditions": list(&json!({"$ref": CONDITION}), "Progressing, Done and Failed."),
         }),
     )

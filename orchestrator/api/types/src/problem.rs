@@ -163,6 +163,7 @@ template::messages! {
     pub enum UpgradeWait {
         Refused { machine, reasons } = "{machine} refuses it: {reasons}",
         FellBack { machine, detail } = "{machine} fell back from {detail}",
+        Immovable { budget, pod } = "disruption budget {budget} blocks eviction of {pod}, which fits no other machine",
         Budget { budget, pod } = "disruption budget {budget} blocks eviction of {pod}",
         BudgetInFirstRelease { budget, pod } = "disruption budget {budget} keeps {pod}",
         Budgets { pod } = "multiple disruption budgets block eviction of {pod}",

@@ -48,8 +48,10 @@ async fn suspend_volumes(pipeline: &Pipeline) -> Result<(), Status> {
     let view = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
     let prefix = ObjectKey::prefix(&RESOURCE, None);
     // No node can open a volume that does not decode.
-    let volumes: Vec<ReplicatedVolume> =
-        view.range(&prefix).filter_map(|record| serde_json::from_slice(&record.value).ok()).collect();
+    let volumes: Vec<ReplicatedVolume> = view
+        .range(&prefix)
+        .filter_map(|record| serde_json::from_slice(&record.value).ok())
+        .collect();
     for volume in volumes.into_iter().filter(ReplicatedVolume::needs_confirmation_after_recovery) {
         let step = Step::Patch {
             key: ObjectKey::new(RESOURCE, "", volume.metadata.name.unwrap_or_default()),

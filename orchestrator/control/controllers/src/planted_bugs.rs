@@ -20,8 +20,8 @@ podium_planted_bugs::define! {
     ElectWhoLags,
     /// An upgrade reboots a voter while another is down.
     TakeTwoVoters,
-    /// An upgrade cordons a machine whose pods cannot be evicted.
-    CordonWhileBlocked,
+    /// An upgrade reboots a machine whose pods cannot be evicted.
+    BootWhileBlocked,
     /// A version that has failed on one machine is tried on the next.
     GoOnAfterFallback,
     /// A machine stays cordoned after its upgrade.

@@ -142,6 +142,14 @@ pub(crate) fn feasible_nodes_ignoring_replicas<'a>(
     fitting.map(|node| candidates.nodes[node].node_info).collect()
 }
 
+/// Whether the replacement of a pod that runs on `own_node` could start on another node.
+pub(crate) fn fits_other_node<'a>(cache: &'a Cache, pod: &'a Pod, own_node: &str) -> bool {
+    let candidates = candidates::Candidates::new(cache);
+    let group = pod_group::PodGroup::new(&candidates, &pod.pod_class, &pod.spec);
+    let mut others = candidates.nodes.iter().filter(|node| *node.node_info.name != *own_node);
+    others.any(|node| group.fits_once_released(node))
+}
+
 /// Whether a change involves a pending pod, or alters a bound pod's resource usage or topology spread.
 fn pod_changed(change: &Change) -> bool {
     let placement = |pod: &Pod| {

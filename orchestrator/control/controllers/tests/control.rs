@@ -8,6 +8,7 @@ mod control {
     mod daemon_sets;
     mod devices;
     mod disruption;
+    mod drains;
     mod endpoints;
     mod fair_share;
     mod flow_schemas;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::findings::{Outage, describe};
 use crate::fork::Fork;
 use crate::nodes::PLANNED_VERSION;
-use crate::simulation::Simulation;
+use crate::simulation::{QUIET_PERIOD, Simulation};
 
 const REBOOT_SECONDS: u32 = 60;
 
@@ -153,6 +153,7 @@ pub(crate) fn reboot(simulation: &mut Simulation<'_>, machines: &[String]) -> Re
 pub(crate) fn upgrade(
     simulation: &mut Simulation<'_>,
     max_unavailable: Option<u16>,
+    stop_in_place: Option<bool>,
 ) -> Result<(), Status> {
     if max_unavailable == Some(0) {
         return Err(Status::bad_request("maxUnavailable: must be greater than 0"));
@@ -161,7 +162,8 @@ pub(crate) fn upgrade(
     let current = simulation.fork.get(&key);
     let limit =
         max_unavailable.map(i64::from).or(object::i64_at(&current, &["spec", "maxUnavailable"]));
-    let spec = build_upgrade_spec(simulation.driver.cache(), limit.unwrap_or(1));
+    let mut spec = build_upgrade_spec(simulation.driver.cache(), limit.unwrap_or(1));
+    spec["stopInPlace"] = json!(stop_in_place.unwrap_or(current["spec"]["stopInPlace"] == true));
     if current.is_null() {
         let object = json!({
             "apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": key.name}, "spec": spec,
@@ -174,7 +176,8 @@ pub(crate) fn upgrade(
                 json!(object::generation(&current).saturating_add(1));
         })?;
     }
-    simulation.converge(&mut |_| {})?;
+    // A blocked drain is retried for ever, so a long eviction delay must not extend the wait.
+    simulation.converge_within(QUIET_PERIOD, &mut |_| {})?;
     let upgrade = simulation.driver.cache().get::<ClusterUpgrade>(&key);
     let status = upgrade.and_then(|upgrade| upgrade.status.clone()).unwrap_or_default();
     if status.updated < status.machines {

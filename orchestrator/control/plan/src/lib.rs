@@ -126,8 +126,8 @@ impl<'a> Snapshot<'a> {
                 delete::run(&mut simulation, user, namespace, objects)?;
             }
             PlanRequest::Lose { .. } => actions::lose(&mut simulation, &lost)?,
-            PlanRequest::Upgrade { max_unavailable } => {
-                actions::upgrade(&mut simulation, *max_unavailable)?;
+            PlanRequest::Upgrade { max_unavailable, stop_in_place } => {
+                actions::upgrade(&mut simulation, *max_unavailable, *stop_in_place)?;
             }
             PlanRequest::Import { objects } => import::run(&mut simulation, user, objects)?,
             PlanRequest::Apply { namespace, objects } => {

@@ -31,7 +31,7 @@ use crate::nodes::SimulatedNodes;
 const FIRST_TICK: Duration = Duration::from_millis(250);
 /// The time without a write, in addition to the cluster's pod eviction delay, after which the simulation has converged.
 /// It outlasts the usual toleration of 300 s.
-const QUIET_PERIOD: Duration = Duration::from_secs(360);
+pub(crate) const QUIET_PERIOD: Duration = Duration::from_secs(360);
 /// The limit on the growth of the forked store.
 const MAX_GROWTH_BYTES: usize = 16 << 20;
 
@@ -124,6 +124,15 @@ impl<'a> Simulation<'a> {
     /// requests.
     pub(crate) fn converge(&mut self, client: &mut dyn FnMut(&Fork)) -> Result<(), Status> {
         let quiet_period = QUIET_PERIOD.saturating_add(eviction_delay(self.driver.cache()));
+        self.converge_within(quiet_period, client)
+    }
+
+    /// Like [`Self::converge`], with this time without a change.
+    pub(crate) fn converge_within(
+        &mut self,
+        quiet_period: Duration,
+        client: &mut dyn FnMut(&Fork),
+    ) -> Result<(), Status> {
         let mut tick = FIRST_TICK;
         while tick < quiet_period {
             let revision = self.fork.view().revision();

@@ -181,7 +181,7 @@ planted! {
         rule(" got a vote before it had the log")(violation)
             || matches!(violation, Violation::Stuck(what) if what.contains("is half done"))
     };
-    cordon_while_blocked: Upgrade 1, rule(" may not leave it");
+    boot_while_blocked: Upgrade 1, rule(" may not leave it");
 }
 
 /// Bugs that take too long to find in CI.

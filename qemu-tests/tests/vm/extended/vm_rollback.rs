@@ -479,8 +479,8 @@ fn stale_replica_is_not_opened_after_a_quorum_recovery() -> anyhow::Result<()> {
     run_in(rig, "waits", "echo newest >/data/file; sync")?;
     (1..3).try_for_each(|machine| rig.cluster.machine(machine).cut_power())?;
     rig.cluster.machine(0).power_on()?;
-    let report = rig
-        .until("the recovery", |rig| recover_through(rig, 0, &["--lost", "n2,n3"]).map(Some))?;
+    let report =
+        rig.until("the recovery", |rig| recover_through(rig, 0, &["--lost", "n2,n3"]).map(Some))?;
 
     let advice = report.lines().find_map(|line| line.strip_suffix("# default/data-continues-0"));
     let words: Vec<&str> = advice.with_context(|| report.clone())?.split_whitespace().collect();

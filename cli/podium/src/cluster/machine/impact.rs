@@ -18,6 +18,8 @@ pub(crate) struct Impact {
     pub(super) last_replicas: Vec<String>,
     /// The claims whose volumes are not replicated.
     pub(super) only_copies: Vec<String>,
+    /// The claims that have snapshots on the machine.
+    pub(super) snapshots: Vec<String>,
 }
 
 impl Impact {
@@ -32,11 +34,9 @@ impl Impact {
             let Allotment { spec, status, .. } =
                 serde_json::from_value(allotment).context("cannot parse an Allotment")?;
             if spec.node_name == name && spec.nfs.is_none() && status.was_created() {
-                impact.only_copies.push(if spec.snapshot {
-                    format!("a snapshot of {}", spec.claim)
-                } else {
-                    spec.claim
-                });
+                let claims =
+                    if spec.snapshot { &mut impact.snapshots } else { &mut impact.only_copies };
+                claims.push(spec.claim);
             }
         }
         let nodes = list_nodes(api)?;
@@ -68,9 +68,11 @@ impl Impact {
         if self.quorum.is_some() {
             losses.push(format!("the cluster has no quorum without {name}"));
         }
-        for (copy, claims) in
-            [("last in-sync replica", &self.last_replicas), ("only copy", &self.only_copies)]
-        {
+        for (copy, claims) in [
+            ("last in-sync replica", &self.last_replicas),
+            ("only copy", &self.only_copies),
+            ("snapshots", &self.snapshots),
+        ] {
             if !claims.is_empty() {
                 losses
                     .push(format!("{name} has the {copy} of these volumes: {}", claims.join(", ")));

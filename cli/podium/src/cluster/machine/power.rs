@@ -11,6 +11,7 @@ use podium_client::exit::ExitReason;
 use podium_types::kinds::podium::machine_operation::{
     Disruption, DisruptionStep, MachineOperation, OperationPhase,
 };
+use podium_types::problem::UpgradeWait;
 use podium_types::storage;
 use serde_json::{Value, json};
 
@@ -42,6 +43,9 @@ pub(crate) struct Options {
     /// First move the pods away, and refuse to give up quorum or a volume's last copy. Implied for several machines.
     #[arg(long)]
     drain: bool,
+    /// In a drain, let a pod that fits no other machine stop with its machine, despite its PodDisruptionBudget or volume.
+    #[arg(long)]
+    stop_in_place: bool,
     /// Wait until the machine is Ready again, or is off. Implied for several machines.
     #[arg(long)]
     wait: bool,
@@ -89,6 +93,7 @@ struct Power<'a> {
     api: &'a Api,
     action: Action,
     timeout: Duration,
+    stops_in_place: bool,
 }
 
 /// A machine, and whether its Node was Ready when the shutdown began.
@@ -100,7 +105,12 @@ struct Member {
 /// Reboots or shuts down one machine, several in turn, or the whole cluster.
 pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Result<()> {
     let api = options.cluster.api(dir)?;
-    let power = Power { api: &api, action, timeout: options.timeout };
+    let power = Power {
+        api: &api,
+        action,
+        timeout: options.timeout,
+        stops_in_place: options.stop_in_place,
+    };
     let mut state = if options.wait { action.final_state() } else { action.transient_state() };
     if let [name] = options.selection.machine.as_slice() {
         power.run_one(name, options)?;
@@ -135,8 +145,12 @@ fn shut_down_cluster(
     options.confirmation.warn(&[loss.to_owned()])?;
     let advice = "The shutdown is incomplete. Run it again, or keep a machine in service with `kubectl uncordon NAME`.";
     watch::explain_interruption(advice.to_owned())?;
-    let power =
-        Power { api, action: Action::Shutdown, timeout: options.timeout.min(STAGE_TIMEOUT) };
+    let power = Power {
+        api,
+        action: Action::Shutdown,
+        timeout: options.timeout.min(STAGE_TIMEOUT),
+        stops_in_place: true,
+    };
     power.stop_cluster(nodes, options.wait)?;
     if !options.wait {
         return Ok(());
@@ -182,12 +196,8 @@ impl Power<'_> {
             }
             result => result?,
         };
-        if options.drain
-            && let Some(obstacle) = self.find_obstacle(name)?
-        {
-            return Err(ExitReason::Trouble.because(format!(
-                "nothing was changed: {obstacle}. Leave out --drain to accept that"
-            )));
+        if options.drain {
+            self.check_drain(name)?;
         }
         options.confirmation.warn(&list_losses(self.api, name))?;
         if options.drain {
@@ -215,23 +225,36 @@ impl Power<'_> {
         self.run_operation(&nodes.iter().map(Node::name).collect::<Vec<_>>(), true)
     }
 
-    /// Returns why the machine must stay on. No reboot can keep an unreplicated volume.
-    fn find_obstacle(&self, name: &str) -> anyhow::Result<Option<String>> {
-        let mut impact = Impact::assess(self.api, name)?;
-        if self.action == Action::Reboot {
-            impact.only_copies.clear();
+    /// Fails if the machine must stay on. No reboot can keep an unreplicated volume, and no pod needs a snapshot.
+    fn check_drain(&self, name: &str) -> anyhow::Result<()> {
+        let Impact { quorum, last_replicas, only_copies, .. } = Impact::assess(self.api, name)?;
+        let refuse =
+            |impact: Impact, advice: &str| match impact.describe(name).first() {
+                Some(obstacle) => Err(ExitReason::Trouble
+                    .because(format!("nothing was changed: {obstacle}. {advice}"))),
+                None => Ok(()),
+            };
+        let essential = Impact { quorum, last_replicas, ..Impact::default() };
+        refuse(essential, "Leave out --drain to accept that")?;
+        if self.action == Action::Reboot || self.stops_in_place {
+            return Ok(());
         }
-        Ok(impact.describe(name).into_iter().next())
+        let unreplicated = Impact { only_copies, ..Impact::default() };
+        refuse(unreplicated, "Add --stop-in-place to stop their pods until it is on again")
     }
 
     /// Creates a MachineOperation and watches it: to its end, or without `should_wait`, until the first machine goes
     /// down.
     fn run_operation(&self, names: &[&str], should_wait: bool) -> anyhow::Result<()> {
         let verb = self.action.verb();
-        let request = json!({
+        let mut request = json!({
             "apiVersion": "podium.dev/v1", "kind": "MachineOperation", "metadata": {"generateName": format!("{verb}-")},
             "spec": {"action": format!("{:?}", self.action), "machines": names, "timeoutSeconds": self.timeout.as_secs().clamp(1, i32::MAX as u64)},
         });
+        // An API server of version 0.4.0 does not know the field.
+        if self.stops_in_place {
+            request["spec"]["stopInPlace"] = json!(true);
+        }
         let created = self.api.send("POST", OPERATIONS, &request).context(
             "cannot create a MachineOperation, which needs that permission, and Podium 0.4.0 on all machines; the CLI of 0.3.0 works without",
         )?;
@@ -255,7 +278,7 @@ impl Power<'_> {
             Ok(if is_over {
                 Observation::Finished(status)
             } else {
-                Observation::Pending(status.message)
+                Observation::Pending(self.add_advice(status.message))
             })
         })?;
         let stopped = format!("stopped at {}", names.get(status.done.len()).unwrap_or(&""));
@@ -264,9 +287,10 @@ impl Power<'_> {
                 return Err(ExitReason::Trouble.because(format!("{stopped}: {}", status.message)));
             }
             OperationPhase::TimedOut => {
-                return Err(
-                    ExitReason::Late.because(format!("{stopped}: timed out: {}", status.message))
-                );
+                return Err(ExitReason::Late.because(format!(
+                    "{stopped}: timed out: {}",
+                    self.add_advice(status.message)
+                )));
             }
             OperationPhase::Running => return Ok(()),
             // It is only a record now, so a failure to delete it does not matter.
@@ -276,6 +300,16 @@ impl Power<'_> {
             names.iter().try_for_each(|name| self.wait_until_done(&Machine::with_name(name)))?;
         }
         Ok(())
+    }
+
+    /// Adds the remedy to the message of an operation that waits for a pod that cannot move.
+    fn add_advice(&self, message: String) -> String {
+        match UpgradeWait::find(&message) {
+            Some(UpgradeWait::Immovable { .. }) if !self.stops_in_place => format!(
+                "{message}. Unless an operator releases it, repeat the command with --stop-in-place"
+            ),
+            _ => message,
+        }
     }
 
     fn is_granted(&self, machine: &str, operation_uid: &str) -> anyhow::Result<bool> {

@@ -47,6 +47,7 @@ views! {
     struct UpgradeSpec {
         version: String,
         apply: Option<bool>,
+        stop_in_place: bool,
     }
 
     struct UpgradeStatus {

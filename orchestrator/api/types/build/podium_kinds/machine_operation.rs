@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::{kind, list, number, object, text};
+use super::{flag, kind, list, number, object, text};
 
 /// The schemas, by unqualified type name.
 pub(super) fn definitions() -> [(&'static str, Value); 3] {
@@ -12,6 +12,7 @@ pub(super) fn definitions() -> [(&'static str, Value); 3] {
         "action": text("Reboot or Shutdown."),
         "machines": names("Machine names, in order."),
         "timeoutSeconds": number("int32", "Time limit for each step, such as a drain or a boot. Defaults to 900."),
+        "stopInPlace": flag("Whether a pod that fits no other machine stops with its machine, despite its PodDisruptionBudget or volume."),
     });
     let status = json!({
         "phase": text("Running, Succeeded, Failed or TimedOut."),

@@ -16,7 +16,7 @@
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::kinds::podium::cluster_upgrade::{CLUSTER, ClusterUpgradeStatus};
-use podium_types::kinds::podium::machine_operation::{MachineAction, MachineOperation};
+use podium_types::kinds::podium::machine_operation::MachineOperation;
 use podium_types::{
     ClusterUpgrade, EventRecord, GroupResource, Machine, Now, ObjectKey, OsOrder, Severity, Step,
 };
@@ -29,6 +29,7 @@ use crate::plan::Plan;
 use crate::pod::Pod;
 use crate::workload::status;
 
+mod blocked_drains;
 mod budget;
 mod drain;
 mod fleet;
@@ -150,9 +151,8 @@ fn plan_upgrade(
     if object.terminating() {
         return (Plan::nothing(), Vec::new());
     }
-    let find_last_replica = |node: &str, others: &[String]| {
-        budget::find_last_replica(cache, members, node, others, MachineAction::Reboot)
-    };
+    let find_last_replica =
+        |node: &str, others: &[String]| budget::find_last_replica(cache, members, node, others);
     // The pods of a volume need one of its machines to stay schedulable.
     let cordoned: Vec<String> = members
         .iter()
@@ -161,14 +161,14 @@ fn plan_upgrade(
         .collect();
     let read_drain_state = |node: &str| {
         if let Some(name) = busy_machine {
-            let blockers = vec![format!("waiting for other work on {name}")];
-            return drain::DrainState { remaining_count: 1, evictable: Vec::new(), blockers };
+            let obstacles = vec![format!("waiting for other work on {name}")];
+            return drain::DrainState { remaining_count: 1, obstacles, ..Default::default() };
         }
         let mut state = drain::compute_state(cache, node);
         let others = if cordoned.iter().any(|name| name == node) { &[] } else { &cordoned[..] };
         if let Some(obstacle) = find_last_replica(node, others) {
             state.remaining_count += 1;
-            state.blockers.push(obstacle);
+            state.obstacles.push(obstacle);
         }
         state
     };

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use podium_pod_lifecycle::resources::PodRequests;
 use podium_types::problem::Unscheduled;
 
-use super::candidates::Candidates;
+use super::candidates::{Candidate, Candidates};
 use super::devices::Claims;
 use super::filter::{self, Reason};
 use super::inter_pod_affinity::InterPodAffinity;
@@ -196,6 +196,14 @@ impl<'a> PodGroup<'a> {
                 ),
             )
         })
+    }
+
+    /// Whether a node would be feasible once a running pod of this group has released its volumes and devices.
+    pub(super) fn fits_once_released(&self, candidate: &Candidate<'_>) -> bool {
+        candidate.fits(&self.resources)
+            && filter::by_node(self.spec, candidate.node_info).is_none()
+            && self.pod_affinity.rejection_reason(candidate.node_info).is_none()
+            && self.volumes.are_accessible_from(candidate.node_info)
     }
 
     /// Whether a node would be feasible if it had capacity.

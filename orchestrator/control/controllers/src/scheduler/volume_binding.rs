@@ -173,6 +173,15 @@ impl<'a> Volumes<'a> {
         self.blocking_error.is_none() && self.requirements.iter().all(is_ready)
     }
 
+    /// Whether the bound volumes allow a node, whichever pod uses them now. A replica can follow its pod.
+    pub(super) fn are_accessible_from(&self, node_info: &NodeInfo) -> bool {
+        let Some(node) = &node_info.node else { return false };
+        self.requirements.iter().all(|requirement| match requirement.state {
+            State::Bound(volume) => volume.is_accessible_from(node),
+            State::Provisioning(_) | State::Unbound(_) => true,
+        })
+    }
+
     /// The node that a provisioner last rejected.
     pub(super) fn rejected_node(&self) -> Option<&'a str> {
         let mut unbound = self

@@ -29,7 +29,9 @@ use crate::workload::status;
 
 mod eviction_budget;
 
-pub(crate) use eviction_budget::{EvictionBlocker, EvictionBudget};
+pub(crate) use eviction_budget::{
+    Budget, EvictionBlocker, EvictionBudget, find_budget, has_unready_pod_elsewhere,
+};
 
 /// An evicted pod that is not terminating after this long counts as healthy again.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);

@@ -35,8 +35,13 @@ pub(super) fn set_os(cluster: &mut Cluster, name: &str, os: &Value) {
 
 /// Creates three control-plane machines that run version 0.1.0.
 fn machines() -> Cluster {
-    let mut cluster = cluster(3);
-    for name in MACHINES {
+    first_machines(3)
+}
+
+/// Like [`machines`], with only the first `count`.
+pub(super) fn first_machines(count: usize) -> Cluster {
+    let mut cluster = cluster(count);
+    for name in &MACHINES[..count] {
         cluster.put(json!({
             "apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": name},
         }));

@@ -12,7 +12,7 @@ use podium_store::{Operation, Transaction, TransactionId};
 use podium_types::ObjectKey;
 use serde_json::{Value, json};
 
-const UPGRADE: PlanRequest = PlanRequest::Upgrade { max_unavailable: None };
+const UPGRADE: PlanRequest = PlanRequest::Upgrade { max_unavailable: None, stop_in_place: None };
 
 fn cluster_with(objects: impl IntoIterator<Item = Value>) -> Cluster {
     let cluster = Cluster::new(3);
@@ -139,6 +139,17 @@ fn disruption_budget_blocks_drain_and_upgrade() {
         assert_findings(&report, &[reason], &[]);
         assert!(report.blockers[0].message.contains("disruption budget web"), "{report:#?}");
     }
+}
+
+#[test]
+fn upgrade_stops_a_pinned_pod_in_place_only_if_told() {
+    let cluster = cluster_with([pinned(deployment("one", 1, "0"), "n2"), budget("one", 1)]);
+    let report = cluster.plan(&UPGRADE);
+    assert!(report.blockers[0].message.contains("fits no other machine"), "{report:#?}");
+    let report =
+        cluster.plan(&PlanRequest::Upgrade { max_unavailable: None, stop_in_place: Some(true) });
+    assert_findings(&report, &[], &[]);
+    assert_eq!(report.reboots, ["n2", "n3", "n1"]);
 }
 
 #[test]
@@ -315,7 +326,10 @@ fn invalid_requests_name_the_field() {
         (drain("n9"), "\"n9\" not found"),
         (PlanRequest::Lose { machines: Vec::new(), zone: None }, "machines: "),
         (PlanRequest::Lose { machines: Vec::new(), zone: Some("z9".to_owned()) }, "zone: "),
-        (PlanRequest::Upgrade { max_unavailable: Some(0) }, "maxUnavailable: "),
+        (
+            PlanRequest::Upgrade { max_unavailable: Some(0), stop_in_place: None },
+            "maxUnavailable: ",
+        ),
         (apply(&[json!({"apiVersion": "v1", "kind": "Pod"})]), "objects[0].metadata.name: "),
         (apply(&[json!(7)]), "objects[0].apiVersion: "),
     ] {

@@ -2,7 +2,7 @@
 //!
 //! - Voters reboot one at a time, and no more machines are down than allowed.
 //! - A version that has not yet booted successfully is tried on only one machine.
-//! - No node is cordoned while its pods cannot be evicted.
+//! - No machine is told to reboot while its pods cannot be evicted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,7 +22,7 @@ pub(super) struct UpgradeChecker {
     shut: BTreeMap<ObjectKey, Duration>,
     /// Binding time by pod UID.
     bound: BTreeMap<String, Duration>,
-    cordoned: BTreeSet<String>,
+    rebooting: BTreeSet<String>,
     /// Machines that were ordered to reboot, by ClusterUpgrade generation.
     told: BTreeSet<(i64, String)>,
 }
@@ -69,7 +69,7 @@ impl UpgradeChecker {
         let rules = cluster.rules();
         let verdict =
             check_budget(&rules).and_then(|()| absences(&rules)).and_then(|()| self.proofs(&rules));
-        verdict.and_then(|()| self.cordons(&rules)).map_err(Violation::Rule)
+        verdict.and_then(|()| self.check_drains(&rules)).map_err(Violation::Rule)
     }
 
     fn proofs(&mut self, rules: &Invariants) -> Result<(), String> {
@@ -95,7 +95,7 @@ impl UpgradeChecker {
         }
     }
 
-    fn cordons(&mut self, rules: &Invariants) -> Result<(), String> {
+    fn check_drains(&mut self, rules: &Invariants) -> Result<(), String> {
         let now = executor::with(|core| core.now());
         let shut = rules.of("poddisruptionbudgets").filter(|(_, budget)| {
             number(budget, "/status/disruptionsAllowed").unwrap_or_default() == 0
@@ -103,15 +103,14 @@ impl UpgradeChecker {
         keep(&mut self.shut, shut.map(|(key, _)| key.clone()), now);
         let bound = rules.of("pods").filter(|(_, pod)| text(pod, "/status/phase") == "Running");
         keep(&mut self.bound, bound.map(|(_, pod)| text(pod, "/metadata/uid").to_owned()), now);
-        let cordoned: BTreeSet<String> = rules
-            .of("nodes")
-            .filter(|(_, node)| is_cordoned(node))
-            .map(|(key, _)| key.name.clone())
-            .collect();
-        let before = std::mem::replace(&mut self.cordoned, cordoned);
-        for node in self.cordoned.difference(&before) {
+        let away = Machine::all(rules).into_iter().filter(Machine::is_away);
+        let rebooting = away.map(|machine| machine.name).collect();
+        let before = std::mem::replace(&mut self.rebooting, rebooting);
+        for node in self.rebooting.difference(&before) {
             if let Some(pod) = self.stuck_on(node, rules, now) {
-                return Err(format!("{node} was cordoned, and its pod {pod} may not leave it"));
+                return Err(format!(
+                    "{node} was told to reboot, and its pod {pod} may not leave it"
+                ));
             }
         }
         Ok(())

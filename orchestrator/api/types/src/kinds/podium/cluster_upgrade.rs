@@ -273,6 +273,9 @@ pub struct ClusterUpgradeSpec {
     /// The parts of the running images that the machines may lose although they use them. See [`LossKind`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub accepted_losses: Vec<String>,
+    /// Whether a pod that fits no other machine stops with its machine, although a PodDisruptionBudget forbids that.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stop_in_place: bool,
     /// The release channel that the cluster checks automatically.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub channel: Option<OsChannel>,
@@ -331,6 +334,9 @@ pub struct ClusterUpgradeStatus {
     /// Human-readable blockers: drains, unavailable voters or a maintenance window.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub waits_for: Vec<String>,
+    /// The time since which a PodDisruptionBudget has blocked each machine's last drain.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub blocked_since: BTreeMap<String, Time>,
     /// `Progressing`, `Done` and `Failed`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,

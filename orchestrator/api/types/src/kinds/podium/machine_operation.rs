@@ -32,6 +32,8 @@ pub struct MachineOperationSpec {
     pub action: MachineAction,
     pub machines: Vec<String>,
     pub timeout_seconds: Option<u32>,
+    /// Whether a pod that fits no other machine stops with its machine, despite its PodDisruptionBudget or volume.
+    pub stop_in_place: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

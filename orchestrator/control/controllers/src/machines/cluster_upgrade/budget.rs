@@ -25,13 +25,12 @@ pub(super) fn find_quorum_obstacle(
 }
 
 /// Describes a volume that has no in-sync replica without the machine `name` and those in `leaving`. A volume with a
-/// single replica is back after a reboot, so only a shutdown must keep it.
+/// single replica is left to [`find_only_copy`].
 pub(super) fn find_last_replica(
     cache: &Cache,
     members: &[Member<'_>],
     name: &str,
     leaving: &[String],
-    action: MachineAction,
 ) -> Option<String> {
     let remains = |node: &String| {
         node != name
@@ -40,29 +39,35 @@ pub(super) fn find_last_replica(
     };
     let volume = replicated::volumes_on_node(cache, name).find(|volume| {
         is_live(&volume.metadata)
-            && (action == MachineAction::Shutdown || volume.spec.members().count() > 1)
+            && volume.spec.members().count() > 1
             && volume.in_sync().any(|replica| replica.node_name == name)
             && !volume.in_sync().any(|replica| remains(&replica.node_name))
     })?;
     Some(format!("{name} has the last in-sync replica of {}", volume.spec.claim))
 }
 
-/// Describes a volume that keeps the machine `name` from going down: it needs the machine's replica or, for a shutdown,
-/// is stored only there.
+/// Describes a volume that keeps the machine `name` from going down, because it needs the machine's replica.
 pub(super) fn find_volume_obstacle(
     cache: &Cache,
     members: &[Member<'_>],
     name: &str,
-    action: MachineAction,
 ) -> Option<String> {
-    if let Some(obstacle) = find_last_replica(cache, members, name, &[], action) {
+    if let Some(obstacle) = find_last_replica(cache, members, name, &[]) {
         return Some(obstacle);
     }
-    if let Some(claim) = replicated::waiting_for(cache, name).next() {
-        return Some(format!("the other replicas of PVC {claim} are catching up"));
-    }
-    if action != MachineAction::Shutdown {
-        return None;
+    let claim = replicated::waiting_for(cache, name).next()?;
+    Some(format!("the other replicas of PVC {claim} are catching up"))
+}
+
+/// Describes a volume that is stored only on the machine `name`. No pod uses a snapshot, so those do not count.
+pub(super) fn find_only_copy(cache: &Cache, name: &str) -> Option<String> {
+    let single_replica = replicated::volumes_on_node(cache, name).find(|volume| {
+        is_live(&volume.metadata)
+            && volume.spec.members().count() == 1
+            && volume.in_sync().any(|replica| replica.node_name == name)
+    });
+    if let Some(volume) = single_replica {
+        return Some(format!("{name} has the only copy of {}", volume.spec.claim));
     }
     let mut allotments = cache
         .all::<Allotment>()
@@ -71,6 +76,7 @@ pub(super) fn find_volume_obstacle(
     let local_volume = allotments.find(|allotment| {
         allotment.spec.node_name == name
             && allotment.spec.nfs.is_none()
+            && !allotment.spec.snapshot
             && allotment.status.was_created()
     })?;
     Some(format!("{name} has the only copy of {}", local_volume.spec.claim))

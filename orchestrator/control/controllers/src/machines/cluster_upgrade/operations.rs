@@ -14,7 +14,7 @@ use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::machine::CORDONED_IN_BOOT;
 use podium_types::kinds::podium::machine_config_patch::{PROGRESS, PatchProgress};
 use podium_types::kinds::podium::machine_operation::{
-    DISRUPTION, Disruption, DisruptionStep, MachineAction, MachineOperation,
+    DISRUPTION, Disruption, DisruptionStep, MachineAction, MachineOperation, MachineOperationSpec,
     MachineOperationStatus, OperationPhase,
 };
 use podium_types::{Machine, Now, ObjectKey, Step};
@@ -185,7 +185,7 @@ impl<'a> Planner<'a> {
             .as_ref()
             .filter(|disruption| operation.metadata.uid.as_ref() == Some(&disruption.operation));
         let (progress, since): (Progress, Timestamp) = if let Some(disruption) = own_disruption {
-            (self.advance_machine(member, disruption), disruption.since)
+            (self.advance_machine(member, disruption, &operation.spec), disruption.since)
         } else if let Some(message) = self.describe_holder() {
             return MachineOperationStatus { message, ..status };
         } else if let Some(message) = self.find_shutdown_obstacle(operation, &remaining) {
@@ -225,9 +225,8 @@ impl<'a> Planner<'a> {
         let name = member.name;
         let action = operation.spec.action;
         let unready = (!member.is_steady()).then(|| format!("{name} is not Ready"));
-        if let Some(obstacle) = unready
-            .or_else(|| self.find_obstacle(member, action))
-            .or_else(|| drain::compute_state(self.cache, name).blockers.pop())
+        if let Some(obstacle) =
+            unready.or_else(|| self.find_operation_obstacle(member, &operation.spec))
         {
             return Progress::Waiting(format!("waiting until {name} can be spared: {obstacle}"));
         }
@@ -242,12 +241,17 @@ impl<'a> Planner<'a> {
 
     /// Moves a machine's reboot or shutdown to its next step (drain, action, recovery of its workloads), or reports
     /// what the current step waits for.
-    fn advance_machine(&mut self, member: &Member<'a>, disruption: &Disruption) -> Progress {
+    fn advance_machine(
+        &mut self,
+        member: &Member<'a>,
+        disruption: &Disruption,
+        spec: &MachineOperationSpec,
+    ) -> Progress {
         let name = member.name;
         let is_same_boot = disruption.boot == self.read_boot_id(member);
         let obstacle = match (disruption.step, disruption.action) {
             (DisruptionStep::Requested | DisruptionStep::Draining, _) => {
-                match self.drain(member, disruption) {
+                match self.drain(member, disruption, spec) {
                     Some(obstacle) => Some(format!("draining {name}: {obstacle}")),
                     None => return self.begin_step(member, disruption, DisruptionStep::Granted),
                 }
@@ -275,7 +279,12 @@ impl<'a> Planner<'a> {
     }
 
     /// Cordons a machine and evicts its pods. Returns what the drain still waits for, or `None` once it is complete.
-    fn drain(&mut self, member: &Member<'_>, disruption: &Disruption) -> Option<String> {
+    fn drain(
+        &mut self,
+        member: &Member<'_>,
+        disruption: &Disruption,
+        spec: &MachineOperationSpec,
+    ) -> Option<String> {
         if !member.is_healthy {
             return Some("it is not Ready".to_owned());
         } else if member.cordon == Cordon::No {
@@ -284,19 +293,18 @@ impl<'a> Planner<'a> {
             return Some("it is being cordoned".to_owned());
         }
         let mut state = drain::compute_state(self.cache, member.name);
-        self.steps.extend(pacing::select_evictions(
-            self.cache,
-            &disruption.serving,
-            state.evictable,
-        ));
+        if spec.stop_in_place {
+            state.stop_in_place(elapsed(disruption.since, self.now));
+        }
+        let evictable = state.list_evictions();
+        self.steps.extend(pacing::select_evictions(self.cache, &disruption.serving, evictable));
         let remaining =
             (state.remaining_count > 0).then(|| format!("{} pods remain", state.remaining_count));
-        state
-            .blockers
-            .pop()
+        let first_wait = state.list_waits().next().cloned();
+        first_wait
             .or_else(|| pacing::find_unready(self.cache, &disruption.serving, pacing::can_start))
             .or(remaining)
-            .or_else(|| self.find_obstacle(member, disruption.action))
+            .or_else(|| self.find_operation_obstacle(member, spec))
     }
 
     fn describe_holder(&self) -> Option<String> {
@@ -305,7 +313,20 @@ impl<'a> Planner<'a> {
 
     fn find_obstacle(&self, member: &Member<'_>, action: MachineAction) -> Option<String> {
         budget::find_quorum_obstacle(self.members, &[member.name], action)
-            .or_else(|| budget::find_volume_obstacle(self.cache, self.members, member.name, action))
+            .or_else(|| budget::find_volume_obstacle(self.cache, self.members, member.name))
+    }
+
+    /// Like [`Self::find_obstacle`]. A shutdown also waits for volumes that are stored only on the machine, unless their
+    /// pods may stop in place.
+    fn find_operation_obstacle(
+        &self,
+        member: &Member<'_>,
+        spec: &MachineOperationSpec,
+    ) -> Option<String> {
+        let keeps_only_copies = spec.action == MachineAction::Shutdown && !spec.stop_in_place;
+        self.find_obstacle(member, spec.action).or_else(|| {
+            keeps_only_copies.then(|| budget::find_only_copy(self.cache, member.name)).flatten()
+        })
     }
 
     /// Records on the Machine that its disruption has reached `step`. Other machines wait from now on.

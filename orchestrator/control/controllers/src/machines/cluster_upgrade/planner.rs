@@ -17,7 +17,8 @@
 //!   until the canaries are healthy and the channel's soak period has passed. The leader goes last.
 //! - At most `maxUnavailable` machines are cordoned for the upgrade or down, and a voter only if all other voters are
 //!   healthy.
-//! - A machine is not cordoned while a PodDisruptionBudget blocks eviction of its pods.
+//! - A machine whose [drain](super::drain) a PodDisruptionBudget blocks is [uncordoned](super::blocked_drains) after a
+//!   while.
 //! - After the upgrade has completed, a late machine that rolls back does not trigger a cluster-wide rollback.
 //! - A machine instructed to boot is left alone until it reports the result.
 
@@ -28,6 +29,7 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use podium_types::kinds::podium::cluster_upgrade::{ClusterUpgradeStatus, OsFailure};
 use podium_types::{ClusterUpgrade, Now, ObjectKey, OsOrder, OsRelease};
 
+use super::blocked_drains::BlockedDrains;
 use super::drain::DrainState;
 use super::fleet::{Cordon, MachinePhase, Member};
 use super::quorum::check_quorum_without;
@@ -253,14 +255,20 @@ impl NextMachines<'_> {
     }
 }
 
-/// Messages for the conditions that block progress, and the requeue delay.
-#[derive(Default)]
+/// Messages for the conditions that block progress, the requeue delay, and the drains that budgets block.
 struct WaitReasons {
     reasons: Vec<String>,
     wake: Option<Duration>,
+    blocked_drains: BlockedDrains,
 }
 
 impl WaitReasons {
+    fn add_drain(&mut self, name: &str, state: &DrainState) {
+        for reason in state.list_waits() {
+            self.add(format!("{name}: {reason}"), Some(DRAIN_RECHECK_INTERVAL));
+        }
+    }
+
     fn add(&mut self, reason: String, wake: Option<Duration>) {
         self.reasons.push(reason);
         self.wake = self.wake.into_iter().chain(wake).min();
@@ -279,7 +287,13 @@ impl Rollout<'_> {
     /// status. `status.first_at` records when the canaries finished, which starts the soak period.
     fn decide(&self, mut status: ClusterUpgradeStatus) -> Decision {
         let mut decision = Decision::default();
-        let mut waits = WaitReasons::default();
+        status.blocked_since.retain(|name, _| {
+            self.machines
+                .iter()
+                .any(|machine| machine.member.name == name && machine.awaits_reboot())
+        });
+        let blocked_drains = BlockedDrains::new(status.blocked_since.clone(), self.now);
+        let mut waits = WaitReasons { reasons: Vec::new(), wake: None, blocked_drains };
         let any_upgraded =
             self.machines.iter().any(|machine| machine.phase == MachinePhase::UpToDate);
         if !self.is_rollback
@@ -310,6 +324,7 @@ impl Rollout<'_> {
                 cordoned.filter(|name| !draining.contains(name)).map(str::to_owned).collect();
         }
         decision.wake = waits.wake;
+        status.blocked_since = waits.blocked_drains.into_times();
         decision.status = progress::report(self, status, waits.reasons);
         decision
     }
@@ -450,18 +465,25 @@ impl Rollout<'_> {
             (self.upgrade.spec.unavailable_limit() + planted_excess).saturating_sub(booting);
         for machine in self.list_cordoned_not_booting().filter(|machine| machine.awaits_reboot()) {
             // While this machine was down, another may have used up the budget or become the canary.
-            if budget > 0 && next.includes(machine.member) {
-                budget -= 1;
-                draining.push(machine.member.name);
-                self.drain(machine, decision, waits);
+            if budget == 0 || !next.includes(machine.member) {
+                continue;
             }
+            let name = machine.member.name;
+            let state = self.track_drain(name, waits);
+            if state.is_blocked() && waits.blocked_drains.has_expired(name) {
+                waits.add_drain(name, &state);
+                continue;
+            }
+            budget -= 1;
+            draining.push(name);
+            self.drain(machine, &state, decision, waits);
         }
         let awaiting_uncordon = self.list_cordoned_not_booting().count() - draining.len();
         budget.saturating_sub(awaiting_uncordon)
     }
 
     /// Cordons up to `budget` further machines that have staged the release, within the maintenance window. A machine
-    /// is skipped if quorum or a blocked drain forbids it, and the leader goes last.
+    /// is skipped if quorum or a volume forbids it, and the leader goes last.
     fn start_drains(
         &self,
         next: NextMachines<'_>,
@@ -502,19 +524,37 @@ impl Rollout<'_> {
                 continue;
             }
             if machine.member.cordon == Cordon::External {
-                self.drain(machine, decision, waits);
+                let state = self.track_drain(name, waits);
+                self.drain(machine, &state, decision, waits);
             } else {
-                let DrainState { blockers, .. } = (self.read_drain_state)(name);
-                if !blockers.is_empty() && !planted_bugs::active(Bug::CordonWhileBlocked) {
-                    for reason in blockers {
-                        waits.add(format!("{name}: {reason}"), Some(DRAIN_RECHECK_INTERVAL));
-                    }
+                let mut state = (self.read_drain_state)(name);
+                if self.upgrade.spec.stop_in_place {
+                    state.stop_in_place(Duration::MAX);
+                }
+                let must_wait = state.is_blocked() && waits.blocked_drains.is_backing_off();
+                if must_wait || !state.obstacles.is_empty() {
+                    waits.add_drain(name, &state);
                     continue;
                 }
+                waits.blocked_drains.forget(name);
                 decision.cordon.push(name.to_owned());
             }
             started.push(name);
         }
+    }
+
+    /// Returns the state of a cordoned machine's drain, and records whether a budget blocks it.
+    fn track_drain(&self, name: &str, waits: &mut WaitReasons) -> DrainState {
+        let mut state = (self.read_drain_state)(name);
+        if !state.is_blocked() {
+            waits.blocked_drains.forget(name);
+            return state;
+        }
+        let blocked_for = waits.blocked_drains.record(name);
+        if self.upgrade.spec.stop_in_place {
+            state.stop_in_place(blocked_for);
+        }
+        state
     }
 
     /// Evicts a machine's pods. Once none remain and the quorum tolerates its reboot, orders it to boot its target
@@ -522,17 +562,15 @@ impl Rollout<'_> {
     fn drain(
         &self,
         machine: &UpgradingMachine<'_>,
+        state: &DrainState,
         decision: &mut Decision,
         waits: &mut WaitReasons,
     ) {
         let member = machine.member;
-        let DrainState { remaining_count, evictable, blockers } =
-            (self.read_drain_state)(member.name);
-        if remaining_count > 0 {
-            decision.evict.extend(evictable);
-            for reason in blockers {
-                waits.add(format!("{}: {reason}", member.name), Some(DRAIN_RECHECK_INTERVAL));
-            }
+        let ignores_budget = planted_bugs::active(Bug::BootWhileBlocked) && state.is_blocked();
+        if state.remaining_count > 0 && !ignores_budget {
+            decision.evict.extend(state.list_evictions());
+            waits.add_drain(member.name, state);
             return;
         }
         if let Err(reason) = self.check_quorum(member) {

@@ -344,20 +344,42 @@ fn rejected_image_halts_upgrade() {
 }
 
 #[test]
-fn blocked_drain_is_reported_before_cordoning() {
+fn blocked_machine_is_cordoned_for_a_while_and_loses_no_pod() {
     let mut cluster = Cluster::new();
-    let blockers = vec!["disruption budget web keeps web-1".to_owned()];
-    cluster.machine("n4").leaving =
-        DrainState { remaining_count: 1, evictable: Vec::new(), blockers };
-    cluster.run();
-    assert_eq!(cluster.waits(), ["n4: disruption budget web keeps web-1"]);
-    assert!(cluster.booted.is_empty() && cluster.nobody_is_cordoned());
-    assert!(cluster.decide().wake.is_some(), "the pod may go by itself");
-    let evictable = vec![(ObjectKey::new(resources::PODS, "n4", "web-1"), String::new())];
-    cluster.machine("n4").leaving =
-        DrainState { remaining_count: 1, evictable, blockers: Vec::new() };
+    let blocked = vec!["disruption budget web keeps web-1".to_owned()];
+    let evictable = vec![(ObjectKey::new(resources::PODS, "n4", "other"), String::new())];
+    let state = DrainState { remaining_count: 2, evictable, blocked, ..DrainState::default() };
+    cluster.machine("n4").leaving = state.clone();
+    for (minutes, cordon) in [
+        (0, Cordon::ByUpgrade),
+        (4, Cordon::ByUpgrade),
+        (1, Cordon::No),
+        (24, Cordon::No),
+        (1, Cordon::ByUpgrade),
+        (5, Cordon::No),
+    ] {
+        cluster.now.wall += jiff::SignedDuration::from_mins(minutes);
+        cluster.run();
+        assert_eq!(cluster.waits()[0], "n4: disruption budget web keeps web-1");
+        let machine = cluster.machine("n4");
+        assert_eq!((machine.cordon, &machine.leaving), (cordon, &state), "{minutes}");
+        assert!(cluster.booted.is_empty() && cluster.decide().wake.is_some());
+    }
+    cluster.machine("n4").leaving = DrainState { remaining_count: 1, blocked: Vec::new(), ..state };
     cluster.run();
     assert!(cluster.is_done(), "{:?}", cluster.waits());
+    assert_eq!(cluster.upgrade.status.unwrap().blocked_since, BTreeMap::new());
+}
+
+#[test]
+fn machine_is_not_cordoned_while_a_volume_needs_it() {
+    let mut cluster = Cluster::new();
+    let obstacles = vec!["the other replicas are catching up".to_owned()];
+    cluster.machine("n4").leaving =
+        DrainState { remaining_count: 1, obstacles, ..DrainState::default() };
+    cluster.run();
+    assert_eq!(cluster.waits(), ["n4: the other replicas are catching up"]);
+    assert!(cluster.booted.is_empty() && cluster.nobody_is_cordoned());
 }
 
 #[test]

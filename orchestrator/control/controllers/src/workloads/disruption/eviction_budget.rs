@@ -7,6 +7,7 @@ use podium_types::ObjectKey;
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 
 use crate::cache::Cache;
+use crate::object::Typed as _;
 use crate::pod::{Phase, Pod};
 use crate::selector;
 
@@ -27,7 +28,7 @@ pub(crate) enum EvictionBlocker<'a> {
 impl<'a> EvictionBudget<'a> {
     /// Charges the eviction of a pod to its budget.
     pub(crate) fn take(&mut self, cache: &'a Cache, pod: &Pod) -> Result<(), EvictionBlocker<'a>> {
-        match budget(cache, pod) {
+        match find_budget(cache, pod) {
             Budget::None => Ok(()),
             Budget::Several => Err(EvictionBlocker::BySeveral),
             Budget::Some { key, allowed: ..=0 } => Err(EvictionBlocker::By(key)),
@@ -44,7 +45,7 @@ impl<'a> EvictionBudget<'a> {
 }
 
 /// The budget that a pod's eviction is charged to.
-enum Budget<'a> {
+pub(crate) enum Budget<'a> {
     None,
     Some { key: &'a ObjectKey, allowed: i32 },
     Several,
@@ -52,7 +53,7 @@ enum Budget<'a> {
 
 /// Finds the budget that a pod's eviction would be charged to. An unready pod is free if the budget's policy allows it,
 /// and a budget with an outdated status allows nothing.
-fn budget<'a>(cache: &'a Cache, pod: &Pod) -> Budget<'a> {
+pub(crate) fn find_budget<'a>(cache: &'a Cache, pod: &Pod) -> Budget<'a> {
     // Evicting a pod that is not running causes no disruption.
     if pod.phase != Phase::Running {
         return Budget::None;
@@ -81,4 +82,16 @@ fn budget<'a>(cache: &'a Cache, pod: &Pod) -> Budget<'a> {
     let allowed =
         if is_status_current { status.disruptions_allowed.unwrap_or_default() } else { 0 };
     Budget::Some { key, allowed }
+}
+
+/// Whether a budget covers a pod that is on another node than `node` and is not ready, so that waiting may help.
+pub(crate) fn has_unready_pod_elsewhere(cache: &Cache, budget: &ObjectKey, node: &str) -> bool {
+    let spec = cache.get::<PodDisruptionBudget>(budget).and_then(|budget| budget.spec.as_ref());
+    let Some(selector) = spec.and_then(|spec| spec.selector.as_ref()) else { return false };
+    let objects = cache.in_namespace::<Pod>(&budget.namespace);
+    objects.filter_map(|object| Pod::from_view(&object.view)).any(|pod| {
+        let is_elsewhere = pod.bound() && *pod.node != *node;
+        let is_unready = !pod.finished() && !pod.ready();
+        is_elsewhere && is_unready && selector::selects(selector, Some(&pod.pod_class.labels))
+    })
 }
