@@ -183,10 +183,12 @@ impl StatePartition {
         self.is_empty
     }
 
-    /// Returns true if STATE is unavailable and the drives have changed since. A new drive may hold STATE or a config.
-    pub(crate) fn should_retry(&self) -> bool {
-        matches!(self.status, StateStatus::Refused { .. })
-            && self.latest_drives.as_ref().is_none_or(|latest| *latest != list_drives())
+    /// Returns true if STATE is unavailable, and a new drive may hold STATE or a config. The search for a config precedes
+    /// the scan, so it may have missed a drive that the scan has seen.
+    pub(crate) fn should_retry(&self, lacks_config: bool) -> bool {
+        let has_new_drives =
+            || self.latest_drives.as_ref().is_none_or(|latest| *latest != list_drives());
+        matches!(self.status, StateStatus::Refused { .. }) && (lacks_config || has_new_drives())
     }
 
     /// Verifies and stores the unlock secret for the next [`StatePartition::mount`].

@@ -75,8 +75,9 @@ pub(super) fn handle_uevents(init: &mut Init) {
         crate::devices::block::refresh();
     }
     let has_new_disk = changes.may_have_new_disk();
-    // A late disk may hold STATE. Disks found during boot are reported again here, with no effect.
-    if has_new_disk && init.shutdown.is_none() && init.state.should_retry() {
+    // A late disk may hold STATE or a config. Disks found during boot are reported again here.
+    if has_new_disk && init.shutdown.is_none() && init.state.should_retry(init.config.is_missing())
+    {
         Boot::new(LATE_PHASES).advance(init);
     } else if has_new_disk && init.shutdown.is_none() && init.state.is_mounted() {
         // The new disk may be in `machine.disks`. Ignore errors, since missing disks were reported at boot.
