@@ -28,6 +28,7 @@ mod installer;
 mod kernel;
 mod machine_config;
 mod machine_management;
+mod machine_removal;
 mod maintenance_pause;
 mod mounts;
 mod multi_node;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use super::kubeconfig::build_portable_context;
 use super::machine::MachineArgs;
 use super::machine::impact::list_losses;
-use super::objects::{MACHINES, Machine, NODES, Node};
+use super::objects::{MACHINES, Machine, NODES, Node, list_machines};
 use super::rotate::key_status::KeyStatus;
 use super::rotate::{self, retry, stolen_machine};
 use super::voters::read_quorum;
@@ -23,6 +23,8 @@ use crate::{output, progress};
 const DRY_RUN: &str = "?dryRun=All";
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(15);
+/// The most machines that replace a kubeconfig's only server.
+const FALLBACK_SERVERS: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
@@ -178,12 +180,10 @@ fn has_left(api: &Api, machine: &MachineArgs) -> anyhow::Result<bool> {
     }
 }
 
-/// Returns a client for the servers other than this machine, and warns if the kubeconfig names the machine.
-fn connect_elsewhere(api: &Api, machine: &Machine) -> anyhow::Result<Api> {
-    let addresses =
-        machine.status.addresses.iter().filter_map(|entry| entry.address.parse::<IpAddr>().ok());
-    let avoided: Vec<String> =
-        addresses.map(|address| format!("https://{}", SocketAddr::new(address, PORT))).collect();
+/// Returns a client for the servers other than this machine, and warns if the kubeconfig names the machine. If it
+/// names no other, the client uses the addresses of the other machines.
+pub(super) fn connect_elsewhere(api: &Api, machine: &Machine) -> anyhow::Result<Api> {
+    let avoided = list_urls(machine);
     if let Some(url) = api.context().servers().iter().find(|url| avoided.contains(url)) {
         progress::note(format!(
             "podium: warning: remove {url} from all kubeconfigs; `podium kubeconfig --merge --endpoint ADDRESS` updates yours"
@@ -192,6 +192,20 @@ fn connect_elsewhere(api: &Api, machine: &Machine) -> anyhow::Result<Api> {
     let mut context = build_portable_context(api);
     let mut servers = context.servers();
     servers.retain(|url| !avoided.contains(url));
+    if servers.is_empty() {
+        let mut others = list_machines(api)?;
+        others.retain(|other| other.name() != machine.name());
+        anyhow::ensure!(!others.is_empty(), "{} is the only machine", machine.name());
+        others.sort_by_key(|other| !other.is_voter());
+        servers = others.iter().take(FALLBACK_SERVERS).flat_map(list_urls).collect();
+    }
     context.set_servers(&servers);
     Api::new(context)
+}
+
+/// The URLs at which a machine serves or forwards the API.
+fn list_urls(machine: &Machine) -> Vec<String> {
+    let addresses =
+        machine.status.addresses.iter().filter_map(|entry| entry.address.parse::<IpAddr>().ok());
+    addresses.map(|address| format!("https://{}", SocketAddr::new(address, PORT))).collect()
 }

@@ -10,8 +10,10 @@ pub(super) mod impact;
 mod inspection;
 mod list;
 mod maintenance;
+mod operation;
 pub(super) mod patch;
 mod power;
+mod remove;
 mod reset;
 mod selection;
 mod status;
@@ -135,6 +137,8 @@ pub(crate) enum Command {
     Demote(MachineArgs),
     /// Replace a voter immediately, without waiting for it to recover.
     Replace(removal::ReplaceArgs),
+    /// Destructive: move a machine's vote, replicas and pods away, power it off, and remove it from the cluster.
+    Remove(remove::Options),
     /// Destructive: delete files that pods have written to the host, also on a full disk.
     DeleteFiles(DeleteFilesArgs),
     /// Destructive: wipe a machine's container images, state or entire disk.
@@ -184,6 +188,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Promote(machine) => set_voting(dir, &machine, VoterAction::Promote),
         Command::Demote(machine) => set_voting(dir, &machine, VoterAction::Demote),
         Command::Replace(arguments) => removal::replace(dir, &arguments),
+        Command::Remove(options) => remove::run(dir, &options),
         Command::DeleteFiles(arguments) => delete_files(dir, &arguments),
         Command::Reset(arguments) => reset::run(dir, &arguments),
         Command::Expel(arguments) => super::expulsion::run(dir, &arguments),

@@ -73,22 +73,37 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
             api.send("DELETE", &path, &Value::Null)?;
         }
     }
+    let was_eligible = matches!(
+        old.spec.voting.as_deref(),
+        Some("Preferred" | "Allowed" | "Reserve" | "Expelled")
+    );
+    let may_vote = is_missing_voter || was_eligible || old.is_voter();
     if !may_reopen {
         progress::note(format!(
             "{name} is removed. The join token {token} stays revoked, so add this to its config, and install it on a blank disk:"
         ));
-        let was_eligible = matches!(
-            old.spec.voting.as_deref(),
-            Some("Preferred" | "Allowed" | "Reserve" | "Expelled")
-        );
-        let may_vote = is_missing_voter || was_eligible || old.is_voter();
-        return token::create_replacement(&api, token, name, may_vote);
+        let (new_name, secret) = token::create_replacement(&api, token, may_vote)?;
+        let result = json!({"machine": name, "token": new_name, "joinToken": secret});
+        return output::print_result(&result, format_join_settings(&secret));
     }
     token::renew_once(&api, token).map_err(|error| {
         error.context(format!("{name} is removed, but it needs a token from `podium token`"))
     })?;
+    // Only a voter that has the same `voterToken` can admit the original config as a voter, and none may be left.
+    if token == FOUNDING && may_vote {
+        progress::note(format!(
+            "{name} is removed. Set this in its original config, and install it on a blank disk, at an address that `cluster.firewall.joinFrom` covers:"
+        ));
+        let (_, secret) = token::create_replacement(&api, token, may_vote)?;
+        let result = json!({"machine": name, "token": token, "joinToken": secret});
+        return output::print_result(&result, format_join_settings(&secret));
+    }
     let text = format!(
         "{name} is removed. Install it on a blank disk with its original config and `cluster.expect: 0`, at an address that `cluster.firewall.joinFrom` covers; `podium cluster voters` shows the progress."
     );
     output::print_result(&json!({"machine": name, "token": token}), text)
+}
+
+fn format_join_settings(join_token: &str) -> String {
+    format!("cluster:\n  expect: 0\n  joinToken: {join_token}")
 }

@@ -247,24 +247,19 @@ pub(super) fn may_reopen(api: &Api, name: &str, machine: &str) -> anyhow::Result
     Ok(response.status != 422)
 }
 
-/// Creates and prints a token for one reinstalled machine, in place of a revoked one.
+/// Creates a token for one reinstalled machine, in place of its `earlier` one. Returns its name and its secret.
 pub(super) fn create_replacement(
     api: &Api,
-    revoked: &str,
-    machine: &str,
+    earlier: &str,
     may_vote: bool,
-) -> anyhow::Result<()> {
-    let approval = find(api, revoked)?.is_some_and(|token| token.spec.approval);
+) -> anyhow::Result<(String, String)> {
+    let approval = find(api, earlier)?.is_some_and(|token| token.spec.approval);
     let bytes = secret::random()?;
     let limits = TokenLimits { ttl: REINSTALL_TTL, uses: 1, approval }.spec(0, Timestamp::now())?;
     let right = if may_vote { VOTER } else { WORKER };
     let metadata = json!({"generateName": "join-"});
     let name = create_object(api, &metadata, limits, right, Some(&JoinToken::new(&bytes)))?;
-    let token = URL_SAFE_NO_PAD.encode(bytes);
-    output::print_result(
-        &json!({"machine": machine, "token": name, "joinToken": token}),
-        format!("cluster:\n  expect: 0\n  joinToken: {token}"),
-    )
+    Ok((name, URL_SAFE_NO_PAD.encode(bytes)))
 }
 
 /// Lets a token admit one more machine within a day. It keeps its need for approval.

@@ -27,13 +27,21 @@ pub(crate) enum VoterAction {
 
 impl VoterAction {
     /// Returns the `spec.voting` value and a description of its effect.
-    fn describe(self) -> (&'static str, &'static str) {
+    fn describe(self, is_voter: bool) -> (&'static str, &'static str) {
         match self {
+            Self::Promote if is_voter => ("Preferred", "stays a voter, and is preferred to others"),
             Self::Promote => ("Preferred", "will become the next voter"),
-            Self::Demote => ("Denied", "will stop being a voter once a replacement is available"),
-            Self::Replace => (
+            Self::Demote if is_voter => {
+                ("Denied", "will stop being a voter once a replacement is available")
+            }
+            Self::Demote => ("Denied", "is not a voter, and will not become one"),
+            Self::Replace if is_voter => (
                 "Reserve",
                 "will be replaced, and will be a voter again only if no other machine is eligible",
+            ),
+            Self::Replace => (
+                "Reserve",
+                "is not a voter, and will become one only if no other machine is eligible",
             ),
         }
     }
@@ -141,6 +149,12 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Node]) -> String {
     } else {
         return String::new();
     };
+    let staying = voters.iter().find(|row| !row.should_stop_voting());
+    if let Some(VoterRow { name: successor, .. }) =
+        staying.filter(|_| report.voters == 2 && leaving.is_some())
+    {
+        return format!("{successor} takes over from {voter}.\n");
+    }
     workers.retain(|row| row.is_available(nodes));
     if let Some(VoterRow { name: worker, .. }) = workers.iter().find(|row| row.is_eligible()) {
         if is_deleted || leaving.is_some() {
@@ -156,10 +170,30 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Node]) -> String {
         format!("No eligible machine can replace {voter}: run `podium machine promote {worker}`.\n")
     } else if is_deleted {
         "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned()
+    } else if leaving.is_some_and(|row| row.ready) {
+        format!(
+            "No machine can replace {voter}: add one, or continue with fewer voters by `podium machine remove {voter}`.\n"
+        )
     } else {
         format!(
             "No machine can replace {voter}: add one, or power it off and run `podium machine replace {voter} --reinstall`.\nCheck `podium why` first: it may have data that the others lack.\n"
         )
+    }
+}
+
+/// Says why a promoted machine does not vote yet, if the cluster is too small for three voters.
+fn explain_single_voter(report: &VoterReport<'_>, promoted: &str) -> String {
+    let (voters, workers): (Vec<_>, Vec<_>) =
+        report.machines.iter().partition(|row| row.is_voter());
+    let eligible_count = workers.iter().filter(|row| row.is_eligible()).count();
+    match voters[..] {
+        [only] if only.name != promoted && !only.should_stop_voting() && eligible_count < 2 => {
+            format!(
+                "A cluster keeps one voter until three machines are eligible. `podium machine demote {}` hands over to {promoted} now.",
+                only.name
+            )
+        }
+        _ => String::new(),
     }
 }
 
@@ -171,9 +205,9 @@ pub(crate) fn set_voting(
 ) -> anyhow::Result<()> {
     let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
-    let (voting, outcome) = action.describe();
     // Read first, for a helpful error if the machine does not exist.
     let current = machine.read(&api)?;
+    let (voting, outcome) = action.describe(current.is_voter());
     // Servers before 0.4.0 would lift the ban.
     anyhow::ensure!(
         !current.is_expelled(),
@@ -181,11 +215,15 @@ pub(crate) fn set_voting(
     );
     api.send("PATCH", &machine.path(), &json!({"spec": {"voting": voting}}))?;
     // The change may already be restarting the API server, and this note is optional.
-    if let (Ok(machines), Ok(nodes), VoterAction::Demote | VoterAction::Replace) =
-        (list_machines(&api), list_nodes(&api), action)
-    {
+    if let (Ok(machines), Ok(nodes)) = (list_machines(&api), list_nodes(&api)) {
         let report = build_report(&machines, &nodes, "", None);
-        crate::progress::note(explain_wait(&report, &nodes).trim_end());
+        let wait = match action {
+            VoterAction::Promote => explain_single_voter(&report, name),
+            VoterAction::Demote | VoterAction::Replace => explain_wait(&report, &nodes),
+        };
+        if !wait.is_empty() {
+            crate::progress::note(wait.trim_end());
+        }
     }
     output::print_result(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
 }

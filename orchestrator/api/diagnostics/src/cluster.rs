@@ -8,7 +8,7 @@ use podium_types::problem::{PeerConflict, UpgradeWait};
 use crate::namespace::ObjectCache;
 use crate::objects::cluster::ClusterUpgrade;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
-use crate::{Reason, capacity, certificate, node};
+use crate::{Reason, capacity, certificate, node, voter_requests};
 
 const VOTERS: &str = "voters";
 const STORE: &str = "store";
@@ -114,6 +114,9 @@ fn diagnose_voter_nodes(cache: &ObjectCache<'_>, subject: &ObjectRef) -> Trouble
     let troubles = unreachable.flat_map(|voter| node::diagnose_one(cache, voter.name));
     if let Some(worst) = troubles.min_by_key(Trouble::rank) {
         return worst.into_finding().into_trouble(subject, "A voter is missing");
+    }
+    if let Some(unmet) = voter_requests::check_all(cache).into_iter().min_by_key(Trouble::rank) {
+        return unmet.into_finding().into_trouble(subject, "The voters are not those requested");
     }
     let names: Vec<&str> = voters.iter().map(|voter| voter.name).collect();
     let cause = format!(

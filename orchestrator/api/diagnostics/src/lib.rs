@@ -57,6 +57,7 @@ pub mod service_path;
 mod stalled;
 mod summary;
 mod trouble;
+mod voter_requests;
 mod warning_events;
 mod workload;
 
@@ -151,6 +152,7 @@ impl DiagnosisContext<'_> {
             troubles.extend(node::diagnose_all(&cache));
             troubles.extend(machines::check_all(&cache));
             troubles.extend(cluster::find_deleted_voters(&cache));
+            troubles.extend(voter_requests::check_all(&cache));
             troubles.extend(certificate::check_authority(&cache));
             troubles.extend(stalled::diagnose_all(&cache, ""));
             troubles.extend([

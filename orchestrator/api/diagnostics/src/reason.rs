@@ -29,6 +29,8 @@ reasons! {
     Restoring,
     /// A voter is unreachable.
     VoterDown,
+    /// A promotion or demotion has not been carried out.
+    VotingPending,
     /// A machine lacks a config patch, or the machines disagree on a shared setting.
     ConfigDrift,
     /// A machine keeps trying to join, and is refused.

@@ -8,20 +8,17 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use podium_client::exit::ExitReason;
-use podium_types::kinds::podium::machine_operation::{
-    Disruption, DisruptionStep, MachineOperation, OperationPhase,
-};
-use podium_types::problem::UpgradeWait;
+use podium_types::kinds::podium::machine_operation::{Disruption, DisruptionStep, OperationPhase};
 use podium_types::storage;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::drain::{self, PODS};
 use super::impact::{Impact, list_losses};
+use super::operation::{Operation, Settings};
 use super::selection::Selection;
-use super::watch::{self, Observation};
-use super::{read_machine, read_machine_json};
+use super::{read_machine, read_machine_json, watch};
 use crate::cluster::objects::{
-    MACHINES, Machine, NODES, Node, PartialObject, Pod, Storage, WithJson, list_machines,
+    MACHINES, Machine, NODES, Node, Pod, Storage, WithJson, list_machines,
 };
 use crate::cluster::volumes::VOLUMES;
 use crate::cluster::voters::read_quorum;
@@ -29,7 +26,6 @@ use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs, api};
 use crate::{duration, output, progress, rig};
 
-const OPERATIONS: &str = "/apis/podium.dev/v1/machineoperations";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest that a stage of `shutdown --all` waits: the grace period that a machine gives its pods. A UPS does not
@@ -246,70 +242,25 @@ impl Power<'_> {
     /// Creates a MachineOperation and watches it: to its end, or without `should_wait`, until the first machine goes
     /// down.
     fn run_operation(&self, names: &[&str], should_wait: bool) -> anyhow::Result<()> {
-        let verb = self.action.verb();
-        let mut request = json!({
-            "apiVersion": "podium.dev/v1", "kind": "MachineOperation", "metadata": {"generateName": format!("{verb}-")},
-            "spec": {"action": format!("{:?}", self.action), "machines": names, "timeoutSeconds": self.timeout.as_secs().clamp(1, i32::MAX as u64)},
-        });
-        // An API server of version 0.4.0 does not know the field.
-        if self.stops_in_place {
-            request["spec"]["stopInPlace"] = json!(true);
-        }
-        let created = self.api.send("POST", OPERATIONS, &request).context(
-            "cannot create a MachineOperation, which needs that permission, and Podium 0.4.0 on all machines; the CLI of 0.3.0 works without",
-        )?;
-        let created = api::decode::<PartialObject>(&created)?.metadata;
-        let name = &created.name;
-        let path = format!("{OPERATIONS}/{name}");
-        let advice = format!(
-            "Follow with `kubectl get machineoperation {name} --watch`, or cancel with `kubectl delete machineoperation {name}`."
-        );
+        let spec = json!({"action": format!("{:?}", self.action), "machines": names});
+        let settings = Settings { timeout: self.timeout, stops_in_place: self.stops_in_place };
+        let operation = Operation::create(self.api, self.action.verb(), spec, settings)?;
         let mut reported_count = 0;
-        let status = watch::run(&advice, self.timeout.saturating_add(STAGE_TIMEOUT), || {
-            let MachineOperation { status, .. } = serde_json::from_value(self.api.read(&path)?)?;
+        let status = operation.follow(|status| {
             if names.len() > 1 {
                 for machine in status.done.iter().skip(reported_count) {
                     progress::note(format!("{machine} is {}", self.action.final_state()));
                 }
             }
             reported_count = status.done.len();
-            let is_over = status.phase != OperationPhase::Running
-                || (!should_wait && self.is_granted(names[0], &created.uid)?);
-            Ok(if is_over {
-                Observation::Finished(status)
-            } else {
-                Observation::Pending(self.add_advice(status.message))
-            })
+            let is_running = status.phase == OperationPhase::Running;
+            Ok(is_running && !should_wait && self.is_granted(names[0], &operation.uid)?)
         })?;
-        let stopped = format!("stopped at {}", names.get(status.done.len()).unwrap_or(&""));
-        match status.phase {
-            OperationPhase::Failed => {
-                return Err(ExitReason::Trouble.because(format!("{stopped}: {}", status.message)));
-            }
-            OperationPhase::TimedOut => {
-                return Err(ExitReason::Late.because(format!(
-                    "{stopped}: timed out: {}",
-                    self.add_advice(status.message)
-                )));
-            }
-            OperationPhase::Running => return Ok(()),
-            // It is only a record now, so a failure to delete it does not matter.
-            OperationPhase::Succeeded => drop(self.api.send("DELETE", &path, &Value::Null)),
-        }
-        if self.action == Action::Shutdown {
+        operation.finish(&status, names.get(status.done.len()).unwrap_or(&""))?;
+        if status.phase == OperationPhase::Succeeded && self.action == Action::Shutdown {
             names.iter().try_for_each(|name| self.wait_until_done(&Machine::with_name(name)))?;
         }
         Ok(())
-    }
-
-    /// Adds the remedy to the message of an operation that waits for a pod that cannot move.
-    fn add_advice(&self, message: String) -> String {
-        match UpgradeWait::find(&message) {
-            Some(UpgradeWait::Immovable { .. }) if !self.stops_in_place => format!(
-                "{message}. Unless an operator releases it, repeat the command with --stop-in-place"
-            ),
-            _ => message,
-        }
     }
 
     fn is_granted(&self, machine: &str, operation_uid: &str) -> anyhow::Result<bool> {

@@ -78,7 +78,7 @@ fn reset_member(
     let is_alone = api.items(NODES)?.len() == 1;
     ensure!(
         scope == ResetScope::Images || !is_voter || is_alone,
-        "cannot wipe {name} while it is a voter: run `podium machine demote {name}` first"
+        "cannot wipe {name} while it is a voter: run `podium machine demote {name}` first, or `podium machine remove {name}`"
     );
     let mut losses = vec![describe_loss(name, scope)];
     losses.extend(impact::list_losses(&api, name));

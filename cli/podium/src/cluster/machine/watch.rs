@@ -1,8 +1,10 @@
 //! Watches work that the cluster carries out by itself.
 
+use std::sync::Mutex;
 use std::time::Duration;
 
 use podium_client::exit::ExitReason;
+use podium_std_ext::MutexExt as _;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -60,10 +62,15 @@ pub(super) fn run<T>(
 
 /// Prints the note and exits, if the command is interrupted.
 pub(super) fn explain_interruption(note: String) -> std::io::Result<()> {
+    // A command that starts further work replaces its note.
+    static NOTE: Mutex<Option<String>> = Mutex::new(None);
+    if NOTE.lock_unpoisoned().replace(note).is_some() {
+        return Ok(());
+    }
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     std::thread::spawn(move || {
         if let Some(signal) = signals.forever().next() {
-            progress::note(note);
+            progress::note(NOTE.lock_unpoisoned().clone().unwrap_or_default());
             std::process::exit(128 + signal);
         }
     });

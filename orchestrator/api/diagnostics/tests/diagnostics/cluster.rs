@@ -88,6 +88,25 @@ fn machine_outside_the_raft_membership_is_not_called_a_voter() {
 }
 
 #[test]
+fn unmet_promotion_or_demotion_is_reported_with_its_obstacle() {
+    let voters = ["n1".to_owned()];
+    for (voter, worker, severity, words) in [
+        ("Denied", "Denied", Severity::Warning, "no eligible machine can replace it"),
+        ("Denied", "Allowed", Severity::Waiting, "its successor must be healthy"),
+        ("Allowed", "Preferred", Severity::Warning, "keeps one until three machines are eligible"),
+    ] {
+        let mut world = Fixture::new(0);
+        world.put(resources::MACHINES, "n1", json!({"spec": {"voting": voter}}));
+        world.put(resources::MACHINES, "n2", json!({"spec": {"voting": worker}}));
+        let context = DiagnosisContext { voters: Some(&voters), ..world.look() };
+        let troubles = context.survey("").troubles;
+        let unmet =
+            troubles.iter().find(|trouble| trouble.reason == Reason::VotingPending).unwrap();
+        assert!(unmet.severity == severity && unmet.cause.contains(words), "{unmet:?}");
+    }
+}
+
+#[test]
 fn leaderless_cluster_reports_nothing_as_healthy() {
     let world = Fixture::with(ready());
     let look =

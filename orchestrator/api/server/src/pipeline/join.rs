@@ -22,6 +22,7 @@ use podium_types::kind::resources;
 use podium_types::kinds::podium::join_token::{self, FOUNDING, InactiveReason, LABEL, VOTER};
 use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
 use podium_types::kinds::podium::machine::{REINSTALL, is_expelled};
+use podium_types::kinds::podium::machine_config_patch;
 use podium_types::object::{self, at, bool_at, str_at};
 use podium_types::{GroupResource, ObjectKey, VoterEligibility, canonical, time};
 use serde_json::{Value, json};
@@ -297,6 +298,9 @@ pub(super) fn add_revocations(
     }
     let Some(key) = identity(old) else { return };
     let name = object::name(old);
+    if new.is_none() {
+        end_named_patches(name, view, write);
+    }
     let is_expulsion = is_expelled(new.unwrap_or(old));
     let is_stolen =
         |machine: &Value| is_expelled(machine) && object::annotation(machine, REINSTALL).is_none();
@@ -323,6 +327,18 @@ pub(super) fn add_revocations(
     let own_token = object::label(old, LABEL).filter(|token| *token != FOUNDING);
     for token_name in own_token.into_iter().chain([FOUNDING]) {
         revoke_join_token(token_name, &reason, exposes_tokens, view, write);
+    }
+}
+
+/// Keeps the config patches that name a removed machine from applying to a later machine with that name.
+fn end_named_patches(name: &str, view: &View, write: &mut PendingWrite) {
+    let prefix = ObjectKey::prefix(&resources::MACHINE_CONFIG_PATCHES, None);
+    for record in view.range(&prefix) {
+        let mut patch = parse(record);
+        if machine_config_patch::record_removal(&mut patch, name) {
+            write.guard_unchanged(record);
+            write.put(record.key.clone(), canonical::encode(&patch));
+        }
     }
 }
 

@@ -16,7 +16,7 @@
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::kinds::podium::cluster_upgrade::{CLUSTER, ClusterUpgradeStatus};
-use podium_types::kinds::podium::machine_operation::MachineOperation;
+use podium_types::kinds::podium::machine_operation::{Disruption, MachineAction, MachineOperation};
 use podium_types::{
     ClusterUpgrade, EventRecord, GroupResource, Machine, Now, ObjectKey, OsOrder, Severity, Step,
 };
@@ -39,6 +39,7 @@ mod pacing;
 mod planner;
 mod progress;
 mod quorum;
+mod removal;
 mod targets;
 #[cfg(test)]
 mod tests;
@@ -52,6 +53,12 @@ use planner::Decision;
 #[must_use]
 pub(crate) fn is_being_upgraded(node: &Node) -> bool {
     cordon(node) == Cordon::ByUpgrade
+}
+
+/// Returns the disruption of a machine that a MachineOperation is removing.
+#[must_use]
+pub(crate) fn find_removal(machine: &Machine) -> Option<Disruption> {
+    fleet::read_disruption(machine).filter(|disruption| disruption.action == MachineAction::Remove)
 }
 
 const COMPONENT: &str = "upgrade-controller";

@@ -14,10 +14,12 @@
 //!
 //! - There are three voters, or five with at least five eligible machines, unless fewer are configured. A cluster
 //!   bootstrapped with one voter keeps one until it has three machines. Two voters occur only after bootstrapping with
-//!   two, or when a third was expelled without a replacement.
+//!   two, when a third was expelled or removed without a replacement, or while the only voter hands over.
 //! - Eligibility is the Machine's `spec.voting`, which nodes cannot write. A voter with that field unset stays a voter.
-//! - A change must increase fault tolerance, or leave it at one failure or more. A demoted voter therefore stays until
-//!   it has a replacement; an expelled one does not.
+//! - A change must increase fault tolerance, or leave it at one failure or more. A demoted voter of three therefore
+//!   stays until it has a replacement. The exceptions are requests for fewer voters: an expulsion, a confirmed removal,
+//!   and a lower maximum.
+//! - With fewer than three voters, a demoted one hands over to a single successor.
 //! - A voter that is down for [`VoterTimeouts::max_downtime`], or [`VoterTimeouts::max_cordoned_downtime`] if cordoned,
 //!   is replaced if a candidate exists. On its return it does not displace a healthy voter.
 //! - Voters are spread over zones where possible: at promotion, and after the cluster has been healthy for

@@ -1,6 +1,6 @@
 //! Invariants of the set of voters (control-plane machines), checked against the leader's view after every simulation step.
 //!
-//! - The number of voters is odd and at most five.
+//! - The number of voters is odd and at most five, except while an only voter hands over.
 //! - Only eligible, caught-up machines are promoted.
 //! - A reboot does not cause a demotion.
 
@@ -72,7 +72,9 @@ impl VoterChecker {
         }
         let before = std::mem::replace(&mut self.voters, voters.clone());
         let broken = |what: String| Err(Violation::Rule(format!("{what}; {} vote", names(voters))));
-        if voters.len() > MOST || voters.len().is_multiple_of(2) {
+        let is_demoted = |id: &MemberId| is_said(cluster, node_of(*id), &["Denied", "Reserve"]);
+        let hands_over = voters.len() == 2 && before.len() == 1 && before.iter().all(is_demoted);
+        if voters.len() > MOST || (voters.len().is_multiple_of(2) && !hands_over) {
             return broken(format!("{} voters are no number for them", voters.len()));
         }
         let founding = before.is_empty();

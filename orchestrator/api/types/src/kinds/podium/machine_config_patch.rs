@@ -21,6 +21,10 @@ pub const FORCE: &str = "podium.dev/force";
 /// The annotation of a patch with the time after which a machine reverts it, unless it is confirmed.
 pub const REVERT_SECONDS: &str = "podium.dev/revert-after-seconds";
 
+/// The annotation of a patch with the comma-separated names in `spec.machines` whose machines have been removed. A later
+/// machine with such a name is another one, so the patch does not apply to it.
+pub const REMOVED_MACHINES: &str = "podium.dev/removed-machines";
+
 /// What the leader knows about the patches of one machine. Patches are identified by UID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -56,11 +60,29 @@ impl PatchProgress {
 /// Whether a patch applies to the machine with this Node.
 #[must_use]
 pub fn selects(patch: &Value, node: &Value) -> bool {
-    let names = list_at(patch, &["spec", "machines"]);
-    let is_named = names.is_empty() || names.iter().any(|name| name == object::name(node));
-    is_named
+    let has_no_names = list_at(patch, &["spec", "machines"]).is_empty();
+    (has_no_names || names_machine(patch, object::name(node)))
         && LabelSelector::parse(text(&patch["spec"], "selector"))
             .is_ok_and(|selector| selector.matches(node))
+}
+
+fn names_machine(patch: &Value, machine: &str) -> bool {
+    let removed = object::annotation(patch, REMOVED_MACHINES).unwrap_or_default();
+    list_at(patch, &["spec", "machines"]).iter().any(|name| name == machine)
+        && !removed.split(',').any(|name| name == machine)
+}
+
+/// Records in a patch that a machine was removed. Returns whether the patch names it, and has therefore changed.
+pub fn record_removal(patch: &mut Value, machine: &str) -> bool {
+    if !names_machine(patch, machine) {
+        return false;
+    }
+    let names = match object::annotation(patch, REMOVED_MACHINES) {
+        Some(earlier) => format!("{earlier},{machine}"),
+        None => machine.to_owned(),
+    };
+    patch["metadata"]["annotations"][REMOVED_MACHINES] = names.into();
+    true
 }
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -1,4 +1,5 @@
-//! MachineOperation (`podium.dev/v1`, cluster-scoped): a drained reboot or shutdown of machines, one at a time.
+//! MachineOperation (`podium.dev/v1`, cluster-scoped): a drained reboot, shutdown or removal of machines, one at a
+//! time.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,24 @@ pub struct MachineOperationSpec {
     pub timeout_seconds: Option<u32>,
     /// Whether a pod that fits no other machine stops with its machine, despite its PodDisruptionBudget or volume.
     pub stop_in_place: bool,
+    /// The consequences of a removal that the user has confirmed.
+    pub accepted_risks: Vec<RemovalRisk>,
 }
+
+/// A consequence of a machine's removal that needs a confirmation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RemovalRisk {
+    /// No machine can replace the voter.
+    FewerVoters,
+    /// No machine can take a replica of a volume.
+    FewerReplicas,
+    /// The machine has the only copy of a volume or snapshot.
+    VolumeLoss,
+    /// The machine is not Ready, so it may still run its pods.
+    Unreachable,
+}
+
+const REMOVAL_RISKS: [&str; 4] = ["FewerVoters", "FewerReplicas", "VolumeLoss", "Unreachable"];
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -43,6 +61,9 @@ pub struct MachineOperationStatus {
     pub message: String,
     pub done: Vec<String>,
     pub blocked_since: Option<Timestamp>,
+    /// The risks for which a removal has failed, because the spec does not accept them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unaccepted_risks: Vec<RemovalRisk>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,6 +82,8 @@ pub enum MachineAction {
     Patch,
     Reboot,
     Shutdown,
+    /// Moves the machine's vote, replicas and pods away, shuts it down, and deletes its Node and Machine.
+    Remove,
 }
 
 /// The planned work on one machine. It is on the Machine, so that it still counts after its operation is deleted.
@@ -79,6 +102,9 @@ pub struct Disruption {
     pub serving: BTreeMap<String, usize>,
     /// What a requested patch waits for.
     pub message: String,
+    /// Whether a voter that is being removed may leave without a replacement.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub may_lower_voters: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,16 +149,20 @@ impl Rules for OperationRules {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let path = Path::Root.child("spec");
         let spec = &object["spec"];
-        if !["Reboot", "Shutdown"].contains(&text(spec, "action")) {
+        if !["Reboot", "Shutdown", "Remove"].contains(&text(spec, "action")) {
             report.invalid(
                 &path.child("action"),
                 text(spec, "action"),
-                "must be Reboot or Shutdown",
+                "must be Reboot, Shutdown or Remove",
             );
         }
         if list_at(spec, &["machines"]).is_empty() {
             report.required(&path.child("machines"), "");
         }
+        if spec["action"] == "Remove" && list_at(spec, &["machines"]).len() > 1 {
+            report.forbidden(&path.child("machines"), "must name one machine for a removal");
+        }
+        check_risks(report, &path, spec, "acceptedRisks");
         if spec["timeoutSeconds"].as_i64().is_some_and(|seconds| seconds < 1) {
             report.forbidden(&path.child("timeoutSeconds"), "must be at least 1");
         }
@@ -146,6 +176,7 @@ impl Rules for OperationRules {
         let status = &object["status"];
         let phases = ["Running", "Succeeded", "Failed", "TimedOut"];
         report.one_of(&path.child("phase"), &status["phase"], &phases);
+        check_risks(report, &path, status, "unacceptedRisks");
         if let Some(time) = status["blockedSince"].as_str()
             && time.parse::<Timestamp>().is_err()
         {
@@ -156,7 +187,7 @@ impl Rules for OperationRules {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Action", "Reboot or Shutdown."),
+            string("Action", "Reboot, Shutdown or Remove."),
             string("Phase", "The state."),
             string("Message", "What it waits for."),
             AGE,
@@ -167,6 +198,13 @@ impl Rules for OperationRules {
         let fields = [["spec", "action"], ["status", "phase"], ["status", "message"]];
         let [action, phase, message] = fields.map(|path| table::text(object, &path, ""));
         vec![name(object), action, phase, message, age_cell(object, now)]
+    }
+}
+
+fn check_risks(report: &mut Report, parent_path: &Path<'_>, parent: &Value, field: &'static str) {
+    let path = parent_path.child(field);
+    for (index, risk) in list_at(parent, &[field]).iter().enumerate() {
+        report.one_of(&path.index(index), risk, &REMOVAL_RISKS);
     }
 }
 

@@ -82,7 +82,7 @@ pub(super) fn find_only_copy(cache: &Cache, name: &str) -> Option<String> {
     Some(format!("{name} has the only copy of {}", local_volume.spec.claim))
 }
 
-fn is_live(metadata: &ObjectMeta) -> bool {
+pub(super) fn is_live(metadata: &ObjectMeta) -> bool {
     metadata.deletion_timestamp.is_none()
         && metadata.labels.as_ref().is_none_or(|labels| !labels.contains_key(trash::VOLUME_LABEL))
 }

@@ -1,7 +1,8 @@
-//! Reboots, shutdowns and config patches. They take one machine at a time, and none while an upgrade has one.
+//! Reboots, shutdowns, removals and config patches. They take one machine at a time, and none while an upgrade has one.
 //!
 //! ```text
 //!   MachineOperation ──► Draining ──► Granted ──► Recovering ──► done      the machine reboots or shuts down itself
+//!   for a removal    ──► Draining ──► Granted ──► deleted                  its vote and its replicas move in the drain
 //!   MachineConfigPatch ──► Requested ──► Granted                           the leader tries the config
 //! ```
 //!
@@ -15,12 +16,13 @@ use podium_types::kinds::podium::machine::CORDONED_IN_BOOT;
 use podium_types::kinds::podium::machine_config_patch::{PROGRESS, PatchProgress};
 use podium_types::kinds::podium::machine_operation::{
     DISRUPTION, Disruption, DisruptionStep, MachineAction, MachineOperation, MachineOperationSpec,
-    MachineOperationStatus, OperationPhase,
+    MachineOperationStatus, OperationPhase, RemovalRisk,
 };
-use podium_types::{Machine, Now, ObjectKey, Step};
+use podium_types::{Machine, Now, ObjectKey, Propagation, Step};
 use serde_json::{Value, json};
 
 use super::fleet::{Cordon, Member};
+use super::removal::{Refusal, Removal};
 use super::{budget, drain, pacing};
 use crate::cache::Cache;
 use crate::object::Typed;
@@ -48,6 +50,7 @@ enum Progress {
     /// The step's time limit applies.
     Waiting(String),
     Advanced,
+    Refused(Refusal),
     Done,
 }
 
@@ -171,7 +174,10 @@ impl<'a> Planner<'a> {
             blocked_since: None,
             ..operation.status.clone()
         };
-        let remaining = list_remaining(operation);
+        let mut remaining = list_remaining(operation);
+        if operation.spec.action == MachineAction::Remove {
+            remaining.retain(|name| self.cache.named::<Machine>("", name).is_some());
+        }
         let find_member = |name: &str| self.members.iter().find(|member| member.name == name);
         if let Some(name) = remaining.iter().find(|name| find_member(name).is_none()) {
             return final_status(OperationPhase::Failed, format!("there is no machine {name}"));
@@ -203,6 +209,10 @@ impl<'a> Planner<'a> {
             }
             Progress::Waiting(message) => status.message = message,
             Progress::Advanced => {}
+            Progress::Refused(Refusal { message, risks }) => {
+                let failed = final_status(OperationPhase::Failed, message);
+                return MachineOperationStatus { unaccepted_risks: risks, ..failed };
+            }
             Progress::Done => status.done.push(member.name.to_owned()),
         }
         status
@@ -224,7 +234,11 @@ impl<'a> Planner<'a> {
     fn start(&mut self, member: &Member<'a>, operation: &MachineOperation) -> Progress {
         let name = member.name;
         let action = operation.spec.action;
-        let unready = (!member.is_steady()).then(|| format!("{name} is not Ready"));
+        if let Err(refusal) = self.check_removal(member, &operation.spec) {
+            return Progress::Refused(refusal);
+        }
+        let is_ready = member.is_steady() || is_known_to_be_off(member, &operation.spec);
+        let unready = (!is_ready).then(|| format!("{name} is not Ready"));
         if let Some(obstacle) =
             unready.or_else(|| self.find_operation_obstacle(member, &operation.spec))
         {
@@ -234,6 +248,7 @@ impl<'a> Planner<'a> {
             action,
             operation: operation.metadata.uid.clone().unwrap_or_default(),
             serving: pacing::measure(self.cache, name),
+            may_lower_voters: operation.spec.accepted_risks.contains(&RemovalRisk::FewerVoters),
             ..Disruption::default()
         };
         self.begin_step(member, &disruption, DisruptionStep::Draining)
@@ -253,8 +268,21 @@ impl<'a> Planner<'a> {
             (DisruptionStep::Requested | DisruptionStep::Draining, _) => {
                 match self.drain(member, disruption, spec) {
                     Some(obstacle) => Some(format!("draining {name}: {obstacle}")),
-                    None => return self.begin_step(member, disruption, DisruptionStep::Granted),
+                    // A volume may have been created during the drain.
+                    None => {
+                        return match self.check_removal(member, spec) {
+                            Ok(()) => self.begin_step(member, disruption, DisruptionStep::Granted),
+                            Err(refusal) => Progress::Refused(refusal),
+                        };
+                    }
                 }
+            }
+            (DisruptionStep::Granted, MachineAction::Remove) => {
+                if !(member.is_healthy && is_same_boot) {
+                    self.delete::<Node>(name);
+                    self.delete::<Machine>(name);
+                }
+                Some(format!("{name} is shutting down"))
             }
             (DisruptionStep::Granted, MachineAction::Shutdown) => {
                 (member.is_healthy && is_same_boot).then(|| format!("{name} is shutting down"))
@@ -285,7 +313,9 @@ impl<'a> Planner<'a> {
         disruption: &Disruption,
         spec: &MachineOperationSpec,
     ) -> Option<String> {
-        if !member.is_healthy {
+        if is_known_to_be_off(member, spec) {
+            return self.find_removal_wait(member, spec);
+        } else if !member.is_healthy {
             return Some("it is not Ready".to_owned());
         } else if member.cordon == Cordon::No {
             let boot = self.read_boot_id(member);
@@ -305,6 +335,33 @@ impl<'a> Planner<'a> {
             .or_else(|| pacing::find_unready(self.cache, &disruption.serving, pacing::can_start))
             .or(remaining)
             .or_else(|| self.find_operation_obstacle(member, spec))
+            .or_else(|| self.find_removal_wait(member, spec))
+    }
+
+    fn as_removal<'s>(
+        &'s self,
+        member: &'s Member<'s>,
+        spec: &'s MachineOperationSpec,
+    ) -> Option<Removal<'s>> {
+        let Self { cache, members, .. } = *self;
+        let removal = Removal { cache, members, member, accepted: &spec.accepted_risks };
+        (spec.action == MachineAction::Remove).then_some(removal)
+    }
+
+    fn check_removal(
+        &self,
+        member: &Member<'_>,
+        spec: &MachineOperationSpec,
+    ) -> Result<(), Refusal> {
+        self.as_removal(member, spec).map_or(Ok(()), |removal| removal.check())
+    }
+
+    fn find_removal_wait(
+        &self,
+        member: &Member<'_>,
+        spec: &MachineOperationSpec,
+    ) -> Option<String> {
+        self.as_removal(member, spec)?.find_wait()
     }
 
     fn describe_holder(&self) -> Option<String> {
@@ -323,6 +380,10 @@ impl<'a> Planner<'a> {
         member: &Member<'_>,
         spec: &MachineOperationSpec,
     ) -> Option<String> {
+        if spec.action == MachineAction::Remove {
+            // The removal itself waits for the replicas.
+            return budget::find_quorum_obstacle(self.members, &[member.name], spec.action);
+        }
         let keeps_only_copies = spec.action == MachineAction::Shutdown && !spec.stop_in_place;
         self.find_obstacle(member, spec.action).or_else(|| {
             keeps_only_copies.then(|| budget::find_only_copy(self.cache, member.name)).flatten()
@@ -371,6 +432,11 @@ impl<'a> Planner<'a> {
         self.steps.extend(object.map(|object| object.patch(subresource, patch)));
     }
 
+    fn delete<T: Typed>(&mut self, name: &str) {
+        let object = self.cache.object(&ObjectKey::new(T::RESOURCE, "", name));
+        self.steps.extend(object.map(|object| object.delete(Propagation::Background)));
+    }
+
     fn find_machine(&self, member: &Member<'_>) -> Option<&'a Machine> {
         self.cache.named::<Machine>("", member.name).map(|machine| &**machine)
     }
@@ -380,6 +446,13 @@ impl<'a> Planner<'a> {
             .and_then(|machine| machine.status.as_ref()?.boot_id.as_deref())
             .unwrap_or_default()
     }
+}
+
+/// Whether a machine that is to be removed is not Ready, and the user has confirmed that it is off.
+fn is_known_to_be_off(member: &Member<'_>, spec: &MachineOperationSpec) -> bool {
+    spec.action == MachineAction::Remove
+        && !member.is_healthy
+        && spec.accepted_risks.contains(&RemovalRisk::Unreachable)
 }
 
 fn list_remaining(operation: &MachineOperation) -> Vec<&str> {

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::Members;
 use crate::cache::{Cache, NodeInfo};
+use crate::machines::cluster_upgrade::find_removal;
 use crate::machines::node_health::Liveness;
 use crate::machines::node_lifecycle::condition;
 
@@ -24,9 +25,11 @@ pub struct VoterCandidate {
     pub name: String,
     /// The Machine's public identity key.
     pub key: String,
-    /// Whether the machine may be a voter, as set by an administrator or the join token. A machine behind NAT is always
-    /// denied.
+    /// Whether the machine may be a voter, as set by an administrator or the join token. A machine that is behind NAT or
+    /// is being removed is always denied.
     pub voting: Option<VoterEligibility>,
+    /// Whether the machine is being removed, and may give up its vote without a replacement.
+    pub is_leaving: bool,
     /// The machine's zone; empty if unset.
     pub zone: String,
     /// Whether the node is alive, Ready, uncordoned, and without memory or disk pressure.
@@ -51,6 +54,7 @@ pub fn list_candidates(cache: &Cache) -> Vec<VoterCandidate> {
         let is_alive = cache
             .assessment(&key.name)
             .is_none_or(|assessment| assessment.liveness == Liveness::Alive && !assessment.is_lost);
+        let removal = find_removal(machine);
         Some(VoterCandidate {
             name: key.name.clone(),
             key: identity,
@@ -58,8 +62,10 @@ pub fn list_candidates(cache: &Cache) -> Vec<VoterCandidate> {
                 Some(VoterEligibility::Expelled) => Some(VoterEligibility::Expelled),
                 // Raft members must be able to connect to each other in both directions.
                 _ if node.is_some_and(is_behind_nat) => Some(VoterEligibility::Denied),
+                _ if removal.is_some() => Some(VoterEligibility::Denied),
                 voting => voting,
             },
+            is_leaving: removal.is_some_and(|removal| removal.may_lower_voters),
             zone: id.and_then(|id| nodes.zone(id)).unwrap_or_default().to_owned(),
             is_healthy: is_alive && node.is_some_and(is_fit),
             cordoned: node.is_some_and(is_cordoned),

@@ -23,6 +23,7 @@ pub(super) struct Participant {
     pub(super) name: String,
     pub(super) key: String,
     pub(super) voting: Option<VoterEligibility>,
+    is_leaving: bool,
     zone: String,
     pub(super) is_healthy: bool,
     cordoned: bool,
@@ -49,6 +50,7 @@ impl Participant {
                 _ if machine.failing => Some(VoterEligibility::Denied),
                 voting => voting,
             },
+            is_leaving: machine.is_leaving,
             zone: machine.zone.clone(),
             is_healthy: machine.is_healthy,
             cordoned: machine.cordoned,
@@ -69,6 +71,7 @@ impl Participant {
             name: format!("key {}", member.key),
             key: member.key.clone(),
             voting: None,
+            is_leaving: false,
             zone: String::new(),
             is_healthy: false,
             cordoned: false,
@@ -84,6 +87,10 @@ impl Participant {
 
     fn is_expelled(&self) -> bool {
         self.voting == Some(VoterEligibility::Expelled)
+    }
+
+    fn is_asked_to_leave(&self) -> bool {
+        matches!(self.voting, Some(VoterEligibility::Denied | VoterEligibility::Reserve))
     }
 
     fn is_denied_or_expelled(&self) -> bool {
@@ -162,7 +169,9 @@ impl<'a> Selection<'a> {
             return Some(Change::TransferLeadership { to });
         }
         let best = self.choose_voters();
-        let desired = if self.is_improvement(&current, &best) {
+        let desired = if let Some(next) = hand_over(&current, &best) {
+            Some(next)
+        } else if self.is_improvement(&current, &best) {
             Some(best)
         } else {
             self.improve_zone_spread(&current)
@@ -195,6 +204,9 @@ impl<'a> Selection<'a> {
 
     /// Returns how much a machine is preferred as a voter; `None` if it is ineligible or unavailable.
     fn compute_preference(&self, machine: &Participant) -> Option<Preference> {
+        if machine.is_leaving {
+            return None;
+        }
         let default = if machine.is_voter() {
             if self.has_timed_out(machine) {
                 return None;
@@ -277,14 +289,15 @@ impl<'a> Selection<'a> {
     }
 
     /// Whether to replace the current voters with the proposed ones: the new set tolerates more failures, or fixes
-    /// another problem and tolerates at least one.
+    /// another problem and tolerates at least one, or is smaller because an administrator has asked for that.
     fn is_improvement(&self, current: &Voters<'_>, proposed: &Voters<'_>) -> bool {
         let tolerance = fault_tolerance(proposed);
-        let removes_expelled =
-            current.iter().any(|voter| voter.is_expelled() && !contains(proposed, voter));
+        let must_leave = |voter: &Participant| voter.is_expelled() || voter.is_leaving;
+        let is_requested = current.len() > self.max_voters
+            || current.iter().any(|voter| must_leave(voter) && !contains(proposed, voter));
         tolerance > fault_tolerance(current)
             || (tolerance >= 1 && self.fixes_violation(current, proposed))
-            || (tolerance >= 0 && removes_expelled)
+            || (tolerance >= 0 && is_requested)
     }
 
     /// Whether the current voters violate a size or preference rule that the proposed voters would satisfy.
@@ -394,6 +407,22 @@ impl<'a> Selection<'a> {
         let mut learners =
             self.participants.iter().filter(|machine| machine.member.is_some() && !machine.votes);
         learners.find(is_unneeded)?.member
+    }
+}
+
+/// Returns the next voters on the way from a demoted voter to its only successor, if there are too few machines for
+/// three voters. The successor first becomes the second voter, so that it can be made the leader.
+fn hand_over<'a>(current: &Voters<'a>, best: &Voters<'a>) -> Option<Voters<'a>> {
+    if best.len() >= MIN_FAULT_TOLERANT {
+        return None;
+    }
+    let mut successors = best.iter().copied().filter(|machine| !machine.is_asked_to_leave());
+    match current[..] {
+        [only] if only.is_asked_to_leave() => Some(vec![only, successors.next()?]),
+        [first, second] if first.is_asked_to_leave() || second.is_asked_to_leave() => {
+            Some(vec![successors.find(|machine| machine.is_voter() && machine.is_caught_up)?])
+        }
+        _ => None,
     }
 }
 

@@ -70,6 +70,7 @@ impl TestCluster {
             name: name.to_owned(),
             key: format!("key of {name}"),
             voting: Some(VoterEligibility::Allowed),
+            is_leaving: false,
             zone: zone.to_owned(),
             is_healthy: true,
             cordoned: false,
@@ -180,7 +181,13 @@ impl TestCluster {
     /// Applies a voter change and asserts its invariants.
     fn elect(&mut self, voters: &BTreeSet<u64>) {
         let before = self.margin();
-        let mut expels = false;
+        let count_before = self.voters().len();
+        let is_demoted = |host: &TestMachine| {
+            use VoterEligibility::{Denied, Reserve};
+            host.votes() && matches!(host.contender.voting, Some(Denied | Reserve))
+        };
+        let hands_over = count_before < 3 && self.hosts.values().any(is_demoted);
+        let mut is_requested = hands_over || self.most.is_some_and(|most| count_before > most);
         for host in self.hosts.values_mut() {
             let Some((id, votes, since)) = host.member else { continue };
             let voting = host.contender.voting;
@@ -197,15 +204,17 @@ impl TestCluster {
                 assert!(votes || host.follows(self.now), "it has not caught up");
                 host.member = Some((id, true, since));
             } else if votes {
-                expels |= voting == Some(VoterEligibility::Expelled);
+                is_requested |=
+                    voting == Some(VoterEligibility::Expelled) || host.contender.is_leaving;
                 host.member = None;
             }
         }
         let (count, after) = (self.voters().len(), self.margin());
         assert_eq!(count, voters.len(), "only members can vote");
-        assert!(count <= self.most.unwrap_or(5) && (count % 2 == 1 || expels), "{count} vote");
+        let most = self.most.unwrap_or(5) + usize::from(hands_over);
+        assert!(count <= most && (count % 2 == 1 || is_requested), "{count} vote");
         assert!(
-            after >= before.min(1) || (expels && after >= 0),
+            after >= before.min(1) || (is_requested && after >= 0),
             "{before} could die, now {after}"
         );
     }
@@ -418,6 +427,59 @@ fn demoted_voter_awaits_replacement_but_expelled_does_not() {
     cluster.build("n5", "");
     cluster.run(MINUTE);
     assert_eq!(cluster.voters(), ["n1", "n2", "n5"]);
+}
+
+#[test]
+fn only_voter_hands_over_once_it_is_demoted() {
+    for (most, voting) in [
+        (None, VoterEligibility::Denied),
+        (None, VoterEligibility::Reserve),
+        (Some(1), VoterEligibility::Denied),
+    ] {
+        let mut cluster = TestCluster::new(2, 1);
+        cluster.most = most;
+        cluster.set("n2", Some(VoterEligibility::Preferred));
+        cluster.run(MINUTE);
+        assert_eq!(cluster.log, []);
+        cluster.set("n1", Some(voting));
+        cluster.run(MINUTE);
+        assert_eq!((cluster.voters(), cluster.leader.as_deref()), (vec!["n2"], Some("n2")));
+        cluster.log.clear();
+        cluster.run(60 * MINUTE);
+        assert_eq!(cluster.log, []);
+    }
+}
+
+#[test]
+fn only_voter_stays_while_its_successor_is_down_or_ineligible() {
+    for (is_on, voting) in [(false, Some(VoterEligibility::Allowed)), (true, None)] {
+        let mut cluster = TestCluster::new(2, 1);
+        cluster.host("n2").on = is_on;
+        cluster.set("n2", voting);
+        cluster.set("n1", Some(VoterEligibility::Denied));
+        cluster.run(30 * MINUTE);
+        assert_eq!(cluster.log, []);
+    }
+}
+
+#[test]
+fn confirmed_removals_shrink_three_voters_to_one() {
+    let mut cluster = TestCluster::new(3, 3);
+    for (name, remaining) in [("n1", vec!["n2", "n3"]), ("n2", vec!["n3"])] {
+        cluster.set(name, Some(VoterEligibility::Denied));
+        cluster.host(name).contender.is_leaving = true;
+        cluster.run(MINUTE);
+        assert_eq!(cluster.voters(), remaining);
+        cluster.hosts.remove(name);
+    }
+}
+
+#[test]
+fn maximum_of_one_shrinks_three_voters() {
+    let mut cluster = TestCluster::new(3, 3);
+    cluster.most = Some(1);
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n1"]);
 }
 
 #[test]

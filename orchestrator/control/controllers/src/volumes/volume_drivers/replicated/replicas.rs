@@ -34,7 +34,7 @@ use super::{
 };
 use crate::cache::{Cache, Change, NodeInfo};
 use crate::controller::Controller;
-use crate::machines::cluster_upgrade::is_being_upgraded;
+use crate::machines::cluster_upgrade::{find_removal, is_being_upgraded};
 use crate::machines::node_lifecycle::{condition, taint};
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
@@ -252,7 +252,9 @@ impl<'a> VolumeSync<'a> {
         if !is_healthy || self.pinned.contains(&copy.node_name.as_str()) {
             return is_healthy;
         }
-        if self.moving_replica() == Some(copy.id) {
+        let machine = self.cache.named::<Machine>("", &copy.node_name);
+        let is_being_removed = machine.is_some_and(|machine| find_removal(machine).is_some());
+        if is_being_removed || self.moving_replica() == Some(copy.id) {
             return false;
         }
         let cordoned_at = find_taint_time(node, taint::UNSCHEDULABLE);
