@@ -34,7 +34,7 @@ pub(crate) enum Command {
     Add(AddArgs),
     /// Give an existing user more roles or groups.
     Grant(GrantArgs),
-    /// Remove a user from groups. Their kubeconfigs stay valid.
+    /// Take roles or groups from a user. Their kubeconfigs stay valid.
     Revoke(RevokeArgs),
     /// Issue another kubeconfig for a user. Earlier ones stay valid.
     Kubeconfig(KubeconfigArgs),
@@ -74,9 +74,15 @@ pub(crate) struct GrantArgs {
 pub(crate) struct RevokeArgs {
     #[command(flatten)]
     person: UserArgs,
+    /// ClusterRole that `podium user` has granted. Repeatable.
+    #[arg(long = "role", required_unless_present = "groups")]
+    roles: Vec<String>,
     /// Name of a group, as in role bindings. Repeatable.
-    #[arg(long = "group", value_name = "GROUP", required = true)]
+    #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<String>,
+    /// Namespace in which to revoke the roles. Repeatable. Defaults to wherever the user has them.
+    #[arg(long = "namespace", short = 'n', requires = "roles")]
+    namespaces: Vec<String>,
 }
 
 #[derive(Debug, Args)]
@@ -143,6 +149,14 @@ impl Binding {
         self.subjects.iter().any(|subject| subject.kind == "User" && subject.name == name)
     }
 
+    fn path(&self) -> String {
+        let name = escaped(&self.metadata.name);
+        match self.namespace() {
+            Some(namespace) => format!("{RBAC}/namespaces/{namespace}/rolebindings/{name}"),
+            None => format!("{RBAC}/clusterrolebindings/{name}"),
+        }
+    }
+
     fn namespace(&self) -> Option<&str> {
         Some(self.metadata.namespace.as_str()).filter(|namespace| !namespace.is_empty())
     }
@@ -167,14 +181,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
         Command::Add(new) => add(&new.grant.person.cluster.api(dir)?, new),
         Command::Grant(options) => grant(&options.person.cluster.api(dir)?, options),
-        Command::Revoke(RevokeArgs { person, groups }) => {
-            let name = &person.user;
-            groups::leave(&person.cluster.api(dir)?, name, groups)?;
-            output::print_result(
-                &json!({"user": name, "groups": groups}),
-                format!("removed {name} from {}", groups.join(", ")),
-            )
-        }
+        Command::Revoke(options) => revoke(&options.person.cluster.api(dir)?, options),
         Command::Kubeconfig(KubeconfigArgs { person, namespace, out }) => issue_kubeconfig(
             &person.cluster.api(dir)?,
             &person.user,
@@ -193,7 +200,8 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             remove(&api, user)?;
             warn_of_bindings(&api, user);
             progress::note(
-                "ServiceAccount tokens that the user obtained stay valid until `podium key rotate service-account --now`.",
+                "ServiceAccount tokens that the user obtained stay valid until `podium key rotate service-account --now`. So do \
+                 any users and join tokens that the user created: check `podium user list` and `podium token list`.",
             );
             output::print_result(&json!({"user": user}), format!("removed the user {user}"))
         }
@@ -216,6 +224,42 @@ fn grant(api: &Api, options: &GrantArgs) -> anyhow::Result<()> {
     output::print_result(
         &json!({"user": name, "roles": roles, "groups": groups}),
         format!("granted {} to {name}", granted.join(", ")),
+    )
+}
+
+/// Removes a user from the groups, and deletes the user's own bindings of the roles.
+fn revoke(api: &Api, options: &RevokeArgs) -> anyhow::Result<()> {
+    let RevokeArgs { person: UserArgs { user: name, .. }, roles, groups, namespaces } = options;
+    let bindings = if roles.is_empty() { Vec::new() } else { list_bindings(api)? };
+    let is_selected = |binding: &&Binding| {
+        binding.metadata.is_owned_by("Person", name)
+            && roles.contains(&binding.role_ref.name)
+            && (namespaces.is_empty() || namespaces.contains(&binding.metadata.namespace))
+    };
+    let revoked: Vec<&Binding> = bindings.iter().filter(is_selected).collect();
+    let is_granted = |role: &&String| revoked.iter().any(|binding| binding.role_ref.name == **role);
+    if let Some(role) = roles.iter().find(|role| !is_granted(role)) {
+        return Err(ExitReason::NotFound.because(format!(
+            "--role: `podium user` has not granted {role} to {name} there, so nothing was changed; see `podium user list`"
+        )));
+    }
+    if !groups.is_empty() {
+        groups::leave(api, name, groups)?;
+    }
+    for binding in revoked {
+        api.send("DELETE", &binding.path(), &Value::Null)?;
+    }
+    let mut changes = Vec::new();
+    if !groups.is_empty() {
+        changes.push(format!("removed {name} from {}", groups.join(", ")));
+    }
+    if !roles.is_empty() {
+        warn_of_bindings(api, name);
+        changes.push(format!("revoked {} from {name}", roles.join(", ")));
+    }
+    output::print_result(
+        &json!({"user": name, "roles": roles, "groups": groups}),
+        changes.join("; "),
     )
 }
 
@@ -294,6 +338,17 @@ fn bind(api: &Api, grant: &GrantArgs, user: &Person) -> anyhow::Result<()> {
     let name = &grant.person.user;
     for role in &grant.roles {
         for (path, binding) in build_bindings(name, &user.metadata.uid, role, &grant.namespaces) {
+            let existing =
+                api.find_as::<Binding>(&format!("{path}/{}", escaped(&format!("{name}:{role}"))));
+            let is_granted = |binding: Binding| {
+                binding.has_user(name)
+                    && binding.role_ref.name == *role
+                    && binding.metadata.is_owned_by("Person", name)
+            };
+            // Without the permission to read the binding, its creation decides.
+            if existing.ok().flatten().is_some_and(is_granted) {
+                continue;
+            }
             api.send("POST", &path, &binding)
                 .with_context(|| format!("bind {name} to the role {role}"))?;
         }

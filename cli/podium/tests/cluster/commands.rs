@@ -127,6 +127,12 @@ fn user_kubeconfig_has_servers_but_no_admin_credentials() {
     world.run("user add bob --role nothing").fails(5, "there is no role nothing");
     let anna = json!({"name": "anna", "removed": false, "groups": [], "roles": [{"role": "view", "namespace": "default"}]});
     assert_eq!(world.json("user list")["users"], json!([anna]));
+    for _ in 0..2 {
+        world.run("user grant anna --role edit").ok();
+    }
+    world.run("user revoke anna --role edit --namespace default").fails(5, "nothing was changed");
+    world.run("user revoke anna --role edit").ok();
+    assert_eq!(world.json("user list")["users"], json!([anna]));
     world.run("user remove anna").ok();
     world.run("user remove bob").fails(5, "remove bob");
 }
