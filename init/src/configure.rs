@@ -188,10 +188,12 @@ pub(crate) fn tick(init: &mut Init) {
     if !has_config_changed || init.shutdown.is_some() {
         return;
     }
-    let errors = init.apply_host_settings();
+    // A disk that was missing before is no fault of the new config.
+    let known_missing = init.missing_disks.clone();
+    let errors = init.apply_host_settings(&known_missing);
     if !errors.is_empty() && init.config.roll_back(&errors.join("; ")) {
         // The network and the node never saw the failed config, so only the host settings need reverting.
-        init.apply_host_settings();
+        init.apply_host_settings(&known_missing);
         init.broadcast(&Event::Config(init.config.status().clone()));
         return;
     }

@@ -59,6 +59,8 @@ pub(crate) struct Init {
     pub(crate) origin: BootOrigin,
     pub(crate) config: ActiveConfig,
     pub(crate) state: StatePartition,
+    /// The names of the data disks that could not be mounted when the config was last applied.
+    pub(crate) missing_disks: Vec<String>,
     pub(crate) installer: Installer,
     pub(crate) boot_slots: BootSlots,
     /// Description of how the previous boot ended.
@@ -88,6 +90,7 @@ impl Init {
             origin: BootOrigin::default(),
             config: ActiveConfig::default(),
             state: StatePartition::default(),
+            missing_disks: Vec::new(),
             installer: Installer::default(),
             boot_slots: BootSlots::default(),
             previous_boot_end: None,
@@ -131,8 +134,9 @@ impl Init {
         self.config.get().map_or(1, |config| config.timings.factor)
     }
 
-    /// Applies the config's kernel modules, sysctls and data disks. Returns the errors.
-    pub(crate) fn apply_host_settings(&mut self) -> Vec<String> {
+    /// Applies the config's kernel modules, sysctls and data disks. Returns the errors, except those of the disks named in
+    /// `known_missing`.
+    pub(crate) fn apply_host_settings(&mut self, known_missing: &[String]) -> Vec<String> {
         let Some(machine) = self.config.get().map(|config| &config.machine) else {
             return Vec::new();
         };
@@ -140,8 +144,11 @@ impl Init {
             machine.modules.iter().filter_map(|name| self.modules.loader.load(name).err());
         let mut failed: Vec<String> = modules.map(|error| format_chain(&error)).collect();
         failed.extend(self.settings.tuning.set(&machine.sysctls));
+        self.missing_disks.clear();
         for disk in &machine.disks {
-            if let Err(error) = storage::mount(disk) {
+            let Err(error) = storage::mount(disk) else { continue };
+            self.missing_disks.push(disk.name.clone());
+            if !known_missing.contains(&disk.name) {
                 failed.push(format!("machine.disks: {}: {}", disk.name, format_chain(&error)));
             }
         }

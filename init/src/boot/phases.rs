@@ -324,7 +324,7 @@ pub(super) fn tune(init: &mut Init) -> Outcome {
     if !init.state.is_mounted() {
         return Ok("waits for STATE".to_owned());
     }
-    let failed = init.apply_host_settings();
+    let failed = init.apply_host_settings(&[]);
     if failed.is_empty() {
         Ok("applied from the machine config".to_owned())
     } else {

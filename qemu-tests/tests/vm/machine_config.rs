@@ -5,7 +5,7 @@ use anyhow::ensure;
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::boot::Firmware;
 use podium_local_cluster::fault::Fault;
-use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, podium, refused};
+use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT, blank, podium, refused};
 
 const SCENARIOS: [Scenario; 5] = [
     ("a machine without a config is set up by who knows its fingerprint", it_is_set_up),
@@ -137,4 +137,47 @@ fn disk_image_started_by_uefi_accepts_its_first_config() -> anyhow::Result<()> {
     rig.wait_ready()?;
     rig.wait_for_line(0, &["is ready: https"])?;
     rig.wait_for_line(0, &["Cluster", "as a voter"]).map(drop)
+}
+
+#[test]
+fn missing_data_disk_holds_up_its_pods_but_not_a_config_change() -> anyhow::Result<()> {
+    let rig = &mut Rig::prepare(&blank("vm-missing-disk")?)?;
+    let disk = rig.cluster.layout().cluster().join("data.raw");
+    std::fs::File::create(&disk)?.set_len(2 << 30)?;
+    let attach = |rig: &mut Rig, disk: Option<&std::path::Path>| {
+        rig.cluster.machine(0).hardware.data_disk = disk.map(ToOwned::to_owned);
+        rig.cluster.power_on()?;
+        rig.wait_for_line(0, &["is ready: https"]).map(drop)
+    };
+    rig.cluster.power_on()?;
+    rig.wait_ready()?;
+    rig.cluster.shut_down(WAIT_TIMEOUT)?;
+    attach(rig, Some(&disk))?;
+    let config = |rack: &str| {
+        format!(
+            "machine: {{labels: {{rack: {rack}}}, disks: [{{name: data, disk: {{minSize: 1GiB}}}}]}}"
+        )
+    };
+    rig.apply_config(0, &config("r1"), &["--timeout", "300"])?;
+    rig.cluster.shut_down(WAIT_TIMEOUT)?;
+
+    attach(rig, None)?;
+    rig.apply_config(0, &config("r7"), &["--timeout", "300"])?;
+    let path = "/var/mnt/data/photos, type: DirectoryOrCreate";
+    rig.apply(&WITNESS.replace("/var/mnt/data, type: Directory", path))?;
+    rig.until("the diagnoses of the disk and the pod", |rig| {
+        let troubles = rig.kubectl.run(&["get", "troubles", "-A", "-o", "json"])?;
+        let has_both =
+            troubles.contains("DataDiskMissing") && troubles.contains("which is not mounted");
+        Ok(has_both.then_some(()))
+    })?;
+    rig.podium(&["machine", "get", "n1", "disks"])?;
+    ensure!(rig.podium(&["logs", "n1"])?.contains("the disk that had this name is missing"));
+    rig.cluster.shut_down(WAIT_TIMEOUT)?;
+
+    attach(rig, Some(&disk))?;
+    let look = ["grep", " /data ", "/proc/mounts"];
+    let mount = rig.until("the pod to start", |rig| rig.exec(&look).map(Some))?;
+    ensure!(mount.starts_with("/dev/vdb1 "), "{mount}");
+    Ok(())
 }

@@ -30,7 +30,7 @@ pub(crate) const CORDONED_BY: &str = "podium.dev/cordoned-by";
 const DECLARED_LOST: &str = "DeclaredLost";
 
 /// Node problem conditions and their remedies. NODE is replaced with the node's name.
-const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 13] = [
+const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 14] = [
     (
         "DiskFilling",
         Reason::DiskFilling,
@@ -92,6 +92,13 @@ const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 13] = [
         Warning,
         "Bring the nameserver back online, or set another in machine.network.nameservers in the machine config and \
          run `podium machine apply NODE`",
+    ),
+    (
+        "DataDiskMissing",
+        Reason::DataDiskMissing,
+        Warning,
+        "Attach the disk, or remove it from machine.disks in the machine config; `podium logs NODE` has the cause, \
+         and `podium machine get NODE disks` lists the disks",
     ),
     (
         "DriverMissing",

@@ -79,6 +79,8 @@ reasons! {
     NameserversSilent,
     /// A machine has a device without a driver.
     DriverMissing,
+    /// A disk in `machine.disks` is not mounted.
+    DataDiskMissing,
     /// A machine has rejected a machine config.
     ConfigRefused,
     /// A machine runs from its installation medium.

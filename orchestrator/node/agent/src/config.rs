@@ -7,6 +7,7 @@ use std::time::Duration;
 use podium_limits::sizing;
 use podium_pod_lifecycle::WITHDRAW_LIMIT;
 
+use crate::data_disks::DataDisks;
 use crate::devices::DeviceResource;
 
 /// Node resources reserved for the system (the kubelet's `systemReserved`).
@@ -43,6 +44,8 @@ pub struct AgentConfig {
     pub cdi_dirs: Vec<PathBuf>,
     /// The extended resources of the machine config, with the devices that are present at startup.
     pub device_resources: Vec<DeviceResource>,
+    /// The data disks of the machine config.
+    pub data_disks: DataDisks,
     /// The parent directory of the pods' log directories.
     pub log_dir: PathBuf,
     /// Where cgroup2 is mounted.
@@ -87,6 +90,7 @@ impl AgentConfig {
             kubelet_dir: PathBuf::from("/var/lib/kubelet"),
             cdi_dirs: vec![PathBuf::from("/etc/cdi"), PathBuf::from("/var/run/cdi")],
             device_resources: Vec::new(),
+            data_disks: DataDisks::default(),
             log_dir: PathBuf::from("/var/log/pods"),
             cgroup_root: PathBuf::from("/sys/fs/cgroup"),
             cgroup_parent: "/kubepods".to_owned(),

@@ -85,7 +85,7 @@ impl Host {
         Self {
             start_permits: Semaphore::new(config.max_concurrent_starts.max(1)),
             pull_permits: Semaphore::new(config.max_concurrent_pulls.max(1)),
-            volumes: Volumes::new(&env.objects, &tokens, &certificates),
+            volumes: Volumes::new(&env.objects, &tokens, &certificates, config.data_disks.clone()),
             volume_manager: claims,
             devices,
             tokens,

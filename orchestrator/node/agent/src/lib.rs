@@ -25,6 +25,7 @@ mod agent;
 mod config;
 mod container;
 mod credentials;
+mod data_disks;
 mod devices;
 mod dns;
 mod downward_api;
@@ -50,6 +51,7 @@ mod volumes;
 
 pub use agent::{Agent, AgentError};
 pub use config::{AgentConfig, Reserved};
+pub use data_disks::DataDisks;
 pub use devices::DeviceResource;
 pub use host::AgentEnv;
 pub use interface::{

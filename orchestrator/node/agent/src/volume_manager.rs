@@ -50,6 +50,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::config::AgentConfig;
+use crate::data_disks::DataDisks;
 use crate::host::AgentEnv;
 use crate::volumes::{PublishedVolume, PublishedVolumes};
 
@@ -78,6 +79,7 @@ pub(crate) struct VolumeManager {
     node: String,
     /// The kubelet root directory that drivers expect.
     root: PathBuf,
+    data_disks: DataDisks,
     records: Records,
     env: AgentEnv,
     plugins: csi::Registry,
@@ -123,6 +125,7 @@ impl VolumeManager {
         retries: mpsc::UnboundedSender<String>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            data_disks: config.data_disks.clone(),
             node: config.node_name.clone(),
             root: config.kubelet_dir.clone(),
             records: Records::new(config),
@@ -311,7 +314,7 @@ impl VolumeManager {
 
     fn built_in(&self, name: &str) -> Option<Arc<dyn VolumeDriver>> {
         if name == host_path::DRIVER {
-            return Some(Arc::new(host_path::PathDriver));
+            return Some(Arc::new(host_path::PathDriver(self.data_disks.clone())));
         }
         self.env.drivers.get(name).cloned()
     }

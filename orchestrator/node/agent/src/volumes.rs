@@ -36,6 +36,7 @@ use thiserror::Error;
 use crate::config::AgentConfig;
 use crate::credentials::certificates::Certificates;
 use crate::credentials::tokens::Tokens;
+use crate::data_disks::DataDisks;
 use crate::downward_api::{DownwardApiError, FieldInputs};
 use crate::filesystem::remove_dir::{self, RemovalError};
 use crate::interface::ObjectReader;
@@ -132,12 +133,13 @@ impl Volumes {
         objects: &Arc<dyn ObjectReader>,
         tokens: &Arc<Tokens>,
         certificates: &Arc<Certificates>,
+        data_disks: DataDisks,
     ) -> Self {
         let drivers: Vec<Box<dyn Driver>> = vec![
             Box::new(config_map::ConfigMapDriver { objects: Arc::clone(objects) }),
             Box::new(downward_api::DownwardApiDriver),
             Box::new(empty_dir::EmptyDirDriver),
-            Box::new(host_path::HostPathDriver),
+            Box::new(host_path::HostPathDriver(data_disks)),
             Box::new(image::ImageDriver),
             Box::new(projected::ProjectedDriver {
                 objects: Arc::clone(objects),

@@ -547,6 +547,7 @@ impl NodeContext {
             vec![IpAddr::V4(self.ranges.dns)],
         );
         capacity::apply(&mut config, &self.config, self.voter.is_some());
+        config.data_disks = storage::list_data_disks(&self.config);
         let resources = self.config.machine.devices.clone();
         config.device_resources =
             podium_tasks::spawn_blocking(move || devices::scan(&resources)).await?;

@@ -8,6 +8,7 @@
 //!  I/O counters and store errors ─────► failing_disk     DiskFailing
 //!  PCI bus ───────────────────────────► missing_drivers  DriverMissing
 //!  DNS server and PID 1 ──────────────► dns_and_init     NameserversSilent, ConfigRefused, NotInstalled
+//!  mount points of the data disks ────► check_data_disks DataDiskMissing
 //!  counters of capacity limits ───────► reached_limits   LimitReached
 //! ```
 //!
@@ -30,7 +31,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use podium_agent::{Agent, NodePressure};
+use podium_agent::{Agent, DataDisks, NodePressure};
 use podium_control_plane::RaftStore;
 use podium_init::protocol::{ConfigStatus, SlotsStatus};
 use tokio::sync::watch;
@@ -74,6 +75,7 @@ pub struct ProblemDetector {
     pub config: watch::Receiver<ConfigStatus>,
     /// The status of the boot slots from PID 1.
     pub slots: watch::Receiver<SlotsStatus>,
+    pub data_disks: DataDisks,
     /// Source of the pressure conditions.
     pub agent: Agent,
     /// The local store replica, if any.
@@ -121,6 +123,7 @@ impl ProblemDetector {
                     drivers.observe(missing_drivers::to_problem(&bus.without_driver())),
                     dns_and_init::config(&self.config.borrow()),
                     dns_and_init::installation(&self.slots.borrow()),
+                    check_data_disks(&self.data_disks),
                     limits.check(Instant::now()),
                     space.observe(check_disk_space(&self.agent)),
                 ];
@@ -135,6 +138,19 @@ impl ProblemDetector {
             }
         })
     }
+}
+
+fn check_data_disks(disks: &DataDisks) -> Option<NodeProblem> {
+    let missing: Vec<String> =
+        disks.list_missing().map(|path| path.display().to_string()).collect();
+    (!missing.is_empty()).then(|| NodeProblem {
+        condition: "DataDiskMissing",
+        reason: "NotMounted",
+        message: format!(
+            "no data disk is mounted at {}, so pods that need it wait",
+            missing.join(" and ")
+        ),
+    })
 }
 
 fn check_disk_space(agent: &Agent) -> Option<NodeProblem> {

@@ -17,6 +17,7 @@ fn node_problem_conditions_have_remedies() {
         ("ClockSkewed", Reason::ClockSkewed, "machine.time.servers"),
         ("MTUTooLarge", Reason::MTUTooLarge, "mtu"),
         ("NameserversSilent", Reason::NameserversSilent, "machine.network.nameservers"),
+        ("DataDiskMissing", Reason::DataDiskMissing, "podium machine get n2 disks"),
         ("DriverMissing", Reason::DriverMissing, "--module"),
         ("LimitReached", Reason::LimitReached, "give n2 more memory"),
         ("NotInstalled", Reason::NotInstalled, "podium machine reset n2 --entire-disk"),

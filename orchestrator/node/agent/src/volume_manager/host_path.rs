@@ -10,13 +10,14 @@ use rustix::mount::{UnmountFlags, mount, unmount};
 
 use super::bind_mount::{MountOptions, bind_mount, is_mount_point};
 use super::driver::{DriverError, NodeVolume, PublishRequest, VolumeDriver, VolumeLocation};
+use crate::data_disks::DataDisks;
 use crate::volumes::host_path;
 
 /// The driver name under which hostPath PersistentVolumes are recorded. It cannot collide with CSI driver names, which
 /// contain no `~`.
 pub(super) const DRIVER: &str = "kubernetes.io~path";
 
-pub(super) struct PathDriver;
+pub(super) struct PathDriver(pub(super) DataDisks);
 
 impl VolumeDriver for PathDriver {
     /// Checks the host path, creating it if its type says so. A block device that is used as a file system is mounted
@@ -24,6 +25,8 @@ impl VolumeDriver for PathDriver {
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         let path = path_of(volume);
         let staging = &volume.location.staging;
+        host_path::check_disk(&self.0, path)
+            .map_err(|error| DriverError::new(error.to_string()))?;
         // Only `hostPath` volumes have a type, which may be empty.
         if let Some(kind) = volume.attributes.get("type") {
             host_path::provide(path, kind).map_err(|error| DriverError::new(error.to_string()))?;

@@ -9,8 +9,9 @@ use podium_types::k8s::api::core::v1::Volume;
 
 use super::driver::Driver;
 use super::{LocalVolume, PublishedVolume, Request, VolumeError, failed};
+use crate::data_disks::DataDisks;
 
-pub(super) struct HostPathDriver;
+pub(super) struct HostPathDriver(pub(super) DataDisks);
 
 impl Driver for HostPathDriver {
     fn name(&self) -> &'static str {
@@ -24,6 +25,7 @@ impl Driver for HostPathDriver {
     fn prepare(&self, request: &Request<'_>, _: &mut LocalVolume<'_>) -> Result<(), VolumeError> {
         let source = Request::source(request.volume.host_path.as_ref())?;
         let (path, kind) = (Path::new(&source.path), source.type_.as_deref().unwrap_or_default());
+        check_disk(&self.0, path)?;
         provide(path, kind)
     }
 
@@ -34,6 +36,18 @@ impl Driver for HostPathDriver {
     ) -> Result<PublishedVolume, VolumeError> {
         let source = Request::source(request.volume.host_path.as_ref())?;
         Ok(PublishedVolume { path: source.path.clone().into(), ..PublishedVolume::default() })
+    }
+}
+
+/// Fails if the path belongs on a data disk that is not mounted.
+pub(crate) fn check_disk(disks: &DataDisks, path: &Path) -> Result<(), VolumeError> {
+    match disks.find_missing(path) {
+        Some(mount_point) => Err(VolumeError::Missing(format!(
+            "{} is on the data disk {}, which is not mounted",
+            path.display(),
+            mount_point.display()
+        ))),
+        None => Ok(()),
     }
 }
 

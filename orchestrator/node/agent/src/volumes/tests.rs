@@ -85,8 +85,12 @@ impl Node {
         let objects = Arc::new(Objects { map: Mutex::new(Some(map)) });
         let reader: Arc<dyn ObjectReader> = objects.clone();
         let tokens = Arc::new(Tokens::new(Arc::new(NoTokens)));
-        let volumes =
-            Volumes::new(&reader, &tokens, &crate::credentials::certificates::tests::none());
+        let volumes = Volumes::new(
+            &reader,
+            &tokens,
+            &crate::credentials::certificates::tests::none(),
+            crate::DataDisks::default(),
+        );
         Self { dir, folders, objects, volumes }
     }
 

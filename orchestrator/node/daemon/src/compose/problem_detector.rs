@@ -42,6 +42,7 @@ impl NodeContext {
             dns: self.dns.subscribe(),
             config: self.machine.config.clone(),
             slots: self.machine.slots.clone(),
+            data_disks: super::storage::list_data_disks(&self.config),
             agent,
             store: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
         };

@@ -1,8 +1,9 @@
 //! Startup of the built-in volume drivers.
 
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use podium_agent::{Agent, BuiltInDrivers, VolumeDriver};
+use podium_agent::{Agent, BuiltInDrivers, DataDisks, VolumeDriver};
 use podium_disks::{Disks, Layout};
 use podium_init::config::{MachineConfig, Storage};
 use podium_node_storage::{
@@ -19,6 +20,11 @@ use super::NodeContext;
 pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
     let given = config.machine.disks.iter().filter(|disk| disk.volumes);
     open_disks(given.map(|disk| disk.name.clone()).collect())
+}
+
+pub(super) fn list_data_disks(config: &MachineConfig) -> DataDisks {
+    let names = config.machine.disks.iter().map(|disk| &disk.name);
+    DataDisks(names.map(|name| Path::new(Storage::FOLDER).join(name)).collect())
 }
 
 /// `given` names the disks that take new volumes.
