@@ -7,7 +7,9 @@ use podium_init::config::Machine;
 
 use crate::console::warn;
 use crate::devices::firmware::{self, BootVariables};
-use crate::disk::selection::{Disk, StateLocation, find_installation, has_state};
+use crate::disk::selection::{
+    Disk, StateLocation, find_disk_with_state, find_installation, has_several_states, has_state,
+};
 use crate::modules::ModuleLoader;
 
 /// GRUB passes the name of the kernel, and Podium's script calls its device `image`.
@@ -107,7 +109,10 @@ impl BootOrigin {
     pub(crate) fn choose_task(self, disks: &[Disk], machine: Option<&Machine>) -> Task {
         let is_external = matches!(self.source, Source::Medium | Source::Network);
         if is_external && let Some(installation) = disks.iter().find_map(find_installation) {
-            return match (self.hand_over, self.source) {
+            // The firmware's boot order decides between several installations.
+            let hand_over =
+                if has_several_states(disks) { HandOver::Failed } else { self.hand_over };
+            return match (hand_over, self.source) {
                 (HandOver::Possible, _) => Task::HandOver(installation),
                 // A boot server offers the cluster's image, and nothing can be unplugged to get past it.
                 (HandOver::Failed, Source::Network) => Task::Run,
@@ -121,6 +126,17 @@ impl BootOrigin {
         let has_target = machine.is_some_and(|machine| machine.install.is_some());
         if has_target || self.source == Source::Medium { Task::Install } else { Task::Run }
     }
+}
+
+/// If several disks have STATE, returns the one from which the machine was started.
+pub(crate) fn find_boot_disk<'a>(
+    disks: &'a [Disk],
+    modules: &mut ModuleLoader,
+) -> Option<&'a Disk> {
+    if !has_several_states(disks) {
+        return None;
+    }
+    find_disk_with_state(disks, &firmware::loader_partition(modules)?)
 }
 
 impl Source {
@@ -188,6 +204,14 @@ mod tests {
         assert_eq!(task(Source::Network, HandOver::Failed), Task::Run);
         assert_eq!(task(Source::Disk, HandOver::Possible), Task::Run);
         assert_eq!(task(Source::Unknown, HandOver::Failed), Task::Run);
+    }
+
+    #[test]
+    fn medium_does_not_choose_between_two_installations() {
+        let disks =
+            ["/dev/sda", "/dev/sdb"].map(|path| with_partitions(path, &[ESP_TYPE, STATE_TYPE]));
+        let task = origin(Source::Medium, HandOver::Possible).choose_task(&disks, None);
+        assert!(matches!(task, Task::Wait(_)), "{task:?}");
     }
 
     #[test]

@@ -9,17 +9,24 @@ use std::path::{Path, PathBuf};
 use podium_std_ext::format_chain;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
+use crate::boot_origin::find_boot_disk;
 use crate::console::warn;
 use crate::disk::scan;
+use crate::disk::selection::find_installation;
 use crate::modules::{ModuleList, ModuleLoader};
 
 /// Path of the machine config on the partition.
 pub(crate) const CONFIG_FILE: &str = "podium/config.yaml";
 const MOUNT_POINT: &str = "/run/podium/esp";
 
-/// Returns the devices of all EFI system partitions. If there are any, loads the modules needed to mount them.
+/// Returns the devices of all EFI system partitions, apart from those that belong to another machine's installation. If
+/// there are any, loads the modules needed to mount them.
 pub(crate) fn partitions(modules: &mut ModuleLoader) -> Vec<PathBuf> {
-    let partitions = scan::efi_partitions(&scan::disks());
+    let mut disks = scan::disks();
+    if let Some(booted) = find_boot_disk(&disks, modules).cloned() {
+        disks.retain(|disk| *disk == booted || find_installation(disk).is_none());
+    }
+    let partitions = scan::efi_partitions(&disks);
     if !partitions.is_empty() {
         for failed in modules.load_list(ModuleList::Esp) {
             warn(&format_chain(&failed));

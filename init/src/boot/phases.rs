@@ -16,7 +16,7 @@ use crate::devices::power::PowerButton;
 use crate::devices::tpm::{Tpm, TpmError};
 use crate::devices::watchdog::Watchdog;
 use crate::disk::scan;
-use crate::disk::selection::Disk;
+use crate::disk::selection::{Disk, has_several_states};
 use crate::hardware_wait;
 use crate::init::Init;
 use crate::modules::{ModuleList, modprobe, pack};
@@ -194,12 +194,16 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
         Task::Run => return open_state(init, &disks),
         Task::Install => "Podium is on no disk yet".to_owned(),
         Task::HandOver(installation) => format!("Podium is installed on {}", installation.disk),
+        Task::Wait(_) if has_several_states(&disks) => SEVERAL_INSTALLATIONS.to_owned(),
         Task::Wait(installation) => explain_waiting(&installation.disk, init.origin.hand_over),
     };
     init.state.decline(reason.clone());
     init.network.apply_config(init.config.get(), &mut init.modules.loader);
     Ok(reason)
 }
+
+const SEVERAL_INSTALLATIONS: &str = "Podium is installed on several disks, which are left alone; to start one, remove the installer, and \
+     put that disk first in the boot order";
 
 fn explain_waiting(disk: &str, hand_over: HandOver) -> String {
     let remedy = match hand_over {

@@ -11,7 +11,7 @@ use podium_std_ext::format_chain;
 use super::{ConfigureError, check_requirements};
 use crate::active_config::ParsedConfig;
 use crate::boot::{Boot, INSTALLED_PHASES, LATE_PHASES};
-use crate::boot_origin::{HandOver, Source, Task};
+use crate::boot_origin::{HandOver, Source, Task, find_boot_disk};
 use crate::console::{uptime, warn};
 use crate::devices::firmware;
 use crate::disk::scan;
@@ -89,8 +89,10 @@ fn plan_setup(
         if overwrite_disk.is_some() {
             return Err(ConfigureError::NothingToOverwrite);
         }
+        let booted =
+            find_boot_disk(&disks, &mut init.modules.loader).map(|disk| disk.path.as_str());
         let preference =
-            DiskPreference { named: machine.state_disk.as_deref(), has_late_disk: false };
+            DiskPreference { named: machine.state_disk.as_deref(), booted, has_late_disk: false };
         return match decide(&disks, preference) {
             Decision::Refuse { reason } => Err(ConfigureError::NoStateDisk { reason }),
             Decision::Use { disk, .. } | Decision::Make { disk } => {

@@ -132,6 +132,9 @@ fn summarize(init: &Init, status: &Status) -> Summary {
         (_, Task::Install, _) if init.config.is_missing() => {
             Summary::settled(format!("{NOT_INSTALLED}, and waits for a config"), NEW_CLUSTER)
         }
+        _ if init.state.is_ambiguous() => {
+            Summary::settled("Podium is on several disks", describe_refusal(status))
+        }
         _ if init.config.is_missing() => Summary::settled("Waiting for a config", NEW_CLUSTER),
         _ if init.config.get().is_none() => {
             let problems: Vec<String> =

@@ -113,6 +113,8 @@ pub(crate) enum Decision {
 pub(crate) struct DiskPreference<'a> {
     /// The disk named in the machine config.
     pub(crate) named: Option<&'a str>,
+    /// The installed disk from which the machine was started, if that is known.
+    pub(crate) booted: Option<&'a str>,
     /// True if a disk appeared after the first scan. No disk can then be assumed to be the only one, and the STATE disk
     /// may still be missing.
     pub(crate) has_late_disk: bool,
@@ -124,7 +126,7 @@ pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision
     let with_state: Vec<ExistingState<'_>> = disks.iter().filter_map(state_partition).collect();
     let state_paths = paths(with_state.iter().map(|state| state.disk));
     let refuse = |reason: String| Decision::Refuse { reason };
-    match (with_state.as_slice(), named) {
+    match (with_state.as_slice(), named.or(preference.booted)) {
         ([], None) if preference.has_late_disk => refuse(format!(
             "no disk has a STATE partition, and {} came late: name one as machine.state.disk",
             paths(disks.iter())
@@ -137,7 +139,8 @@ pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision
             None => refuse(format!("the config names {named}, but STATE is on {state_paths}")),
         },
         (_, None) => refuse(format!(
-            "STATE is on more than one disk ({state_paths}): name one as machine.state.disk"
+            "STATE is on more than one disk ({state_paths}): detach the disks of other machines, or name one as \
+             machine.state.disk"
         )),
     }
 }
@@ -145,6 +148,20 @@ pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision
 /// Returns true if any disk has a STATE partition.
 pub(crate) fn has_state(disks: &[Disk]) -> bool {
     disks.iter().any(|disk| state_partition(disk).is_some())
+}
+
+/// Whether another machine's system disk may be attached.
+pub(crate) fn has_several_states(disks: &[Disk]) -> bool {
+    disks.iter().filter_map(state_partition).count() > 1
+}
+
+/// Returns the only disk that has both STATE and the partition with this UUID. Copies of one disk image share it.
+pub(crate) fn find_disk_with_state<'a>(disks: &'a [Disk], partition_id: &str) -> Option<&'a Disk> {
+    let mut matching = disks.iter().filter_map(state_partition).filter(|state| {
+        state.table.partitions.iter().any(|partition| partition.id.to_string() == partition_id)
+    });
+    let only = matching.next()?;
+    matching.next().is_none().then_some(only.disk)
 }
 
 /// Returns the disk's STATE if Podium can also boot from that disk.
@@ -297,7 +314,20 @@ mod tests {
 
     /// Returns the decision for the first scan of a boot.
     fn boot(disks: &[Disk], named: Option<&str>) -> Decision {
-        decide(disks, DiskPreference { named, has_late_disk: false })
+        decide(disks, DiskPreference { named, booted: None, has_late_disk: false })
+    }
+
+    #[test]
+    fn boot_disk_wins_over_another_installation_unless_that_is_its_copy() {
+        let install = |path| fixtures::with_partitions(path, &[ESP_TYPE, STATE_TYPE]);
+        let [other, own] = ["/dev/sda", "/dev/sdb"].map(install);
+        let id = own.find_esp().unwrap().id.to_string();
+        let disks = [other, own.clone()];
+        let booted = find_disk_with_state(&disks, &id).map(|disk| disk.path.as_str());
+        let decision = decide(&disks, DiskPreference { named: None, booted, has_late_disk: false });
+        assert!(matches!(decision, Decision::Use { disk, .. } if disk == "/dev/sdb"));
+        let copy = Disk { path: "/dev/sdc".to_owned(), ..own.clone() };
+        assert_eq!(find_disk_with_state(&[own, copy], &id), None);
     }
 
     fn foreign() -> Contents {
@@ -418,7 +448,7 @@ mod tests {
     #[test]
     fn late_disk_is_selected_only_if_named_or_has_state() {
         let blank = [disk("/dev/sda", Contents::Blank)];
-        let late = |named| DiskPreference { named, has_late_disk: true };
+        let late = |named| DiskPreference { named, booted: None, has_late_disk: true };
         let reason = refused(decide(&blank, late(None)));
         assert!(reason.contains("/dev/sda came late"), "{reason}");
         assert_eq!(

@@ -13,8 +13,11 @@ use podium_std_ext::format_chain;
 use super::encryption::{self, EncryptionHeader, Secret, VaultError};
 use super::ext4::{self, PartitionContents, TemplateError};
 use super::gpt::{STATE_NAME, STATE_TYPE};
-use super::selection::{Contents, Decision, Disk, DiskPreference, StateLocation, decide};
+use super::selection::{
+    Contents, Decision, Disk, DiskPreference, StateLocation, decide, has_several_states,
+};
 use super::{partition_table, scan};
+use crate::boot_origin::find_boot_disk;
 use crate::console::warn;
 use crate::devices::firmware;
 use crate::modules::ModuleLoader;
@@ -105,6 +108,7 @@ pub(crate) struct StatePartition {
     /// Unlock secret supplied by the administrator.
     secret: Option<Secret>,
     is_empty: bool,
+    is_ambiguous: bool,
 }
 
 impl StatePartition {
@@ -139,22 +143,24 @@ impl StatePartition {
             return;
         }
         let has_late_disk = self.first_drives != self.latest_drives;
-        let mounted = match decide(disks, DiskPreference { named: configured_disk, has_late_disk })
-        {
-            Decision::Refuse { reason } => Ok(StateStatus::Refused { reason }),
-            Decision::Make { .. } if machine.is_none() => Ok(refused(NOT_CREATED)),
-            Decision::Make { disk } => {
-                make_table(disks, &disk).and_then(|()| self.open(disk, 1, machine, modules))
-            }
-            Decision::Use { disk, partition, grow_to, repair } => {
-                complete_bios_loader(disks, &disk);
-                let table = match grow_to.is_some() || repair {
-                    true => rewrite_table(disks, &disk, partition, grow_to),
-                    false => Ok(()),
-                };
-                table.and_then(|()| self.open(disk, partition, machine, modules))
-            }
-        };
+        let booted = find_boot_disk(disks, modules).map(|disk| disk.path.as_str());
+        self.is_ambiguous = has_several_states(disks) && configured_disk.or(booted).is_none();
+        let mounted =
+            match decide(disks, DiskPreference { named: configured_disk, booted, has_late_disk }) {
+                Decision::Refuse { reason } => Ok(StateStatus::Refused { reason }),
+                Decision::Make { .. } if machine.is_none() => Ok(refused(NOT_CREATED)),
+                Decision::Make { disk } => {
+                    make_table(disks, &disk).and_then(|()| self.open(disk, 1, machine, modules))
+                }
+                Decision::Use { disk, partition, grow_to, repair } => {
+                    complete_bios_loader(disks, &disk);
+                    let table = match grow_to.is_some() || repair {
+                        true => rewrite_table(disks, &disk, partition, grow_to),
+                        false => Ok(()),
+                    };
+                    table.and_then(|()| self.open(disk, partition, machine, modules))
+                }
+            };
         self.status = mounted.unwrap_or_else(|error| refused(&format_chain(&error)));
     }
 
@@ -176,6 +182,11 @@ impl StatePartition {
     /// The selected partition, even if it could not be mounted.
     pub(crate) fn location(&self) -> Option<&StateLocation> {
         self.location.as_ref()
+    }
+
+    /// Whether several disks have STATE, and nothing says which is this machine's.
+    pub(crate) fn is_ambiguous(&self) -> bool {
+        self.is_ambiguous
     }
 
     /// Whether STATE is empty and waits for a config.

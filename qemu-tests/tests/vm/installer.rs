@@ -261,6 +261,31 @@ fn plain_installer_and_default_config_give_a_disk_that_boots() -> anyhow::Result
 }
 
 #[test]
+fn installed_machine_starts_with_the_system_disk_of_another_attached() -> anyhow::Result<()> {
+    Machine::new("second", Firmware::Bios, BootOrder::DiskFirst)?.run(|machine| {
+        machine.write_old_podium()?;
+        let other_disk = PathBuf::from(machine.file("other.raw"));
+        std::fs::rename(machine.rig.cluster.machine(0).disk(), &other_disk)?;
+        let before = digest(&other_disk)?;
+        machine.rig.cluster.machine(0).empty_disk()?;
+        machine.attach_installer(Some("{install: {disk: {}}}"))?;
+        machine.rig.cluster.power_on()?;
+        machine.wait_installed()?;
+        let hardware = &mut machine.rig.cluster.machine(0).hardware;
+        hardware.medium = None;
+        hardware.data_disk = Some(other_disk.clone());
+        machine.boot_again(&format!("{VERSION} is blessed"))?;
+        machine.rig.wait_ready()?;
+        ensure!(
+            !machine.rig.podium(&["why"])?.contains("config"),
+            "the other disk's config was read"
+        );
+        ensure!(digest(&other_disk)? == before, "the other disk has changed");
+        Ok(())
+    })
+}
+
+#[test]
 fn installer_with_wipe_leaves_the_data_disk_when_the_system_disk_is_missing() -> anyhow::Result<()>
 {
     Machine::new("missing", Firmware::Bios, BootOrder::DiskFirst)?.run(|machine| {
