@@ -222,6 +222,8 @@ fn install_over(machine: &mut Machine, previous: Previous) -> anyhow::Result<()>
             machine.attach_installer(any_disk)?;
             machine.rig.cluster.power_on()?;
             machine.rig.wait_for_line(0, &["The installer has a config for", "It is not used"])?;
+            // An installer that hands over shows a screen with the same commands first.
+            machine.rig.wait_for_line(0, &["Cluster  old"])?;
             machine.erase_from_console()
         }
     }
