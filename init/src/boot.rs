@@ -9,6 +9,7 @@ use podium_init::protocol::{PhaseOutcome, PhaseReport};
 use podium_std_ext::format_chain;
 
 use crate::console::{info, uptime};
+use crate::disk::storage;
 use crate::init::Init;
 
 mod phases;
@@ -159,6 +160,17 @@ impl Boot {
 pub(crate) fn retry_tuning(init: &mut Init) {
     let has_failed = init.find_new_failure().is_some_and(|phase| phase.name == TUNING.name);
     if has_failed && init.shutdown.is_none() {
+        run(&TUNING, uptime(), init);
+    }
+}
+
+/// Mounts the data disks that are missing, after a new disk has appeared. Once all are there, the phase `tuning` runs
+/// again, which clears its failure.
+pub(crate) fn mount_late_disks(init: &mut Init) {
+    let disks = init.config.get().into_iter().flat_map(|config| &config.machine.disks);
+    // The errors were reported when the config was applied.
+    let missing_count = disks.filter(|disk| storage::mount(disk).is_err()).count();
+    if missing_count == 0 && !init.missing_disks.is_empty() {
         run(&TUNING, uptime(), init);
     }
 }

@@ -16,9 +16,10 @@ pub(crate) struct Erasure {
     pub(crate) scope: WipeScope,
 }
 
-/// Returns `None` if no disk has anything of Podium's to erase.
+/// Returns `None` if no disk has anything of Podium's to erase, or if it is unclear which one is meant.
 pub(crate) fn plan(init: &Init) -> Option<Erasure> {
     let location = match &init.installer.task {
+        _ if init.state.is_ambiguous() => return None,
         Task::HandOver(installation) | Task::Wait(installation) => installation,
         Task::Run if !init.state.is_empty() => init.state.location()?,
         Task::Run | Task::Install => return None,

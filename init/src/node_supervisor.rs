@@ -95,7 +95,9 @@ impl NodeSupervisor {
 
     /// Handles the node's exit. `description` is a description such as `exit code 1`.
     pub(crate) fn exited(&mut self, pid: u32, description: String) {
-        self.last_exit = Some(description);
+        if !self.is_replaced {
+            self.last_exit = Some(description);
+        }
         self.report = None;
         self.last_report_at = None;
         self.is_replaced = false;

@@ -12,6 +12,7 @@ use crate::boot_slots::BootSlotsError;
 use crate::boot_timeout;
 use crate::console::{info, uptime, warn};
 use crate::control_socket::ControlSocket;
+use crate::devices::firmware;
 use crate::devices::power::PowerButton;
 use crate::devices::tpm::{Tpm, TpmError};
 use crate::devices::watchdog::Watchdog;
@@ -206,14 +207,18 @@ const SEVERAL_INSTALLATIONS: &str = "Podium is installed on several disks, which
      put that disk first in the boot order";
 
 fn explain_waiting(disk: &str, hand_over: HandOver) -> String {
+    let firmware_hint = if firmware::is_uefi() { "" } else { ", or switch it to UEFI" };
     let remedy = match hand_over {
-        HandOver::Possible | HandOver::Declined => "reboot to start it",
-        HandOver::Failed => {
+        HandOver::Possible | HandOver::Declined => "reboot to start it".to_owned(),
+        HandOver::Failed => format!(
             "to start it, remove the installer and reboot. If that fails, the firmware cannot boot from that disk: check \
-             its boot order, or switch it to UEFI"
-        }
+             its boot order{firmware_hint}"
+        ),
     };
-    format!("Podium is already installed on {disk}, and is left alone; {remedy}")
+    format!(
+        "Podium is already installed on {disk}, and is left alone; {remedy}. To destroy that installation and its \
+         volumes, add `--overwrite {disk}` to `podium machine setup`"
+    )
 }
 
 /// Boot phase: creates STATE on the disk that the installer has written.

@@ -6,6 +6,7 @@ use podium_init::protocol::{
 };
 
 use super::{EraseOffer, Menu, Nic, Screen};
+use crate::active_config::read_member_name;
 use crate::boot_origin::Task;
 use crate::console::last_warning;
 use crate::erase;
@@ -37,6 +38,7 @@ pub(super) fn describe(init: &Init) -> Screen {
     if status.network.address().is_none() && !is_busy {
         explanation.push(describe_missing_address(&status, menu.as_ref()));
     }
+    explanation.extend(describe_expected_machines(init));
     explanation.extend(init.attached.unused_config.clone());
     if !init.state.is_mounted() && !matches!(init.installer.stage, Stage::Refused { .. }) {
         explanation.extend(init.attached.hidden.iter().map(|problem| to_sentence(problem)));
@@ -173,6 +175,21 @@ fn to_sentence(message: &str) -> String {
         first_letter.make_ascii_uppercase();
     }
     if sentence.is_empty() { sentence } else { sentence + "." }
+}
+
+/// Says what a machine that has never been in a cluster waits for, if its config founds one with several machines.
+fn describe_expected_machines(init: &Init) -> Option<String> {
+    let count = init.config.get()?.cluster.expect;
+    let is_waiting = count > 1
+        && init.state.is_mounted()
+        && init.shutdown.is_none()
+        && read_member_name().is_none();
+    is_waiting.then(|| {
+        format!(
+            "A new cluster forms once {count} machines run with this config. To start with fewer, lower cluster.expect \
+             with `podium machine apply --direct`."
+        )
+    })
 }
 
 fn describe_missing_address(status: &Status, menu: Option<&Menu>) -> String {

@@ -117,7 +117,9 @@ impl StatePartition {
         let drives = list_drives();
         self.first_drives.get_or_insert_with(|| drives.clone());
         self.latest_drives = Some(drives);
-        scan::disks()
+        let disks = scan::disks();
+        self.is_ambiguous = has_several_states(&disks);
+        disks
     }
 
     /// Records why this boot uses no STATE.
@@ -144,7 +146,7 @@ impl StatePartition {
         }
         let has_late_disk = self.first_drives != self.latest_drives;
         let booted = find_boot_disk(disks, modules).map(|disk| disk.path.as_str());
-        self.is_ambiguous = has_several_states(disks) && configured_disk.or(booted).is_none();
+        self.is_ambiguous &= configured_disk.or(booted).is_none();
         let mounted =
             match decide(disks, DiskPreference { named: configured_disk, booted, has_late_disk }) {
                 Decision::Refuse { reason } => Ok(StateStatus::Refused { reason }),

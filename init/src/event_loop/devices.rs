@@ -8,10 +8,9 @@ use podium_init::uevent::{Notification, Uevents};
 use podium_std_ext::format_chain;
 
 use super::GRACE;
-use crate::boot::{Boot, LATE_PHASES};
+use crate::boot::{Boot, LATE_PHASES, mount_late_disks};
 use crate::console::{info, warn};
 use crate::devices::power::PowerButton;
-use crate::disk::storage;
 use crate::guest_agent;
 use crate::init::Init;
 
@@ -80,9 +79,7 @@ pub(super) fn handle_uevents(init: &mut Init) {
     {
         Boot::new(LATE_PHASES).advance(init);
     } else if has_new_disk && init.shutdown.is_none() && init.state.is_mounted() {
-        // The new disk may be in `machine.disks`. Ignore errors, since missing disks were reported at boot.
-        let disks = init.config.get().into_iter().flat_map(|config| &config.machine.disks);
-        disks.for_each(|disk| drop(storage::mount(disk)));
+        mount_late_disks(init);
     }
     if changes.may_affect("block") {
         crate::attached_drives::refresh(init);

@@ -32,7 +32,8 @@ fn handle_network_status(init: &mut Init, status: NetworkStatus, dhcp_hostname: 
             Some(address) => {
                 info(&format!("address {address} on {}", format_addressed_links(&status)));
             }
-            None => warn("the machine has no address any more"),
+            // The screen shows a missing address for as long as that lasts, and a warning for ever.
+            None => info("the machine has no address any more"),
         }
     }
     write_resolv_conf(&status);

@@ -46,6 +46,8 @@ pub(crate) enum TargetError {
         path = .0.path
     )]
     AlreadyInstalled(Drive),
+    #[error("Podium is on several disks; detach all but the one to overwrite: {}", format_drives(.0))]
+    SeveralInstallations(Vec<Drive>),
     #[error("--overwrite: {name:?} is not a disk that the config allows to install to; those are {}", format_drives(.matching))]
     NotAMatch { name: String, matching: Vec<Drive> },
 }
@@ -67,11 +69,14 @@ pub(super) fn choose<'a>(
     overwrite: Option<&str>,
 ) -> Result<&'a Drive, TargetError> {
     let is_confirmed = |drive: &Drive| overwrite.is_some_and(|name| is_named(drive, name));
-    let is_in_the_way = |(drive, disk): &&(Drive, Disk)| {
-        has_state(std::slice::from_ref(disk)) && !is_confirmed(drive)
-    };
-    if let Some((drive, _)) = drives.iter().find(is_in_the_way) {
-        return Err(TargetError::AlreadyInstalled(drive.clone()));
+    let installed: Vec<&(Drive, Disk)> =
+        drives.iter().filter(|(_, disk)| has_state(std::slice::from_ref(disk))).collect();
+    match installed.as_slice() {
+        [(drive, _)] if !is_confirmed(drive) => {
+            return Err(TargetError::AlreadyInstalled(drive.clone()));
+        }
+        [] | [_] => {}
+        several => return Err(TargetError::SeveralInstallations(copy(several))),
     }
     let matching = list_matches(drives, machine)?;
     if let Some(name) = overwrite {
@@ -233,6 +238,9 @@ mod tests {
         let installed = [sized(8, foreign("a")), sized(9, with_partitions("b", &[STATE_TYPE]))];
         let refusal = outcome(&installed, &selecting("*", false), Some("a"));
         assert!(refusal.starts_with("Podium is already on b"), "{refusal}");
+        let both = ["a", "b"].map(|path| sized(9, with_partitions(path, &[STATE_TYPE])));
+        let refusal = outcome(&both, &selecting("*", false), Some("a"));
+        assert!(refusal.starts_with("Podium is on several disks; detach"), "{refusal}");
     }
 
     #[test]

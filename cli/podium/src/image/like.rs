@@ -40,7 +40,7 @@ fn extract_options(machine: Machine) -> anyhow::Result<Vec<String>> {
     let options = machine.status.os.build_options;
     ensure!(
         !options.is_empty(),
-        "the machine reports no build options, because it has just started or did not boot from its disk: pass its .efi file instead"
+        "the machine reports no build options. If it has just started or got a new config, try again in a minute. If it did not boot from its disk, pass its .efi file instead"
     );
     Ok(options)
 }

@@ -231,6 +231,9 @@ impl<'p> PodView<'p, '_> {
             .max_by_key(|(_, event)| event.last)?;
         let message = &event.message;
         let finding = self.explain_missing_dependency(message).unwrap_or_else(|| match reason {
+            "FailedMount" if self.is_data_disk_missing() => {
+                Finding::new(Reason::VolumeFailed, quote(message), self.node_remedy())
+            }
             "FailedMount" => Finding::new(
                 Reason::VolumeFailed,
                 quote(message),
@@ -239,6 +242,10 @@ impl<'p> PodView<'p, '_> {
             _ => Finding::new(Reason::StartFailed, quote(message), self.node_remedy()),
         });
         Some(finding.since(event.first))
+    }
+
+    fn is_data_disk_missing(self) -> bool {
+        self.node().is_some_and(|node| node.status.conditions.get("DataDiskMissing").is_true())
     }
 
     /// Recognizes a message about a missing ConfigMap, Secret or key, or about a full disk.
