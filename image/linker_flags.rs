@@ -1,10 +1,12 @@
 //! Build script of `init`, `node` and `shim`. They are in the initramfs, so their size costs memory on every machine.
 
 fn main() {
-    // Rust links with LLD only for this target. GNU ld for arm64 has neither option.
+    // Rust links with LLD only for this target. GNU ld for arm64 has none of these options.
     if std::env::var("TARGET").is_ok_and(|target| target == "x86_64-unknown-linux-gnu") {
         // Fold identical code: each crate instantiates its own copy of generics, and most are identical.
         println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");
+        // Fold identical constants too. Rust does not guarantee distinct addresses for them.
+        println!("cargo::rustc-link-arg-bins=-Wl,--ignore-data-address-equality");
         // Packed relocations keep ASLR and take a fiftieth of the space.
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }

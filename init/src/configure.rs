@@ -102,7 +102,7 @@ pub(crate) fn apply(
     Ok(ConfigPlan { digest, changes })
 }
 
-/// Gives a machine that is not installed the address that a user has typed on its console.
+/// Gives the machine the address that a user has typed on its console.
 pub(crate) fn set_typed_address(
     init: &mut Init,
     typed: TypedAddress,
@@ -110,7 +110,7 @@ pub(crate) fn set_typed_address(
     let machine = Machine { network: typed.validate()?, ..Machine::default() };
     check_requirements(init, &machine)?;
     info("the network is configured from the console");
-    init.network.typed_address = Some(typed);
+    init.network.set_typed_address(typed, init.config.get());
     init.network.apply_config(init.config.get(), &mut init.modules.loader);
     Ok(())
 }
@@ -166,6 +166,9 @@ fn plan_change(
 /// Confirms the config in try mode.
 pub(crate) fn confirm(init: &mut Init, digest: &str) -> Result<(), ConfirmError> {
     init.config.keep(digest)?;
+    if init.network.find_typed_address(init.config.get()).is_none() {
+        init.network.typed_address = None;
+    }
     init.pin_nics();
     info(&format!("config {digest} stays"));
     init.broadcast(&Event::Config(init.config.status().clone()));

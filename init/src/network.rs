@@ -120,8 +120,10 @@ pub(crate) enum Report {
 pub(crate) struct NetworkSupervisor {
     /// The most recently reported status.
     pub(crate) status: NetworkStatus,
-    /// Overrides the config until the machine is set up.
+    /// Applies in place of `replaced_network`.
     pub(crate) typed_address: Option<TypedAddress>,
+    /// The `machine.network` that was active when the address was typed. A config with another one is tried as it is.
+    replaced_network: Network,
     supervisor: Supervisor,
     child: Option<NetworkChild>,
     /// The desired configuration, or `None` before the first start.
@@ -136,6 +138,7 @@ impl NetworkSupervisor {
         Self {
             status: NetworkStatus::default(),
             typed_address: None,
+            replaced_network: Network::default(),
             supervisor: Supervisor::new(),
             child: None,
             desired: None,
@@ -150,7 +153,7 @@ impl NetworkSupervisor {
         modules: &mut ModuleLoader,
     ) {
         let mut desired = NetworkConfig::from_machine_config(config);
-        if let Some(Ok(network)) = self.typed_address.as_ref().map(TypedAddress::validate) {
+        if let Some(Ok(network)) = self.find_typed_address(config).map(TypedAddress::validate) {
             desired.pins = pins::load(Path::new(pins::FILE), &network);
             desired.network = network;
         }
@@ -177,6 +180,27 @@ impl NetworkSupervisor {
         }
     }
 
+    /// Records an address that replaces the network of `config` from the next [`Self::apply_config`] on.
+    pub(crate) fn set_typed_address(
+        &mut self,
+        typed: TypedAddress,
+        config: Option<&MachineConfig>,
+    ) {
+        self.typed_address = Some(typed);
+        self.replaced_network =
+            config.map(|config| config.machine.network.clone()).unwrap_or_default();
+    }
+
+    /// Returns the typed address, unless `config` has new network settings.
+    pub(crate) fn find_typed_address(
+        &self,
+        config: Option<&MachineConfig>,
+    ) -> Option<&TypedAddress> {
+        let is_replaced =
+            config.is_none_or(|config| config.machine.network == self.replaced_network);
+        self.typed_address.as_ref().filter(|_| is_replaced)
+    }
+
     /// Returns the config with the address that was typed on the console, or `None` if it stays as it is.
     pub(crate) fn add_typed_address(
         &self,
@@ -187,6 +211,10 @@ impl NetworkSupervisor {
 
     /// Stores which NIC each link uses, for later boots.
     pub(crate) fn pin_nics(&mut self) {
+        // The file must keep the NICs of the stored config.
+        if self.typed_address.is_some() {
+            return;
+        }
         let Some(config) = self.desired.as_mut().filter(|config| !config.network.links.is_empty())
         else {
             return;

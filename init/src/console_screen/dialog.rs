@@ -119,6 +119,7 @@ impl Dialog {
             return repeat("the name of an interface");
         };
         self.typed.mac.clone_from(&nic.mac);
+        self.typed.is_only_nic = menu.nics.len() == 1;
         Outcome::Ask(Question::Vlan)
     }
 
@@ -239,6 +240,7 @@ mod tests {
         let lines = [&lines.concat()[..], &["dns", "9.9.9.9"]].concat();
         let typed = TypedAddress {
             mac: "mac-eth1".into(),
+            is_only_nic: false,
             vlan: Some(20),
             address: Some("10.0.0.5/24".parse().unwrap()),
             gateway: Some([10, 0, 0, 1].into()),
@@ -250,7 +252,12 @@ mod tests {
     #[test]
     fn only_nic_gets_a_vlan_with_dhcp_and_a_cancelled_answer_is_forgotten() {
         let lines = ["address", "30", "10.0.0.5/24", "cancel", "address", "20", ""];
-        let typed = TypedAddress { mac: "mac-eth0".into(), vlan: Some(20), ..Default::default() };
+        let typed = TypedAddress {
+            mac: "mac-eth0".into(),
+            is_only_nic: true,
+            vlan: Some(20),
+            ..Default::default()
+        };
         assert_eq!(type_lines(&menu(&["eth0"]), &lines), [Command::SetAddress(typed)]);
     }
 

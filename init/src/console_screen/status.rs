@@ -12,6 +12,10 @@ use crate::console::last_warning;
 use crate::erase;
 use crate::init::Init;
 use crate::install::{HAND_OVER_DELAY, Stage};
+use crate::network::find_unmatched_link;
+
+const TEMPORARY_ADDRESS: &str = "The address from the console lasts until the next reboot. To keep an address, correct \
+    machine.network with `podium machine config --direct` and `podium machine apply --direct`.";
 
 /// The machine's state, and the paragraphs that explain it.
 struct Summary {
@@ -33,10 +37,17 @@ impl Summary {
 pub(super) fn describe(init: &Init) -> Screen {
     let status = init.status();
     let menu = list_commands(init);
-    let Summary { state, mut explanation, is_settled } = summarize(init, &status);
+    let Summary { state, mut explanation, mut is_settled } = summarize(init, &status);
     let is_busy = status.shutdown.is_some() || init.installer.is_busy();
+    let has_typed_address = init.network.find_typed_address(init.config.get()).is_some();
     if status.network.address().is_none() && !is_busy {
-        explanation.push(describe_missing_address(&status, menu.as_ref()));
+        let config = init.config.get().filter(|_| !has_typed_address);
+        let unmatched = config.and_then(|config| find_unmatched_link(&config.machine.network));
+        is_settled |= unmatched.is_some() && status.node.report.is_some();
+        explanation.push(describe_missing_address(&status, unmatched, menu.as_ref()));
+    }
+    if has_typed_address && init.state.is_mounted() && init.config.get().is_some() {
+        explanation.push(TEMPORARY_ADDRESS.to_owned());
     }
     explanation.extend(describe_expected_machines(init));
     explanation.extend(init.attached.unused_config.clone());
@@ -69,12 +80,9 @@ pub(super) fn list_commands(init: &Init) -> Option<Menu> {
         EraseOffer { disk, description, scope: erasure.scope }
     });
     let can_stay = matches!(init.installer.task, Task::HandOver(_));
-    let awaits_setup = match init.installer.task {
-        Task::Install | Task::Wait(_) => true,
-        Task::Run => init.config.is_missing(),
-        Task::HandOver(_) => false,
-    };
-    Some(Menu { nics: if awaits_setup { list_nics(init) } else { Vec::new() }, erase, can_stay })
+    // A typed address would make a config that is being tried appear to work.
+    let can_set_address = !can_stay && !init.config.status().on_trial;
+    Some(Menu { nics: if can_set_address { list_nics(init) } else { Vec::new() }, erase, can_stay })
 }
 
 fn is_keyboard_on(init: &Init) -> bool {
@@ -192,13 +200,18 @@ fn describe_expected_machines(init: &Init) -> Option<String> {
     })
 }
 
-fn describe_missing_address(status: &Status, menu: Option<&Menu>) -> String {
+fn describe_missing_address(
+    status: &Status,
+    unmatched_link: Option<String>,
+    menu: Option<&Menu>,
+) -> String {
     let links = &status.network.links;
     let cause = match links.iter().any(|link| link.carrier) {
         true => "no DHCP server has answered",
         false if links.is_empty() => "no network interface is up",
         false => "no network cable is connected",
     };
+    let cause = unmatched_link.unwrap_or_else(|| cause.to_owned());
     let can_type = menu.is_some_and(|menu| !menu.nics.is_empty());
     let remedy = if can_type { " To set a static address or a VLAN, type `address`." } else { "" };
     format!("This machine has no address yet: {cause}.{remedy}")
@@ -289,6 +302,7 @@ mod tests {
     use super::*;
     use crate::active_config::ParsedConfig;
     use crate::disk::selection::StateLocation;
+    use crate::network::TypedAddress;
 
     const SETUP: &str = "podium machine setup 10.0.0.5 --fingerprint 1a2b";
 
@@ -340,6 +354,22 @@ mod tests {
         assert_eq!(screen.next_command, Some(format!("{SETUP} --overwrite /dev/sda")));
         let text = format!("{screen:?}");
         assert!(!text.contains(&document.cluster.token), "{text}");
+    }
+
+    #[test]
+    fn link_without_a_nic_is_named_until_an_address_is_typed() {
+        let mut init = installer();
+        init.network.status.links.clear();
+        configure(&mut init, "{network: {links: [{match: {driver: absent}, dhcp: true}]}}");
+        let explanation = describe(&init).explanation.join(" ");
+        assert!(explanation.contains("links[0]: matches no NIC"), "{explanation}");
+
+        init.network.set_typed_address(TypedAddress::default(), init.config.get());
+        let explanation = describe(&init).explanation.join(" ");
+        assert!(!explanation.contains("matches no NIC"), "{explanation}");
+        // A config with other network settings ends the typed address.
+        configure(&mut init, "{network: {links: [{match: {driver: other}, dhcp: true}]}}");
+        assert_eq!(init.network.find_typed_address(init.config.get()), None);
     }
 
     #[test]

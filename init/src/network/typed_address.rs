@@ -1,7 +1,8 @@
-//! A static address or VLAN that a user has typed on the console of a machine that is not installed.
+//! A static address or VLAN that a user has typed on the console.
 //!
-//! It applies at once, and becomes the `machine.network` of a config that has none. The machine would otherwise lose
-//! its address with the installation.
+//! It applies at once. At the setup, it becomes the `machine.network` of a config that has none, because the machine
+//! would otherwise lose its address with the installation. On an installed machine it is not stored, and only makes the
+//! machine reachable, so that its owner can correct the config.
 
 use std::net::IpAddr;
 
@@ -18,6 +19,8 @@ const NIC_ALIAS: &str = "uplink";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TypedAddress {
     pub(crate) mac: String,
+    /// The only NIC is not selected by its MAC address, so that the settings also apply to its replacement.
+    pub(crate) is_only_nic: bool,
     pub(crate) vlan: Option<u16>,
     /// `None` selects DHCP.
     pub(crate) address: Option<Cidr>,
@@ -54,7 +57,10 @@ impl TypedAddress {
     }
 
     fn to_section(&self) -> document::Network {
-        let port = Some(document::Port { mac: Some(self.mac.clone()), ..Default::default() });
+        let port = Some(match self.is_only_nic {
+            true => document::Port { name: Some("*".to_owned()), ..Default::default() },
+            false => document::Port { mac: Some(self.mac.clone()), ..Default::default() },
+        });
         let addressed = document::Link {
             dhcp: self.address.is_none().then_some(true),
             addresses: self.address.iter().map(ToString::to_string).collect(),
@@ -79,6 +85,7 @@ impl TypedAddress {
 #[cfg(test)]
 mod tests {
     use podium_init::config::LinkKind;
+    use podium_init::hardware::NetworkPort;
 
     use super::*;
 
@@ -92,6 +99,7 @@ mod tests {
     fn typed(address: &str) -> TypedAddress {
         TypedAddress {
             mac: "52:54:00:12:34:56".to_owned(),
+            is_only_nic: false,
             vlan: Some(20),
             address: Some(address.parse().unwrap()),
             gateway: Some([192, 168, 7, 1].into()),
@@ -109,6 +117,18 @@ mod tests {
         assert_eq!(network.links[1].addressing.addresses, [typed.address.unwrap()]);
         assert_eq!(network.nameservers, [typed.nameserver.unwrap()]);
         assert_eq!(merged, plain.config);
+    }
+
+    #[test]
+    fn settings_of_the_only_nic_apply_to_its_replacement() {
+        let mac = "52:54:00:ff:ff:ff".to_owned();
+        let replacement = [NetworkPort { name: "eth0".to_owned(), mac, ..Default::default() }];
+        let pins = [vec![typed("192.168.7.20/24").mac]];
+        for is_only_nic in [true, false] {
+            let typed = TypedAddress { is_only_nic, ..typed("192.168.7.20/24") };
+            let unmatched = typed.validate().unwrap().unmatched_link(&replacement, &pins);
+            assert_eq!(unmatched.is_none(), is_only_nic, "{unmatched:?}");
+        }
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub struct Machine {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Console {
-    /// Allow a user at the keyboard to reboot and erase the machine. Defaults to true, or to false with encrypted STATE or Secure Boot.
+    /// Allow a user at the keyboard to reboot, erase and set an address. Defaults to true, or to false with encrypted STATE or Secure Boot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keyboard: Option<bool>,
 }

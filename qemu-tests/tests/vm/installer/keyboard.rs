@@ -4,13 +4,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use podium_init::config::patch::parse_yaml;
 use podium_local_cluster::boot::Firmware;
 use podium_local_cluster::cluster::GATEWAY;
 use podium_local_cluster::vm::{BootOrder, Bus, VirtualHardware};
 use podium_local_cluster::{ClusterOptions, debian};
-use podium_qemu_tests::scenario::{Rig, blank, podium, refused};
+use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, podium, refused};
 use podium_qemu_tests::tools::Tool;
 use serde_json::json;
+
+/// The port of `--direct`.
+const DIRECT_PORT: u16 = 6445;
 
 /// The computer of a user who has never run `podium`.
 struct Computer {
@@ -57,15 +61,43 @@ fn take_screenshot(rig: &mut Rig, name: &str) -> anyhow::Result<()> {
     rig.cluster.machine(0).screenshot(&file)
 }
 
-/// Sets an address from the keyboard, creates a cluster, and connects to it.
-fn set_up(rig: &mut Rig, computer: &Computer) -> anyhow::Result<()> {
-    rig.wait_for_line(0, &["no DHCP server has answered"])?;
-    take_screenshot(rig, "no-address")?;
+fn type_address(rig: &mut Rig) -> anyhow::Result<()> {
     let address = format!("{}/24", rig.cluster.address(0));
     let gateway = GATEWAY.to_string();
     for answer in ["address", "", &address, &gateway, &gateway] {
         type_line(rig, answer)?;
     }
+    Ok(())
+}
+
+/// Selects the machine's NIC by its driver, with the commands that the screen names.
+fn select_nic(rig: &mut Rig, computer: &Computer, driver: &str) -> anyhow::Result<()> {
+    let address = rig.forward_port(0, DIRECT_PORT)?.to_string();
+    let config = computer.run(&["machine", "config", "--direct", &address])?;
+    let mut config: serde_json::Value = parse_yaml(&config)?;
+    config["machine"]["network"]["links"][0]["match"] = json!({"driver": driver});
+    std::fs::write(computer.home.join("edited.yaml"), config.to_string())?;
+    computer.run(&["machine", "apply", "--direct", &address, "-f", "edited.yaml"]).map(drop)
+}
+
+/// Replaces the NIC that the config selects, and makes the machine reachable again.
+fn replace_nic(rig: &mut Rig, computer: &Computer) -> anyhow::Result<()> {
+    select_nic(rig, computer, "e1000e")?;
+    rig.cluster.shut_down(WAIT_TIMEOUT)?;
+    rig.cluster.machine(0).hardware.nic_model = "virtio-net-pci";
+    rig.cluster.power_on()?;
+    rig.wait_for_line(0, &["no address yet", "matches no NIC"])?;
+    type_address(rig)?;
+    rig.wait_for_line(0, &["lasts until the next reboot"])?;
+    rig.wait_for_line(0, &["is ready: https"])?;
+    select_nic(rig, computer, "virtio*")
+}
+
+/// Sets an address from the keyboard, creates a cluster, and connects to it.
+fn set_up(rig: &mut Rig, computer: &Computer) -> anyhow::Result<()> {
+    rig.wait_for_line(0, &["no DHCP server has answered"])?;
+    take_screenshot(rig, "no-address")?;
+    type_address(rig)?;
     let setup = rig.wait_for_next_command(0, "machine setup")?;
     rig.wait_for_line(0, &["`podium cluster new`"])?;
     take_screenshot(rig, "waiting")?;
@@ -87,8 +119,9 @@ fn start_over(rig: &mut Rig) -> anyhow::Result<()> {
     first.kubectl(rig, &["create", "secret", "generic", "old"])?;
 
     // Without the installer, the machine keeps its OS.
-    rig.cluster.shut_down(podium_qemu_tests::scenario::WAIT_TIMEOUT)?;
     rig.cluster.machine(0).hardware.medium = None;
+    replace_nic(rig, &first)?;
+    rig.cluster.shut_down(WAIT_TIMEOUT)?;
     rig.cluster.power_on()?;
     rig.wait_for_line(0, &["is ready: https"])?;
     type_line(rig, "erase")?;
