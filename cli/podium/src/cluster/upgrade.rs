@@ -127,7 +127,10 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     } else if options.back {
         let fleet = target::group_by_architecture(machines);
         let releases = target::choose_rollback(&recorded, &fleet)?;
-        if releases.as_ref().is_some_and(|releases| target::is_run_by_all(releases, &fleet)) {
+        if releases
+            .as_ref()
+            .is_some_and(|releases| target::is_run_by_all(&recorded, releases, &fleet))
+        {
             progress::note(
                 "No machine has left the previous image, so this only cancels the requested upgrade.",
             );
@@ -248,6 +251,9 @@ fn build_request(
     let mut stops_in_place = upgrade["spec"]["stopInPlace"] == true;
     if let Some(releases) = releases {
         target::set(&mut upgrade["spec"], &releases);
+        if options.back {
+            target::request_previous_builds(&mut upgrade);
+        }
         let digests: Vec<&str> =
             releases.values().map(|release| release.image.digest.as_str()).collect();
         if digests != target::list_digests(&recorded) {

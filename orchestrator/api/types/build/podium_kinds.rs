@@ -45,6 +45,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("OsChannel", os_channel()),
         ("OsWindow", os_window()),
         ("OsFailure", os_failure()),
+        ("OsSubstitute", os_substitute()),
         ("Person", person()),
         ("PersonSpec", person_spec()),
         ("SchedulerProfile", scheduler_profile()),
@@ -300,6 +301,11 @@ fn releases(description: &str) -> Value {
     json!({"type": "object", "additionalProperties": release, "description": description})
 }
 
+fn substitutes(description: &str) -> Value {
+    let substitute = json!({"$ref": "#/$defs/dev.podium.v1.OsSubstitute"});
+    json!({"type": "object", "additionalProperties": substitute, "description": description})
+}
+
 fn os_status() -> Value {
     object(
         "OsStatus reports the contents of a machine's two boot slots and its upgrade progress.",
@@ -355,6 +361,7 @@ fn cluster_upgrade_spec() -> Value {
             "version": text("The version, such as 0.2.0."),
             "image": own("OsImage", "OS image of this version, if all machines have one CPU architecture."),
             "architectures": releases("OS image for each CPU architecture (amd64, arm64), instead of image. An entry's version defaults to spec.version."),
+            "substitutes": substitutes("Images that individual machines run instead, by machine name. For a rollback, copy status.beforeSubstitutes."),
             "apply": flag("Whether machines boot the version. Otherwise it is only staged on all of them. Default: true."),
             "maxUnavailable": number("int32", "Maximum number of machines that may be unavailable at once. Voters are always upgraded one at a time. Default: 1."),
             "acceptedLosses": list(&json!({"type": "string"}), "What machines may lose although they use it: module/NAME, firmware/DRIVER, \
@@ -372,6 +379,7 @@ fn cluster_upgrade_status() -> Value {
             "observedGeneration": number("int64", "Generation of the spec that this status refers to."),
             "before": own("OsRelease", "Rollback target: the version that most machines ran when this generation was first observed."),
             "beforeByArchitecture": releases("Rollback target of each CPU architecture. Set only in a cluster that has several."),
+            "beforeSubstitutes": substitutes("Rollback targets of the machines that ran another build than most, by machine name."),
             "failed": own("OsFailure", "The machine on which the version failed. All machines then roll back."),
             "firstAt": {"$ref": TIME, "description": "Time at which the first machine passed boot assessment with the version."},
             "machines": number("int32", "Total number of machines."),
@@ -401,6 +409,16 @@ fn os_window() -> Value {
             "days": list(&json!({"type": "string"}), "Days on which the window starts, such as Sat. Empty means every day."),
             "from": text("Start time, such as 02:00."),
             "to": text("End time, such as 05:00. A time that is not after the start refers to the next day."),
+        }),
+    )
+}
+
+fn os_substitute() -> Value {
+    object(
+        "OsSubstitute names a build that a machine has in a boot slot, and runs in place of another build of the same version.",
+        &json!({
+            "digest": text("Digest of the machine's own image."),
+            "replaces": text("Digest of the cluster's image. The substitute has no effect on any other image."),
         }),
     )
 }

@@ -136,6 +136,9 @@ pub(crate) fn list_warnings(running: &Manifest, next: &Manifest, usage: &Usage) 
             if !dropped.is_empty() {
                 warnings.push(format!("the image was built without {}", abbreviate(&dropped)));
             }
+            if let (None, Some(port)) = (find_serial_console(record), find_serial_console(next_record)) {
+                warnings.push(format!("the image moves the serial console from the default port to {port}"));
+            }
         }
         None => warnings.push(format!(
             "{} does not record its firmware, runtimes and kernel parameters, so they are not compared; \
@@ -145,6 +148,11 @@ pub(crate) fn list_warnings(running: &Manifest, next: &Manifest, usage: &Usage) 
         )),
     }
     warnings
+}
+
+/// Returns the value of `--serial-console`. The default port is not recorded, so its loss is no lost parameter.
+fn find_serial_console(record: &BuildRecord) -> Option<&str> {
+    record.options.iter().find_map(|option| option.strip_prefix("--serial-console="))
 }
 
 /// Returns the boot phases that may fail on the next image: those that have `failed` on the running one, those that

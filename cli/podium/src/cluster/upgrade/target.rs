@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use podium_client::exit::ExitReason;
 use podium_init::os_image::Manifest;
+use podium_types::kinds::podium::cluster_upgrade::OsSubstitute;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -28,6 +29,7 @@ pub(super) struct RequestedReleases {
     pub(super) version: String,
     image: Image,
     architectures: ByArchitecture<Release>,
+    substitutes: BTreeMap<String, OsSubstitute>,
     pub(super) accepted_losses: Vec<String>,
 }
 
@@ -36,6 +38,7 @@ pub(super) struct RequestedReleases {
 struct PreviousReleases {
     before: Option<Release>,
     before_by_architecture: ByArchitecture<Release>,
+    before_substitutes: BTreeMap<String, OsSubstitute>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -200,21 +203,44 @@ pub(super) fn choose_rollback(
     find_previous_releases(&upgrade.status, fleet).map(Some)
 }
 
+/// Whether all machines still run what a rollback to `releases` would give them.
 pub(super) fn is_run_by_all(
+    upgrade: &UpgradeReleases,
     releases: &ByArchitecture<Release>,
     fleet: &ByArchitecture<Vec<Machine>>,
 ) -> bool {
+    let substitutes = &upgrade.status.before_substitutes;
     fleet.values().zip(releases.values()).all(|(machines, release)| {
-        machines.iter().all(|machine| release.image.digest == machine.status.os.running.digest)
+        machines.iter().all(|machine| runs_one_of(machine, &[&release.image.digest], substitutes))
     })
+}
+
+/// Whether a machine runs one of these images, or its substitute for one.
+fn runs_one_of(
+    machine: &Machine,
+    digests: &[&str],
+    substitutes: &BTreeMap<String, OsSubstitute>,
+) -> bool {
+    let running = &machine.status.os.running.digest;
+    let substitute =
+        substitutes.get(machine.name()).filter(|substitute| substitute.digest == *running);
+    digests.contains(&running.as_str())
+        || substitute.is_some_and(|substitute| digests.contains(&substitute.replaces.as_str()))
+}
+
+/// Makes a ClusterUpgrade return each machine to the build that it ran.
+pub(super) fn request_previous_builds(upgrade: &mut Value) {
+    if let Some(substitutes) = upgrade.pointer("/status/beforeSubstitutes").cloned() {
+        upgrade["spec"]["substitutes"] = substitutes;
+    }
 }
 
 fn is_unfinished_rollback(upgrade: &UpgradeReleases, fleet: &ByArchitecture<Vec<Machine>>) -> bool {
     let digests = list_digests(&upgrade.spec);
     let is_rollback = upgrade.metadata.annotation(ROLLBACK_TO) == Some(digests.join(",").as_str());
     let lags = |machine: &Machine| {
-        let running = &machine.status.os.running;
-        !digests.contains(&running.digest.as_str()) || running.is_unconfirmed()
+        !runs_one_of(machine, &digests, &upgrade.spec.substitutes)
+            || machine.status.os.running.is_unconfirmed()
     };
     !digests.is_empty() && is_rollback && fleet.values().flatten().any(lags)
 }
@@ -252,7 +278,9 @@ fn find_previous_releases(
 /// Sets the releases in a ClusterUpgrade's spec. A single one goes in `image`, which 0.1.0 understands.
 pub(super) fn set(spec: &mut Value, releases: &ByArchitecture<Release>) {
     if let Some(spec) = spec.as_object_mut() {
-        spec.retain(|field, _| field != "image" && field != "architectures");
+        spec.retain(|field, _| {
+            !["image", "architectures", "substitutes"].contains(&field.as_str())
+        });
     }
     let Some(first) = releases.values().next() else { return };
     spec["version"] = json!(first.version);
@@ -303,6 +331,24 @@ mod tests {
         let matches = command.try_get_matches_from(arguments.split(' ')).expect("arguments");
         let options = Options::from_arg_matches(&matches).expect("options");
         spec(assign_remote(&options, &cluster(architectures)))
+    }
+
+    #[test]
+    fn rollback_with_a_substitute_is_finished_once_the_machine_runs_it() {
+        let substitutes = json!({"n1": {"digest": "new-amd64", "replaces": "common"}});
+        let mut upgrade = json!({
+            "metadata": {"annotations": {ROLLBACK_TO: "common"}},
+            "spec": {"image": {"digest": "common"}},
+            "status": {"beforeSubstitutes": substitutes},
+        });
+        let mut fleet = cluster(&["amd64"]);
+        fleet.values_mut().flatten().for_each(|machine| machine.status.os.running.blessed = true);
+        assert!(is_unfinished_rollback(&decode(&upgrade).unwrap(), &fleet));
+        request_previous_builds(&mut upgrade);
+        assert!(!is_unfinished_rollback(&decode(&upgrade).unwrap(), &fleet));
+
+        set(&mut upgrade["spec"], &ByArchitecture::new());
+        assert_eq!(upgrade["spec"], json!({}));
     }
 
     #[test]

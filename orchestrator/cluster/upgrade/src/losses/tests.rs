@@ -112,3 +112,14 @@ fn phase_may_fail_if_it_failed_before_or_its_loss_is_accepted() {
     assert_eq!(tolerate(None, "module/tcp_bbr"), "tuning");
     assert_eq!(tolerate(Some("watchdog"), "phase/late"), "late watchdog");
 }
+
+#[test]
+fn move_of_the_default_serial_console_is_a_warning() {
+    let default = manifest("", json!({}));
+    let moved = manifest("", json!({"options": ["--serial-console=ttyS1"]}));
+    assert_eq!(
+        list_warnings(&default, &moved, &usage()),
+        ["the image moves the serial console from the default port to ttyS1"]
+    );
+    assert_eq!(list_warnings(&moved, &moved, &usage()), [""; 0]);
+}

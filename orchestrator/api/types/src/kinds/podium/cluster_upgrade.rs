@@ -42,6 +42,7 @@ const WAIT_HOURS: i32 = 24;
 /// Longer versions would need other file names on the boot partition, which could not be renamed in a single write.
 const VERSION_BYTES: usize = 10;
 const SIGNATURE_BYTES: usize = 64;
+const DIGEST_RULE: &str = "must be sha256: and 64 hexadecimal digits in lower case";
 
 const MERGE: &[MergeMarker] = &[("ClusterUpgradeStatus", "conditions", by("type"))];
 
@@ -96,6 +97,7 @@ impl Rules for ClusterUpgradeRules {
                 report.invalid(&losses.index(index), name.clone(), LossKind::NAME_RULE);
             }
         }
+        check_substitutes(report, &path.child("substitutes"), &spec["substitutes"]);
         if let Some(channel) = spec.get("channel") {
             check_channel(report, &path.child("channel"), channel);
         }
@@ -161,6 +163,17 @@ fn check_release(report: &mut Report, path: &Path<'_>, spec: &Value) {
     }
 }
 
+fn check_substitutes(report: &mut Report, path: &Path<'_>, substitutes: &Value) {
+    for (name, substitute) in substitutes.as_object().into_iter().flatten() {
+        for field in ["digest", "replaces"] {
+            let digest = text(substitute, field);
+            if !is_digest(digest) {
+                report.invalid(&path.key(name).child(field), digest, DIGEST_RULE);
+            }
+        }
+    }
+}
+
 fn check_version(report: &mut Report, parent: &Path<'_>, version: &str) {
     if !version.is_empty() && !is_version(version) {
         let detail = "must be three numbers with at most 10 characters, (e.g. 0.2.0)";
@@ -174,8 +187,7 @@ fn check_image(report: &mut Report, image_path: &Path<'_>, image: &Value) {
         report
             .required(&image_path.child("digest"), "the version alone does not identify the image");
     } else if !is_digest(digest) {
-        let detail = "must be sha256: and 64 hexadecimal digits in lower case";
-        report.invalid(&image_path.child("digest"), digest, detail);
+        report.invalid(&image_path.child("digest"), digest, DIGEST_RULE);
     }
     let signature = text(image, "signature");
     let is_signature = STANDARD.decode(signature).is_ok_and(|bytes| bytes.len() == SIGNATURE_BYTES);
@@ -264,6 +276,9 @@ pub struct ClusterUpgradeSpec {
     /// The release for each CPU architecture, instead of `image`. An empty version stands for `version`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub architectures: BTreeMap<String, OsRelease>,
+    /// The images that individual machines run instead, by machine name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub substitutes: BTreeMap<String, OsSubstitute>,
     /// Whether to boot the version. Otherwise it is only staged on all machines.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub apply: Option<bool>,
@@ -279,6 +294,16 @@ pub struct ClusterUpgradeSpec {
     /// The release channel that the cluster checks automatically.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub channel: Option<OsChannel>,
+}
+
+/// A build that a machine has in a boot slot, and runs in place of another build of the same version.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct OsSubstitute {
+    /// The digest of the machine's own image.
+    pub digest: String,
+    /// The digest of the cluster's image. A substitute that remains in the spec thus has no effect on the next upgrade.
+    pub replaces: String,
 }
 
 /// A release channel and its rollout settings.
@@ -321,6 +346,9 @@ pub struct ClusterUpgradeStatus {
     /// The rollback target of each CPU architecture. Set only in a cluster that has several.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub before_by_architecture: BTreeMap<String, OsRelease>,
+    /// The rollback targets of the machines that ran another build than most, by machine name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub before_substitutes: BTreeMap<String, OsSubstitute>,
     /// The machine on which the version failed. Once set, `before` is the target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed: Option<OsFailure>,

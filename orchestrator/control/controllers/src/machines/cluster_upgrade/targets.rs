@@ -1,8 +1,11 @@
-//! The release that each machine upgrades or rolls back to, which depends on its CPU architecture.
+//! The release that each machine upgrades or rolls back to, which depends on its CPU architecture, and in a rollback
+//! on the build that it ran.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_types::kinds::podium::cluster_upgrade::{ClusterUpgradeSpec, ClusterUpgradeStatus};
+use podium_types::kinds::podium::cluster_upgrade::{
+    ClusterUpgradeSpec, ClusterUpgradeStatus, OsSubstitute,
+};
 use podium_types::{OsImage, OsRelease};
 
 use super::fleet::Member;
@@ -15,15 +18,21 @@ const NAMES_MAX: usize = 3;
 pub(super) enum Targets {
     All(OsRelease),
     ByArchitecture(BTreeMap<String, OsRelease>),
+    /// The machines in `by_name` have their own builds of the `common` releases.
+    Substituted {
+        common: Box<Self>,
+        by_name: BTreeMap<String, OsRelease>,
+    },
 }
 
 impl Targets {
     /// The releases that the spec requests, if any.
     pub(super) fn from_spec(spec: &ClusterUpgradeSpec, members: &[Member<'_>]) -> Option<Self> {
-        match spec.architectures.is_empty() {
-            true => spec.release().map(|release| Self::single(release, members)),
-            false => Some(Self::ByArchitecture(spec.releases_by_architecture())),
-        }
+        let common = match spec.architectures.is_empty() {
+            true => Self::single(spec.release()?, members),
+            false => Self::ByArchitecture(spec.releases_by_architecture()),
+        };
+        Some(common.substitute(&spec.substitutes, members))
     }
 
     /// The recorded rollback targets, if any.
@@ -31,10 +40,37 @@ impl Targets {
         status: &ClusterUpgradeStatus,
         members: &[Member<'_>],
     ) -> Option<Self> {
+        let common = Self::common_for_rollback(status, members)?;
+        Some(common.substitute(&status.before_substitutes, members))
+    }
+
+    fn common_for_rollback(status: &ClusterUpgradeStatus, members: &[Member<'_>]) -> Option<Self> {
         match status.before_by_architecture.is_empty() {
             true => status.before.clone().map(|release| Self::single(release, members)),
             false => Some(Self::ByArchitecture(status.before_by_architecture.clone())),
         }
+    }
+
+    /// Applies the substitutes that replace a machine's target. A machine that no longer has its own image, as after a
+    /// reinstallation, keeps the common one.
+    fn substitute(
+        self,
+        substitutes: &BTreeMap<String, OsSubstitute>,
+        members: &[Member<'_>],
+    ) -> Self {
+        let find_own = |member: &Member<'_>| {
+            let substitute = substitutes.get(member.name)?;
+            let common = self.release_for(member)?;
+            let image = OsImage { digest: substitute.digest.clone(), ..OsImage::default() };
+            let own = OsRelease { version: common.version.clone(), image };
+            let has_reported =
+                member.status.is_some_and(|status| !status.running.digest.is_empty());
+            let is_available = !has_reported || member.has_release(&own);
+            let applies = common.image.digest == substitute.replaces && is_available;
+            applies.then(|| (member.name.to_owned(), own))
+        };
+        let by_name = members.iter().filter_map(find_own).collect();
+        Self::Substituted { common: Box::new(self), by_name }
     }
 
     /// In a mixed cluster, an image of unspecified architecture is only for that of the machines that have it.
@@ -55,6 +91,9 @@ impl Targets {
         match self {
             Self::All(release) => Some(release),
             Self::ByArchitecture(releases) => releases.get(member.architecture?),
+            Self::Substituted { common, by_name } => {
+                by_name.get(member.name).or_else(|| common.release_for(member))
+            }
         }
     }
 
@@ -91,15 +130,14 @@ fn architectures<'a>(members: &[Member<'a>]) -> BTreeSet<&'a str> {
 
 /// Records the rollback targets that the status lacks: `status.before` for the cluster, and
 /// `status.before_by_architecture` for a mixed one. Each is the most common release among the machines that have not
-/// reached `targets`. A recorded target does not change.
+/// reached `targets`. `status.before_substitutes` has the machines that run another build of it. A recorded target does not change.
 pub(super) fn add_rollback_targets(
     mut status: ClusterUpgradeStatus,
     members: &[Member<'_>],
     targets: &Targets,
 ) -> ClusterUpgradeStatus {
     let mut by_architecture = choose_rollback_targets(members, targets);
-    if let Some(Targets::ByArchitecture(recorded)) =
-        Targets::recorded_for_rollback(&status, members)
+    if let Some(Targets::ByArchitecture(recorded)) = Targets::common_for_rollback(&status, members)
     {
         // A recorded target replaces the newly chosen one.
         by_architecture.extend(recorded);
@@ -108,7 +146,26 @@ pub(super) fn add_rollback_targets(
     if status.before.is_none() {
         status.before = most_common_release(members, |member| !targets.is_run_by(member));
     }
+    let Some(common) = Targets::common_for_rollback(&status, members) else { return status };
+    for member in members.iter().filter(|member| !targets.is_run_by(member)) {
+        if let Some(substitute) = find_substitute(member, &common) {
+            status.before_substitutes.entry(member.name.to_owned()).or_insert(substitute);
+        }
+    }
     status
+}
+
+/// Returns the build that a machine runs and has marked good, if it is another build of its `common` release. The
+/// common build may lack this machine's drivers, and writing it would overwrite the image that is known to work.
+fn find_substitute(member: &Member<'_>, common: &Targets) -> Option<OsSubstitute> {
+    let release = common.release_for(member)?;
+    let slot = &member.status?.running;
+    let is_known_good = slot.blessed && !slot.digest.is_empty();
+    let is_other_build = slot.version == release.version && slot.digest != release.image.digest;
+    (is_known_good && is_other_build).then(|| OsSubstitute {
+        digest: slot.digest.clone(),
+        replaces: release.image.digest.clone(),
+    })
 }
 
 /// The rollback target of each architecture. Empty unless the cluster is mixed.

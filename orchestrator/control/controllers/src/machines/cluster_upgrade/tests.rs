@@ -16,6 +16,7 @@ use super::planner::{Decision, next};
 use super::progress::{DONE, is_true};
 
 mod architectures;
+mod builds;
 
 /// A fake machine's reaction to a new version.
 #[derive(Clone, Copy, PartialEq, Eq)]
