@@ -160,10 +160,17 @@ impl Init {
         if self.shutdown.is_some() {
             return Err(RebootError::ShuttingDown);
         }
+        // With the config in its disk image, a worker only returns to its cluster. Any other machine could found a new
+        // cluster with keys that were revoked.
+        let report = self.status().node.report;
+        let is_worker = report.is_some_and(|report| report.ready && report.role != "voter");
+        let removes_config = wipe == WipeScope::State && !is_worker;
         self.shut_down(ShutdownKind::Reboot, "reset", GIVE_UP_GRACE);
         let wipes = self.state.devices(wipe);
+        let esp = self.boot_slots.status().partition.clone();
         if let Some(shutdown) = &mut self.shutdown {
             shutdown.wipes = wipes;
+            shutdown.removes_config_from = esp.filter(|_| removes_config);
         }
         Ok(())
     }

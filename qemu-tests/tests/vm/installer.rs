@@ -288,6 +288,23 @@ fn installed_machine_starts_with_the_system_disk_of_another_attached() -> anyhow
 }
 
 #[test]
+fn reset_of_the_only_machine_deletes_the_config_of_its_disk_image() -> anyhow::Result<()> {
+    Machine::new("reset", Firmware::Uefi, BootOrder::DiskFirst)?.run(|machine| {
+        let (raw, image) = (machine.file("own.raw"), image()?.display().to_string());
+        let config = machine.rig.config_with("")?;
+        podium(&[
+            "image", "disk", &raw, "--format", "raw", "--image", &image, "--config", &config,
+        ])?;
+        std::fs::rename(raw, machine.rig.cluster.machine(0).disk())?;
+        machine.rig.cluster.power_on()?;
+        machine.rig.wait_ready()?;
+        let summary = machine.rig.podium(&["machine", "reset", "n1", "--state"])?;
+        ensure!(summary.contains("ends its cluster"), "{summary}");
+        machine.rig.wait_for_line(0, &["Waiting for a config"]).map(drop)
+    })
+}
+
+#[test]
 fn installer_with_wipe_leaves_the_data_disk_when_the_system_disk_is_missing() -> anyhow::Result<()>
 {
     Machine::new("missing", Firmware::Bios, BootOrder::DiskFirst)?.run(|machine| {

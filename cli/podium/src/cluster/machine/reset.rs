@@ -13,6 +13,9 @@ use crate::cluster::objects::NODES;
 use crate::confirm::Confirmation;
 use crate::{output, progress};
 
+const OFFERED_CONFIG: &str = "a config from an installer or the hypervisor applies again, even if its admin key was \
+    revoked; without one, the machine needs DHCP or an address from its console";
+
 /// Options of `podium machine reset`.
 #[derive(Debug, Args)]
 pub(crate) struct ResetArgs {
@@ -47,15 +50,21 @@ pub(super) fn run(
         WipeScope { state: true, .. } => ResetScope::State,
         WipeScope { .. } => ResetScope::All,
     };
-    let name = match target.open_direct(dir, None)? {
-        Some(machine) => reset_directly(&machine, scope, *confirmation)?,
+    let (name, is_alone) = match target.open_direct(dir, None)? {
+        Some(machine) => (reset_directly(&machine, scope, *confirmation)?, false),
         None => {
-            reset_member(dir, &target.machine, scope, *confirmation).map_err(direct::suggest)?;
-            target.machine.machine.clone()
+            let is_alone = reset_member(dir, &target.machine, scope, *confirmation)
+                .map_err(direct::suggest)?;
+            (target.machine.machine.clone(), is_alone)
         }
     };
     let summary = match scope {
         ResetScope::Images => format!("{name} is rebooting and will pull its images again"),
+        ResetScope::State | ResetScope::All if is_alone => {
+            format!(
+                "{name} is wiping its disk and rebooting, which ends its cluster. Its console shows the next step"
+            )
+        }
         ResetScope::State | ResetScope::All => format!(
             "{name} is wiping its disk and rebooting. `kubectl delete node/{name} machine/{name}` frees its name and \
              revokes its tokens; use `podium token` to let it join again"
@@ -65,13 +74,13 @@ pub(super) fn run(
 }
 
 /// Resets a machine through the API, after confirmation. A voter must be demoted first, unless it is the only node or
-/// loses only its images.
+/// loses only its images. Returns whether it was the only node.
 fn reset_member(
     dir: &Path,
     machine: &MachineArgs,
     scope: ResetScope,
     confirmation: Confirmation,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<bool> {
     let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
     let is_voter = machine.read(&api)?.is_voter();
@@ -81,10 +90,14 @@ fn reset_member(
         "cannot wipe {name} while it is a voter: run `podium machine demote {name}` first, or `podium machine remove {name}`"
     );
     let mut losses = vec![describe_loss(name, scope)];
+    if is_alone && scope != ResetScope::Images {
+        losses.push(OFFERED_CONFIG.to_owned());
+    }
     losses.extend(impact::list_losses(&api, name));
     confirmation.warn(&losses)?;
     let path = format!("{}/reset?what={}", machine.path(), scope.name());
-    api.send("POST", &path, &Value::Null).map(drop)
+    api.send("POST", &path, &Value::Null)?;
+    Ok(is_alone)
 }
 
 /// Resets a machine without its cluster, and returns its name. Nothing can tell whether the machine has the last copy of
@@ -105,6 +118,7 @@ fn reset_directly(
             "podium: warning: {name} may have the last copy of a volume or of the cluster's state; `podium cluster \
              recover` restores a lost quorum"
         ));
+        progress::note(format!("podium: warning: {OFFERED_CONFIG}"));
     }
     confirmation
         .require(&output::sanitize(&format!("Reset {name} at {}?", machine.address.ip())))?;
