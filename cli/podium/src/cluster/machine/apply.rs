@@ -155,6 +155,11 @@ impl<'a> Config<'a> {
         if is_confirmed { Ok(()) } else { Err(error) }
     }
 
+    /// The flag with which a command reaches the machine at another address.
+    fn address_flag(&self) -> &'static str {
+        if self.is_direct() { "--direct" } else { "--endpoint" }
+    }
+
     fn is_direct(&self) -> bool {
         matches!(self.route, Route::Direct(_))
     }
@@ -265,6 +270,12 @@ pub(super) fn try_config(
             options.revert_after.as_secs(),
             changes.join(", ")
         ));
+        if changes.iter().any(|field| field.starts_with("machine.network")) {
+            let flag = config.address_flag();
+            progress::note(format!(
+                "If its address changes, run `podium machine confirm {flag}` with the new address in that time."
+            ));
+        }
         progress::during("verifying the new config", || {
             follow(config, &digest, previous, &servers_to_check, options)
         })?;
@@ -315,7 +326,7 @@ pub(super) fn follow(
         }
         Ok(Some(()))
     })?;
-    let flag = if config.is_direct() { "--direct" } else { "--endpoint" };
+    let flag = config.address_flag();
     confirmed.with_context(|| {
         format!(
             "{obstacle}, so it has rolled back. If its address was meant to change, run `podium machine confirm \

@@ -341,8 +341,7 @@ mod tests {
             "spec": {"image": {"digest": "common"}},
             "status": {"beforeSubstitutes": substitutes},
         });
-        let mut fleet = cluster(&["amd64"]);
-        fleet.values_mut().flatten().for_each(|machine| machine.status.os.running.blessed = true);
+        let fleet = cluster(&["amd64"]);
         assert!(is_unfinished_rollback(&decode(&upgrade).unwrap(), &fleet));
         request_previous_builds(&mut upgrade);
         assert!(!is_unfinished_rollback(&decode(&upgrade).unwrap(), &fleet));
