@@ -47,7 +47,7 @@ const GROUPS: [(&str, &[&str]); 3] = [
 const EXAMPLES: &str = include_str!("help/examples.txt");
 const EXAMPLES_SHOWN: usize = 4;
 /// Destructive commands, which a user must not reach by following a suggestion.
-const NEVER_SUGGESTED: [&str; 4] = ["reset", "expel", "recover", "delete-files"];
+const NEVER_SUGGESTED: [&str; 5] = ["reset", "remove", "expel", "recover", "delete-files"];
 
 /// The command line with its complete help.
 pub(crate) fn command() -> Command {

@@ -40,8 +40,12 @@ fn every_command_has_an_example_that_parses() {
 #[test]
 fn typos_never_suggest_a_destructive_command() {
     let message = |line: &str| parse(line.split(' ')).expect_err("a typo").to_string();
-    for typo in ["rest", "resize", "reboot", "restart", "exec", "remove", "cluster recove"] {
+    for typo in
+        ["rest", "resize", "reboot", "restart", "exec", "remove", "cluster recove", "machine remov"]
+    {
         let message = message(&format!("podium {typo}"));
+        // The first line repeats what was typed.
+        let (_, message) = message.split_once('\n').expect("several lines");
         assert!(NEVER_SUGGESTED.iter().all(|name| !message.contains(name)), "{message}");
     }
     assert!(message("podium stauts").contains("'status'"));
