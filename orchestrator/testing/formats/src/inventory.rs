@@ -57,7 +57,7 @@ const EXEMPT_TYPES: &[&str] = &[
     "name, mac, has_cable",
     "disk, description, scope",
     "SetAddress, Erase, Reboot, Stay",
-    "mac, vlan, address, gateway, nameserver",
+    "mac, is_only_nic, vlan, address, gateway, nameserver",
     "Early, Data, Late, Esp, Guard, SoftGuard, Variables, Medium, Encryption",
     // Messages to and from the download and unpack processes, which run the same executable.
     "layer_download_bytes, layer_bytes, ratio, ratio_from_bytes, layer_entries, free_percent",
