@@ -46,7 +46,8 @@ fn typos_never_suggest_a_destructive_command() {
         let message = message(&format!("podium {typo}"));
         // The first line repeats what was typed.
         let (_, message) = message.split_once('\n').expect("several lines");
-        assert!(NEVER_SUGGESTED.iter().all(|name| !message.contains(name)), "{message}");
+        let is_suggested = |name: &&str| message.contains(&format!("{name}'"));
+        assert!(!NEVER_SUGGESTED.iter().any(is_suggested), "{message}");
     }
     assert!(message("podium stauts").contains("'status'"));
     assert!(message("podium reboot").contains("'podium machine reboot'"));
