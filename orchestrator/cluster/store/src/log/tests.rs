@@ -164,7 +164,9 @@ async fn tear_at_any_byte(disk: MemoryDisk) {
     append(&mut log, entries(1, 6..9)).await;
     log.close().await;
     let after = disk.contents(FIRST).unwrap();
-    let (begin, end) = (used(&before), used(&after));
+    let end = used(&after);
+    // The last acknowledged frame may end in zeros, as one of 256 encrypted frames does.
+    let begin = (used(&before)..end).find(|at| after[*at] != 0).unwrap();
     for cut in begin..end {
         for filler in [0, 0xa5] {
             let mut torn = after.clone();
