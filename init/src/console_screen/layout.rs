@@ -1,7 +1,7 @@
 //! Layout of the console with Ratatui: a full screen for a display, and the same lines as text for a serial port.
 
 use ratatui::buffer::Buffer;
-use ratatui::layout::{Constraint, Layout, Position, Rect};
+use ratatui::layout::{Position, Rect};
 use ratatui::style::Stylize as _;
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Borders, Padding, Paragraph, Widget as _, Wrap};
@@ -28,8 +28,7 @@ pub(super) fn draw(
     }
     let cursor_column = question.last().map_or(0, String::len).saturating_add(1);
     let question_rows = u16::try_from(question.len()).unwrap_or(u16::MAX).saturating_add(1);
-    let rows = [Constraint::Length(1), Constraint::Fill(1), Constraint::Length(question_rows)];
-    let [title_area, status_area, question_area] = Layout::vertical(rows).areas(buffer.area);
+    let [title_area, status_area, question_area] = split(buffer.area, question_rows);
     let margin = Block::new().padding(Padding::left(1));
     let title = Paragraph::new(remove_controls(&screen.title)).reversed();
     title.block(margin.clone()).render(title_area, buffer);
@@ -37,6 +36,16 @@ pub(super) fn draw(
     let question: Vec<Line<'_>> = question.into_iter().map(Line::from).collect();
     Paragraph::new(question).block(margin.borders(Borders::TOP)).render(question_area, buffer);
     Position::new(u16::try_from(cursor_column).unwrap_or(0), buffer.area.bottom().saturating_sub(1))
+}
+
+/// Splits the screen into the title, the status and the question. ratatui's `Layout` would add a constraint solver to
+/// the executable of PID 1.
+fn split(screen: Rect, question_rows: u16) -> [Rect; 3] {
+    let title = Rect { height: screen.height.min(1), ..screen };
+    let other_rows = screen.height.saturating_sub(title.height);
+    let status =
+        Rect { y: title.bottom(), height: other_rows.saturating_sub(question_rows), ..screen };
+    [title, status, Rect { y: status.bottom(), height: question_rows.min(other_rows), ..screen }]
 }
 
 /// Returns the text for a serial port. Without a screen, it has only the question. Every line is indented.
