@@ -180,7 +180,8 @@ pub(crate) fn handle_command(init: &mut Init) {
         }
         (Command::Erase(offer), Some(menu)) if menu.erase.as_ref() == Some(&offer) => {
             if let Some(erasure) = erase::plan(init) {
-                erase::begin(init, &erasure);
+                let result = erase::begin(init, &erasure);
+                init.screen.refusal = result.err().map(|error| error.to_string());
             }
         }
         (Command::SetAddress(typed), Some(menu))

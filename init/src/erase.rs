@@ -31,13 +31,15 @@ pub(crate) fn plan(init: &Init) -> Option<Erasure> {
 }
 
 /// Stops the pods, erases the disk and reboots.
-pub(crate) fn begin(init: &mut Init, erasure: &Erasure) {
+pub(crate) fn begin(init: &mut Init, erasure: &Erasure) -> Result<(), crate::init::RebootError> {
+    // A config in the disk image would bring the old cluster's keys back.
+    if erasure.scope == WipeScope::State {
+        init.remove_embedded_config()?;
+    }
     let reason = format!("{} is erased from the console", erasure.location.disk);
     init.shut_down(ShutdownKind::Reboot, &reason, GIVE_UP_GRACE);
-    let esp = init.boot_slots.status().partition.clone();
     if let Some(shutdown) = &mut init.shutdown {
         shutdown.wipes = erasure.location.list_devices(erasure.scope);
-        // A config in the disk image would bring the old cluster's keys back.
-        shutdown.removes_config_from = esp.filter(|_| erasure.scope == WipeScope::State);
     }
+    Ok(())
 }

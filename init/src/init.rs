@@ -42,6 +42,8 @@ pub(crate) const GRACE: Duration = Duration::from_secs(90);
 pub(crate) enum RebootError {
     #[error("the machine is shutting down")]
     ShuttingDown,
+    #[error("nothing was erased, because the config in the disk image cannot be deleted: {0}")]
+    EmbeddedConfig(std::io::Error),
     #[error(transparent)]
     Slots(#[from] BootSlotsError),
 }
@@ -160,19 +162,30 @@ impl Init {
         if self.shutdown.is_some() {
             return Err(RebootError::ShuttingDown);
         }
-        // With the config in its disk image, a worker only returns to its cluster. Any other machine could found a new
-        // cluster with keys that were revoked.
-        let report = self.status().node.report;
-        let is_worker = report.is_some_and(|report| report.ready && report.role != "voter");
-        let removes_config = wipe == WipeScope::State && !is_worker;
+        if wipe == WipeScope::State && self.could_found_cluster() {
+            self.remove_embedded_config()?;
+        }
         self.shut_down(ShutdownKind::Reboot, "reset", GIVE_UP_GRACE);
         let wipes = self.state.devices(wipe);
-        let esp = self.boot_slots.status().partition.clone();
         if let Some(shutdown) = &mut self.shutdown {
             shutdown.wipes = wipes;
-            shutdown.removes_config_from = esp.filter(|_| removes_config);
         }
         Ok(())
+    }
+
+    /// Whether the config in the disk image could found a new cluster after a reset, with keys that were revoked. A
+    /// machine that can only join does not, and a worker of a working cluster returns to it.
+    fn could_found_cluster(&self) -> bool {
+        let only_joins = self.config.get().is_some_and(|config| config.cluster.expect == 0);
+        let report = self.status().node.report;
+        let has_cluster = report.is_some_and(|report| report.ready && report.role != "voter");
+        !only_joins && !has_cluster
+    }
+
+    /// Deletes the config on the EFI system partition. STATE has its own copy, so a machine is unchanged until its wipe.
+    pub(crate) fn remove_embedded_config(&self) -> Result<(), RebootError> {
+        let Some(partition) = self.boot_slots.status().partition.clone() else { return Ok(()) };
+        crate::esp::remove_config(&partition).map_err(RebootError::EmbeddedConfig)
     }
 
     /// Sends an event to all subscribers.

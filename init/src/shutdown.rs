@@ -66,8 +66,6 @@ pub(crate) struct Shutdown {
     reason: String,
     /// Devices to wipe at the end, in order.
     pub(crate) wipes: Vec<PathBuf>,
-    /// The EFI system partition whose machine config is deleted at the end.
-    pub(crate) removes_config_from: Option<PathBuf>,
     stage: Stage,
 }
 
@@ -78,7 +76,6 @@ impl Shutdown {
             kind,
             reason: reason.to_owned(),
             wipes: Vec::new(),
-            removes_config_from: None,
             stage: Stage::Draining { until: now.saturating_add(grace) },
         }
     }
@@ -139,11 +136,6 @@ pub(crate) fn signal_all(signal: Signal) {
 pub(crate) fn finish(shutdown: &Shutdown) {
     replicated_volumes::release_gates();
     record_reason(&shutdown.end());
-    if let Some(partition) = &shutdown.removes_config_from
-        && let Err(error) = crate::esp::remove_config(partition)
-    {
-        warn(&format!("cannot delete the config on {}: {error}", partition.display()));
-    }
     file_systems::close();
     if native::is_native() {
         exit_native(shutdown);
