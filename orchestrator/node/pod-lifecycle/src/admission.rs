@@ -47,7 +47,7 @@ pub fn admit(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
 fn check_resources(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
     let max_pods = node.allocatable.get("pods");
     let pods = i64::try_from(node.used.pods).unwrap_or(i64::MAX);
-    if max_pods > 0 && pods >= max_pods {
+    if pods >= max_pods {
         return Err(out_of("pods", 1, pods, max_pods));
     }
     for (name, requested) in pod_requests(pod).iter().filter(|(name, _)| !is_extended(name)) {

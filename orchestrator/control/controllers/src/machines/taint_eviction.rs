@@ -15,6 +15,7 @@
 use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::{Node, Taint, Toleration};
+use podium_types::kinds::core::node::covers;
 use podium_types::{Now, ObjectKey, Severity};
 
 use crate::cache::{Cache, Change};
@@ -25,7 +26,6 @@ use crate::machines::node_lifecycle::taint;
 use crate::object::Typed;
 use crate::plan::Plan;
 use crate::pod::{Pod, elapsed};
-use crate::scheduler::filter::covers;
 
 const COMPONENT: &str = "taint-eviction-controller";
 

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use podium_types::k8s::api::core::v1::{Node, Taint, Toleration};
+use podium_types::kinds::core::node::tolerated;
 use podium_types::problem::NodeRejection;
 
 use super::candidates::Candidate;
@@ -103,24 +104,4 @@ pub fn ready(node: &Node) -> bool {
 
 fn no_schedule(key: &str) -> Taint {
     Taint { key: key.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() }
-}
-
-/// Whether one of the tolerations covers a taint. An empty key with `Exists` covers every key, an empty effect every
-/// effect.
-#[must_use]
-pub fn tolerated(tolerations: &[Toleration], taint: &Taint) -> bool {
-    tolerations.iter().any(|toleration| covers(toleration, taint))
-}
-
-/// Whether a toleration matches a taint, ignoring `tolerationSeconds`.
-#[must_use]
-pub fn covers(toleration: &Toleration, taint: &Taint) -> bool {
-    let effect = toleration.effect.as_deref().unwrap_or_default();
-    let key = toleration.key.as_deref().unwrap_or_default();
-    let value = toleration.value.as_deref().unwrap_or_default();
-    let covers = match toleration.operator.as_deref() {
-        Some("Exists") => key.is_empty() || key == taint.key,
-        _ => key == taint.key && value == taint.value.as_deref().unwrap_or_default(),
-    };
-    covers && (effect.is_empty() || effect == taint.effect)
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Taint, Toleration};
 use serde_json::Value;
 
 use crate::GroupResource;
@@ -23,6 +24,13 @@ pub const RESOURCE: GroupResource = GroupResource::new("", "nodes");
 
 /// Label set to `true` on a machine that can connect to other machines but cannot accept connections from them.
 pub const BEHIND_NAT: &str = "podium.dev/behind-nat";
+
+/// Key of the taint of a witness, a machine that only votes. No pod can tolerate it.
+pub const WITNESS: &str = "podium.dev/witness";
+
+/// Label of a node that announces no load balancer addresses.
+pub const EXCLUDED_FROM_LOAD_BALANCERS: &str =
+    "node.kubernetes.io/exclude-from-external-load-balancers";
 
 const EFFECTS: [&str; 3] = ["NoExecute", "NoSchedule", "PreferNoSchedule"];
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
@@ -48,6 +56,33 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 pub fn is_behind_nat(node: &k8s_openapi::api::core::v1::Node) -> bool {
     let labels = node.metadata.labels.as_ref();
     labels.and_then(|labels| labels.get(BEHIND_NAT)).is_some_and(|value| value == "true")
+}
+
+/// Whether the node has the taint [`WITNESS`].
+#[must_use]
+pub fn is_witness(node: &k8s_openapi::api::core::v1::Node) -> bool {
+    let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
+    taints.any(|taint| taint.key == WITNESS)
+}
+
+/// Whether one of the tolerations covers a taint. An empty key with `Exists` covers every key, an empty effect every
+/// effect. None covers the taint of a witness.
+#[must_use]
+pub fn tolerated(tolerations: &[Toleration], taint: &Taint) -> bool {
+    taint.key != WITNESS && tolerations.iter().any(|toleration| covers(toleration, taint))
+}
+
+/// Whether a toleration matches a taint, ignoring `tolerationSeconds`.
+#[must_use]
+pub fn covers(toleration: &Toleration, taint: &Taint) -> bool {
+    let effect = toleration.effect.as_deref().unwrap_or_default();
+    let key = toleration.key.as_deref().unwrap_or_default();
+    let value = toleration.value.as_deref().unwrap_or_default();
+    let covers = match toleration.operator.as_deref() {
+        Some("Exists") => key.is_empty() || key == taint.key,
+        _ => key == taint.key && value == taint.value.as_deref().unwrap_or_default(),
+    };
+    covers && (effect.is_empty() || effect == taint.effect)
 }
 
 struct Node;

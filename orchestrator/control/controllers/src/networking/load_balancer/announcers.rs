@@ -34,7 +34,7 @@ use crate::planted_bugs::{self, Bug};
 use crate::selector::selects;
 
 /// The Kubernetes label that excludes a node from load balancers.
-pub(super) const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+pub(super) const EXCLUDED: &str = podium_types::kinds::core::node::EXCLUDED_FROM_LOAD_BALANCERS;
 /// The maximum number of ECMP paths that routers use.
 const ROUTES_MAX: usize = 32;
 

@@ -3,13 +3,13 @@
 use podium_types::k8s::api::apps::v1::DaemonSet;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::apps::daemon_set::STARTING;
+use podium_types::kinds::core::node::tolerated;
 use podium_types::object::{ensure_map, list_at};
 use serde_json::{Value, json};
 
 use crate::machines::node_lifecycle::taint::{self, NO_EXECUTE, NO_SCHEDULE};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::{Pod, Spec};
-use crate::scheduler::filter::tolerated;
 use crate::scheduler::node_affinity;
 
 /// A node's eligibility for a DaemonSet.
