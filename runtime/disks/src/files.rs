@@ -83,6 +83,7 @@ pub struct Disks {
     pub(crate) locks: VolumeLocks,
     /// Set if the kernel has the device mapper.
     pub(crate) copy_on_write: Option<ModuleLoader>,
+    takes_volumes: bool,
     pub(crate) repairs: Mutex<Repairs>,
     begun: Mutex<copy::BegunSnapshots>,
     /// By disk name, so that a disk that hangs does not block the others.
@@ -97,6 +98,7 @@ impl Disks {
             layout,
             locks: VolumeLocks::new(),
             copy_on_write: None,
+            takes_volumes: true,
             repairs: Mutex::default(),
             begun: Mutex::default(),
             allocation_locks: Mutex::default(),
@@ -109,9 +111,19 @@ impl Disks {
         Self { copy_on_write: Some(load_modules), ..self }
     }
 
+    /// Refuses all new files, and reports no space for them.
+    #[must_use]
+    pub fn without_volumes(self) -> Self {
+        Self { takes_volumes: false, ..self }
+    }
+
     /// The space available to new volumes on each configured disk, by name. Disks that cannot be measured are omitted.
     #[must_use]
     pub fn room(&self) -> Vec<(String, u64)> {
+        // An empty list would look like a machine that has not measured its disks yet.
+        if !self.takes_volumes {
+            return vec![(String::new(), 0)];
+        }
         self.configured_disks()
             .filter_map(|disk| Some((disk.name.clone(), disk.available_bytes().ok()?)))
             .collect()
@@ -267,6 +279,7 @@ impl Disks {
     fn configured_disks(&self) -> impl Iterator<Item = Disk> {
         let names = &self.layout.given;
         self.mounted_disks()
+            .filter(|_| self.takes_volumes)
             .filter(|disk| names.contains(&disk.name) || (names.is_empty() && disk.name.is_empty()))
     }
 

@@ -78,13 +78,20 @@ impl VolumeImage {
     /// Like [`Self::into_chunks`] for 1 MiB, with the free blocks of a file system zeroed. A chunk that is all free is
     /// empty and is not read.
     pub fn into_used_chunks(self) -> impl Iterator<Item = Result<(u64, Vec<u8>), DiskError>> {
+        self.into_used_chunks_from(0)
+    }
+
+    /// Like [`Self::into_used_chunks`], from the chunk that has `offset` on.
+    pub fn into_used_chunks_from(
+        self,
+        mut offset: u64,
+    ) -> impl Iterator<Item = Result<(u64, Vec<u8>), DiskError>> {
         let mut buffer = Buffer::new();
         let mut free_blocks = if self.is_block {
             None
         } else {
             FreeBlocks::open(&mut |block| self.read_block(&mut buffer, block))
         };
-        let mut offset = 0;
         let mut read_next = move || {
             let Some(chunk) = self.find_chunk(offset, BUFFER_BYTES)? else { return Ok(None) };
             offset = chunk.end();

@@ -4,7 +4,7 @@
 
 mod contents;
 mod credentials;
-mod delivery;
+pub(super) mod delivery;
 mod inspect;
 mod jobs;
 mod latest;

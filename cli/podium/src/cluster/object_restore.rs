@@ -1,9 +1,9 @@
-//! The part that `podium undelete`, `podium backup restore KIND/NAME` and `podium cluster import` share: shows the
-//! plan, asks, restores and reports.
+//! The part that `podium undelete`, `podium backup restore KIND/NAME`, `podium cluster import` and `podium volume move`
+//! share: shows the plan, asks, restores and reports.
 
 mod client;
 pub(super) mod discovery;
-mod report;
+pub(super) mod report;
 mod requests;
 
 use anyhow::Context as _;

@@ -15,7 +15,7 @@ use podium_types::k8s::api::core::v1::PersistentVolume;
 use podium_types::k8s::jiff::Timestamp;
 use podium_types::kinds::podium::replicated_volume::health::{ReplicaHealth, VolumeHealth};
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
-use podium_types::{Quantity, table};
+use podium_types::{Quantity, table, trash};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -25,9 +25,11 @@ use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 mod accept_loss;
-mod adopt;
+pub(super) mod adopt;
 mod discard_replica;
+pub(super) mod new_storage;
 mod persistent;
+mod relocate;
 mod repair;
 mod target;
 
@@ -58,6 +60,8 @@ struct ListOptions {
 enum Command {
     /// List persistent volumes, their replicas, and the impact of losing each machine.
     List(ListOptions),
+    /// Move volumes to another machine, disk or class. Their pods stop during the copy.
+    Move(relocate::Options),
     /// Check and repair a volume's file system when it is next mounted.
     Repair(repair::Options),
     /// Create a claim for a volume that is on a machine's disk, but that the cluster has forgotten.
@@ -73,6 +77,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         None => list(dir, &options.list),
         Some(Command::List(options)) => list(dir, options),
         Some(Command::Adopt(options)) => adopt::run(dir, options),
+        Some(Command::Move(options)) => relocate::run(dir, options),
         Some(Command::Repair(options)) => repair::run(dir, options),
         Some(Command::DiscardReplica(options)) => discard_replica::run(dir, options),
         Some(Command::AcceptLoss(options)) => accept_loss::run(dir, options),
@@ -179,8 +184,12 @@ impl State {
 
     /// Describes each volume, and what the loss of each machine would do to it.
     fn build_report(&self) -> VolumeReport<'_> {
+        let is_in_trash = |volume: &&ReplicatedVolume| {
+            volume.metadata.labels.iter().any(|labels| labels.contains_key(trash::VOLUME_LABEL))
+        };
+        let live = self.volumes.iter().filter(|volume| !is_in_trash(volume));
         let mut volumes: Vec<Volume<'_>> =
-            self.volumes.iter().map(|volume| self.describe_volume(volume)).collect();
+            live.map(|volume| self.describe_volume(volume)).collect();
         volumes.sort_by_key(|volume| volume.claim);
         let mut machines: BTreeMap<&str, LossImpact<'_>> = BTreeMap::new();
         for volume in &volumes {

@@ -179,8 +179,13 @@ impl ClaimView<'_, '_> {
             finding.since = finding.since.or(self.object.creation_timestamp());
             ("is not bound", finding)
         } else if let Some(lost) = conditions.find_true("VolumeLost") {
-            let next = "Bring the volume's machine or disk back online; otherwise delete the PVC and its pod, and run \
-                        `podium backup restore BACKUP pvc/NAME`";
+            let next = format!(
+                "Bring the volume's machine or disk back online. Otherwise go back to the data of a backup: `podium \
+                 backup restore BACKUP pvc/{} -n {} --replace`. If the claim was moved or replaced lately, its earlier volume \
+                 is still in `podium trash list`",
+                shell_safe(name),
+                shell_safe(self.object.namespace())
+            );
             let finding = Finding::new(Reason::VolumeLost, quote(&lost.message), next);
             ("has lost its data", finding.with_severity(Severity::Critical))
         } else if let Some(finding) = self.check_replicas().or_else(|| self.check_damage()) {

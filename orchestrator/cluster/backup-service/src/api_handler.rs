@@ -13,7 +13,6 @@ use podium_api::machines::ImageBody;
 use podium_api::revocations::{Revocation, check_expulsions_complete};
 use podium_backup::format::Trigger;
 use podium_backup::{Key, Writer, archive, wire};
-use podium_peer::frame::FrameError;
 use podium_store::{Guard, Operation, StoreHandle as _, TRANSACTION_LIMIT_BYTES, View};
 use podium_types::Step;
 use serde::de::DeserializeOwned;
@@ -21,7 +20,9 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use super::progress::Progress;
-use super::{Backups, KEY, Unavailable, plan_key, plan_of, read_key, restore, status_error};
+use super::{
+    Backups, KEY, is_transient, plan_key, plan_of, read_key, restore, status_error, volume_move,
+};
 
 pub struct BackupHandler(pub Arc<Backups>);
 
@@ -37,6 +38,9 @@ impl podium_api::http::Backups for BackupHandler {
         Box::pin(async move {
             let response = match (request.method, request.path) {
                 ("GET", wire::ARCHIVE) => self.archive().await.map(BackupResponse::Stream),
+                ("POST", wire::MOVE) => {
+                    volume_move::start(&self.0, request.parameter).map(BackupResponse::Stream)
+                }
                 _ => self.serve_json(request).await.map(BackupResponse::Document),
             };
             response.map_err(|error| to_status(&error))
@@ -139,7 +143,7 @@ impl BackupHandler {
 fn to_status(error: &anyhow::Error) -> Status {
     if let Some(store_error) = error.downcast_ref() {
         Status::from_store(store_error)
-    } else if error.is::<Unavailable>() || error.is::<FrameError>() {
+    } else if is_transient(error) {
         Status::service_unavailable(format!("{error:#}"))
     } else {
         Status::bad_request(format!("{error:#}"))

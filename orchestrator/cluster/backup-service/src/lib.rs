@@ -30,6 +30,7 @@ mod plan_controller;
 mod progress;
 mod restore;
 mod snapshots;
+mod volume_move;
 mod worker_copy;
 
 use std::collections::BTreeMap;
@@ -90,6 +91,11 @@ pub struct Backups {
 #[error("{0}")]
 struct Unavailable(String);
 
+/// Whether the request may succeed later, because a machine was unavailable or its session broke.
+fn is_transient(error: &anyhow::Error) -> bool {
+    error.is::<Unavailable>() || error.is::<frame::FrameError>()
+}
+
 /// A stream to one machine for a single request.
 type Session = tokio::io::Join<Reader, Writer>;
 
@@ -127,7 +133,7 @@ async fn read_response(
     match frame::receive(session, FRAME_BYTES, timeout).await? {
         MachineResponse::Refused(reason) => bail!("{reason:.300}"),
         MachineResponse::Busy => {
-            bail!(Unavailable("another transfer of the volume has not ended".to_owned()))
+            bail!(Unavailable("a pod or another transfer still uses the volume".to_owned()))
         }
         response => Ok(response),
     }

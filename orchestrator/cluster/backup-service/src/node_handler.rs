@@ -10,14 +10,14 @@ use bytes::Bytes;
 use podium_api::streams::Connection;
 use podium_backup::bucket::OUTAGE_LIMIT;
 use podium_backup::wire::{
-    DiskStatus, FRAME_BYTES, File, FileStatus, FileVersion, MachineRequest, MachineResponse,
-    Resume, VolumeChunk, is_zero,
+    Digest, DiskStatus, FRAME_BYTES, File, FileStatus, FileVersion, MachineRequest,
+    MachineResponse, Resume, VolumeChunk, VolumeHasher, is_zero,
 };
 use podium_disks::{Checkpoint, DiskError, Disks, FileSpec, Part, VolumeImage};
 use podium_peer::frame;
 use podium_tasks::spawn_blocking;
 use tokio::io::DuplexStream;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{FRAME_TIMEOUT, WorkerCopyStore};
 
@@ -27,6 +27,8 @@ const BUFFER_BYTES: usize = 128 * 1024;
 const VOTER_TIMEOUT: Duration = OUTAGE_LIMIT.saturating_add(Duration::from_secs(300));
 /// The interval at which a machine shows the voter that it is still capturing volumes.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which a machine reports how much of a volume it has hashed.
+const HASH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct BackupAgent {
     pub disks: Arc<Disks>,
@@ -63,6 +65,18 @@ impl BackupAgent {
                 return forward(session, messages).await;
             }
             MachineRequest::Capture(names) => return self.capture(session, names).await,
+            MachineRequest::Read(name, offset) => match self.open_unused(name).await? {
+                Some(image) => {
+                    let (sender, messages) = mpsc::channel(1);
+                    drop(spawn_blocking(move || send_image(image, offset, &sender)));
+                    return forward(session, messages).await;
+                }
+                None => MachineResponse::Busy,
+            },
+            MachineRequest::Hash(name) => match self.open_unused(name).await? {
+                Some(image) => MachineResponse::Hash(hash(session, image).await?),
+                None => MachineResponse::Busy,
+            },
             // Receive a restored volume.
             MachineRequest::Take(file) => self.import(session, file, None).await?,
             MachineRequest::Resume(file, resume) => {
@@ -79,6 +93,15 @@ impl BackupAgent {
             }
         };
         Ok(frame::send(session, &response, FRAME_TIMEOUT).await?)
+    }
+
+    /// Returns `None` while the volume is in use.
+    async fn open_unused(&self, name: String) -> anyhow::Result<Option<VolumeImage>> {
+        let disks = Arc::clone(&self.disks);
+        match spawn_blocking(move || disks.open_unused(&name)).await? {
+            Err(DiskError::InUse(_)) => Ok(None),
+            image => Ok(Some(image?)),
+        }
     }
 
     /// Captures the named volumes at one instant, and streams their data to the voter. Sends `Go` as a heartbeat during
@@ -164,25 +187,60 @@ impl BackupAgent {
     }
 }
 
-/// Blocks until all images are sent or the receiver is dropped.
+/// Hashes an image on a thread, and reports the offset to the voter at intervals. The thread ends with the session.
+async fn hash(session: &mut DuplexStream, image: VolumeImage) -> anyhow::Result<Digest> {
+    let (progress, offset) = watch::channel(0);
+    let hashing = spawn_blocking(move || {
+        let (mut hasher, bytes) = (VolumeHasher::default(), image.bytes());
+        for chunk in image.into_used_chunks() {
+            let (offset, data) = chunk?;
+            hasher.add(offset, &data);
+            progress.send(offset)?;
+        }
+        anyhow::Ok(hasher.finish(bytes))
+    });
+    let mut hashing = std::pin::pin!(hashing);
+    loop {
+        if let Ok(result) = tokio::time::timeout(HASH_INTERVAL, &mut hashing).await {
+            return result?;
+        }
+        let response = MachineResponse::Size(*offset.borrow());
+        frame::send(session, &response, FRAME_TIMEOUT).await?;
+    }
+}
+
+/// Blocks until the image is sent from `start` on, or the receiver is dropped. Returns whether all of it was read.
+fn send_image(
+    image: VolumeImage,
+    start: u64,
+    sender: &mpsc::Sender<Message>,
+) -> Result<bool, mpsc::error::SendError<Message>> {
+    sender.blocking_send(Message::Size(image.bytes()))?;
+    for chunk in image.into_used_chunks_from(start) {
+        match chunk {
+            Ok((offset, data)) => {
+                sender.blocking_send(Message::Chunk(encode_chunk(offset, data)))?;
+            }
+            Err(error) => {
+                let cause = format!("{:#}", anyhow::Error::from(error));
+                sender.blocking_send(Message::Chunk(VolumeChunk::Failed(cause)))?;
+                return Ok(false);
+            }
+        }
+    }
+    sender.blocking_send(Message::Chunk(VolumeChunk::End))?;
+    Ok(true)
+}
+
+/// Blocks until all images are sent, one cannot be read, or the receiver is dropped.
 fn send_images(
     images: Vec<VolumeImage>,
     sender: &mpsc::Sender<Message>,
 ) -> Result<(), mpsc::error::SendError<Message>> {
     for image in images {
-        sender.blocking_send(Message::Size(image.bytes()))?;
-        for chunk in image.into_used_chunks() {
-            match chunk {
-                Ok((offset, data)) => {
-                    sender.blocking_send(Message::Chunk(encode_chunk(offset, data)))?;
-                }
-                Err(error) => {
-                    let cause = format!("{:#}", anyhow::Error::from(error));
-                    return sender.blocking_send(Message::Chunk(VolumeChunk::Failed(cause)));
-                }
-            }
+        if !send_image(image, 0, sender)? {
+            break;
         }
-        sender.blocking_send(Message::Chunk(VolumeChunk::End))?;
     }
     Ok(())
 }

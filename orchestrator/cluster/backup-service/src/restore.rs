@@ -36,7 +36,7 @@ use tokio::io::AsyncWriteExt as _;
 use super::{Backups, credentials, list_objects, read_response};
 
 /// Timeout for a machine to sync a volume to disk after receiving its last chunk.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(1800);
+pub(super) const SYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Runs `work` while no restore is in progress, and restarts it after a restore.
 pub async fn unless_restoring<Work: Future>(store: Arc<dyn StoreHandle>, work: impl Fn() -> Work) {

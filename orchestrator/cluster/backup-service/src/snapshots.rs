@@ -273,8 +273,10 @@ impl Backups {
                 &view,
                 &ObjectKey::new(resources::MACHINES, "", voter.clone()),
             );
-            let is_of_other_voter =
-                *voter != self.name && machine.is_some_and(|machine| machine.is_voter());
+            let serves_api = |machine: Machine| {
+                machine.is_voter() || machine.status.is_some_and(|status| status.learner)
+            };
+            let is_of_other_voter = *voter != self.name && machine.is_some_and(serves_api);
             if is_of_other_voter || metadata.deletion_timestamp.is_some() {
                 continue;
             }

@@ -30,6 +30,9 @@ pub const VOLUME: &str = "restore/volume";
 pub const PARTIAL_VOLUME: &str = "partial/volume";
 /// POST: a list of [`FileVersion`]s for the machine that [`ABOUT`] names. Returns its [`DiskStatus`] in JSON.
 pub const PROBE: &str = "restore/probe";
+/// POST: copies and verifies the [`VolumeMove`] given as JSON in the [`ABOUT`] parameter. Returns one [`MoveEvent`] in
+/// JSON per line. Needs Podium 0.5.0 on the machines.
+pub const MOVE: &str = "move";
 /// POST: [`Records`] of objects, for the backup that [`ABOUT`] names.
 pub const RECORDS: &str = "restore/records";
 /// POST: the [`Records`] of the cluster's identity. Completes the restore of the backup that [`ABOUT`] names.
@@ -49,7 +52,7 @@ pub const COPY_PORT: u16 = 6447;
 /// Maximum frame size: enough for a chunk of store records, or for the list of all chunks of a store of several GiB.
 pub const FRAME_BYTES: usize = 4 << 20;
 
-/// A SHA-256 digest, which lets a worker identify entries that it cannot decrypt.
+/// A digest. One of SHA-256 lets a worker identify entries that it cannot decrypt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Digest([u8; 32]);
 
@@ -64,6 +67,23 @@ impl Digest {
     #[must_use]
     pub fn name(&self) -> String {
         hex::encode(self.0)
+    }
+}
+
+/// Computes the [`Digest`] of a volume's contents. Chunks of zeroes do not count, because a copy may leave them out.
+#[derive(Default)]
+pub struct VolumeHasher(blake3::Hasher);
+
+impl VolumeHasher {
+    pub fn add(&mut self, offset: u64, data: &[u8]) {
+        if !is_zero(data) {
+            self.0.update(&offset.to_le_bytes()).update(data);
+        }
+    }
+
+    #[must_use]
+    pub fn finish(mut self, volume_bytes: u64) -> Digest {
+        Digest(self.0.update(&volume_bytes.to_le_bytes()).finalize().into())
     }
 }
 
@@ -86,6 +106,11 @@ pub enum MachineRequest {
     Probe(Vec<FileVersion>),
     /// Like [`Self::Take`], but an interrupted transfer can be continued. Needs Podium 0.4.0.
     Resume(File, Resume),
+    /// Like [`Self::Give`], for a volume that is not in use, from this offset on. Needs Podium 0.5.0.
+    Read(String, u64),
+    /// Hash the contents of a volume that is not in use. The machine repeats [`MachineResponse::Size`] with the offset
+    /// that it has reached, and then sends [`MachineResponse::Hash`]. Needs Podium 0.5.0.
+    Hash(String),
 }
 
 /// A machine's response to a voter's backup or restore request.
@@ -102,8 +127,9 @@ pub enum MachineResponse {
     /// Indices into [`WorkerCopy::entries`] of the entries that the machine lacks.
     Wanted(Vec<u32>),
     Status(DiskStatus),
-    /// Another transfer still has the file.
+    /// Another transfer, or a pod, still has the file.
     Busy,
+    Hash(Digest),
 }
 
 /// One message of a volume data stream.
@@ -195,6 +221,34 @@ pub struct VolumeDelivery {
     pub resume: Option<Resume>,
 }
 
+/// A request to copy a volume that is not in use into a new file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeMove {
+    /// The name of the source's Allotment or ReplicatedVolume.
+    pub source: String,
+    /// The target machine.
+    pub machine: String,
+    pub file: File,
+    /// Whether the file is the first replica of a replicated volume.
+    pub replica: bool,
+}
+
+/// The progress or the result of a [`VolumeMove`]. Repeating the request continues it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveEvent {
+    /// The copy has reached this offset.
+    Copying(u64),
+    /// The comparison has reached this offset.
+    Verifying(u64),
+    /// The file has the source's present contents, and survives a power loss.
+    Verified,
+    /// The file is complete, but has other contents.
+    Differs,
+    /// A machine or the source is unavailable, for this reason.
+    Interrupted(String),
+    Failed(String),
+}
+
 /// A request to start a restore, which the cluster validates before it is cleared.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreRequest {
@@ -236,14 +290,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn volume_hash_depends_on_data_offsets_and_size_but_not_on_zeroes() {
+        let hash = |chunks: &[(u64, &[u8])], bytes| {
+            let mut hasher = VolumeHasher::default();
+            chunks.iter().for_each(|(offset, data)| hasher.add(*offset, data));
+            hasher.finish(bytes)
+        };
+        let original = hash(&[(0, b"ab")], 8);
+        assert_eq!(hash(&[(0, b"ab"), (2, &[0, 0]), (4, &[])], 8), original);
+        for other in [hash(&[(0, b"ac")], 8), hash(&[(2, b"ab")], 8), hash(&[(0, b"ab")], 10)] {
+            assert_ne!(other, original);
+        }
+    }
+
+    #[test]
     fn backup_transfer_format_matches_its_fixtures() {
-        podium_formats::Format::new("backup-transfer", 3)
+        podium_formats::Format::new("backup-transfer", 4)
             .postcard::<MachineRequest>("request")
             .postcard::<MachineResponse>("response")
             .postcard::<VolumeChunk>("piece")
             .postcard::<RestoreRequest>("restore-start")
             .json::<VolumeDelivery>("delivery")
             .json::<RestoreProgress>("restore-state")
+            .json::<VolumeMove>("move")
+            .json::<MoveEvent>("move-event")
             .check();
     }
 }

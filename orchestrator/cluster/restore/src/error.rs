@@ -47,6 +47,10 @@ pub enum RestoreError {
     )]
     NoOtherData,
     #[error(
+        "its volume on {0} is lost, so the claim that exists keeps its own; --skip accepts that"
+    )]
+    LostData(String),
+    #[error(
         "its data is on external storage; if no other cluster uses that, first restore persistentvolume/{0}"
     )]
     ExternalData(String),

@@ -1,5 +1,5 @@
-//! Restores objects into a running cluster. `podium undelete`, a partial `podium backup restore` and `podium cluster
-//! import` share it.
+//! Restores objects into a running cluster. `podium undelete`, a partial `podium backup restore`, `podium cluster
+//! import` and `podium volume move` share it.
 //!
 //! ```text
 //!   select ──► observe ──► plan ──► reserve names ──► create, in stages ──► release names ──► verify ──► purge the trash
@@ -46,8 +46,9 @@ pub use destination::{Destination, Progress, Reference, Request};
 pub use error::RestoreError;
 pub use item::{Item, Role, Stage, State, VolumePlan};
 pub use origin::{IMPORTED_FROM, Mark, Origin};
+pub use reserve::release_claims;
 pub use rewrite::{clean_metadata, remove_fields, strip};
-pub use run::{Input, Outcome, restore};
+pub use run::{Input, Outcome, hold, restore};
 pub use select::{
     InvalidSelector, Selection, Selector, find_key, find_role, format_key, is_default_role, select,
 };
@@ -80,6 +81,8 @@ pub enum Source {
     /// [`Destination::copy_data`] creates the storage. The map gives an unused handle for each handle whose data is
     /// available.
     Backup { name: String, handles: BTreeMap<String, String> },
+    /// Like a backup, for the verified copies of claims that are being moved.
+    Move { handles: BTreeMap<String, String> },
     /// Another cluster. The claims get new volumes.
     Import,
 }

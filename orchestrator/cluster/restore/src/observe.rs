@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use podium_types::kind::resources;
 use podium_types::object::{self, OwnerReference};
 use podium_types::reservation::{self, Reservations};
-use podium_types::{GroupResource, ObjectKey};
+use podium_types::{GroupResource, ObjectKey, trash};
 use serde_json::Value;
 
 use crate::destination::{ignore_not_found, to_objects};
@@ -20,6 +20,8 @@ pub(crate) struct Observation {
     pub(crate) objects: Objects,
     /// The objects that have the names of owners which are not being restored.
     pub(crate) owners: Vec<Value>,
+    /// The machines that have left the cluster with a local volume of the items in the trash.
+    pub(crate) absent_nodes: BTreeSet<String>,
     pub(crate) reservations: Reservations,
     pub(crate) is_current: bool,
 }
@@ -69,6 +71,7 @@ pub(crate) async fn observe(
             .extend(objects.map(|object| (object::key_of(resource.clone(), &object), object)));
     }
     let uids: BTreeSet<&str> = items.iter().map(|item| object::uid(&item.original)).collect();
+    observed.absent_nodes = list_absent_nodes(cluster, &observed, &uids).await?;
     let mut owners = BTreeSet::new();
     for item in items {
         owners.extend(
@@ -87,6 +90,29 @@ pub(crate) async fn observe(
         .flat_map(|(_, namespace)| reservation::read(namespace))
         .collect();
     Ok(observed)
+}
+
+/// Looks for the Nodes that hold the trashed local volumes of the claims with these UIDs, and lists those that are gone.
+async fn list_absent_nodes(
+    cluster: &impl Destination,
+    observed: &Observation,
+    claim_uids: &BTreeSet<&str>,
+) -> Result<BTreeSet<String>, RestoreError> {
+    let allotments = observed.list(&resources::ALLOTMENTS).map(|(_, allotment)| allotment);
+    let trashed = allotments.filter(|allotment| {
+        object::label(allotment, trash::VOLUME_LABEL).is_some_and(|uid| claim_uids.contains(uid))
+            && allotment["spec"]["nfs"].is_null()
+    });
+    let names: BTreeSet<&str> = trashed.filter_map(|it| it["spec"]["nodeName"].as_str()).collect();
+    let requests: Vec<_> =
+        names.iter().map(|name| Request::Get(Reference::core("Node", "", name))).collect();
+    let mut absent = BTreeSet::new();
+    for (name, response) in names.iter().zip(cluster.send_all(&requests).await) {
+        if ignore_not_found(response)?.is_none() {
+            absent.insert((*name).to_owned());
+        }
+    }
+    Ok(absent)
 }
 
 /// Lists the requests for the items' own names, their namespaces, and the pods, Services and storage that a plan

@@ -3,6 +3,7 @@
 //! ```text
 //!   podium.dev/restored-from: UID/trash             the deletion of the object with this UID; there can be only one
 //!                             UID/backup/NAME
+//!                             UID/move              the claim with this UID, at the time of its move
 //!                             UID/import/VERSION    the object's version in the source cluster
 //!                             UID                   written by 0.3.0; the version is unknown
 //! ```
@@ -28,6 +29,7 @@ const INCOMPLETE: &str = "/incomplete";
 pub enum Origin {
     Trash,
     Backup { name: String },
+    Move,
     Import { version: String },
     Unknown,
 }
@@ -47,6 +49,7 @@ impl Mark {
         let origin = match source {
             Source::Trash => Origin::Trash,
             Source::Backup { name, .. } => Origin::Backup { name: name.clone() },
+            Source::Move { .. } => Origin::Move,
             Source::Import => Origin::Import { version: compute_version(original) },
         };
         Self { uid: object::uid(original).to_owned(), origin, is_complete: false }
@@ -60,6 +63,7 @@ impl Mark {
         let (uid, origin) = text.split_once('/').unwrap_or((text, ""));
         let origin = match origin.split_once('/') {
             None if origin == "trash" => Origin::Trash,
+            None if origin == "move" => Origin::Move,
             Some(("backup", name)) => Origin::Backup { name: name.to_owned() },
             Some(("import", version)) => Origin::Import { version: version.to_owned() },
             _ => Origin::Unknown,
@@ -87,6 +91,7 @@ impl fmt::Display for Mark {
         match &self.origin {
             Origin::Trash => write!(formatter, "{uid}/trash{suffix}"),
             Origin::Backup { name } => write!(formatter, "{uid}/backup/{name}{suffix}"),
+            Origin::Move => write!(formatter, "{uid}/move{suffix}"),
             Origin::Import { version } => write!(formatter, "{uid}/import/{version}{suffix}"),
             Origin::Unknown => write!(formatter, "{uid}{suffix}"),
         }

@@ -51,14 +51,23 @@ pub(crate) async fn release(
     let mut remaining = Vec::new();
     for namespace in list_namespaces(items) {
         let released = list_releasable(items, namespace);
-        let reservations = update_reservations(cluster, namespace, &|reservations| {
-            reservations.retain(|key, _| !released.contains(key));
-        })
-        .await?;
-        patch_pods(cluster, namespace, &|pod| reservation::ungate(pod, &reservations)).await?;
-        remaining.extend(reservations.into_keys());
+        remaining.extend(release_claims(cluster, namespace, &released).await?.into_keys());
     }
     Ok(remaining)
+}
+
+/// Releases these reservations of a namespace, lets the pods that waited for them start, and returns those that remain.
+pub async fn release_claims(
+    cluster: &impl Destination,
+    namespace: &str,
+    released: &BTreeSet<ObjectKey>,
+) -> Result<Reservations, RestoreError> {
+    let reservations = update_reservations(cluster, namespace, &|reservations| {
+        reservations.retain(|key, _| !released.contains(key));
+    })
+    .await?;
+    patch_pods(cluster, namespace, &|pod| reservation::ungate(pod, &reservations)).await?;
+    Ok(reservations)
 }
 
 /// Lists the objects of a namespace that pods may use again. There are none while an item blocks the whole namespace.

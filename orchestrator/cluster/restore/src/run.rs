@@ -124,6 +124,22 @@ pub async fn restore(
     Ok(outcome)
 }
 
+/// Reserves the objects that a restore would replace, and stops the pods that use them. Their successors wait until that
+/// restore has finished, or until [`crate::release_claims`]. Nothing changes unless the returned plan is a success.
+pub async fn hold(
+    cluster: &impl Destination,
+    selection: &Selection,
+    options: &Options,
+) -> Result<Outcome, RestoreError> {
+    let dry_run = Options { dry_run: true, ..options.clone() };
+    let plan = restore(cluster, Input::Saved(selection), &dry_run).await?;
+    if plan.is_success() {
+        let remover = Remover { cluster, trash_entry_id: OnceLock::new() };
+        remover.stop_users(&plan.items, &reserve(cluster, &plan.items).await?).await?;
+    }
+    Ok(plan)
+}
+
 struct Run<'a, D> {
     executor: Executor<'a, D>,
     input: Input<'a>,

@@ -28,7 +28,10 @@ impl VolumePlanner<'_> {
     /// already has the data, continues an earlier restore, or is in the way.
     pub(crate) fn plan(&self, item: &mut Item) {
         let data_source = self.find_data(item);
+        let lost_on = self.find_machine_of_lost_data();
         let Some(live) = item.live.clone().filter(|live| !is_terminating(live)) else {
+            // The claim is restored, so that the trash does not erase a disk that comes back.
+            item.notes.extend(lost_on.map(|name| format!("its volume on {name} is lost")));
             return self.apply(item, data_source);
         };
         let was_restored_empty = object::annotation(&live, RESTORED_EMPTY).is_some();
@@ -58,6 +61,10 @@ impl VolumePlanner<'_> {
             }
             _ => {}
         }
+        if let Some(name) = lost_on.filter(|_| !is_from_restore) {
+            item.state = State::Failed(RestoreError::LostData(name.to_owned()));
+            return;
+        }
         self.apply(item, data_source);
         if matches!(item.state, State::Failed(_)) {
             return;
@@ -70,6 +77,14 @@ impl VolumePlanner<'_> {
         } else {
             describe_obstacle(item, &live)
         };
+    }
+
+    /// Returns the machine of a local volume in the trash, if it has left the cluster or no longer has the volume.
+    fn find_machine_of_lost_data(&self) -> Option<&str> {
+        let saved = self.saved.filter(|_| self.options.source == Source::Trash)?;
+        let storage = self.observed.objects.get(&trash::find_storage(saved)?)?;
+        let name = storage["spec"]["nodeName"].as_str()?;
+        (has_phase(storage, "Lost") || self.observed.absent_nodes.contains(name)).then_some(name)
     }
 
     /// Whether the restore can go on with `live`, the claim that has the item's name. If pods may have used the volume
@@ -217,7 +232,10 @@ impl VolumePlanner<'_> {
 
     /// Returns the name of the volume that receives the data from a backup.
     fn find_handle(&self) -> Option<&String> {
-        let Source::Backup { handles, .. } = &self.options.source else { return None };
+        let (Source::Backup { handles, .. } | Source::Move { handles }) = &self.options.source
+        else {
+            return None;
+        };
         handles.get(&trash::find_storage(self.saved?)?.name)
     }
 

@@ -54,6 +54,21 @@ pub fn find_replica(set: &Value, claim: &ObjectKey) -> Option<u64> {
     ordinal.checked_sub(read_first_ordinal(set))
 }
 
+/// Returns the claims of the workload's pods that use `claim`, including that one.
+#[must_use]
+pub fn list_claims_beside(workload: &Value, claim: &ObjectKey) -> BTreeSet<ObjectKey> {
+    let mut claims = list_inputs(workload);
+    claims.retain(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS);
+    if let Some(replica) = find_replica(workload, claim) {
+        let ordinal = replica.saturating_add(read_first_ordinal(workload));
+        let names = list_claim_prefixes(workload).map(|prefix| format!("{prefix}{ordinal}"));
+        claims.extend(
+            names.map(|name| ObjectKey::new(claim.resource.clone(), &claim.namespace, name)),
+        );
+    }
+    claims
+}
+
 /// Returns the claims that a StatefulSet has had: those of its pods, and those of its first replica, which are created
 /// with the set.
 pub(crate) fn list_created_claims(set: &Value) -> Vec<ObjectKey> {

@@ -55,6 +55,17 @@ impl Disks {
         VolumeImage::of_file(&volume_file)
     }
 
+    /// Opens the file of a volume or replica that is not in use. The caller must keep it from being opened meanwhile.
+    pub fn open_unused(&self, name: &str) -> Result<VolumeImage, DiskError> {
+        let _guard = self.locks.take(name)?;
+        let volume_file = self.get(name)?;
+        if self.is_in_use(name, &volume_file.path)? {
+            return Err(DiskError::InUse(name.to_owned()));
+        }
+        volume_file.sync()?;
+        VolumeImage::of_file(&volume_file)
+    }
+
     /// Creates a volume or snapshot of exactly the requested size from chunks, unless it exists. Gaps read as zeroes.
     ///
     /// On error, including an error from `parts`, no partial file remains.

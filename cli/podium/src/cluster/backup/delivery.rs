@@ -63,13 +63,13 @@ pub(super) fn retry<T>(mut request: impl FnMut() -> anyhow::Result<T>) -> anyhow
 }
 
 #[derive(Default)]
-struct Outage {
+pub(crate) struct Outage {
     started: Option<Instant>,
 }
 
 impl Outage {
     /// Waits for the next attempt, or returns the error if there is none.
-    fn wait(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
+    pub(crate) fn wait(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
         let is_transient =
             matches!(ExitReason::of(&error), ExitReason::Unreachable | ExitReason::Trouble);
         if !is_transient || self.started.is_some_and(|started| started.elapsed() > OUTAGE_LIMIT) {
@@ -88,7 +88,7 @@ impl Outage {
 }
 
 /// Sends a postcard-encoded request to a backup endpoint. `subject` names the backup or machine that it concerns.
-pub(super) fn post(
+pub(crate) fn post(
     api: &Api,
     endpoint: &str,
     subject: &str,
@@ -102,7 +102,7 @@ pub(super) fn post(
     )?)
 }
 
-fn format_path(endpoint: &str, subject: &str) -> String {
+pub(crate) fn format_path(endpoint: &str, subject: &str) -> String {
     format!("{}?{}={}", path(endpoint), wire::ABOUT, escaped(subject))
 }
 
@@ -353,7 +353,7 @@ fn send_message(upload: &mut Exchange, message: &VolumeChunk) -> anyhow::Result<
     upload.write([&length[..], &payload].concat()).map_err(describe_disconnect)
 }
 
-fn describe_disconnect(error: anyhow::Error) -> anyhow::Error {
+pub(crate) fn describe_disconnect(error: anyhow::Error) -> anyhow::Error {
     ExitReason::Unreachable
         .because(format!("the transfer to the cluster was interrupted: {error:#}"))
 }

@@ -21,7 +21,8 @@ use super::inspect;
 use super::latest::Purpose;
 use super::restore::Options;
 use crate::cluster::object_restore::{Client, DataSource, add_exit_code};
-use crate::cluster::objects::{Claim, Storage};
+use crate::cluster::objects::{Claim, Storage, list_nodes};
+use crate::cluster::volumes::new_storage::{build_affinity, build_storage};
 use crate::connect::Api;
 use crate::connect::api::decode;
 use crate::{progress, secret};
@@ -115,8 +116,8 @@ struct VolumeCopier<'a> {
 
 impl DataSource for VolumeCopier<'_> {
     /// Rejects stale volumes, and records in `destinations` the machine that receives each volume to be copied. That is
-    /// the machine with an earlier copy, the one from `--place`, the one of the replaced volume, or else one with
-    /// space.
+    /// the machine with an earlier copy, the one from `--place`, the one of the replaced volume if it is Ready, or
+    /// else one with space.
     fn check(&self, items: &[Item]) -> anyhow::Result<()> {
         let copied = items
             .iter()
@@ -129,6 +130,7 @@ impl DataSource for VolumeCopier<'_> {
         let mut destinations = self.destinations.borrow_mut();
         destinations.extend(self.arguments.place.iter().cloned());
         let mut unsent = BackupManifest::default();
+        let nodes = list_nodes(self.api)?;
         for (item, volume) in volumes {
             let live: Claim = item.live.as_ref().map(decode).transpose()?.unwrap_or_default();
             let handle = live.spec.volume_name.as_deref().unwrap_or_default();
@@ -141,6 +143,7 @@ impl DataSource for VolumeCopier<'_> {
             // The workload is known to run on the machine of the volume that is replaced.
             if item.state == State::Replace
                 && let Some(machine) = self.find_machine(handle)?
+                && nodes.iter().any(|node| node.name() == machine && node.is_ready())
             {
                 destinations.entry(volume.node.clone()).or_insert(machine);
             }
@@ -180,10 +183,7 @@ impl DataSource for VolumeCopier<'_> {
             ..NewAllotment::default()
         };
         let machine = self.create_allotment(volume, &handle, &handle, spec)?;
-        let requirement =
-            json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [machine]});
-        persistent_volume["spec"]["nodeAffinity"] =
-            json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [requirement]}]}});
+        persistent_volume["spec"]["nodeAffinity"] = build_affinity(&machine);
         Ok(())
     }
 }
@@ -288,8 +288,4 @@ impl VolumeCopier<'_> {
         self.sender.send_all(&machine, &[(volume, handle)])?;
         Ok(machine)
     }
-}
-
-fn build_storage(kind: &str, name: &str, spec: &Value) -> Value {
-    json!({"apiVersion": "podium.dev/v1", "kind": kind, "metadata": {"name": name, "finalizers": ["podium.dev/bytes"]}, "spec": spec})
 }

@@ -109,7 +109,7 @@ fn describe_reservations(outcome: &Outcome) -> impl Iterator<Item = String> {
 }
 
 /// Tells the user about something that a restore has left undone or left behind, and what to do about it.
-fn describe_leftover(leftover: &Leftover) -> String {
+pub(crate) fn describe_leftover(leftover: &Leftover) -> String {
     match leftover {
         Leftover::Kept(id) => format!(
             "The deletion {id:.8} stays in the trash until it expires, because not all of it is restored."
@@ -198,12 +198,13 @@ fn describe_existing(origin: Option<&Origin>) -> String {
         None => return "left unchanged".to_owned(),
         Some(Origin::Trash) => "an earlier undelete",
         Some(Origin::Backup { name }) => &format!("the backup {name}"),
+        Some(Origin::Move) => "a move of its volume",
         Some(Origin::Import { .. }) => "an earlier import",
         Some(Origin::Unknown) => "a restore of an unknown version",
     };
     format!("left unchanged; it came from {source}, and may have changed since")
 }
 
-pub(super) fn format_table<'a>(items: impl Iterator<Item = &'a Item>) -> String {
+pub(crate) fn format_table<'a>(items: impl Iterator<Item = &'a Item>) -> String {
     output::format_rows(["NAMESPACE", "OBJECT", "ACTION", "DETAIL"], items.map(describe))
 }

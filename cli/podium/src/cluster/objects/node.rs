@@ -1,5 +1,7 @@
 //! A Node, as commands read it.
 
+use podium_types::k8s::api::core::v1::Taint;
+use podium_types::kinds::core::node::WITNESS;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -18,11 +20,13 @@ pub(crate) struct Node {
 #[serde(default)]
 pub(crate) struct NodeSpec {
     pub(crate) unschedulable: bool,
+    pub(crate) taints: Vec<Taint>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct NodeStatus {
+    pub(crate) capacity: Resources,
     pub(crate) allocatable: Resources,
     pub(crate) addresses: Vec<Address>,
     pub(crate) node_info: NodeInfo,
@@ -47,6 +51,10 @@ pub(crate) struct Resources {
 impl Node {
     pub(crate) fn name(&self) -> &str {
         &self.metadata.name
+    }
+
+    pub(crate) fn is_witness(&self) -> bool {
+        self.spec.taints.iter().any(|taint| taint.key == WITNESS)
     }
 
     pub(crate) fn is_ready(&self) -> bool {

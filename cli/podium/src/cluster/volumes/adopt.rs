@@ -117,13 +117,8 @@ fn list_files(api: &Api) -> anyhow::Result<(Vec<VolumeFile>, bool)> {
     let mut files = Vec::new();
     let mut is_complete = true;
     for machine in api.items(MACHINES)?.iter().map(object::name) {
-        match api.read(&format!("{MACHINES}/{machine}/inspect?what=volumes")) {
-            Ok(table) => {
-                let VolumeTable { rows } = serde_json::from_value(table)?;
-                files.extend(
-                    rows.into_iter().map(|row| VolumeFile { machine: machine.to_owned(), ..row }),
-                );
-            }
+        match list_machine_files(api, machine) {
+            Ok(found) => files.extend(found),
             Err(error) => {
                 progress::note(format!(
                     "podium: warning: cannot list the volumes of {machine}: {error:#}"
@@ -135,10 +130,27 @@ fn list_files(api: &Api) -> anyhow::Result<(Vec<VolumeFile>, bool)> {
     Ok((files, is_complete))
 }
 
-/// Prints the volume files that have neither an Allotment nor a ReplicatedVolume.
-fn print_forgotten(api: &Api, mut files: Vec<VolumeFile>) -> anyhow::Result<()> {
+fn list_machine_files(api: &Api, machine: &str) -> anyhow::Result<Vec<VolumeFile>> {
+    let table = api.read(&format!("{MACHINES}/{machine}/inspect?what=volumes"))?;
+    let VolumeTable { rows } = serde_json::from_value(table)?;
+    Ok(rows.into_iter().map(|row| VolumeFile { machine: machine.to_owned(), ..row }).collect())
+}
+
+/// Keeps the volume files that have neither an Allotment nor a ReplicatedVolume.
+fn keep_forgotten(api: &Api, mut files: Vec<VolumeFile>) -> anyhow::Result<Vec<VolumeFile>> {
     let recorded = [api.items(ALLOTMENTS)?, api.items(VOLUMES)?].concat();
     files.retain(|file| recorded.iter().all(|storage| object::name(storage) != file.name));
+    Ok(files)
+}
+
+/// Returns the names of a running machine's forgotten volumes.
+pub(in crate::cluster) fn list_forgotten(api: &Api, machine: &str) -> anyhow::Result<Vec<String>> {
+    let files = keep_forgotten(api, list_machine_files(api, machine)?)?;
+    Ok(files.into_iter().map(|file| file.name).collect())
+}
+
+fn print_forgotten(api: &Api, files: Vec<VolumeFile>) -> anyhow::Result<()> {
+    let files = keep_forgotten(api, files)?;
     let describe = |file: &VolumeFile| {
         format!(
             "{}: {}, {}, on {}",

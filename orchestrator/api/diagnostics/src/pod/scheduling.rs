@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use podium_types::LabelSelector;
 use podium_types::kind::resources;
 use podium_types::kinds::apps::daemon_set::STARTING;
+use podium_types::kinds::core::node::WITNESS;
 use podium_types::object;
 use podium_types::problem::{NodeRejection, PodFailure, Unscheduled};
 use podium_types::requirements::RequirementKind;
@@ -22,6 +23,8 @@ use crate::trouble::{Finding, Severity, quote, shell_safe};
 
 /// Time within which a running scheduler binds a pod or marks it as unschedulable.
 const SCHEDULING_GRACE_SECONDS: i64 = 10;
+/// After this long, a pod that waits for its data is an outage, whether or not the command still runs.
+const RESTORE_SECONDS: i64 = 120;
 const DEFAULT_SCHEDULER: &str = "default-scheduler";
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -82,12 +85,16 @@ pub(super) fn examine(pod: PodView<'_, '_>) -> Finding {
     let gates: Vec<&str> = spec.scheduling_gates.iter().map(|gate| gate.name.as_str()).collect();
     if !gates.is_empty() {
         let because = format!("blocked by scheduling gate {}", quote(&gates.join(" and ")));
-        let next = if gates.contains(&podium_types::reservation::NAME) {
-            "Wait for the restore, undelete or import of its data, or repeat that command if it was interrupted"
+        let waits_for_data = gates.contains(&podium_types::reservation::NAME);
+        let next = if waits_for_data {
+            "Wait for the restore, undelete, import or move of its data, or repeat that command if it was interrupted"
         } else {
             "Wait for the gate's owner to remove it, or remove it from spec.schedulingGates"
         };
-        return Finding::new(Reason::NotScheduled, because, next).with_severity(Severity::Waiting);
+        let is_recent = pod.view.cache.is_within(RESTORE_SECONDS, pod.object.creation_timestamp());
+        let severity =
+            if waits_for_data && !is_recent { Severity::Warning } else { Severity::Waiting };
+        return Finding::new(Reason::NotScheduled, because, next).with_severity(severity);
     }
     let scheduled = pod.object.status.conditions.get("PodScheduled");
     if scheduled.message.is_empty() {
@@ -363,6 +370,11 @@ fn explain_taint(key: &str, value: &str, node: Option<&str>) -> Finding {
         "node.kubernetes.io/pid-pressure" => {
             explain_node_state(Reason::NodePressure, "are under PID pressure")
         }
+        WITNESS => Finding::new(
+            Reason::Tainted,
+            format!("{subject} are witnesses, which run no pods"),
+            "Let the pod select another node",
+        ),
         CORDONED => Finding::new(
             Reason::Cordoned,
             format!("{subject} are cordoned"),

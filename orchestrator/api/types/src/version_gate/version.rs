@@ -23,6 +23,8 @@ impl Version {
     const SHUTDOWN_AND_KEY_STATUS: Self = Self([0, 4, 0]);
     /// The first version whose images record their build options.
     const BUILD_RECORD: Self = Self([0, 5, 0]);
+    /// The first release whose machines take part in `podium volume move`.
+    pub const VOLUME_MOVES: Self = Self([0, 5, 0]);
 
     /// Whether a machine that reports this version takes copy-on-write snapshots. Test images, which report no release,
     /// do.
