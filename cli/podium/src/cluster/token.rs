@@ -254,7 +254,10 @@ pub(super) fn create_replacement(
     may_vote: bool,
 ) -> anyhow::Result<(String, String)> {
     let approval = find(api, earlier)?.is_some_and(|token| token.spec.approval);
-    let bytes = secret::random()?;
+    let voters = list_machines(api)?.into_iter().filter(Machine::is_voter);
+    let voter_keys: Vec<Vec<u8>> =
+        voters.filter_map(|voter| STANDARD.decode(voter.spec.identity_key?).ok()).collect();
+    let bytes = JoinToken::build_secret(secret::random()?, &voter_keys);
     let limits = TokenLimits { ttl: REINSTALL_TTL, uses: 1, approval }.spec(0, Timestamp::now())?;
     let right = if may_vote { VOTER } else { WORKER };
     let metadata = json!({"generateName": "join-"});

@@ -235,6 +235,7 @@ async fn run_client(
 ) -> Result<std::convert::Infallible, HandshakeError> {
     let time_limit = shared.pace.peer_timeout;
     let mut published = shared.published.subscribe();
+    let is_named = shared.join_token.as_ref().is_some_and(|it| it.names_voter(secured.fingerprint));
     loop {
         published.mark_unchanged();
         let request = Request::V1(RequestV1::Hello(Box::new(shared.hello())));
@@ -253,7 +254,7 @@ async fn run_client(
         // A caller that has given up can retry. Hellos also carry the outcome of a proposal.
         match command {
             // Otherwise a worker's config would suffice to create a rogue cluster that the intended voters would join.
-            Some(Command::Join(_, caller)) if trust != TrustLevel::Full => {
+            Some(Command::Join(_, caller)) if trust != TrustLevel::Full && !is_named => {
                 let _ = caller.send(Err(PeerRequestError::UnprovenVoterToken));
             }
             Some(Command::Join(machine, caller)) => {

@@ -34,8 +34,17 @@ pub enum JoinCredential {
     Token(Vec<u8>),
 }
 
+/// The length of the random part of a join token. The fingerprints of voters may follow.
+const RANDOM_BYTES: usize = 32;
+/// How much of each voter's fingerprint a join token has.
+const FINGERPRINT_BYTES: usize = 16;
+
 #[derive(Debug)]
-pub struct JoinToken(Ed25519KeyPair);
+pub struct JoinToken {
+    pair: Ed25519KeyPair,
+    /// The shortened fingerprints of the voters that the token names.
+    voters: Vec<u8>,
+}
 
 /// Proof that the machine with a given key has a join token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -51,19 +60,35 @@ impl JoinToken {
     /// Never: any 32 bytes are a valid seed.
     #[must_use]
     pub fn new(secret: &[u8]) -> Self {
+        let voters = secret.get(RANDOM_BYTES..).unwrap_or_default().to_vec();
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
         let seed = hmac::sign(&secret, b"podium peer 1: join token");
-        Self(Ed25519KeyPair::from_seed_unchecked(seed.as_ref()).expect("SHA-256 has 32 bytes"))
+        let pair =
+            Ed25519KeyPair::from_seed_unchecked(seed.as_ref()).expect("SHA-256 has 32 bytes");
+        Self { pair, voters }
+    }
+
+    /// Builds the secret of a token that names the voters with these public keys. A machine joins through them even if
+    /// they lack its `cluster.voterToken`.
+    #[must_use]
+    pub fn build_secret(random: [u8; RANDOM_BYTES], voter_keys: &[Vec<u8>]) -> Vec<u8> {
+        let fingerprints = voter_keys.iter().map(|key| Fingerprint::from_public_key(key));
+        let shortened = fingerprints.flat_map(|it| it.0.into_iter().take(FINGERPRINT_BYTES));
+        random.into_iter().chain(shortened).collect()
+    }
+
+    pub(crate) fn names_voter(&self, key: Fingerprint) -> bool {
+        self.voters.chunks_exact(FINGERPRINT_BYTES).any(|voter| key.0.starts_with(voter))
     }
 
     /// Returns the public key, which the cluster stores.
     #[must_use]
     pub fn public(&self) -> &[u8] {
-        self.0.public_key().as_ref()
+        self.pair.public_key().as_ref()
     }
 
     pub(crate) fn sign(&self, key: Fingerprint) -> TokenSignature {
-        let signature = self.0.sign(&statement(key)).as_ref().to_vec();
+        let signature = self.pair.sign(&statement(key)).as_ref().to_vec();
         TokenSignature { public_key: self.public().to_vec(), signature }
     }
 }
@@ -84,6 +109,17 @@ fn statement(key: Fingerprint) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn token_names_only_the_voters_in_its_secret() {
+        let keys = [vec![1], vec![2], vec![3]];
+        let names = |token: JoinToken| {
+            keys.each_ref().map(|key| token.names_voter(Fingerprint::from_public_key(key)))
+        };
+        let secret = JoinToken::build_secret([7; RANDOM_BYTES], &keys[..2]);
+        assert_eq!(names(JoinToken::new(&secret)), [true, true, false]);
+        assert_eq!(names(JoinToken::new(&secret[..RANDOM_BYTES])), [false; 3]);
+    }
 
     #[test]
     fn observed_signature_or_public_key_does_not_allow_join() {
