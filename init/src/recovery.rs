@@ -10,7 +10,7 @@ pub const PATH: &str = "/podium/v1/recovery";
 /// Query parameter with the comma-separated names of the lost machines, which must be all unreachable voters.
 pub const LOST_PARAMETER: &str = "lost";
 
-/// One voter's view of the quorum.
+/// One voter's or learner's view of the quorum.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct QuorumReport {
@@ -20,7 +20,7 @@ pub struct QuorumReport {
     pub leader: Option<String>,
     /// Time since which there has been no leader, such as `2026-11-21T10:34:26Z`.
     pub since: Option<String>,
-    /// Reachable voters, including this one.
+    /// Reachable voters, including this node if it is one.
     pub here: Vec<String>,
     /// Unreachable voters.
     pub missing: Vec<String>,
@@ -36,9 +36,19 @@ pub struct QuorumReport {
     /// either all other voters, or this one to discard its history.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub diverged: bool,
+    /// On a learner without a leader, the time at which it last had every write. Omitted otherwise, because earlier
+    /// CLIs reject it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub synced: Option<String>,
 }
 
 impl QuorumReport {
+    /// Whether the reporting node has a copy of the store, but no vote.
+    #[must_use]
+    pub fn is_from_learner(&self) -> bool {
+        !self.here.contains(&self.node)
+    }
+
     /// Returns the sorted names of the other voters, separated by commas.
     #[must_use]
     pub fn format_others(&self) -> String {
@@ -86,6 +96,10 @@ impl QuorumReport {
                 "{names} are reachable and can elect a leader; check their consoles to see what they are waiting for"
             ));
         }
+        let intact_voter = reachable.iter().find(|voter| !damaged.contains(voter));
+        if let Some(voter) = intact_voter.filter(|_| self.is_from_learner()) {
+            return Some(format!("the voter {voter} answers: recover with that one (--endpoint)"));
+        }
         ahead.as_ref().map(|ahead| {
             format!("{ahead} has a later state than {node}: recover with that one (--endpoint)")
         })
@@ -126,7 +140,27 @@ mod tests {
     }
 
     #[test]
+    fn learner_takes_over_only_if_no_intact_voter_answers() {
+        let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
+        let obstacle = |here, missing, damaged| {
+            let report = QuorumReport {
+                node: "n9".to_owned(),
+                since: Some("2026-11-21T10:34:26Z".to_owned()),
+                here: names(here),
+                missing: names(missing),
+                damaged: names(damaged),
+                ..QuorumReport::default()
+            };
+            report.obstacle().unwrap_or_default()
+        };
+        assert_eq!(obstacle(&[], &["n1"], &[]), "");
+        assert_eq!(obstacle(&["n1"], &[], &["n1"]), "");
+        assert!(obstacle(&["n1"], &[], &[]).starts_with("n1 are reachable"));
+        assert!(obstacle(&["n1"], &["n2", "n3"], &[]).starts_with("the voter n1 answers"));
+    }
+
+    #[test]
     fn recovery_survey_format_matches_its_fixtures() {
-        podium_formats::Format::new("recovery-survey", 3).json::<QuorumReport>("survey").check();
+        podium_formats::Format::new("recovery-survey", 4).json::<QuorumReport>("survey").check();
     }
 }

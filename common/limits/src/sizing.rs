@@ -154,6 +154,17 @@ pub fn reserve_for_store(machine: MachineSize, quota_bytes: Option<usize>) -> us
     }
 }
 
+/// Returns the size of the store that suits a machine with this much memory. With history and controller caches, an
+/// object uses up to seven times its stored size, so a full store takes under half of the memory.
+#[must_use]
+pub fn size_store(memory_bytes: u64) -> u64 {
+    STORE_BYTES.on(MachineSize { memory_bytes: memory_bytes as usize, ..MachineSize::SMALLEST })
+        as u64
+}
+
+/// From this percentage of [`size_store`], a machine is too small to become a learner or a voting witness.
+pub const STORE_FIT_PERCENT: u64 = 60;
+
 fn count_spare_bytes(machine: MachineSize) -> usize {
     machine.memory_bytes.saturating_sub(MachineSize::SMALLEST.memory_bytes)
 }

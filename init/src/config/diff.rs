@@ -9,13 +9,14 @@ use podium_link::Cidr;
 use serde_json::{Value, json};
 
 /// The fields that define the identity of a machine or its cluster.
-const IMMUTABLE: [&str; 6] = [
+const IMMUTABLE: [&str; 7] = [
     "cluster.name",
     "cluster.podCIDR",
     "cluster.serviceCIDR",
     "cluster.overlay",
     "cluster.cloudProvider",
     "machine.state.encryption",
+    "machine.witness",
 ];
 
 /// Returns the paths of the changed fields. `name` is the machine's name in the cluster.
@@ -101,6 +102,7 @@ fn list_differences(old: &MachineConfig, new: &MachineConfig) -> Vec<&'static st
         pod_pids_limit: "machine.podPidsLimit",
         system_reserved: "machine.systemReserved",
         devices: "machine.devices",
+        witness: "machine.witness",
         console_keyboard: "machine.console.keyboard";
         network
     });

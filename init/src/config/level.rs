@@ -108,6 +108,7 @@ fn of_machine(machine: &Machine) -> u32 {
         system_reserved,
         devices,
         console,
+        witness,
     } = machine;
     highest([
         of_each(install, of_install),
@@ -123,6 +124,7 @@ fn of_machine(machine: &Machine) -> u32 {
         of_each(system_reserved, |SystemReserved { cpu_millicores: _, memory_mib: _ }| 8),
         of_each(devices, of_device_resource),
         of_each(console, |Console { keyboard: _ }| 10),
+        since(10, witness.is_some()),
     ])
 }
 

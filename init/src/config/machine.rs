@@ -48,6 +48,8 @@ pub struct Machine {
     pub devices: Vec<DeviceResource>,
     /// Whether the console accepts commands from the keyboard. `None` selects the default.
     pub console_keyboard: Option<bool>,
+    /// Whether the machine only votes, and has no pods or volumes.
+    pub witness: bool,
 }
 
 /// Resources that pods cannot request. `None` selects the default.

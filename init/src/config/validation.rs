@@ -49,7 +49,7 @@ const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 const NO_VALUE: &str = "has no value; set one or remove the key";
 /// Globs for optional fields where treating an empty value, such as an unset template variable, as absent would select
 /// other hardware or turn a protection off.
-const NEVER_EMPTY: [&str; 17] = [
+const NEVER_EMPTY: [&str; 18] = [
     "cluster.firewall",
     "cluster.firewall.*",
     "cluster.voterToken",
@@ -59,6 +59,7 @@ const NEVER_EMPTY: [&str; 17] = [
     "*machine.console",
     "*machine.console.keyboard",
     "*machine.devices*.selectors*.*",
+    "*machine.witness",
     "*machine.state.disk",
     "*machine.state.encryption",
     "*machine.network.link",
@@ -111,6 +112,10 @@ pub(super) fn check(
     let level = super::level::of_document(&document);
     let cluster = validator.cluster(document.cluster);
     let machine = validator.machine("machine", document.machine.unwrap_or_default());
+    if machine.witness && (1..=2).contains(&cluster.expect) {
+        let reason = "needs `cluster.expect: 0`, or 3 or more: a witness votes only beside two other machines";
+        validator.problem("machine.witness", reason);
+    }
     let registries = validator.registries(document.registries);
     let image_signatures = validator.image_signatures(document.image_signatures);
     let netboot = document.netboot.map(|netboot| validator.netboot_machine(netboot.machine));

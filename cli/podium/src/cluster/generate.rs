@@ -74,8 +74,12 @@ struct MachineEntry {
 }
 
 impl MachineEntry {
+    fn has_role(&self, name: &str) -> bool {
+        self.role.as_deref().unwrap_or("voter").eq_ignore_ascii_case(name)
+    }
+
     fn is_worker(&self) -> bool {
-        self.role.as_ref().is_some_and(|role| role.eq_ignore_ascii_case("worker"))
+        self.has_role("worker")
     }
 
     /// Returns the config fields that follow from the name, address and role.
@@ -86,6 +90,9 @@ impl MachineEntry {
         }
         if self.is_worker() {
             config["cluster"] = json!({"expect": 0, "manifests": null});
+        }
+        if self.has_role("witness") {
+            config["machine"]["witness"] = json!(true);
         }
         config
     }
@@ -219,11 +226,10 @@ impl ClusterConfig {
                 "machines[{index}].name: {} is used twice",
                 machine.name
             );
-            let is_voter =
-                machine.role.as_ref().is_none_or(|role| role.eq_ignore_ascii_case("voter"));
+            let is_voter = machine.has_role("voter") || machine.has_role("witness");
             ensure!(
                 is_voter || machine.is_worker(),
-                "machines[{index}].role: must be voter or worker"
+                "machines[{index}].role: must be voter, worker or witness"
             );
             let Some(address) = &machine.address else { continue };
             let address = address

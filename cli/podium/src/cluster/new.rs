@@ -64,8 +64,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&result, summary)
 }
 
-/// Creates a new cluster's credentials, and its configs for initial voters, later voters and workers. Returns the
-/// description of these files as JSON and as text.
+/// Creates a new cluster's credentials, and its configs for initial voters, later voters, a witness and workers. Returns
+/// the description of these files as JSON and as text.
 pub(super) fn create(dir: &Path, options: &Options) -> anyhow::Result<(serde_json::Value, String)> {
     let folder = options.out.clone().unwrap_or_else(|| dir.join("clusters").join(&options.name));
     let config_file = folder.join("machine.yaml");
@@ -100,17 +100,21 @@ pub(super) fn create(dir: &Path, options: &Options) -> anyhow::Result<(serde_jso
     let voter_path = folder.join("voter.yaml");
     secret::write(&voter_path, &voter.to_yaml()?)?;
     let voter_path = voter_path.display().to_string();
+    voter.machine.get_or_insert_default().witness = Some(true);
+    let witness_path = folder.join("witness.yaml");
+    secret::write(&witness_path, &voter.to_yaml()?)?;
+    let witness_path = witness_path.display().to_string();
     secret::write(&worker_file, &worker.to_yaml()?)?;
     let [initial_voter_path, worker_path, key_path] =
         [config_file, worker_file, folder.join("admin.key")].map(|path| path.display().to_string());
     let Options { name, expect, out, .. } = options;
     let credentials_flag = out.as_ref().map(|out| format!(" --credentials {}", out.display()));
     let summary = format!(
-        "{initial_voter_path}\n  Config for the first {expect} machines, which found the cluster.\n{voter_path}\n  Config for later voters, which can only join.\n{worker_path}\n  Config for worker-only machines. The configs can join for 30 days; after that, use `podium token`.\n{key_path}\n  The admin key. This is the only copy, and it cannot be recovered.\n\n{protections}\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
+        "{initial_voter_path}\n  Config for the first {expect} machines, which found the cluster.\n{voter_path}\n  Config for later machines that may vote or keep a copy of the cluster's state. It can only join.\n{witness_path}\n  The same for a small third machine that only votes.\n{worker_path}\n  Config for worker-only machines. The configs can join for 30 days; after that, use `podium token`.\n{key_path}\n  The admin key. This is the only copy, and it cannot be recovered.\n\n{protections}\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
         credentials_flag.unwrap_or_default()
     );
     Ok((
-        json!({"machineConfig": initial_voter_path, "voterConfig": voter_path, "workerConfig": worker_path, "adminKey": key_path}),
+        json!({"machineConfig": initial_voter_path, "voterConfig": voter_path, "witnessConfig": witness_path, "workerConfig": worker_path, "adminKey": key_path}),
         summary,
     ))
 }

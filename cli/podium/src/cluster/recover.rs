@@ -1,4 +1,4 @@
-//! `podium cluster recover`: forces a new cluster from one surviving voter after quorum loss.
+//! `podium cluster recover`: forces a new cluster from one surviving voter or learner after quorum loss.
 //!
 //! It first reports the missing voters and the possible data loss, and changes nothing until they are named.
 
@@ -54,13 +54,11 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     let report = parse_report(api.read(PATH)?)?;
     if let Some(obstacle) = report.obstacle() {
-        bail!(obstacle);
+        bail!(obstacle + &suggest_removal(&report, &options.lost));
     }
     if options.lost.is_empty() {
-        return output::print_result(
-            &json!(report),
-            describe_state(&report) + &describe_options(&report),
-        );
+        let advice = describe_options(&report, &options.cluster.format_endpoint());
+        return output::print_result(&json!(report), describe_state(&report) + &advice);
     }
     progress::note(describe_state(&report));
     if report.damaged.contains(&report.node) && !options.accept_data_loss {
@@ -70,14 +68,23 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         );
     }
     let lost = options.lost.join(", ");
-    options.confirmation.warn(&[
+    let warnings = [
         format!("writes that only {lost} received are lost for ever"),
+        "keys, users and tokens that those writes revoked are valid again, so check `podium key list` afterwards".to_owned(),
+        "volumes that those writes created lose their claims; `podium volume adopt` lists them once their machines run".to_owned(),
         format!("the pods of {lost} are replaced"),
         format!(
             "pods with replicated volumes restart, and a volume with a replica on {lost} stays closed until that \
              machine returns or you choose another replica"
         ),
-    ])?;
+    ];
+    if report.is_from_learner() {
+        // The only voter needs no quorum, so it would continue as a second cluster.
+        warnings.iter().for_each(|warning| progress::note(format!("podium: warning: {warning}")));
+        options.confirmation.require(&format!("Is {lost} powered off?"))?;
+    } else {
+        options.confirmation.warn(&warnings)?;
+    }
     let path = format!("{PATH}?{LOST_PARAMETER}={}", options.lost.join(","));
     // One address may front several machines.
     let survivor = parse_report(api.send("POST", &path, &Value::Null)?)?.node;
@@ -100,10 +107,32 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     // The recovery has succeeded even if this fails, and `podium why` reports the volumes too.
     let volumes: Vec<ReplicatedVolume> = api.items_as(VOLUMES).unwrap_or_default();
     let summary = format!(
-        "The cluster accepts writes again after {seconds:.0} s. `podium why` shows what still waits for {lost}.{}",
+        "The cluster accepts writes again after {seconds:.0} s. `podium why` shows what still waits for {lost}.{}{}",
+        describe_kubeconfig_update(&api, &report),
         describe_closed_volumes(&volumes, &options.lost)
     );
     output::print_result(&json!({"leader": survivor, "lost": options.lost}), summary)
+}
+
+/// Tells a user whose cluster has a leader how to continue without the machines that they have named.
+fn suggest_removal(report: &QuorumReport, lost: &[String]) -> String {
+    let others = lost.iter().filter(|name| report.leader.is_some() && !report.here.contains(name));
+    let suggest =
+        |name| format!(". If {name} is lost: `podium machine remove {name} --powered-off`");
+    others.map(suggest).collect()
+}
+
+/// After a learner has taken over, says how to replace the lost voter's address in a kubeconfig.
+fn describe_kubeconfig_update(api: &Api, report: &QuorumReport) -> String {
+    if !report.is_from_learner() {
+        return String::new();
+    }
+    let url = api.url();
+    format!(
+        " If your kubeconfig names the lost machine, run `podium kubeconfig --merge --name {} --endpoint {}`.",
+        api.context().name,
+        url.trim_start_matches("https://")
+    )
 }
 
 /// Names the volumes that wait for one of the `lost` machines, each with the command that continues without it.
@@ -156,7 +185,7 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
         confirmation.require(&format!("Keep the history of {name}?"))?;
         let path = format!("{PATH}?{LOST_PARAMETER}={discarded_voters}&machine={node}");
         let response = parse_report(server.send("POST", &path, &Value::Null)?)?;
-        if response.here.contains(node) {
+        if response.here.contains(node) || node == name {
             wait_for_leader(server, node)?;
         } else {
             progress::note(format!("{node} is now a worker."));
@@ -181,6 +210,8 @@ fn find_divergence(servers: &[Api]) -> Option<Divergence<'_>> {
         for report in collect_reports(server) {
             divergence.voters.extend(report.here.iter().chain(&report.missing).cloned());
             if report.diverged {
+                // A learner is not among the voters, but its history can be kept too.
+                divergence.voters.insert(report.node.clone());
                 divergence.diverged.insert(report.node.clone(), (server, report));
             }
         }
@@ -232,7 +263,10 @@ fn parse_report(response: Value) -> anyhow::Result<QuorumReport> {
 fn describe_state(quorum: &QuorumReport) -> String {
     let QuorumReport { here, missing, since, revision, node, damaged, .. } = quorum;
     let since = since.as_deref().unwrap_or("a moment ago");
-    let mut report = format!("reachable  {}\nmissing    {}\n", here.join(", "), missing.join(", "));
+    let mut reachable = here.clone();
+    reachable.extend(quorum.is_from_learner().then(|| format!("{node} (learner)")));
+    let mut report =
+        format!("reachable  {}\nmissing    {}\n", reachable.join(", "), missing.join(", "));
     if !damaged.is_empty() {
         report += &format!("damaged    {}\n", damaged.join(", "));
     }
@@ -244,14 +278,18 @@ fn describe_state(quorum: &QuorumReport) -> String {
             true => format!(
                 "The store of {node} is damaged, and has data only up to revision {revision}. Recovery discards all later writes, including\nacknowledged ones, and reverts the cluster to that state. Another voter or a backup may have more.\n"
             ),
+            false if quorum.is_from_learner() => format!(
+                "{node} has a copy of the store up to revision {revision}, which was last known to be complete at {}.\nObjects that were created, changed or deleted after that may return to their earlier state. The volumes of {node} keep their data.\n",
+                quorum.synced.as_deref().unwrap_or("an unknown time")
+            ),
             false => format!(
                 "{node} has all data up to revision {revision}. Recovery discards later writes: those in flight when the other voters\nfailed, or all that they committed while {node} was down or partitioned.\n"
             ),
         }
 }
 
-/// Explains how to repair the quorum, or to recover without the missing voters.
-fn describe_options(quorum: &QuorumReport) -> String {
+/// Explains how to repair the quorum, or to recover without the missing voters. `endpoint` is the user's option, if any.
+fn describe_options(quorum: &QuorumReport, endpoint: &str) -> String {
     let damaged_peers = quorum.damaged.iter().filter(|name| **name != quorum.node);
     let mut missing =
         quorum.missing.iter().chain(damaged_peers).cloned().collect::<Vec<_>>().join(",");
@@ -259,7 +297,7 @@ fn describe_options(quorum: &QuorumReport) -> String {
         missing.push_str(" --accept-data-loss");
     }
     format!(
-        "\nRepair the missing voters if you can: the cluster resumes once a majority is back. Otherwise, recover without them:\n\n    podium cluster recover --lost {missing}\n\nMake sure that they are off or can reach {node}, or they will continue as a separate cluster. They can rejoin\nat any time as new machines, which deletes any data that only they have.\n",
+        "\nRepair the missing voters if you can: the cluster resumes once a majority is back. Otherwise, recover without them:\n\n    podium cluster recover --lost {missing}{endpoint}\n\nMake sure that they are off or can reach {node}, or they will continue as a separate cluster. They can rejoin\nat any time with their volumes, and then discard the changes to objects that only they have.\n",
         node = quorum.node,
     )
 }
@@ -278,7 +316,7 @@ mod tests {
             revision: 4711,
             ..QuorumReport::default()
         };
-        let said = describe_state(&parse_report) + &describe_options(&parse_report);
+        let said = describe_state(&parse_report) + &describe_options(&parse_report, "");
         for words in [
             "missing    n2, n3\n",
             "since 2026-11-21T10:34:26Z,",
@@ -288,8 +326,26 @@ mod tests {
             assert!(said.contains(words), "{words:?} in {said}");
         }
         let parse_report = QuorumReport { damaged: vec!["n1".to_owned()], ..parse_report };
-        let report = describe_state(&parse_report) + &describe_options(&parse_report);
+        let report = describe_state(&parse_report) + &describe_options(&parse_report, "");
         assert!(report.contains("n1 is damaged") && !report.contains("has all data"), "{report}");
         assert!(report.contains("--lost n2,n3 --accept-data-loss"), "{report}");
+    }
+
+    #[test]
+    fn report_of_a_learner_says_how_old_its_copy_is() {
+        let learner = QuorumReport {
+            node: "n2".to_owned(),
+            missing: vec!["n1".to_owned()],
+            synced: Some("2026-11-21T10:34:26Z".to_owned()),
+            ..QuorumReport::default()
+        };
+        let report = describe_state(&learner) + &describe_options(&learner, " --endpoint 10.0.0.2");
+        for words in [
+            "reachable  n2 (learner)\n",
+            "complete at 2026-11-21T10:34:26Z.",
+            "podium cluster recover --lost n1 --endpoint 10.0.0.2\n",
+        ] {
+            assert!(report.contains(words), "{words:?} in {report}");
+        }
     }
 }

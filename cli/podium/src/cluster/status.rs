@@ -177,10 +177,9 @@ impl Objects {
     }
 
     fn role(&self, name: &str) -> &'static str {
-        match self.machines.get(name).and_then(|machine| machine.status.voter) {
+        match self.machines.get(name).filter(|machine| machine.status.voter.is_some()) {
             _ if self.leader.as_deref() == Some(name) && !self.has_no_quorum() => "leader",
-            Some(true) => "voter",
-            Some(false) => "worker",
+            Some(machine) => machine.role(),
             None => "-",
         }
     }

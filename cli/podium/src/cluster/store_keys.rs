@@ -58,7 +58,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 /// Lists the voters, and other machines that still have an encrypted store.
 fn list_voters(api: &Api) -> anyhow::Result<Vec<Machine>> {
     let mut machines = list_machines(api)?;
-    machines.retain(|machine| machine.is_voter() || machine.status.store_key.is_some());
+    machines.retain(|machine| machine.has_store() || machine.status.store_key.is_some());
     Ok(machines)
 }
 
@@ -72,7 +72,7 @@ fn key_number(machine: &Machine) -> i64 {
 }
 
 fn choose_next_number(machine: &Machine, start_encrypting: bool) -> Option<i64> {
-    let needs_key = machine.status.store_key.is_some() || (start_encrypting && machine.is_voter());
+    let needs_key = machine.status.store_key.is_some() || (start_encrypting && machine.has_store());
     needs_key.then(|| key_number(machine) + 1)
 }
 

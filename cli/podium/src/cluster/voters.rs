@@ -6,6 +6,8 @@
 use std::path::Path;
 
 use podium_init::recovery::{self, QuorumReport};
+use podium_limits::sizing::size_store;
+use podium_types::quantity;
 use serde::Serialize;
 use serde_json::json;
 
@@ -66,11 +68,13 @@ struct VoterRow<'a> {
     /// The value of `spec.voting`.
     voting: &'a str,
     zone: &'a str,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    witness: bool,
 }
 
 impl VoterRow<'_> {
     fn is_voter(&self) -> bool {
-        self.role != "worker"
+        matches!(self.role, "leader" | "voter")
     }
 
     /// Whether `spec.voting` asks the cluster to replace this machine, if it is a voter.
@@ -102,7 +106,27 @@ pub(crate) fn list(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
     if api.is_stale() {
         report.may_fail = None;
     }
-    output::print_result(&json!(report), format_report(&report) + &explain_wait(&report, &nodes))
+    let text = format_report(&report) + &explain_wait(&report, &nodes);
+    output::print_result(&json!(report), text + &describe_witness_limit(&report, &nodes))
+}
+
+/// Says that a voting witness lowers the default store quota, if it does.
+fn describe_witness_limit(report: &VoterReport<'_>, nodes: &[Node]) -> String {
+    let find_smallest = |witness: bool| {
+        let rows = report.machines.iter().filter(|row| row.is_voter() && row.witness == witness);
+        let measure = |row: &VoterRow<'_>| {
+            let node = nodes.iter().find(|node| node.name() == row.name)?;
+            let memory = quantity::from_value(&node.status.capacity.memory)?;
+            Some(size_store(u64::try_from(memory.value()).ok()?) >> 20)
+        };
+        rows.filter_map(measure).min()
+    };
+    match (find_smallest(true), find_smallest(false)) {
+        (Some(with), Some(without)) if with < without => format!(
+            "The memory of the witness suffices for {with} MiB of API objects, and that of the other voters for {without} MiB.\n"
+        ),
+        _ => String::new(),
+    }
 }
 
 /// Reads Raft's membership and the voters' reachability. Returns `None` if this user or server has only the Machines'
@@ -155,7 +179,7 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Node]) -> String {
     {
         return format!("{successor} takes over from {voter}.\n");
     }
-    workers.retain(|row| row.is_available(nodes));
+    workers.retain(|row| row.is_available(nodes) && (!row.witness || report.voters > 2));
     if let Some(VoterRow { name: worker, .. }) = workers.iter().find(|row| row.is_eligible()) {
         if is_deleted || leaving.is_some() {
             format!(
@@ -170,6 +194,8 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Node]) -> String {
         format!("No eligible machine can replace {voter}: run `podium machine promote {worker}`.\n")
     } else if is_deleted {
         "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned()
+    } else if report.machines.len() == 1 {
+        format!("No machine can replace {voter}: add one.\n")
     } else if leaving.is_some_and(|row| row.ready) {
         format!(
             "No machine can replace {voter}: add one, or continue with fewer voters by `podium machine remove {voter}`.\n"
@@ -189,7 +215,7 @@ fn explain_single_voter(report: &VoterReport<'_>, promoted: &str) -> String {
     match voters[..] {
         [only] if only.name != promoted && !only.should_stop_voting() && eligible_count < 2 => {
             format!(
-                "A cluster keeps one voter until three machines are eligible. `podium machine demote {}` hands over to {promoted} now.",
+                "A cluster keeps one voter until three machines are eligible, and a copy of its store on the second. `podium machine demote {}` hands over to {promoted} now.",
                 only.name
             )
         }
@@ -267,6 +293,7 @@ fn build_row<'a>(
     let role = match is_voter {
         true if name == leader => "leader",
         true => "voter",
+        false if machine.status.learner => "learner",
         false => "worker",
     };
     VoterRow {
@@ -277,6 +304,7 @@ fn build_row<'a>(
         zone: node
             .and_then(|node| node.metadata.label("topology.kubernetes.io/zone"))
             .unwrap_or_default(),
+        witness: node.is_some_and(Node::is_witness),
     }
 }
 
@@ -285,18 +313,20 @@ fn format_report(
     VoterReport { machines, voters, ready_voters, may_fail }: &VoterReport<'_>,
 ) -> String {
     let mut out = String::new();
-    for VoterRow { name, role, ready, voting, zone } in machines {
+    for VoterRow { name, role, ready, voting, zone, witness } in machines {
         let voting = match *voting {
             "Preferred" => "preferred",
             "Allowed" => "eligible",
             "Reserve" => "reserve",
             "Denied" => "ineligible",
             "Expelled" => "expelled",
-            _ => "eligibility not set",
+            _ if matches!(*role, "leader" | "voter") => "keeps its vote",
+            _ => "ineligible until promoted",
         };
         let zone = if zone.is_empty() { String::new() } else { format!(", zone {zone}") };
         let ready = if *ready { "Ready" } else { "NotReady" };
-        out += &format!("{name:8} {role:7} {ready:9} {voting}{zone}\n");
+        let witness = if *witness { ", witness" } else { "" };
+        out += &format!("{name:8} {role:7} {ready:9} {voting}{zone}{witness}\n");
     }
     out + &match may_fail {
         None => format!(
@@ -337,7 +367,7 @@ mod tests {
         ];
         let machines = decode_all(&machines).unwrap();
         let nodes = decode_all(&nodes).unwrap();
-        let expected = "n1       leader  Ready     eligible, zone a\nn2       voter   Ready     eligibility not set\nn3       voter   NotReady  reserve\nn4       worker  Ready     ineligible, zone b\n\n2 of 3 voters are Ready: 0 more can fail without losing quorum\n";
+        let expected = "n1       leader  Ready     eligible, zone a\nn2       voter   Ready     keeps its vote\nn3       voter   NotReady  reserve\nn4       worker  Ready     ineligible, zone b\n\n2 of 3 voters are Ready: 0 more can fail without losing quorum\n";
         assert_eq!(format_report(&build_report(&machines, &nodes, "n1", None)), expected);
 
         let recovered = QuorumReport { here: vec!["n1".to_owned()], ..QuorumReport::default() };

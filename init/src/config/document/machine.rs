@@ -62,6 +62,9 @@ pub struct Machine {
     /// The screen and the serial console.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub console: Option<Console>,
+    /// Only vote: run no pods and hold no volumes. It cannot change later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub witness: Option<bool>,
 }
 
 /// Settings of the screen and the serial console.

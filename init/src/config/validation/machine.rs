@@ -75,6 +75,7 @@ impl Validator<'_> {
             system_reserved: SystemReserved { cpu_millicores, memory_mib },
             devices: self.check_devices(&format!("{at}.devices"), machine.devices),
             console_keyboard: machine.console.and_then(|console| console.keyboard),
+            witness: machine.witness.unwrap_or_default(),
         }
     }
 

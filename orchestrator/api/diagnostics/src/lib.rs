@@ -54,6 +54,7 @@ mod related;
 mod revisions;
 mod service;
 pub mod service_path;
+mod small_cluster;
 mod stalled;
 mod summary;
 mod trouble;
@@ -113,6 +114,8 @@ pub struct DiagnosisContext<'a> {
     pub store_is_full: bool,
     /// How much of the store's quota is used.
     pub store_percent: u64,
+    /// The size of the stored objects, without those that the trash would give up.
+    pub store_bytes: u64,
     /// The names of the voters in Raft's membership. A store without Raft has none.
     pub voters: Option<&'a [String]>,
     /// The cluster CIDR from which nodes are allocated pod CIDRs, if allocation is enabled.
@@ -153,6 +156,7 @@ impl DiagnosisContext<'_> {
             troubles.extend(machines::check_all(&cache));
             troubles.extend(cluster::find_deleted_voters(&cache));
             troubles.extend(voter_requests::check_all(&cache));
+            troubles.extend(small_cluster::check_all(&cache));
             troubles.extend(certificate::check_authority(&cache));
             troubles.extend(stalled::diagnose_all(&cache, ""));
             troubles.extend([

@@ -9,6 +9,7 @@ use podium_types::kinds::podium::machine_config_patch::{PROGRESS, PatchProgress,
 use podium_types::kinds::podium::machine_operation::{MachineOperationStatus, OperationPhase};
 use podium_types::namespace::SYSTEM;
 use podium_types::object;
+use podium_types::problem::UpgradeWait;
 use serde_json::Value;
 
 use crate::Reason;
@@ -86,16 +87,18 @@ fn check_operation(operation: &Value) -> Option<Trouble> {
         return None;
     }
     let message = quote(&status.message);
-    let finding = match status.blocked_since {
-        Some(_) => Finding::new(
-            Reason::MachineOperation,
-            message,
-            format!(
-                "Remove the obstacle, or cancel with `kubectl delete machineoperation {}`",
-                shell_safe(name)
-            ),
-        ),
-        None => Finding::waiting(Reason::MachineOperation, message),
+    let cancel = format!("cancel with `kubectl delete machineoperation {}`", shell_safe(name));
+    let is_immovable =
+        matches!(UpgradeWait::find(&status.message), Some(UpgradeWait::Immovable { .. }));
+    let finding = if is_immovable && operation["spec"]["stopInPlace"] != true {
+        let next = format!(
+            "Unless an operator releases the pod, {cancel}, and repeat the command with --stop-in-place"
+        );
+        Finding::new(Reason::MachineOperation, message, next)
+    } else if status.blocked_since.is_some() {
+        Finding::new(Reason::MachineOperation, message, format!("Remove the obstacle, or {cancel}"))
+    } else {
+        Finding::waiting(Reason::MachineOperation, message)
     };
     Some(finding.into_trouble(
         &ObjectRef::new("MachineOperation", "", name),
@@ -154,15 +157,21 @@ fn find_refusals(cache: &ObjectCache<'_>) -> Vec<Trouble> {
         .filter(|event| event.name().starts_with(JOIN_REFUSED))
         .map(|event| Event::from(event.parse_full()))
         .filter(|event| cache.is_within(REFUSAL_SECONDS, event.last_timestamp.get()))
-        .map(|event| describe_refusal(&event))
+        .map(|event| describe_refusal(cache, &event))
         .collect()
 }
 
-fn describe_refusal(event: &Event) -> Trouble {
+fn describe_refusal(cache: &ObjectCache<'_>, event: &Event) -> Trouble {
     let name = shell_safe(&event.involved_object.name);
-    let next = format!(
-        "Correct its name or token; if it is a reinstalled {name}, run `podium machine replace {name} --reinstall`"
-    );
+    let next = if cache.get(resources::MACHINES, "", &event.involved_object.name).is_some() {
+        format!(
+            "Correct its name or token; if it is a reinstalled {name}, run `podium machine replace {name} --reinstall`"
+        )
+    } else {
+        "Correct its name, or install it with a new token: `podium token create --config worker.yaml` prints its config, and \
+         `--max-role voter` lets it vote"
+            .to_owned()
+    };
     let finding = Finding::new(Reason::JoinRefused, quote(&event.message), next)
         .since(event.first_timestamp.get());
     let trouble = finding.into_trouble(

@@ -278,7 +278,7 @@ fn diagnose_lost(subject: &ObjectRef, since: Option<Timestamp>) -> Trouble {
     let name = &subject.name;
     let next = format!(
         "If you can repair it, power it on: it rejoins with its volumes. Otherwise remove it, which its StatefulSet pods \
-         wait for, and which gives up its local volumes: `kubectl delete node/{name} machine/{name}`"
+         wait for: `podium machine remove {name} --powered-off`"
     );
     Finding::new(Reason::NodeDown, "the quorum was recovered without it", next)
         .with_severity(Critical)
@@ -318,7 +318,8 @@ fn diagnose_unreachable(
             )
         } else {
             format!(
-                "{advice}. If it is permanently lost, replace it with another voter: `podium machine replace {name}`"
+                "{advice}. If it is permanently lost: `podium machine remove {name} --powered-off`, or `podium machine \
+                 replace {name} --reinstall` to install it again"
             )
         };
         Finding::new(
@@ -328,9 +329,16 @@ fn diagnose_unreachable(
         )
         .with_severity(Critical)
     } else {
-        let next = format!("{advice}. If it is permanently lost: `kubectl delete node {name}`");
-        Finding::new(Reason::NodeDown, "the cluster receives no heartbeats from it", next)
-            .with_severity(Critical)
+        let removal = if machine.name().is_empty() {
+            format!("kubectl delete node {name}")
+        } else {
+            format!("podium machine remove {name} --powered-off")
+        };
+        let copy =
+            if machine.status.learner { ", and its copy of the store is ageing" } else { "" };
+        let because = format!("the cluster receives no heartbeats from it{copy}");
+        let next = format!("{advice}. If it is permanently lost: `{removal}`");
+        Finding::new(Reason::NodeDown, because, next).with_severity(Critical)
     };
     finding.since(since).into_trouble(subject, &format!("{subject} is unreachable"))
 }

@@ -31,6 +31,10 @@ reasons! {
     VoterDown,
     /// A promotion or demotion has not been carried out.
     VotingPending,
+    /// No second machine has a copy of the only voter's store.
+    NoStoreCopy,
+    /// The store is outgrowing the memory of a witness.
+    WitnessTooSmall,
     /// A machine lacks a config patch, or the machines disagree on a shared setting.
     ConfigDrift,
     /// A machine keeps trying to join, and is refused.

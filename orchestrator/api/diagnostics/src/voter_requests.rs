@@ -9,7 +9,7 @@ use crate::trouble::{Finding, ObjectRef, Trouble, shell_safe};
 use crate::{Reason, node};
 
 /// The fewest voters that tolerate a failure. With fewer machines, a cluster adds no voter.
-const MIN_FAULT_TOLERANT: usize = 3;
+pub(crate) const MIN_FAULT_TOLERANT: usize = 3;
 
 pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     let voter_names: Vec<&str> = node::list_voters(cache).iter().map(|voter| voter.name).collect();
@@ -42,7 +42,7 @@ fn explain_demotion(voter: &Machine, voters: &[Machine], workers: &[Machine]) ->
     let next = format!(
         "Add a machine, or make a worker eligible with `podium machine promote NAME`. `podium machine remove {name}` \
          needs no replacement if another voter remains. To keep the voter: `{}`",
-        format_withdrawal(&name)
+        format_allowing(&name)
     );
     Finding::new(Reason::VotingPending, "no eligible machine can replace it", next)
 }
@@ -61,12 +61,13 @@ fn explain_promotion(worker: &Machine, voters: &[Machine], workers: &[Machine]) 
     let voter = shell_safe(voters.first().map_or("NAME", Machine::name));
     let next = format!(
         "Add a machine, or let it replace a voter: `podium machine demote {voter}`. To keep it as a candidate only: `{}`",
-        format_withdrawal(&shell_safe(worker.name()))
+        format_allowing(&shell_safe(worker.name()))
     );
     Finding::new(Reason::VotingPending, because, next)
 }
 
-fn format_withdrawal(name: &str) -> String {
+/// Returns the command that makes a machine eligible, and no more than that.
+pub(crate) fn format_allowing(name: &str) -> String {
     format!(r#"kubectl patch machine {name} --type=merge -p '{{"spec":{{"voting":"Allowed"}}}}'"#)
 }
 
@@ -78,6 +79,6 @@ fn is_preferred(machine: &Machine) -> bool {
     machine.spec.voting == Some(VoterEligibility::Preferred)
 }
 
-fn is_eligible(machine: &Machine) -> bool {
+pub(crate) fn is_eligible(machine: &Machine) -> bool {
     matches!(machine.spec.voting, Some(VoterEligibility::Preferred | VoterEligibility::Allowed))
 }

@@ -76,6 +76,16 @@ pub fn is_key_expelled(view: &View, key: &[u8]) -> bool {
         || find_removed_name(view, key).is_some_and(|name| is_name_expelled(view, &name))
 }
 
+/// Whether the Machine with this identity key was deleted. A running voter creates its Machine again.
+#[must_use]
+pub fn is_key_removed(view: &View, key: &[u8]) -> bool {
+    find_removed_name(view, key).is_some_and(|name| {
+        let record = view.get(&ObjectKey::new(resources::MACHINES, "", &name).storage_key());
+        let is_back = record.is_some_and(|record| has_identity(&parse(record), key));
+        !is_back && !is_machine_unreadable(view, &name)
+    })
+}
+
 #[must_use]
 pub fn is_name_expelled(view: &View, name: &str) -> bool {
     let record = view.get(&ObjectKey::new(resources::MACHINES, "", name).storage_key());

@@ -227,6 +227,7 @@ fn machine_status() -> Value {
             "kernel": text("Kernel release."),
             "architecture": text("CPU architecture, such as amd64."),
             "voter": flag("Whether the machine is a Raft voter."),
+            "learner": flag("Whether the machine has a copy of the store, but no vote."),
             "phases": list(&json!({"$ref": "#/$defs/dev.podium.v1.BootPhase"}), "Phases of the last boot, in order."),
             "room": list(&own("Room", "Free capacity of one disk."), "Free capacity for new volumes of the StorageClass local."),
             "storeKey": own("StoreKey", "Key that encrypts the machine's Raft log and snapshots, if it has them and they are encrypted."),

@@ -90,6 +90,13 @@ impl MemberList {
         voters.map(|member| member.key.clone()).collect()
     }
 
+    /// Returns the learners' public keys.
+    #[must_use]
+    pub fn learners(&self) -> Vec<Vec<u8>> {
+        let learners = self.members.values().filter(|member| !member.votes);
+        learners.map(|member| member.key.clone()).collect()
+    }
+
     #[must_use]
     pub fn id_of(&self, key: &[u8]) -> Option<u64> {
         self.members.iter().find(|(_, member)| member.key == key).map(|(id, _)| *id)

@@ -9,10 +9,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::BoxFuture;
 use podium_api::host_traits::{Clock as _, LeaderMonitor, Leaderless, SystemClock};
+use podium_api::revocations::{find_removed_name, is_key_expelled, is_key_removed};
 use podium_bootstrap::{
     self, BootstrapPeers, BootstrapState, ClusterId, Fingerprint, FormError, FormationConfig,
     Hello, HelloSource, Hellos, Host, JoinResponse, LogPosition, MachineIdentity, MemberList,
@@ -23,7 +24,7 @@ use podium_peer::{JoiningMachine, Peers, PinnedKeys, Protocol, Refusal, Services
 use podium_store::{Member, MemberId, Message, Role, Status, StoreError, StoreHandle as _};
 use podium_types::problem::PeerConflict;
 use podium_uplink::machine_directory;
-use podium_uplink::voters::{self, Voters};
+use podium_uplink::voters::Voters;
 use podium_uplink::worker::AnyVoter;
 use tokio::sync::watch;
 
@@ -185,6 +186,8 @@ pub struct NodeBootstrap {
     pub reported_term: AtomicU64,
     /// Since when and why the cluster has had no leader. `None` while it has one.
     leaderless: watch::Sender<Option<Leaderless>>,
+    /// When this member last had every committed write, since the process started.
+    pub(crate) synced_at: watch::Sender<Option<SystemTime>>,
     /// The peers that the store has forgotten.
     forgotten_peers: watch::Sender<ConflictTimes>,
     /// Whether the other voters have forgotten that this machine is one.
@@ -208,6 +211,7 @@ impl NodeBootstrap {
             received_members: watch::Sender::default(),
             reported_term: AtomicU64::new(0),
             leaderless: watch::Sender::default(),
+            synced_at: watch::Sender::default(),
             forgotten_peers: watch::Sender::default(),
             listing: watch::Sender::new(Listing::Listed),
             join_handler: OnceLock::new(),
@@ -233,7 +237,7 @@ impl NodeBootstrap {
         drop(leaderless.wait_for(Option::is_some).await);
     }
 
-    /// Asks the other voters for their member lists.
+    /// Asks the other members for their member lists.
     pub(crate) async fn poll_voters(&self, others: &AnyVoter) -> Vec<Reply> {
         let position = LogPosition::from(self.store.applied_membership().0);
         member_poll::poll(others, &self.bootstrapper.config().local_machine, position).await
@@ -338,7 +342,7 @@ impl NodeBootstrap {
             let status = self.store.status();
             self.pin_member_keys(&others, cluster, initial_members);
             // Refresh the voters' keys and the published member list from the store.
-            self.voters.replace(voters::pinned(&status.membership));
+            self.voters.follow(&status.membership);
             self.count();
             let now = host.now();
             let forgotten = self.find_forgotten(cluster, &status, now);
@@ -420,6 +424,7 @@ impl NodeBootstrap {
         loop {
             if self.store.read().await.is_ok() {
                 last_read.send_replace(host.now());
+                self.synced_at.send_replace(Some(SystemTime::now()));
                 self.record_leaderless(None, Duration::ZERO);
             }
             host.sleep(*interval).await;
@@ -470,7 +475,8 @@ impl NodeBootstrap {
             let key = Fingerprint::from_public_key(&member.public_key);
             let name = hellos.get(&key).map(|received| &received.hello.machine.name);
             let name = name.or_else(|| stored_names.get(&member.public_key)).cloned();
-            names.insert(key, name.unwrap_or_else(|| format!("key {key}")));
+            let name = name.or_else(|| find_removed_name(&self.store.local(), &member.public_key));
+            names.insert(key, name.unwrap_or_else(|| format!("unnamed-machine-{key}")));
         }
         names
     }
@@ -500,11 +506,15 @@ fn describe_own_store(status: &Status) -> String {
     } else if status.role == Role::Diverged {
         "; this voter's history has diverged from that of the others, so it has stopped: run `podium cluster recover --keep NAME`".to_owned()
     } else if status.role == Role::Damaged {
-        "; this voter's store is damaged and has lost data, which only a leader can repair; if it was the only voter, wipe it and \
-         restore a backup with `podium restore`"
+        "; this voter's store is damaged and has lost data, which only a leader can repair; if it was the only voter, run \
+         `podium cluster recover` with its learner as --endpoint, or else wipe it and restore a backup with `podium restore`"
             .to_owned()
     } else if status.disk_full {
         "; this voter's disk is full".to_owned()
+    } else if status.role == Role::Learner {
+        "; this machine has a copy of the store: if the voter is lost for good, run `podium cluster recover` with this \
+         machine's address as --endpoint"
+            .to_owned()
     } else {
         String::new()
     }
@@ -606,11 +616,13 @@ impl Services for NodeBootstrap {
 
     fn knows(&self, key: &[u8]) -> bool {
         // Voters must connect to each other before cluster state is available to identify other nodes.
-        self.voters.has(key) || self.sessions.get().is_some_and(|sessions| sessions.knows(key))
+        self.voters.trusts(key) || self.sessions.get().is_some_and(|sessions| sessions.knows(key))
     }
 
     fn is_expelled(&self, key: &[u8]) -> bool {
-        podium_api::revocations::is_key_expelled(&self.store.local(), key)
+        let view = self.store.local();
+        let is_removed_worker = || !self.voters.trusts(key) && is_key_removed(&view, key);
+        is_key_expelled(&view, key) || is_removed_worker()
     }
 
     fn votes(&self, key: Fingerprint) -> bool {

@@ -12,6 +12,7 @@ pub mod fsync_latency;
 pub mod identity;
 pub mod join_client;
 pub mod join_server;
+pub mod learner;
 mod member_poll;
 pub mod netboot;
 pub mod node_name;

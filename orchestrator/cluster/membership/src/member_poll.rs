@@ -46,7 +46,11 @@ pub(crate) async fn poll(
         let reply = ask_voter(&mut session, voter, me, position).await;
         reply.inspect_err(|error| tracing::debug!(%error, "cannot fetch a member list")).ok()
     };
-    let keys = others.voters.keys();
+    let mut keys = others.voters.keys();
+    // Only a learner can tell the only voter that it was replaced.
+    if keys.len() == 1 {
+        keys.extend(others.voters.learner_keys());
+    }
     let voters = keys.iter().filter(|voter| **voter != me.public_key);
     let replies = join_all(voters.map(|voter| timeout(TIMEOUT, ask(voter.clone())))).await;
     replies.into_iter().flatten().flatten().collect()

@@ -7,6 +7,7 @@
 //! ```
 //!
 //! A voter excluded by quorum recovery is also no longer listed. It polls as soon as its store detects the recovery.
+//! The only voter needs no other member to start, so it asks its learner before it serves anything.
 //!
 //! Nearly every node component depends on whether the machine has a replica, so the process restarts; pods keep
 //! running. A worker keeps working until it has the whole log, so its downtime is that of an ordinary restart. If it
@@ -27,7 +28,7 @@ use podium_peer::{Peers, PinnedKeys};
 use podium_store::{MemberId, StoreHandle as _};
 use podium_uplink::worker::AnyVoter;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::bootstrap::{Listing, NodeBootstrap};
 use crate::identity;
@@ -37,6 +38,9 @@ use crate::startup::{DeferredTransport, Options, open_store};
 /// Interval for polling the Raft member list. A removed member no longer receives the log, so it must poll. Each poll
 /// costs a 1 ms handshake per voter.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long the only voter waits for its learner at startup, before the timing factor. A running one answers at once.
+const LEARNER_TIMEOUT: Duration = Duration::from_secs(3);
+const LEARNER_RETRY: Duration = Duration::from_millis(100);
 /// Retry interval while waiting for the log or after a disk error.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -144,6 +148,36 @@ impl MembershipContext {
                 None => self.record_listing(Listing::Listed, is_leave_requested),
             }
         }
+    }
+
+    /// On the only voter, finds out whether its learner has taken over by a quorum recovery. If so, persists this
+    /// machine's state as a worker, and the process must restart.
+    pub async fn was_replaced(
+        &self,
+        store: &RaftStore,
+        others: &AnyVoter,
+        worker_settings: &JoinResponse,
+    ) -> bool {
+        let status = store.status();
+        if !status.membership.is_alone(status.member) || status.membership.members.len() < 2 {
+            return false;
+        }
+        let ask_until_answered = async {
+            loop {
+                let replies = self.bootstrap.poll_voters(others).await;
+                if !replies.is_empty() {
+                    return replies;
+                }
+                sleep(LEARNER_RETRY).await;
+            }
+        };
+        let limit = LEARNER_TIMEOUT.saturating_mul(self.options.timing_factor);
+        for reply in timeout(limit, ask_until_answered).await.unwrap_or_default() {
+            if self.has_left(store, &reply.list, worker_settings).await {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether this machine is no longer in the member list. If so, persists its worker state before returning.

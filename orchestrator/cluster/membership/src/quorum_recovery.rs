@@ -1,5 +1,5 @@
 //! Quorum recovery: restarts the cluster from one surviving voter (control-plane machine) after a majority of voters is
-//! lost. It is the counterpart of etcd's --force-new-cluster.
+//! lost, or from a learner after all are. It is the counterpart of etcd's --force-new-cluster.
 //!
 //! ```text
 //!  administrator lists the lost voters ──► check: no leader, and no survivor has a newer log
@@ -11,10 +11,12 @@
 //! return.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use jiff::Timestamp;
 use podium_api::Status;
 use podium_api::http::Recovery;
 use podium_bootstrap::Fingerprint;
@@ -27,8 +29,8 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use crate::bootstrap::{Listing, NodeBootstrap};
-use crate::recovered_volumes;
 use crate::startup::RestartSender;
+use crate::{learner, recovered_volumes};
 
 /// Delay between responding to a recovery request and restarting. A client that misses the response asks the restarted
 /// process.
@@ -48,6 +50,8 @@ pub struct QuorumRecovery {
     pub voter_transport: AnyVoter,
     /// Triggers a node restart.
     pub restart: RestartSender,
+    /// The machine's identity directory.
+    pub directory: PathBuf,
 }
 
 impl QuorumRecovery {
@@ -86,8 +90,11 @@ impl QuorumRecovery {
         let leader = voters
             .iter()
             .find(|member| Some(member.id) == status.leader && !damaged.contains(&member.id));
+        let is_learner = !status.membership.is_voter(status.member);
+        let synced = self.find_sync_time().filter(|_| is_learner && leaderless.is_some());
         QuorumReport {
             node: self.name.clone(),
+            synced: synced.map(print_time),
             leader: if leaderless.is_none() { leader.map(|member| name(member)) } else { None },
             since: leaderless.map(|leaderless| print_time(leaderless.since)),
             here: sort_names(present),
@@ -101,6 +108,13 @@ impl QuorumRecovery {
                 .map(|member| name(member))
                 .collect(),
         }
+    }
+
+    /// Returns when this member last had every committed write.
+    fn find_sync_time(&self) -> Option<Timestamp> {
+        let since_start = *self.bootstrap.synced_at.borrow();
+        let since_start = since_start.and_then(|time| Timestamp::try_from(time).ok());
+        since_start.or_else(|| learner::read_sync_time(&self.directory))
     }
 
     /// Continues the cluster without the voters in `lost`, a comma-separated list of names. This member normally

@@ -24,11 +24,12 @@ use podium_store::disk::os::OsDisk;
 use podium_store::{Member, MemberId, Message, Role, StoreHandle as _, Transport, TransportError};
 use podium_tasks::spawn_blocking;
 use podium_uplink::transport::{DirectTransport, MuxTransport, VoterTransport};
-use podium_uplink::voters::{self, Voters};
+use podium_uplink::voters::Voters;
 use tokio::sync::watch;
 
 use crate::bootstrap::{NodeBootstrap, NodeHost, PeerClient};
 use crate::identity::Identity;
+use crate::learner;
 use crate::node_name::{self, NameSources, conflict};
 use crate::promotion::MembershipContext;
 
@@ -244,8 +245,7 @@ impl OpenedMachine {
         let voters = Voters::new([]);
         let may_found_alone =
             options.expect == 1 && bootstrap_state == BootstrapState::Blank { accepted: None };
-        let is_remote = |peer: &SocketAddr| !discovery.addresses.borrow().contains(&peer.ip());
-        let has_listed_peers = discovery.configured_peers.iter().any(is_remote);
+        let has_listed_peers = discovery.lists_other_machines();
         let formation = FormationConfig {
             local_machine: describe_machine(&identity, discovery.name),
             expect: options.expect,
@@ -299,6 +299,7 @@ impl OpenedMachine {
                 store.shutdown().await;
                 podium_tasks::spawn(publish_hellos(Arc::clone(&bootstrap), others));
                 let joined = load_worker_state(&files, &voters, &bootstrap).await?;
+                voters.replace_learners(learner::read_keys(&directory));
                 peers.pin(PinnedKeys { cluster: Some(id), ..PinnedKeys::default() });
                 Some(joined)
             }
@@ -306,10 +307,11 @@ impl OpenedMachine {
                 let initial_members = files.first_members().await?;
                 bootstrap.record_member_list(&files.read_membership().await?.list);
                 bootstrap.pin_member_keys(&others, id, &initial_members);
-                voters.replace(voters::pinned(&store.status().membership));
+                voters.follow(&store.status().membership);
                 bootstrap.count();
-                let member = run_member(Arc::clone(&bootstrap), others, id, initial_members);
-                podium_tasks::spawn(member);
+                let synced = bootstrap.synced_at.subscribe();
+                podium_tasks::spawn(learner::save_sync_times(store.clone(), directory, synced));
+                podium_tasks::spawn(run_member(bootstrap.clone(), others, id, initial_members));
                 None
             }
         };
@@ -327,6 +329,14 @@ impl OpenedMachine {
             membership,
             shutdown_hook,
         })
+    }
+}
+
+impl DiscoveryConfig {
+    /// Whether a configured peer address is not one of this machine's.
+    fn lists_other_machines(&self) -> bool {
+        let own_addresses = self.addresses.borrow();
+        self.configured_peers.iter().any(|peer| !own_addresses.contains(&peer.ip()))
     }
 }
 

@@ -1,5 +1,5 @@
-//! Tells an expelled machine so. It needs no token, which may have been replaced: the TLS handshake identifies both
-//! sides.
+//! Tells an expelled or removed machine so. It needs no token, which may have been replaced: the TLS handshake
+//! identifies both sides.
 
 use std::time::Duration;
 

@@ -258,7 +258,9 @@ async fn serve(
             } else {
                 let ip = secured.remote.ip();
                 let key = secured.fingerprint;
-                shared.warnings.record(format!("{ip} (key {key}): is not a node of this cluster"));
+                shared.warnings.record(format!(
+                    "{ip} (key {key}): has not joined this cluster, or was removed"
+                ));
             }
         }
     }

@@ -5,10 +5,12 @@
 //! membership. A worker starts with the keys in its join response and accepts updates only from a trusted voter
 //! ([`crate::worker`]). It stores them on the STATE partition, so that it trusts no others after a restart.
 //!
+//! Learners have the store too, and one may take over from the only voter. They are trusted like voters, but count
+//! towards no quorum.
+//!
 //! A machine that stays offline until all voters it knew have been replaced must be wiped and joined again.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use futures::executor::block_on;
 use podium_bootstrap::JoinResponse;
@@ -19,21 +21,24 @@ use tokio::sync::watch;
 /// Public keys (SubjectPublicKeyInfo, DER).
 pub type Keys = BTreeSet<Vec<u8>>;
 
-/// The public keys of all voters, as far as this machine currently knows.
+/// The public keys of all voters and learners, as far as this machine currently knows.
 #[derive(Clone, Debug)]
-pub struct Voters(Arc<watch::Sender<Keys>>);
+pub struct Voters {
+    voters: watch::Sender<Keys>,
+    learners: watch::Sender<Keys>,
+}
 
 impl Voters {
     /// Creates the set with these initial keys.
     pub fn new(keys: impl IntoIterator<Item = Vec<u8>>) -> Self {
         let keys = keys.into_iter().filter(|key| !key.is_empty()).collect();
-        Self(Arc::new(watch::Sender::new(keys)))
+        Self { voters: watch::Sender::new(keys), learners: watch::Sender::default() }
     }
 
     /// Replaces the keys and returns whether they changed. An empty set is ignored, because every cluster has voters.
     pub fn replace(&self, keys: impl IntoIterator<Item = Vec<u8>>) -> bool {
         let keys: Keys = keys.into_iter().filter(|key| !key.is_empty()).collect();
-        self.0.send_if_modified(|current| {
+        self.voters.send_if_modified(|current| {
             let changed = !keys.is_empty() && *current != keys;
             if changed {
                 *current = keys;
@@ -44,16 +49,43 @@ impl Voters {
 
     /// Whether this is a voter's key.
     pub fn has(&self, key: &[u8]) -> bool {
-        self.0.borrow().contains(key)
+        self.voters.borrow().contains(key)
     }
 
     pub fn keys(&self) -> Keys {
-        self.0.borrow().clone()
+        self.voters.borrow().clone()
+    }
+
+    /// Replaces the learners' keys and returns whether they changed.
+    pub fn replace_learners(&self, keys: impl IntoIterator<Item = Vec<u8>>) -> bool {
+        let keys: Keys = keys.into_iter().filter(|key| !key.is_empty()).collect();
+        self.learners.send_if_modified(|current| std::mem::replace(current, keys) != *current)
+    }
+
+    /// Replaces the keys by those of a Raft membership.
+    pub fn follow(&self, membership: &Membership) {
+        self.replace(pinned(membership));
+        let learners = membership.members.values().filter(|member| !membership.is_voter(member.id));
+        self.replace_learners(learners.map(|member| member.public_key.clone()));
+    }
+
+    pub fn learner_keys(&self) -> Keys {
+        self.learners.borrow().clone()
+    }
+
+    /// Whether this is the key of a voter or learner.
+    pub fn trusts(&self, key: &[u8]) -> bool {
+        self.has(key) || self.learners.borrow().contains(key)
+    }
+
+    /// Subscribes to the learners' keys.
+    pub fn subscribe_to_learners(&self) -> watch::Receiver<Keys> {
+        self.learners.subscribe()
     }
 
     /// Subscribes to the voter keys.
     pub fn subscribe(&self) -> watch::Receiver<Keys> {
-        self.0.subscribe()
+        self.voters.subscribe()
     }
 }
 
@@ -93,6 +125,8 @@ impl VoterKeyCache {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use podium_bootstrap::ClusterId;
     use podium_store::disk::memory::MemoryDisk;
@@ -104,9 +138,11 @@ mod tests {
         let members = (1..=4).map(|id| (MemberId(id), member(id))).collect();
         let voting = |ids: &[u64]| ids.iter().copied().map(MemberId).collect();
         let membership = Membership { members, voters: vec![voting(&[1, 2]), voting(&[2, 3])] };
-        let voters = Voters::new(pinned(&membership));
+        let voters = Voters::new([]);
+        voters.follow(&membership);
         for (key, votes) in [(1, true), (2, true), (3, true), (4, false), (5, false)] {
             assert_eq!(voters.has(&[key; 3]), votes, "{key}");
+            assert_eq!(voters.trusts(&[key; 3]), key < 5, "{key}");
         }
         assert!(!voters.has(&[]));
     }

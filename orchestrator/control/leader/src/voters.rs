@@ -43,6 +43,8 @@ pub(crate) struct TermVoters {
     manager: VoterManager,
     selector: VoterSelector,
     next_reconcile: Duration,
+    /// Whether the last reconcile saw other members. One may remain after its Node is deleted.
+    has_other_members: bool,
     /// A weak reference that is alive while a membership change is in progress.
     in_progress: Weak<()>,
 }
@@ -50,16 +52,19 @@ pub(crate) struct TermVoters {
 impl TermVoters {
     pub(crate) fn new(manager: VoterManager, now: Duration) -> Self {
         let selector = VoterSelector::new(manager.timeouts, manager.max_voters);
-        Self { manager, selector, next_reconcile: now, in_progress: Weak::new() }
+        let snapshot = manager.membership.roll();
+        let has_other_members = snapshot.is_some_and(|it| it.membership.members.len() > 1);
+        Self { manager, selector, next_reconcile: now, has_other_members, in_progress: Weak::new() }
     }
 
-    /// The time of the next reconcile; `None` in a single-node cluster.
+    /// The time of the next reconcile; `None` in a cluster with one node and one member.
     pub(crate) fn next_reconcile(&self, cache: &Cache) -> Option<Duration> {
-        cache.nodes().all().nth(1).map(|_| self.next_reconcile)
+        let has_other_node = cache.nodes().all().nth(1).is_some();
+        (has_other_node || self.has_other_members).then_some(self.next_reconcile)
     }
 
     /// Reconciles the Raft membership, if that is due and no change is in progress. Returns the work to run: a
-    /// membership change, or else the clearing of `status.voter` on dead Machines that have been replaced.
+    /// membership change, or else the corrections of `status.voter`.
     pub(crate) fn reconcile(
         &mut self,
         cache: &Cache,
@@ -79,7 +84,9 @@ impl TermVoters {
         }
         let snapshot = self.manager.membership.roll()?;
         let members = list_members(&snapshot);
+        self.has_other_members = members.all.len() > 1;
         self.selector.set_eviction_delay(eviction_delay(cache));
+        self.selector.set_store_bytes(Pipeline::measure_live_bytes(&pipeline.store().local()));
         let Some(change) = self.selector.reconcile(&members, &list_candidates(cache), now) else {
             return apply_corrections(pipeline, corrections(cache, &members));
         };
@@ -154,7 +161,7 @@ fn describe(change: &Change) -> String {
     match change {
         Change::FinishJoint => "completing an interrupted membership change".to_owned(),
         Change::AddLearner { name, .. } => {
-            format!("adding {name} as a learner, to be promoted once it has caught up")
+            format!("adding {name} as a learner, which copies the store")
         }
         Change::TransferLeadership { to } => {
             format!("transferring leadership to member {}", MemberId(*to))

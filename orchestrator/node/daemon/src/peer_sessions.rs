@@ -92,7 +92,7 @@ fn authorize(
         Protocol::Node => Ok(SessionPurpose::Calls { node: node()? }),
         Protocol::Trunk => Ok(SessionPurpose::Trunk { node: node()? }),
         // A voter may connect before this node has synced the Machines.
-        Protocol::Streams if voters.has(key) => Ok(SessionPurpose::Streams),
+        Protocol::Streams if voters.trusts(key) => Ok(SessionPurpose::Streams),
         Protocol::Streams => Err(SessionRejection::NotVoter),
         Protocol::Image => node().map(|_| SessionPurpose::Image),
         Protocol::Record => Ok(SessionPurpose::CrashLog { node: node()? }),
@@ -161,11 +161,13 @@ impl Sessions {
     /// Resolves when the machine loses its authorization for the session.
     async fn revoked(&self, protocol: Protocol, key: &[u8], granted: &SessionPurpose) {
         let (mut names, mut voters) = (self.names.clone(), self.voters.subscribe());
+        let mut learners = self.voters.subscribe_to_learners();
         while self.authorize(protocol, key).as_ref() == Ok(granted) {
             tokio::select! {
                 true = names.revocation() => {}
                 Ok(()) = voters.changed() => {}
-                // Both senders were dropped, so this node is shutting down.
+                Ok(()) = learners.changed() => {}
+                // All senders were dropped, so this node is shutting down.
                 else => return,
             }
         }
@@ -174,7 +176,7 @@ impl Sessions {
 
 impl NodeSessions for Sessions {
     fn knows(&self, key: &[u8]) -> bool {
-        self.voters.has(key) || self.authorize(Protocol::Node, key).is_ok()
+        self.voters.trusts(key) || self.authorize(Protocol::Node, key).is_ok()
     }
 
     fn serve(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {

@@ -108,6 +108,8 @@ pub(crate) struct Registration {
     pub(crate) identity: Vec<u8>,
     /// Whether the machine is currently a voter.
     pub(crate) voter: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Whether the machine is a voter or a learner.
+    pub(crate) has_store: bool,
     pub(crate) machine: MachineStatus,
     pub(crate) addresses: watch::Receiver<Vec<IpAddr>>,
     pub(crate) overlay: OverlayEndpoint,
@@ -231,6 +233,9 @@ impl Registration {
             json!(admin_keys::report_configured(&current, &self.admin_key));
         if let Some(revision) = *self.key_revision.borrow() {
             desired["status"]["keyRevision"] = json!(revision);
+        }
+        if self.has_store && desired["status"]["voter"] == false {
+            desired["status"]["learner"] = json!(true);
         }
         if self.shutdown.borrow().is_some() {
             desired["status"]["shuttingDown"] = json!(true);

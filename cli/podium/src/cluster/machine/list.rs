@@ -32,11 +32,10 @@ fn to_row<'a>(machine: &'a Machine, ready_nodes: &BTreeSet<&str>) -> [&'a str; 6
     } else {
         "NotReady"
     };
-    let role = if machine.is_voter() { "voter" } else { "worker" };
     [
         machine.name(),
         status,
-        role,
+        machine.role(),
         machine.address(),
         &machine.status.version,
         &machine.status.config_digest,

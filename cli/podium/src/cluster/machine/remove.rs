@@ -14,6 +14,7 @@ use serde_json::json;
 use super::MachineArgs;
 use super::operation::{Operation, Settings};
 use crate::cluster::expulsion::connect_elsewhere;
+use crate::cluster::volumes::adopt::list_forgotten;
 use crate::confirm::Confirmation;
 use crate::connect::Api;
 use crate::{duration, output, progress};
@@ -47,6 +48,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         !machine.is_expelled(),
         "{name} was expelled: run `kubectl delete node/{name} machine/{name}`"
     );
+    if !options.powered_off && !options.discard_volumes {
+        refuse_forgotten_volumes(&api, name)?;
+    }
     let api = connect_elsewhere(&api, &machine)?;
     progress::note(format!(
         "podium: warning: {name} powers off, its hostPath data is left behind, its join tokens are revoked, and it can \
@@ -54,16 +58,32 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     ));
     options.confirmation.require(&format!("Remove {name}?"))?;
     let (mut operation, mut status) = attempt(&api, options, &[])?;
-    if !status.unaccepted_risks.is_empty() {
+    let mut accepted = Vec::new();
+    // A risk can also arise during the drain.
+    while status.unaccepted_risks.iter().any(|risk| !accepted.contains(risk)) {
         operation.delete();
         confirm_risks(options, &status)?;
-        (operation, status) = attempt(&api, options, &status.unaccepted_risks)?;
+        accepted.extend(status.unaccepted_risks);
+        (operation, status) = attempt(&api, options, &accepted)?;
     }
     operation.finish(&status, name)?;
     let summary = format!(
         "{name} is removed. Its disk is unchanged: to reuse the machine, start it and type `erase` on its console."
     );
     output::print_result(&json!({"machine": name, "action": "remove"}), summary)
+}
+
+/// Fails if the machine has volumes that the cluster does not know. The operation refuses a machine that does not respond.
+fn refuse_forgotten_volumes(api: &Api, name: &str) -> anyhow::Result<()> {
+    let forgotten = list_forgotten(api, name).unwrap_or_default();
+    if forgotten.is_empty() {
+        return Ok(());
+    }
+    Err(ExitReason::Trouble.because(format!(
+        "{name} was not removed: it has volumes without a claim: {}. See `podium volume adopt`, or give them up with \
+         --discard-volumes.",
+        forgotten.join(", ")
+    )))
 }
 
 /// Creates the operation with these accepted risks, and follows it to its end.
@@ -88,7 +108,8 @@ fn confirm_risks(options: &Options, status: &MachineOperationStatus) -> anyhow::
             Some("Start the machine, or make sure that it is off and add --powered-off.")
         }
         RemovalRisk::VolumeLoss if !options.discard_volumes => Some(
-            "Restore that data on another machine first, or give it up with --discard-volumes.",
+            "Keep a volume with `podium volume move CLAIM --to-machine NAME` while the machine runs, or give the data up with \
+             --discard-volumes.",
         ),
         _ => None,
     };

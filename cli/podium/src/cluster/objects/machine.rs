@@ -41,6 +41,8 @@ pub(crate) struct MachineStatus {
     shutting_down: bool,
     /// Absent until the machine has reported its role.
     pub(crate) voter: Option<bool>,
+    /// Whether the machine has a copy of the store, but no vote.
+    pub(crate) learner: bool,
     pub(crate) os: OsStatus,
     /// The free space of each disk.
     pub(crate) room: Vec<DiskCapacity>,
@@ -112,6 +114,20 @@ impl Machine {
 
     pub(crate) fn is_voter(&self) -> bool {
         self.status.voter == Some(true)
+    }
+
+    /// Whether the machine is a voter or a learner, and so has an API server of its own.
+    pub(crate) fn has_store(&self) -> bool {
+        self.is_voter() || self.status.learner
+    }
+
+    /// Returns the role that the machine reports.
+    pub(crate) fn role(&self) -> &'static str {
+        match (self.is_voter(), self.status.learner) {
+            (true, _) => "voter",
+            (false, true) => "learner",
+            (false, false) => "worker",
+        }
     }
 
     pub(crate) fn is_expelled(&self) -> bool {

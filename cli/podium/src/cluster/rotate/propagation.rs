@@ -54,7 +54,9 @@ pub(super) fn list_obstacles(keys: &KeyStatus, scope: Scope) -> Vec<String> {
     let mut obstacles = Vec::new();
     if let Some(names) = keys.unreached.as_ref().and_then(|unreached| join_names(&unreached.voters))
     {
-        obstacles.push(format!("these voters accept the old keys until they reconnect: {names}"));
+        obstacles.push(format!(
+            "these voters or learners accept the old keys until they reconnect: {names}"
+        ));
     }
     for ring in [&keys.authority, &keys.front_proxy] {
         if scope == Scope::VotersAndPods

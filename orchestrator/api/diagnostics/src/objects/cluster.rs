@@ -25,9 +25,19 @@ views! {
         pod_cidr: String,
         #[serde(rename = "podCIDRs")]
         pod_cidrs: Vec<String>,
+        taints: Vec<NodeTaint>,
+    }
+
+    struct NodeTaint {
+        key: String,
+    }
+
+    struct NodeCapacity {
+        memory: String,
     }
 
     struct NodeStatus {
+        capacity: NodeCapacity,
         conditions: Conditions,
         volumes_attached: Vec<Named>,
     }
@@ -40,6 +50,7 @@ views! {
 
     struct MachineStatus {
         voter: bool,
+        learner: bool,
         /// Each has the form `field=value`.
         shared_settings: Vec<String>,
     }

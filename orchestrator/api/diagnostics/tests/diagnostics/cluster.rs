@@ -58,7 +58,7 @@ fn unreachable_node_is_classified_as_voter_worker_or_upgrading() {
             &world.at(name),
             Reason::VoterDown,
             "2 of 3 are left, and if one more fails",
-            "podium machine replace n2",
+            "`podium machine remove n2 --powered-off`",
         );
     }
     world.put(resources::MACHINES, "n2", json!({}));
@@ -77,9 +77,10 @@ fn machine_outside_the_raft_membership_is_not_called_a_voter() {
     let mut world = Fixture::new(0);
     let voters = ["n1".to_owned()];
     let mut ready = condition("Ready", "Unknown", "");
+    world.put(resources::MACHINES, "n2", json!({}));
     for (reason, cause, next) in [
-        ("NodeStatusUnknown", "receives no heartbeats", "kubectl delete node n2"),
-        ("DeclaredLost", "Node n2 was declared lost", "kubectl delete node/n2 machine/n2"),
+        ("NodeStatusUnknown", "receives no heartbeats", "podium machine remove n2 --powered-off"),
+        ("DeclaredLost", "Node n2 was declared lost", "podium machine remove n2 --powered-off"),
     ] {
         ready["reason"] = json!(reason);
         world.node("n2", &json!({}), std::slice::from_ref(&ready));
@@ -104,6 +105,75 @@ fn unmet_promotion_or_demotion_is_reported_with_its_obstacle() {
         let unmet =
             troubles.iter().find(|trouble| trouble.reason == Reason::VotingPending).unwrap();
         assert!(unmet.severity == severity && unmet.cause.contains(words), "{unmet:?}");
+    }
+}
+
+/// Returns the causes with this reason in a cluster of these machines, each with its `spec.voting` and its role.
+fn explain_small_cluster(
+    machines: &[(Option<&str>, &str)],
+    store_mebibytes: u64,
+    reason: Reason,
+) -> Vec<(Severity, String)> {
+    let mut world = Fixture::default();
+    let mut voters = Vec::new();
+    for (index, (voting, role)) in machines.iter().enumerate() {
+        let name = format!("n{}", index + 1);
+        let status = json!({"learner": *role == "learner"});
+        world.put(
+            resources::MACHINES,
+            &name,
+            json!({"spec": {"voting": voting}, "status": status}),
+        );
+        let (key, memory) =
+            if role.contains("witness") { ("podium.dev/witness", "256Mi") } else { ("x", "16Gi") };
+        let status =
+            json!({"capacity": {"memory": memory}, "conditions": [condition("Ready", "True", "")]});
+        let node = json!({"spec": {"taints": [{"key": key}]}, "status": status});
+        world.put(resources::NODES, &name, node);
+        voters.extend(role.contains("voter").then_some(name));
+    }
+    let store_bytes = store_mebibytes << 20;
+    let context = DiagnosisContext { voters: Some(&voters), store_bytes, ..world.look() };
+    let troubles = context.survey("").troubles.into_iter();
+    troubles.filter(|it| it.reason == reason).map(|it| (it.severity, it.cause)).collect()
+}
+
+#[test]
+fn missing_copy_of_the_store_is_reported_unless_it_was_declined() {
+    let allowed = Some("Allowed");
+    for (second, mebibytes, expected) in [
+        ((allowed, "learner"), 1, None),
+        ((Some("Denied"), "worker"), 1, None),
+        ((allowed, "witness"), 1, None),
+        ((allowed, "worker"), 1, Some((Severity::Waiting, "another machine copies it"))),
+        ((None, "worker"), 1, Some((Severity::Warning, "no other machine is eligible"))),
+        ((allowed, "worker"), 900, Some((Severity::Warning, "memory for its 900 MiB"))),
+    ] {
+        let found =
+            explain_small_cluster(&[(allowed, "voter"), second], mebibytes, Reason::NoStoreCopy);
+        assert_eq!(found.len(), usize::from(expected.is_some()), "{second:?}: {found:?}");
+        for ((severity, cause), expected) in found.iter().zip(expected) {
+            assert!(*severity == expected.0 && cause.contains(expected.1), "{cause}");
+        }
+    }
+}
+
+#[test]
+fn witness_that_is_idle_or_too_small_is_reported() {
+    let allowed = Some("Allowed");
+    let voter = (allowed, "voter");
+    let three = [voter, voter, (allowed, "voter and witness")];
+    assert_eq!(explain_small_cluster(&three, 20, Reason::WitnessTooSmall), []);
+    assert_eq!(explain_small_cluster(&three, 20, Reason::VotingPending), []);
+    let found = explain_small_cluster(&three, 30, Reason::WitnessTooSmall);
+    assert!(found[0].1.contains("has 30 MiB, and the memory of n3 suffices for 48 MiB"));
+    for (machines, words) in [
+        (&[voter, (allowed, "witness")][..], "only beside two other eligible machines"),
+        (&[voter, (allowed, "learner"), (None, "witness")], "it is not eligible"),
+        (&[voter, (allowed, "learner"), (allowed, "witness")], "must be healthy"),
+    ] {
+        let found = explain_small_cluster(machines, 1, Reason::VotingPending);
+        assert!(found[0].1.contains(words), "{found:?}");
     }
 }
 

@@ -142,6 +142,7 @@ impl Fixture {
             leaderless: None,
             store_is_full: false,
             store_percent: 0,
+            store_bytes: 0,
             voters: None,
             pod_network: None,
         }

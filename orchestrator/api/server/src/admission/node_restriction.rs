@@ -278,8 +278,8 @@ fn check_machine(
     check_unchanged(old, new, &["metadata", "labels", join_token::LABEL], "its join token label")?;
     let proven = ["metadata", "annotations", machine::PROVEN_ADDRESSES];
     check_unchanged(old, new, &proven, "its proven addresses")?;
-    let is_voter = |machine| object::at(machine, &["status", "voter"]).as_bool() == Some(true);
-    if is_voter(new) && !is_voter(old) {
+    let has_role = |machine, role| object::at(machine, &["status", role]).as_bool() == Some(true);
+    if ["voter", "learner"].into_iter().any(|role| has_role(new, role) && !has_role(old, role)) {
         return Err(NodeWriteError::ClaimsToVote);
     }
     check_addresses_and_key(node, review.user, review.state, old, new)

@@ -47,6 +47,7 @@ struct DiagnosisInputs {
     now: Timestamp,
     store_is_full: bool,
     store_percent: u64,
+    store_bytes: u64,
     voters: Option<Vec<String>>,
     certificates: Arc<Mutex<CertificateCache>>,
     ingress_problems: OnceLock<BTreeMap<ObjectKey, (IngressProblem, String)>>,
@@ -258,7 +259,7 @@ impl Pipeline {
                 .map(|record| crate::stored::parse(record))
                 .find(|machine| machine["spec"]["identityKey"] == key);
             names.push(machine.map_or_else(
-                || format!("member-{}", member.id.0),
+                || name_deleted(view, &member.public_key),
                 |machine| object::name(&machine).to_owned(),
             ));
         }
@@ -268,13 +269,15 @@ impl Pipeline {
 
     /// Collects the inputs of a diagnosis for a user who may see everything.
     fn gather_inputs(&self, view: View) -> DiagnosisInputs {
+        let store_bytes = Self::measure_live_bytes(&view);
         DiagnosisInputs {
+            store_bytes,
             leaderless: self.leaderless(),
             conflicts: self.leaders.iter().flat_map(|leaders| leaders.list_conflicts()).collect(),
             has_cluster_access: true,
             now: self.now().wall,
             store_is_full: !self.is_within_quota(),
-            store_percent: Self::measure_live_bytes(&view)
+            store_percent: store_bytes
                 .saturating_mul(100)
                 .checked_div(self.store_quota())
                 .unwrap_or(0),
@@ -288,6 +291,12 @@ impl Pipeline {
             view,
         }
     }
+}
+
+/// Returns the name that a voter had before its Machine was deleted.
+fn name_deleted(view: &View, key: &[u8]) -> String {
+    crate::revocations::find_removed_name(view, key)
+        .unwrap_or_else(|| "a machine that has not registered".to_owned())
 }
 
 impl DiagnosisInputs {
@@ -306,6 +315,7 @@ impl DiagnosisInputs {
             leaderless: self.leaderless.as_ref().map(|period| (period.since, &*period.why)),
             store_is_full: self.store_is_full,
             store_percent: self.store_percent,
+            store_bytes: self.store_bytes,
             voters: self.voters.as_deref(),
             pod_network: self.pod_network,
         }

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use podium_limits::{MachineSize, sizing};
+use podium_limits::sizing::size_store;
 use podium_std_ext::MutexExt as _;
 use podium_store::View;
 use podium_types::kind::resources;
@@ -34,7 +34,7 @@ impl Pipeline {
         if cached.is_none() {
             *cached = default_quota(&self.store.local()).map(|bytes| (bytes, now));
         }
-        cached.map_or_else(|| size_quota(0), |(bytes, _)| bytes)
+        cached.map_or_else(|| size_store(0), |(bytes, _)| bytes)
     }
 }
 
@@ -44,14 +44,7 @@ fn default_quota(view: &View) -> Option<u64> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
     view.range(&prefix).next()?;
     let smallest = view.range(&prefix).filter_map(|node| voter_memory_bytes(&node.value)).min();
-    Some(size_quota(smallest.unwrap_or_default()))
-}
-
-/// With history and controller caches, an object uses up to seven times its stored size, so a full store takes under
-/// half of the memory.
-fn size_quota(memory_bytes: u64) -> u64 {
-    sizing::STORE_BYTES
-        .on(MachineSize { memory_bytes: memory_bytes as usize, ..MachineSize::SMALLEST }) as u64
+    Some(size_store(smallest.unwrap_or_default()))
 }
 
 fn voter_memory_bytes(stored: &[u8]) -> Option<u64> {

@@ -482,7 +482,10 @@ async fn node_sessions_require_known_key() {
     let said = frame::send(&mut refused.stream, &"word", DEADLINE).await;
     let heard = frame::receive::<String>(&mut refused.stream, 64, DEADLINE).await;
     assert!(said.is_err() || heard.is_err());
-    let named = format!("127.0.0.1 (key {}): is not a node of this cluster", one.key.fingerprint());
+    let named = format!(
+        "127.0.0.1 (key {}): has not joined this cluster, or was removed",
+        one.key.fingerprint()
+    );
     until("it is named", || two.peers.last_error().as_ref() == Some(&named)).await;
     two.echo.nodes.lock().expect("it").push(one.key.public().to_vec());
     let mut session = one.peers.open(two.key.public(), Protocol::Streams).await.expect("TLS");

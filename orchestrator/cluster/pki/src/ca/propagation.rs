@@ -19,7 +19,7 @@ const KEYS: [&str; 4] = [admin_keys::KEY, CLUSTER.key, front_proxy::PURPOSE.key,
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Unreached {
-    /// Voters that still accept earlier keys.
+    /// Voters and learners that still accept earlier keys. A quorum recovery from one would bring those back.
     voters: Vec<String>,
     /// Workers that are not Ready.
     workers: Vec<String>,
@@ -59,15 +59,12 @@ pub(super) fn list_unreached(store: &dyn StoreHandle, view: &View) -> Unreached 
             Some(revision) if is_member => Some(revision) >= read_key_revision(view),
             _ => revocations::is_node_ready(view, name),
         };
-        let is_voter = membership.members.values().any(|member| {
-            membership.is_voter(member.id) && revocations::has_identity(machine, &member.public_key)
-        });
         if is_expelled(machine) {
             if is_member {
                 unreached.expelled.push(name.to_owned());
             }
         } else if !is_current {
-            let list = if is_voter { &mut unreached.voters } else { &mut unreached.workers };
+            let list = if is_member { &mut unreached.voters } else { &mut unreached.workers };
             list.push(name.to_owned());
         }
     }

@@ -1,4 +1,4 @@
-//! Quorum recovery: forces a new single-member cluster from one survivor (the counterpart of etcd's
+//! Quorum recovery: forces a new single-member cluster from one surviving voter or learner (the counterpart of etcd's
 //! --force-new-cluster).
 //!
 //! ```text
@@ -36,8 +36,8 @@ impl<R: AsyncRuntime> Core<R> {
             Err(error) => return Err(error),
         }
         let me = self.member();
-        if !self.status().membership.is_voter(me) {
-            return Err(StoreError::Membership { reason: "this member is not a voter".into() });
+        if !self.status().membership.members.contains_key(&me) {
+            return Err(StoreError::Membership { reason: "this store is not a member".into() });
         }
         if self.is_damaged() && self.replica.view().is_empty() {
             let what =

@@ -147,7 +147,7 @@ async fn create_first_key(
 }
 
 /// Returns the peers to ask at startup whether this member missed a quorum recovery. There are none for a learner,
-/// which affects no quorum, or for a sole voter, which no recovery can exclude.
+/// which affects no quorum, or for a sole voter, which must start even if its learner is off.
 fn others(members: &Membership, me: MemberId) -> Vec<MemberId> {
     let asks = members.is_voter(me) && !members.is_alone(me);
     let others = members.members.keys().copied().filter(|id| asks && *id != me);

@@ -178,7 +178,34 @@ async fn restarted_voter_rejoins_after_all_its_peers_were_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn non_voter_cannot_recover_quorum() {
+async fn learner_replaces_the_only_voter_which_stops_on_its_return() {
+    let mut cluster = Cluster::start(1, small_log()).await;
+    let voter = cluster.leader().await;
+    let (lost, survivor) = (voter.status().member, MemberId(2));
+    cluster.open(survivor).await.unwrap();
+    change(&voter, MemberChange::AddLearner(member(survivor.0))).await;
+    let last = write(&voter, "/k/00", "old").await;
+    let learner = cluster.stores[&survivor].clone();
+    eventually("the copy", || learner.local().revision() == last).await;
+    cluster.power_off(lost).await;
+
+    let store = recover(&mut cluster, survivor).await;
+    assert_eq!(store.read().await.unwrap().get("/k/00").unwrap().value, "old");
+    write(&store, "/k/00", "new").await;
+
+    // It starts by itself, because it cannot know of the recovery.
+    cluster.network.cut(survivor);
+    cluster.open(lost).await.unwrap();
+    let returned = cluster.stores[&lost].clone();
+    eventually("the old voter to lead", || returned.status().role == Role::Leader).await;
+    cluster.network.heal();
+    eventually("it to hear of the recovery", || returned.status().role == Role::Superseded).await;
+    takes_nothing(&returned).await;
+    assert_eq!(store.read().await.unwrap().get("/k/00").unwrap().value, "new");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn non_member_cannot_recover_quorum() {
     let disk: Arc<dyn Disk> = Arc::new(MemoryDisk::new());
     let blank = TokioStore::open(config(MemberId(1)), disk, Arc::new(NoTransport)).await.unwrap();
     let refused = blank.force_new_cluster().await.unwrap_err();

@@ -26,7 +26,9 @@ impl Dial for AnyVoter {
             let keys = self.voters.keys();
             let start = self.next_index.fetch_add(1, Ordering::Relaxed) % keys.len().max(1);
             let mut last_error = DialError::NoVoters;
-            for key in keys.iter().cycle().skip(start).take(keys.len()) {
+            // A learner may have taken over from the only voter.
+            let learners = self.voters.learner_keys();
+            for key in keys.iter().cycle().skip(start).take(keys.len()).chain(&learners) {
                 match self.transport.open(key, SessionKind::Calls).await {
                     Ok(session) => return Ok(session),
                     Err(error) => last_error = error,

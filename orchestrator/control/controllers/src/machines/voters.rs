@@ -20,6 +20,8 @@
 //!   stays until it has a replacement. The exceptions are requests for fewer voters: an expulsion, a confirmed removal,
 //!   and a lower maximum.
 //! - With fewer than three voters, a demoted one hands over to a single successor.
+//! - The only voter has one learner, which can take over by a quorum recovery, unless the maximum is one.
+//! - A witness votes only among three or more voters, and transfers leadership at once.
 //! - A voter that is down for [`VoterTimeouts::max_downtime`], or [`VoterTimeouts::max_cordoned_downtime`] if cordoned,
 //!   is replaced if a candidate exists. On its return it does not displace a healthy voter.
 //! - Voters are spread over zones where possible: at promotion, and after the cluster has been healthy for
@@ -35,6 +37,7 @@ use std::time::Duration;
 use podium_types::VoterEligibility;
 
 mod candidate;
+mod participant;
 mod selection;
 #[cfg(test)]
 mod tests;
@@ -42,7 +45,8 @@ mod tests;
 pub use candidate::{VoterCandidate, corrections, list_candidates};
 
 use crate::planted_bugs::{self, Bug};
-use selection::{Participant, Selection};
+use participant::Participant;
+use selection::Selection;
 
 /// A Raft member, as seen by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,6 +140,8 @@ pub struct VoterSelector {
     eviction_delay: Duration,
     /// The maximum number of voters.
     max_voters: usize,
+    /// The size of the stored objects.
+    store_bytes: u64,
     /// Each machine's availability, by identity key.
     availability: BTreeMap<String, Availability>,
 }
@@ -151,13 +157,24 @@ impl VoterSelector {
     #[must_use]
     pub fn new(timeouts: VoterTimeouts, max_voters: Option<usize>) -> Self {
         let max_voters = max_voters.unwrap_or(MAX_VOTERS).max(1);
-        Self { timeouts, eviction_delay: Duration::ZERO, max_voters, availability: BTreeMap::new() }
+        Self {
+            timeouts,
+            eviction_delay: Duration::ZERO,
+            max_voters,
+            store_bytes: 0,
+            availability: BTreeMap::new(),
+        }
     }
 
     /// Sets the cluster's [eviction delay](crate::machines::node_health::eviction_delay), the lower bound of
     /// [`VoterTimeouts::max_downtime`].
     pub fn set_eviction_delay(&mut self, delay: Duration) {
         self.eviction_delay = delay;
+    }
+
+    /// Sets the size of the store, which a learner or witness must have the memory for.
+    pub fn set_store_bytes(&mut self, bytes: u64) {
+        self.store_bytes = bytes;
     }
 
     /// Updates availability and returns the next change. The previous change must have completed or failed.
@@ -175,6 +192,7 @@ impl VoterSelector {
         Selection {
             participants: &participants,
             max_voters: self.max_voters,
+            store_bytes: self.store_bytes,
             timeouts: VoterTimeouts { max_downtime: away, ..self.timeouts },
         }
         .plan_next_change()

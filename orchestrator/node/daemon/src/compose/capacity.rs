@@ -8,7 +8,7 @@ use podium_limits::{MachineSize, sizing};
 /// share.
 pub(super) fn apply(agent: &mut AgentConfig, config: &MachineConfig, is_voter: bool) {
     let machine = &config.machine;
-    agent.pods_max = machine.max_pods.unwrap_or(agent.pods_max);
+    agent.pods_max = if machine.witness { 0 } else { machine.max_pods.unwrap_or(agent.pods_max) };
     agent.pod_pids_max = machine.pod_pids_limit.map(u64::from);
     let reserved = &mut agent.reserved;
     if let Some(millicores) = machine.system_reserved.cpu_millicores {

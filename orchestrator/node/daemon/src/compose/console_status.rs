@@ -153,6 +153,10 @@ fn role_and_missing_voters(health_check: &HealthCheck) -> Option<(String, Vec<St
     };
     let missing =
         voters.filter(|name| **name != sources.name && !is_available(name)).cloned().collect();
-    let role = if is_worker { "worker" } else { "voter" };
+    let role = match sources.state.status().role {
+        _ if is_worker => "worker",
+        podium_store::Role::Learner => "learner",
+        _ => "voter",
+    };
     Some((role.to_owned(), missing))
 }

@@ -1,4 +1,5 @@
-//! An expelled machine stops its API server and its pods, and from then on only says that it is expelled.
+//! An expelled machine, or a worker whose Machine was deleted, stops its API server and its pods, and from then on only
+//! says so.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use podium_uplink::informer::Informer;
 
 use super::NodeContext;
 
-pub(super) const MESSAGE: &str = "this machine was expelled from its cluster; to reuse it, wipe its disk and add it as a new machine";
+pub(super) const MESSAGE: &str = "this machine was expelled from its cluster, or removed; to reuse it, wipe its disk and add it as a new machine";
 pub(super) const POD_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// An empty file.
 const MARKER: &str = "/var/lib/podium/identity/expelled";

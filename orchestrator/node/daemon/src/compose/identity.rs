@@ -46,6 +46,7 @@ impl NodeContext {
             store: Arc::clone(&voter.store),
             voter_transport: super::membership::any_voter(&self.cluster),
             restart: voter.restart.clone(),
+            directory: Path::new(STATE).join("identity"),
         })
     }
 

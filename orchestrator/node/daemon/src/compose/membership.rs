@@ -21,12 +21,12 @@ use podium_link::Cidr;
 use podium_membership::bootstrap::Listing;
 use podium_membership::join_server::{self, JoinServer};
 use podium_membership::startup::{Cluster, DiscoveryConfig};
-use podium_membership::{address_verification, join_client, recovered_volumes};
+use podium_membership::{address_verification, join_client, learner, recovered_volumes};
 use podium_node_telemetry::metrics::voter::VoterMetrics;
 use podium_pki::ca::{CertificateAuthority, PublishedKeys, front_proxy};
 use podium_pki::node_credential::CredentialRenewer;
 use podium_pki::service_account_tokens;
-use podium_store::{HistoryLimits, StoreHandle, WatchCache};
+use podium_store::{HistoryLimits, Role, StoreHandle, WatchCache};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_uplink::informer::Informer;
@@ -162,11 +162,19 @@ pub(super) async fn voter(
     let membership = Arc::clone(&cluster.membership);
     let raft_store = Arc::clone(&store);
     let other_voters = any_voter(cluster);
+    if membership.was_replaced(&store, &other_voters, &join_response).await {
+        drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
+        restart.send_replace(Some("the cluster was recovered without this machine"));
+        return std::future::pending().await;
+    }
     let restart_on_demotion = restart.clone();
     podium_tasks::spawn(async move {
         let reason = membership.await_demotion(&raft_store, &other_voters, join_response).await;
-        // This member has given up its history for that of the other voters.
-        if *membership.bootstrap.listing.borrow() == Listing::Left {
+        // This member has given up its history for that of the others. The only voter may have continued by itself.
+        let status = raft_store.status();
+        let was_replaced =
+            status.role == Role::Superseded && status.membership.is_alone(status.member);
+        if was_replaced || *membership.bootstrap.listing.borrow() == Listing::Left {
             drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
             tokio::time::sleep(podium_membership::quorum_recovery::RESTART_DELAY).await;
         }
@@ -206,7 +214,9 @@ pub(super) fn worker(
         VoterKeyCache::new(cluster.voters.clone(), joined.clone(), cluster.files.clone());
     let (members, members_rx) = watch::channel(MemberList::default());
     let former = Arc::clone(&cluster.bootstrap);
+    let trusted = cluster.voters.clone();
     let on_member_list = move |list: MemberList| {
+        learner::update_keys(&Path::new(STATE).join("identity"), &trusted, &list.learners());
         former.reported_term.fetch_max(list.at.term, Ordering::Relaxed);
         voter_keys.update(list.voters());
         members.send_replace(list);

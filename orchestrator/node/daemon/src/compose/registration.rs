@@ -29,6 +29,7 @@ impl NodeContext {
             pod_cidr: self.ranges.node_pods.to_string(),
             identity: self.cluster.identity.key.public().to_vec(),
             voter: self.is_voter(),
+            has_store: self.voter.is_some(),
             machine: self.machine_status.clone(),
             addresses: self.machine.addresses.clone(),
             overlay: OverlayEndpoint::new(&self.overlay),

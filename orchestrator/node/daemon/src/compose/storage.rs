@@ -19,7 +19,8 @@ use super::NodeContext;
 /// Creates the handle for this machine's disks without accessing them.
 pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
     let given = config.machine.disks.iter().filter(|disk| disk.volumes);
-    open_disks(given.map(|disk| disk.name.clone()).collect())
+    let disks = build_disks(given.map(|disk| disk.name.clone()).collect());
+    Arc::new(if config.machine.witness { disks.without_volumes() } else { disks })
 }
 
 pub(super) fn list_data_disks(config: &MachineConfig) -> DataDisks {
@@ -29,13 +30,17 @@ pub(super) fn list_data_disks(config: &MachineConfig) -> DataDisks {
 
 /// `given` names the disks that take new volumes.
 pub(crate) fn open_disks(given: Vec<String>) -> Arc<Disks> {
-    Arc::new(podium_node_storage::open_disks(Layout {
+    Arc::new(build_disks(given))
+}
+
+fn build_disks(given: Vec<String>) -> Disks {
+    podium_node_storage::open_disks(Layout {
         run: "/run/podium/mirrors".into(),
         state: VOLUMES_DIR.into(),
         others: Storage::FOLDER.into(),
         given,
         templates: podium_init::ext4::TEMPLATES.into(),
-    }))
+    })
 }
 
 impl NodeContext {

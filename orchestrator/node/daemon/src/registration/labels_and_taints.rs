@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use podium_init::config::{Machine, Taint};
 use podium_init::hardware;
+use podium_types::kinds::core::node::{EXCLUDED_FROM_LOAD_BALANCERS, WITNESS};
 use podium_types::object;
 use serde_json::{Value, json};
 
@@ -21,8 +22,14 @@ impl LabelsAndTaints {
     /// The labels and taints for this machine.
     pub(crate) fn of(machine: &Machine) -> Self {
         let hardware = hardware::labels().into_iter().map(|name| (name, "true".to_owned()));
-        let labels = hardware.chain(machine.labels.clone()).collect();
-        Self { labels, taints: machine.taints.clone() }
+        let mut labels: BTreeMap<_, _> = hardware.chain(machine.labels.clone()).collect();
+        let mut taints = machine.taints.clone();
+        if machine.witness {
+            labels.insert(EXCLUDED_FROM_LOAD_BALANCERS.to_owned(), "true".to_owned());
+            let effect = "NoSchedule".to_owned();
+            taints.push(Taint { key: WITNESS.to_owned(), value: "true".to_owned(), effect });
+        }
+        Self { labels, taints }
     }
 
     /// Applies the labels and taints. Returns whether the Node changed. The [`OWN`] annotation lists the labels that

@@ -351,6 +351,9 @@ pub struct MachineStatus {
     /// Whether the machine is a Raft voter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub voter: Option<bool>,
+    /// Whether the machine has a copy of the store, but no vote.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub learner: bool,
     /// The phases of the last boot, in order.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub phases: Vec<BootPhase>,

@@ -34,6 +34,8 @@ const DEFAULT_TIMEOUT_SECONDS: u32 = 900;
 const PATCH_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// By then the machine has reverted the config.
 const PATCH_TRIAL_TIMEOUT: Duration = Duration::from_mins(12);
+/// For this long, a voter that is being removed may seem to have no successor, because that is becoming a voter.
+const SUCCESSION_TIME: Duration = Duration::from_secs(15);
 
 pub(super) struct Planner<'a> {
     cache: &'a Cache,
@@ -266,6 +268,9 @@ impl<'a> Planner<'a> {
         let is_same_boot = disruption.boot == self.read_boot_id(member);
         let obstacle = match (disruption.step, disruption.action) {
             (DisruptionStep::Requested | DisruptionStep::Draining, _) => {
+                if let Some(refusal) = self.find_loss_of_successor(member, disruption, spec) {
+                    return Progress::Refused(refusal);
+                }
                 match self.drain(member, disruption, spec) {
                     Some(obstacle) => Some(format!("draining {name}: {obstacle}")),
                     // A volume may have been created during the drain.
@@ -354,6 +359,20 @@ impl<'a> Planner<'a> {
         spec: &MachineOperationSpec,
     ) -> Result<(), Refusal> {
         self.as_removal(member, spec).map_or(Ok(()), |removal| removal.check())
+    }
+
+    /// The machine that was to take a vote over may fail, or take another one. The vote would then never move.
+    fn find_loss_of_successor(
+        &self,
+        member: &Member<'_>,
+        disruption: &Disruption,
+        spec: &MachineOperationSpec,
+    ) -> Option<Refusal> {
+        if elapsed(disruption.since, self.now) < SUCCESSION_TIME {
+            return None;
+        }
+        let refusal = self.check_removal(member, spec).err()?;
+        refusal.risks.contains(&RemovalRisk::FewerVoters).then_some(refusal)
     }
 
     fn find_removal_wait(

@@ -1,6 +1,7 @@
 //! What the removal of a machine would cost, and what it still waits for.
 
 use podium_types::VoterEligibility;
+use podium_types::kinds::core::node::is_witness;
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::kinds::podium::machine_operation::RemovalRisk;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
@@ -70,8 +71,9 @@ impl Removal<'_> {
 
     fn find_impossibility(&self) -> Option<String> {
         let name = self.member.name;
-        let Some(other) = self.others().min_by_key(|other| !other.is_healthy) else {
-            return Some(format!("{name} is the only machine"));
+        let Some(other) = self.others_with_pods().min_by_key(|other| !other.is_healthy) else {
+            let apart = if self.others().next().is_some() { " that is not a witness" } else { "" };
+            return Some(format!("{name} is the only machine{apart}"));
         };
         if self.member.is_voter && self.count_other_voters() == 0 && !self.has_successor() {
             return Some(format!(
@@ -142,8 +144,18 @@ impl Removal<'_> {
         self.members.iter().filter(|other| other.name != self.member.name)
     }
 
+    /// The other machines, apart from witnesses.
+    fn others_with_pods(&self) -> impl Iterator<Item = &Member<'_>> {
+        self.others()
+            .filter(|other| !self.cache.node(other.name).is_some_and(|node| is_witness(node)))
+    }
+
+    /// The number of voters that remain without a successor. A witness votes only among three or more.
     fn count_other_voters(&self) -> usize {
-        self.others().filter(|other| other.is_voter).count()
+        match self.others().filter(|other| other.is_voter).count() {
+            0..=2 => self.others_with_pods().filter(|other| other.is_voter).count(),
+            count => count,
+        }
     }
 
     /// Whether a worker can be promoted in this machine's place.
@@ -155,7 +167,8 @@ impl Removal<'_> {
                 candidate.voting,
                 Some(VoterEligibility::Preferred | VoterEligibility::Allowed)
             );
-            is_worker && is_eligible && candidate.is_healthy && !candidate.failing
+            let has_role = !candidate.is_witness || self.count_other_voters() >= 2;
+            is_worker && is_eligible && has_role && candidate.is_healthy && !candidate.failing
         })
     }
 
@@ -176,7 +189,7 @@ impl Removal<'_> {
 
     /// The number of replicas that the other healthy machines can hold, up to the desired number.
     fn count_possible_replicas(&self, volume: &ReplicatedVolume) -> usize {
-        let holders = self.others().filter(|other| {
+        let holders = self.others_with_pods().filter(|other| {
             let has_replica = volume.spec.members().any(|replica| replica.node_name == other.name);
             other.is_healthy && (has_replica || other.cordon == Cordon::No)
         });

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
+use podium_limits::sizing::size_store;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta as Metadata;
-use podium_types::kinds::core::node::is_behind_nat;
-use podium_types::{Machine, ObjectKey, Step, VoterEligibility};
+use podium_types::kinds::core::node::{is_behind_nat, is_witness};
+use podium_types::{Machine, ObjectKey, Quantity, Step, VoterEligibility};
 use serde_json::json;
 
 use super::Members;
@@ -40,6 +41,10 @@ pub struct VoterCandidate {
     pub failing: bool,
     /// Allocatable memory, which matters because the store is held in memory.
     pub memory_bytes: i64,
+    /// The size of the store that suits the machine's memory.
+    pub store_capacity_bytes: u64,
+    /// Whether the machine only votes: it is the third voter of two machines, and does not keep leadership.
+    pub is_witness: bool,
 }
 
 /// All machines that have an identity key, sorted by name.
@@ -71,34 +76,33 @@ pub fn list_candidates(cache: &Cache) -> Vec<VoterCandidate> {
             cordoned: node.is_some_and(is_cordoned),
             failing: node.is_some_and(|node| condition::is(node, "DiskFailing", "True")),
             memory_bytes: node_info.map_or(0, memory_bytes),
+            store_capacity_bytes: size_store(node.and_then(read_total_memory).unwrap_or_default()),
+            is_witness: node.is_some_and(is_witness),
         })
     });
     machines.collect()
 }
 
-/// The steps that clear `status.voter` on dead Machines that have been replaced.
+/// The steps that correct `status.voter` where a machine may never report its role: it has died, or it has just been
+/// promoted and could die. The removal of a machine relies on that field.
 #[must_use]
 pub fn corrections(cache: &Cache, members: &Members) -> Vec<Step> {
-    let votes = |key: &str| members.all.values().any(|member| member.votes && member.key == key);
-    let replaced = cache.all::<Machine>().filter(|(key, machine)| {
-        let reports_voter =
-            machine.status.as_ref().is_some_and(|status| status.voter == Some(true));
-        let is_dead = || {
-            cache
-                .assessment(&key.name)
-                .is_some_and(|assessment| assessment.liveness == Liveness::Dead)
-        };
-        reports_voter
-            && is_dead()
-            && !votes(machine.spec.identity_key.as_deref().unwrap_or_default())
-    });
-    let clear_flag = |(key, machine): (&Arc<ObjectKey>, &Arc<Machine>)| {
+    let correct = |(key, machine): (&Arc<ObjectKey>, &Arc<Machine>)| {
+        let status = machine.status.as_ref()?;
+        let identity = machine.spec.identity_key.as_deref().unwrap_or_default();
+        let votes = members.all.values().any(|member| member.votes && member.key == identity);
+        if votes == (status.voter == Some(true)) {
+            return None;
+        }
+        let is_dead = cache.assessment(&key.name).is_some_and(|it| it.liveness == Liveness::Dead);
+        let is_promoted = votes && status.learner;
         let Metadata { uid, resource_version, .. } = &machine.metadata;
         let preconditions = json!({"uid": uid, "resourceVersion": resource_version});
-        let patch = json!({"metadata": preconditions, "status": {"voter": false}});
-        Step::Patch { key: (**key).clone(), subresource: Some("status"), patch }
+        let patch = json!({"metadata": preconditions, "status": {"voter": votes, "learner": null}});
+        let step = Step::Patch { key: (**key).clone(), subresource: Some("status"), patch };
+        (is_dead || is_promoted).then_some(step)
     };
-    replaced.map(clear_flag).collect()
+    cache.all::<Machine>().filter_map(correct).collect()
 }
 
 /// Whether a node is healthy enough to vote. Taints are ignored, since dedicated control-plane nodes have them.
@@ -113,4 +117,9 @@ fn is_cordoned(node: &Node) -> bool {
 
 fn memory_bytes(node_info: &NodeInfo) -> i64 {
     node_info.allocatable.get("memory")
+}
+
+fn read_total_memory(node: &Node) -> Option<u64> {
+    let memory = node.status.as_ref()?.capacity.as_ref()?.get("memory")?;
+    u64::try_from(Quantity::parse(&memory.0).ok()?.value()).ok()
 }

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use podium_types::VoterEligibility;
 
-use super::{Change, Member, VoterCandidate, VoterTimeouts};
+use super::participant::Participant;
+use super::{Change, VoterTimeouts};
 use crate::planted_bugs::{self, Bug};
 
 /// The minimum number of voters that tolerates a failure.
@@ -16,87 +17,6 @@ const MIN_FAULT_TOLERANT: usize = 3;
 /// A deleted machine cannot return. The delay covers a founding voter that has not registered yet, and a new leader's
 /// first contact.
 const DELETED_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// An input to voter selection: a machine, a Raft member, or both.
-#[derive(Debug, Clone)]
-pub(super) struct Participant {
-    pub(super) name: String,
-    pub(super) key: String,
-    pub(super) voting: Option<VoterEligibility>,
-    is_leaving: bool,
-    zone: String,
-    pub(super) is_healthy: bool,
-    cordoned: bool,
-    failing: bool,
-    memory_bytes: i64,
-    has_machine: bool,
-    /// The Raft member ID, for a voter or learner.
-    pub(super) member: Option<u64>,
-    pub(super) votes: bool,
-    pub(super) is_caught_up: bool,
-    pub(super) is_leader: bool,
-    /// The time since a member last started or stopped keeping up with the leader, or since a machine's health last
-    /// changed.
-    pub(super) time_in_state: Duration,
-}
-
-impl Participant {
-    pub(super) fn from_machine(machine: &VoterCandidate) -> Self {
-        Self {
-            name: machine.name.clone(),
-            key: machine.key.clone(),
-            voting: match machine.voting {
-                Some(VoterEligibility::Expelled) => Some(VoterEligibility::Expelled),
-                _ if machine.failing => Some(VoterEligibility::Denied),
-                voting => voting,
-            },
-            is_leaving: machine.is_leaving,
-            zone: machine.zone.clone(),
-            is_healthy: machine.is_healthy,
-            cordoned: machine.cordoned,
-            failing: machine.failing,
-            memory_bytes: machine.memory_bytes,
-            has_machine: true,
-            member: None,
-            votes: false,
-            is_caught_up: false,
-            is_leader: false,
-            time_in_state: Duration::ZERO,
-        }
-    }
-
-    /// Creates the participant for a Raft member whose Machine does not exist yet or was deleted.
-    pub(super) fn without_machine(member: &Member) -> Self {
-        let participant = Self::from_machine(&VoterCandidate {
-            name: format!("key {}", member.key),
-            key: member.key.clone(),
-            voting: None,
-            is_leaving: false,
-            zone: String::new(),
-            is_healthy: false,
-            cordoned: false,
-            failing: false,
-            memory_bytes: 0,
-        });
-        Self { has_machine: false, ..participant }
-    }
-
-    fn is_voter(&self) -> bool {
-        self.votes && self.member.is_some()
-    }
-
-    fn is_expelled(&self) -> bool {
-        self.voting == Some(VoterEligibility::Expelled)
-    }
-
-    fn is_asked_to_leave(&self) -> bool {
-        matches!(self.voting, Some(VoterEligibility::Denied | VoterEligibility::Reserve))
-    }
-
-    fn is_denied_or_expelled(&self) -> bool {
-        matches!(self.voting, Some(VoterEligibility::Denied | VoterEligibility::Expelled))
-    }
-}
 
 /// A machine's rank in voter selection, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -148,6 +68,7 @@ impl<'a> Rank<'a> {
 pub(super) struct Selection<'a> {
     pub(super) participants: &'a [Participant],
     pub(super) max_voters: usize,
+    pub(super) store_bytes: u64,
     pub(super) timeouts: VoterTimeouts,
 }
 
@@ -165,7 +86,8 @@ impl<'a> Selection<'a> {
         if let Some(change) = self.remove_expelled(&current) {
             return Some(change);
         }
-        if let Some(to) = failing_leader_successor(&current) {
+        if let Some(to) = failing_leader_successor(&current).or_else(|| witness_successor(&current))
+        {
             return Some(Change::TransferLeadership { to });
         }
         let best = self.choose_voters();
@@ -178,10 +100,39 @@ impl<'a> Selection<'a> {
         };
         match desired {
             Some(desired) => self.step_towards(&current, &desired),
-            None => {
-                self.find_unneeded_learner(&current).map(|member| Change::RemoveLearner { member })
-            }
+            None => self.reconcile_learners(&current),
         }
+    }
+
+    /// Gives the only voter its learner, and then removes the other learners.
+    fn reconcile_learners(&self, voters: &Voters<'_>) -> Option<Change> {
+        let kept = self.choose_learner(voters);
+        if let Some(machine) = kept.filter(|machine| machine.member.is_none()) {
+            let (name, key) = (machine.name.clone(), machine.key.clone());
+            return Some(Change::AddLearner { name, key });
+        }
+        self.find_unneeded_learner(voters, kept).map(|member| Change::RemoveLearner { member })
+    }
+
+    /// Chooses the machine that keeps a copy of the only voter's store. A learner that is down stays until another
+    /// machine can replace it, because a removed one erases its copy.
+    fn choose_learner(&self, voters: &Voters<'_>) -> Option<&'a Participant> {
+        if voters.len() != 1 || self.max_voters == 1 {
+            return None;
+        }
+        let candidates = self.participants.iter().filter(|machine| {
+            let is_eligible = machine.voting.is_some() && !machine.is_denied_or_expelled();
+            let is_available = machine.member.is_some() || machine.is_healthy;
+            is_eligible
+                && is_available
+                && !machine.is_voter()
+                && !machine.is_witness
+                && machine.can_hold(self.store_bytes)
+        });
+        candidates.min_by_key(|machine| {
+            let is_gone = machine.member.is_some() && self.has_timed_out(machine);
+            (is_gone, machine.member.is_none(), !machine.is_caught_up, &machine.name)
+        })
     }
 
     /// An expelled member receives every write, so it leaves before any replacement, if the others have a quorum.
@@ -213,7 +164,8 @@ impl<'a> Selection<'a> {
             }
             Preference::Voter
         } else {
-            if machine.voting.is_none() || !self.can_promote(machine) {
+            let is_too_small = machine.is_witness && !machine.can_hold(self.store_bytes);
+            if machine.voting.is_none() || is_too_small || !self.can_promote(machine) {
                 return None;
             }
             Preference::Eligible
@@ -258,6 +210,10 @@ impl<'a> Selection<'a> {
             .iter()
             .filter_map(|machine| Some((self.compute_preference(machine)?, machine)))
             .collect();
+        let has_others = candidates.iter().any(|(_, machine)| !machine.is_witness);
+        if has_others && candidates.len().min(self.max_voters) < MIN_FAULT_TOLERANT {
+            candidates.retain(|(_, machine)| !machine.is_witness);
+        }
         let count = self.choose_voter_count(&candidates);
         let mut chosen = Voters::new();
         let mut chosen_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
@@ -383,7 +339,7 @@ impl<'a> Selection<'a> {
             .iter()
             .filter(|member| member.is_voter() && member.is_caught_up && !member.is_leader);
         if !keeps_leader
-            && let Some(successor) = followers.min_by_key(|voter| voter.failing)
+            && let Some(successor) = followers.min_by_key(|voter| (voter.failing, voter.is_witness))
             && let Some(to) = successor.member
         {
             return Some(Change::TransferLeadership { to });
@@ -395,8 +351,13 @@ impl<'a> Selection<'a> {
         })
     }
 
-    /// The member ID of a learner to remove. A learner that is eligible to vote is kept until the cluster is stable.
-    fn find_unneeded_learner(&self, voters: &Voters<'_>) -> Option<u64> {
+    /// The member ID of a learner to remove, other than `kept`. A learner that is eligible to vote stays until the
+    /// cluster is stable.
+    fn find_unneeded_learner(
+        &self,
+        voters: &Voters<'_>,
+        kept: Option<&Participant>,
+    ) -> Option<u64> {
         let is_stable = self.is_stable(voters);
         let is_unneeded = |learner: &&Participant| {
             let may_vote = learner.voting.is_some() && !learner.is_denied_or_expelled();
@@ -404,22 +365,24 @@ impl<'a> Selection<'a> {
                 || !self.can_promote(learner)
                 || (is_stable && learner.is_caught_up && self.is_steady(learner))
         };
-        let mut learners =
+        let learners =
             self.participants.iter().filter(|machine| machine.member.is_some() && !machine.votes);
-        learners.find(is_unneeded)?.member
+        let mut others = learners.filter(|machine| kept.is_none_or(|kept| kept.key != machine.key));
+        others.find(is_unneeded)?.member
     }
 }
 
-/// Returns the next voters on the way from a demoted voter to its only successor, if there are too few machines for
+/// Returns the next voters on the way from a demoted voter or a witness to its only successor, if there are too few machines for
 /// three voters. The successor first becomes the second voter, so that it can be made the leader.
 fn hand_over<'a>(current: &Voters<'a>, best: &Voters<'a>) -> Option<Voters<'a>> {
     if best.len() >= MIN_FAULT_TOLERANT {
         return None;
     }
-    let mut successors = best.iter().copied().filter(|machine| !machine.is_asked_to_leave());
+    let should_leave = |machine: &Participant| machine.is_asked_to_leave() || machine.is_witness;
+    let mut successors = best.iter().copied().filter(|machine| !should_leave(machine));
     match current[..] {
-        [only] if only.is_asked_to_leave() => Some(vec![only, successors.next()?]),
-        [first, second] if first.is_asked_to_leave() || second.is_asked_to_leave() => {
+        [only] if should_leave(only) => Some(vec![only, successors.next()?]),
+        [first, second] if should_leave(first) || should_leave(second) => {
             Some(vec![successors.find(|machine| machine.is_voter() && machine.is_caught_up)?])
         }
         _ => None,
@@ -431,7 +394,17 @@ fn failing_leader_successor(voters: &Voters<'_>) -> Option<u64> {
     if !voters.iter().any(|voter| voter.is_leader && voter.failing) {
         return None;
     }
-    voters.iter().find(|voter| voter.is_caught_up && !voter.is_denied_or_expelled())?.member
+    let able = voters.iter().filter(|voter| voter.is_caught_up && !voter.is_denied_or_expelled());
+    able.min_by_key(|voter| voter.is_witness)?.member
+}
+
+/// The successor of a leader that is a witness. A voter that must leave, or whose disk is failing, would hand back.
+fn witness_successor(voters: &Voters<'_>) -> Option<u64> {
+    if !voters.iter().any(|voter| voter.is_leader && voter.is_witness) {
+        return None;
+    }
+    let mut others = voters.iter().filter(|voter| voter.is_caught_up && !voter.is_witness);
+    others.find(|voter| !voter.is_asked_to_leave() && !voter.is_expelled())?.member
 }
 
 /// The largest odd voter count for this many machines. Two machines both vote, since a single voter would hold the only

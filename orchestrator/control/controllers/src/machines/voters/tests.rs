@@ -6,6 +6,8 @@ use std::time::Duration;
 use podium_types::VoterEligibility;
 use proptest::prelude::*;
 
+mod small_clusters;
+
 use super::{Change, Member, Members, VoterCandidate, VoterSelector, VoterTimeouts};
 
 /// The time that a learner takes to catch up, in seconds.
@@ -76,6 +78,8 @@ impl TestCluster {
             cordoned: false,
             failing: false,
             memory_bytes: 1 << 30,
+            store_capacity_bytes: 64 << 20,
+            is_witness: false,
         };
         self.hosts.insert(name.to_owned(), TestMachine { contender, on: true, member: None });
     }
@@ -184,7 +188,8 @@ impl TestCluster {
         let count_before = self.voters().len();
         let is_demoted = |host: &TestMachine| {
             use VoterEligibility::{Denied, Reserve};
-            host.votes() && matches!(host.contender.voting, Some(Denied | Reserve))
+            let is_asked = matches!(host.contender.voting, Some(Denied | Reserve));
+            host.votes() && (is_asked || host.contender.is_witness)
         };
         let hands_over = count_before < 3 && self.hosts.values().any(is_demoted);
         let mut is_requested = hands_over || self.most.is_some_and(|most| count_before > most);
@@ -440,7 +445,7 @@ fn only_voter_hands_over_once_it_is_demoted() {
         cluster.most = most;
         cluster.set("n2", Some(VoterEligibility::Preferred));
         cluster.run(MINUTE);
-        assert_eq!(cluster.log, []);
+        assert_eq!(cluster.voters(), ["n1"]);
         cluster.set("n1", Some(voting));
         cluster.run(MINUTE);
         assert_eq!((cluster.voters(), cluster.leader.as_deref()), (vec!["n2"], Some("n2")));

@@ -378,6 +378,7 @@ impl Cluster {
             leaderless: None,
             store_is_full: false,
             store_percent: 0,
+            store_bytes: 0,
             voters: None,
             pod_network: None,
         };
