@@ -123,6 +123,14 @@ impl ClusterArgs {
         files
     }
 
+    /// Returns the user's `--endpoint` with a leading space, for a suggested command. It is empty without the option.
+    pub(crate) fn format_endpoint(&self) -> String {
+        match self.secrets.endpoint.join(",") {
+            addresses if addresses.is_empty() => addresses,
+            addresses => format!(" --endpoint {addresses}"),
+        }
+    }
+
     /// Returns the credentials directory for a cluster name.
     pub(crate) fn folder(&self, dir: &Path, name: &str) -> PathBuf {
         self.secrets.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(name))

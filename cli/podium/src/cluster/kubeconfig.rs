@@ -101,7 +101,7 @@ pub(super) fn build_portable_context(api: &Api) -> Context {
     context
 }
 
-/// Adds the voters' addresses if the client reaches a machine directly; behind a tunnel or load balancer they could
+/// Adds the addresses of the voters and learners if the client reaches a machine directly; behind a tunnel or load balancer they could
 /// belong to other hosts.
 /// An announced API address from a pool goes first, because kubectl uses only the first server.
 fn with_voters(
@@ -122,7 +122,7 @@ fn with_voters(
         urls.retain(|url| *url != announced_url);
         urls.insert(0, announced_url);
     }
-    let voters = machines.iter().filter(|machine| machine.is_voter() && !machine.is_expelled());
+    let voters = machines.iter().filter(|machine| machine.has_store() && !machine.is_expelled());
     let voter_urls = voters.filter_map(|voter| to_api_url(voter.address()));
     let added: Vec<String> = voter_urls.filter(|url| !urls.contains(url)).collect();
     urls.extend(added);

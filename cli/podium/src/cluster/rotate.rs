@@ -4,6 +4,7 @@
 //! `podium key rotate kubeconfig` performs.
 
 mod admin;
+mod config_tokens;
 mod files;
 pub(super) mod key_status;
 mod propagation;
@@ -41,7 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum KeyCommand {
     /// List the cluster's keys and their expiry.
     List(ClusterArgs),
-    /// Rotate the CA, ServiceAccount signing key, admin key or encryption keys.
+    /// Rotate the CA, ServiceAccount signing key, admin key, cluster token or encryption keys.
     #[command(subcommand)]
     Rotate(RotateCommand),
 }
@@ -59,6 +60,8 @@ pub(crate) enum RotateCommand {
     Tokens(TokenKeyArgs),
     /// Replace the admin key and revoke the old one.
     Admin(admin::Options),
+    /// Replace the tokens in the machine configs, so that earlier copies cannot join.
+    ClusterToken(ClusterArgs),
     /// Rotate the keys that encrypt cluster state at rest.
     StoreKeys(super::store_keys::Options),
     /// Update your kubeconfig to the current CA. Every user runs this after `podium key rotate ca`.
@@ -122,6 +125,7 @@ fn rotate(dir: &Path, command: &RotateCommand) -> anyhow::Result<()> {
         RotateCommand::Authority(options) => rotate_ca(dir, options),
         RotateCommand::Tokens(options) => rotate_token_key(dir, options),
         RotateCommand::Admin(options) => admin::run(dir, options),
+        RotateCommand::ClusterToken(cluster) => config_tokens::run(dir, cluster),
         RotateCommand::StoreKeys(options) => super::store_keys::run(dir, options),
         RotateCommand::Kubeconfig(cluster) => {
             let (locked, api) = CredentialFiles::lock(dir, cluster)?;

@@ -301,7 +301,12 @@ impl Api {
     /// Converts a connection error into advice for the user, with its exit code.
     fn explain_failure(&self, method: &Method, error: &anyhow::Error) -> anyhow::Error {
         if servers::is_certificate_refused(error) {
-            return ExitReason::Denied.because(format!("authentication failed: cluster {} refuses your key or certificate, which may have been revoked; ask an administrator for a new kubeconfig", self.context.name));
+            return ExitReason::Denied.because(format!(
+                "authentication failed: cluster {} refuses your key or certificate, which may have been revoked; ask an \
+                 administrator for a new kubeconfig. A machine that has missed `podium key rotate admin` needs the previous \
+                 key: copy the credentials directory, rename admin.key.old to admin.key there, and pass --credentials",
+                self.context.name
+            ));
         }
         let advice = match *method {
             Method::GET => "try again",

@@ -24,6 +24,8 @@ use crate::{duration, output, progress};
 /// Time for a machine to respond again after a rollback.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Name of the connectivity check that fails when a machine cannot reach its cluster.
+const CLUSTER_CHECK: &str = "cluster";
 
 /// Options of `podium machine apply`.
 #[derive(Debug, Args)]
@@ -33,6 +35,9 @@ pub(crate) struct Options {
     /// New machine config file.
     #[arg(long, short)]
     file: PathBuf,
+    /// The machine's address under the new config, at which the config is confirmed. With `--force`, the machine need not reach its cluster.
+    #[arg(long, value_name = "ADDRESS", requires = "direct")]
+    new_address: Option<String>,
     #[command(flatten)]
     trial: TrialArgs,
 }
@@ -70,6 +75,37 @@ enum Route<'a> {
         path: String,
     },
     Direct(&'a DirectMachine),
+}
+
+/// A machine whose address changes with its config.
+struct AddressChange<'a> {
+    before: &'a DirectMachine,
+    after: DirectMachine,
+}
+
+impl AddressChange<'_> {
+    /// Like [`try_config`], and confirms the config at the new address. With `force`, no connectivity check counts,
+    /// because the other machines may not have moved yet.
+    fn try_config(
+        &self,
+        config: &Config<'_>,
+        new: &str,
+        mut previous: ActiveConfig,
+        options: TrialArgs,
+    ) -> anyhow::Result<Vec<String>> {
+        let ConfigPlan { changes, digest } = config.submit(new, options)?;
+        if changes.is_empty() || options.dry_run {
+            return Ok(changes);
+        }
+        self.after.require_same_machine(self.before);
+        if options.force {
+            previous.failed_checks.insert(CLUSTER_CHECK.to_owned(), String::new());
+        }
+        let moved = Config { route: Route::Direct(&self.after), name: config.name };
+        let activity = format!("waiting for the machine at {}", self.after.address);
+        progress::during(&activity, || follow(&moved, &digest, &previous, &[], options))?;
+        Ok(changes)
+    }
 }
 
 /// A machine's report on the config that it runs.
@@ -209,11 +245,23 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let new = read_config(&options.file)?;
     let target = (&options.target, Some(options.file.as_path()));
     with_config(dir, target, ClusterArgs::api_with_local_machines, |config| {
-        apply(config, &new, options.trial)
+        let RepairableArgs { direct, machine } = &options.target;
+        let open = |address| direct.open(dir, &machine.cluster, address, Some(&options.file));
+        let after = options.new_address.as_deref().map(open).transpose()?.flatten();
+        let change = match (&config.route, after) {
+            (Route::Direct(before), Some(after)) => Some(AddressChange { before, after }),
+            _ => None,
+        };
+        apply(config, &new, options.trial, change)
     })
 }
 
-fn apply(config: &Config<'_>, new: &str, trial: TrialArgs) -> anyhow::Result<()> {
+fn apply(
+    config: &Config<'_>,
+    new: &str,
+    trial: TrialArgs,
+    change: Option<AddressChange<'_>>,
+) -> anyhow::Result<()> {
     let name = config.name;
     let previous = config.read()?;
     if let Route::Direct(machine) = config.route {
@@ -224,7 +272,10 @@ fn apply(config: &Config<'_>, new: &str, trial: TrialArgs) -> anyhow::Result<()>
         );
     }
     let dry_run = trial.dry_run;
-    let changes = try_config(config, new, &previous, trial)?;
+    let changes = match change {
+        Some(change) => change.try_config(config, new, previous.clone(), trial)?,
+        None => try_config(config, new, &previous, trial)?,
+    };
     let summary = match changes.join(", ") {
         changes if changes.is_empty() => format!("{name}: nothing changes"),
         changes if dry_run => format!(
@@ -345,7 +396,7 @@ fn list_new_failures(
 ) -> Vec<String> {
     let counts = |check: &str| {
         let passed_before = !before.failed_checks.contains_key(check);
-        if check == "cluster" { passed_before || !is_direct } else { passed_before && !force }
+        if check == CLUSTER_CHECK { passed_before || !is_direct } else { passed_before && !force }
     };
     let failures = active.failed_checks.iter().filter(|(check, _)| counts(check));
     failures.map(|(check, cause)| format!("{check}: {cause}")).collect()

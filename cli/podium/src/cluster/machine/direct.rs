@@ -98,6 +98,11 @@ impl DirectMachine {
         self.fingerprint.get().map_or("", String::as_str)
     }
 
+    /// Accepts only the machine that has responded to `other`.
+    pub(super) fn require_same_machine(&self, other: &Self) {
+        self.fingerprint.get_or_init(|| other.fingerprint().to_owned());
+    }
+
     /// Whether the user has identified this very machine. The token only shows that it has some config of the cluster.
     pub(super) fn is_identified(&self) -> bool {
         self.expected_fingerprint.is_some()

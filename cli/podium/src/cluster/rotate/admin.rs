@@ -77,7 +77,8 @@ pub(super) fn run(dir: &Path, Options { out, cluster }: &Options) -> anyhow::Res
         &keys.document,
         format!(
             "The admin key was rotated. The old key is revoked and its connections are closed. Running machines need no \
-             new config.\n{}",
+             new config.\n{}If the machine configs were lost with the key, they can still add machines: run `podium key \
+             rotate cluster-token`.\n",
             copies.describe()
         ),
     )

@@ -20,10 +20,9 @@ use serde_json::json;
 use super::files::CredentialFiles;
 use super::key_status::KeyStatus;
 use super::propagation::{self, Scope};
-use super::{admin, read_keys, renew, retry, send_command};
+use super::{admin, config_tokens, read_keys, renew, retry, send_command};
 use crate::cluster::backup;
 use crate::cluster::expulsion::{self, Options};
-use crate::cluster::machine::patch;
 use crate::cluster::objects::Machine;
 use crate::connect::Api;
 use crate::connect::api::escaped;
@@ -283,36 +282,15 @@ fn set_backup_key(api: &Api, state: &Progress, when: &str) -> anyhow::Result<()>
         .try_for_each(|file| retry(|| backup::set_key(api, file, true, when)).map(drop))
 }
 
-/// Rolls out the new tokens to all machine configs, and saves them in the credentials directory.
+/// Replaces the tokens of the machine configs. The saved progress then no longer needs these secrets.
 fn replace_config_tokens(
     api: &Api,
     files: &CredentialFiles,
     state: &mut Progress,
 ) -> anyhow::Result<()> {
-    progress::note("replacing cluster.token and cluster.voterToken");
-    let Progress { token, voter_token, tasks, .. } = state;
-    let directories = files.open_credentials(api, &read_keys(api)?);
-    for credentials in &directories {
-        credentials.save_next_token(token)?;
-    }
-    let text =
-        json!({"cluster": {"token": token, "$ifPresent": {"voterToken": voter_token}}}).to_string();
-    let absent = retry(|| patch::roll_out(api, &text))?;
-    if !absent.is_empty() {
-        progress::note(format!(
-            "podium: warning: these machines get the new tokens when they return: {}",
-            absent.join(", ")
-        ));
-    }
-    for credentials in &directories {
-        credentials.replace_tokens(token, voter_token)?;
-    }
-    if directories.is_empty() {
-        tasks.push("Copy cluster.token from `podium machine config NAME` into your `token` file and saved configs.".to_owned());
-    }
-    // The saved progress no longer needs these secrets.
-    token.clear();
-    voter_token.clear();
+    state.tasks.extend(config_tokens::replace(api, files, &state.token, &state.voter_token)?);
+    state.token.clear();
+    state.voter_token.clear();
     Ok(())
 }
 
