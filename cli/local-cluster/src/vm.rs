@@ -445,6 +445,11 @@ impl Vm {
         self.product_name = Some(name);
     }
 
+    /// Sets the memory for later boots, in MiB.
+    pub fn set_memory(&mut self, mebibytes: u32) {
+        self.options.memory_mebibytes = mebibytes;
+    }
+
     /// Sets the offset of the cluster's time from the host clock.
     pub(crate) fn set_time(&mut self, offset_milliseconds: i64) {
         self.time_offset_milliseconds = offset_milliseconds;

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use anyhow::ensure;
+use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, blank, native_options, podium, refused};
 
 /// Runs the CLI through one machine.
-fn run_through(rig: &Rig, machine: u16, words: &str) -> anyhow::Result<String> {
+pub(crate) fn run_through(rig: &Rig, machine: u16, words: &str) -> anyhow::Result<String> {
     let endpoint = rig.cluster.api_address(machine).to_string();
     let credentials = rig.cluster.layout().cluster().display().to_string();
     let words: Vec<&str> = words.split(' ').collect();
@@ -29,7 +30,7 @@ fn expect_machines(rig: &mut Rig, machines: &[u16], removed: u16) -> anyhow::Res
     Ok(())
 }
 
-fn deploy_database(rig: &mut Rig, class: &str) -> anyhow::Result<()> {
+pub(crate) fn deploy_database(rig: &mut Rig, class: &str) -> anyhow::Result<()> {
     rig.apply(&format!("
 apiVersion: apps/v1
 kind: StatefulSet
@@ -48,7 +49,7 @@ spec:
     run_in_database(rig, "echo kept >/data/file; sync").map(drop)
 }
 
-fn run_in_database(rig: &mut Rig, script: &str) -> anyhow::Result<String> {
+pub(crate) fn run_in_database(rig: &mut Rig, script: &str) -> anyhow::Result<String> {
     rig.until(script, |rig| rig.strict_shell("default", "db-0", script).map(Some))
 }
 
@@ -111,6 +112,25 @@ mod native {
             expect_machines(rig, &[0], 1)?;
             ensure!(run_through(rig, 0, "cluster voters")?.contains("1 of 1 voters are Ready"));
             Ok(())
+        }
+
+        #[test]
+        fn voter_is_removed_although_its_successor_fails() -> anyhow::Result<()> {
+            let options = native_options("removal-successor", 4)?;
+            let rig =
+                &mut Rig::boot(&ClusterOptions { expect: Some(3), join_only: vec![3], ..options })?;
+            rig.wait_for_voters(&[0, 1, 2])?;
+            // n4 still counts as healthy when the removal begins.
+            rig.cluster.machine(3).cut_power()?;
+            run_through(rig, 0, "machine remove n3 --yes")?;
+            rig.wait_for_voters(&[0, 1])
+        }
+
+        #[test]
+        fn worker_whose_machine_is_deleted_stops_and_says_so() -> anyhow::Result<()> {
+            let rig = &mut Rig::boot(&native_options("removal-deleted", 2)?.with_workers(1))?;
+            rig.kubectl.run(&["delete", "node/n2", "machine/n2"])?;
+            rig.wait_for_line(1, &["or removed; to reuse it, wipe its disk"]).map(drop)
         }
 
         #[test]

@@ -15,6 +15,7 @@ mod extensions;
 mod failed_upgrades;
 mod isolation;
 mod libvirt;
+mod life;
 mod node_replacement;
 mod operations;
 mod operators;

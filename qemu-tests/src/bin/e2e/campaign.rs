@@ -29,7 +29,7 @@ struct Suite {
     program: Program,
 }
 
-const CAMPAIGNS: [Suite; 39] = [
+const CAMPAIGNS: [Suite; 40] = [
     Suite {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -129,6 +129,13 @@ const CAMPAIGNS: [Suite; 39] = [
         round: 1,
         share: 1,
         program: Program::Suite,
+    },
+    Suite {
+        name: "life",
+        case: "a cluster that starts with one machine, and whose owner takes 15 random steps with the printed advice",
+        round: 5,
+        share: 1,
+        program: Program::Numbered,
     },
     Suite {
         name: "rolling-upgrade",

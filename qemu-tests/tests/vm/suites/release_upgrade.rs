@@ -7,6 +7,7 @@ mod backup;
 mod disks;
 mod module;
 mod rolling;
+mod small;
 mod volumes;
 
 use std::time::Instant;
@@ -21,6 +22,10 @@ use crate::suites::parameters;
 enum Part {
     /// Upgrade, roll back and upgrade again under load
     Rolling,
+    /// Upgrade and roll back one machine
+    OneMachine,
+    /// Upgrade and roll back a voter and a worker
+    TwoMachines,
     /// Restore a backup of the earlier release
     Backup,
     /// Boot the current image on disks of the earlier release
@@ -35,7 +40,7 @@ impl Part {
     fn is_supported_by(self, release: &Release) -> bool {
         match self {
             Self::Rolling | Self::Backup | Self::Volumes => release.has_backups(),
-            Self::Disks | Self::Module => true,
+            Self::OneMachine | Self::TwoMachines | Self::Disks | Self::Module => true,
         }
     }
 }
@@ -62,6 +67,8 @@ fn earlier_release_upgrades_to_the_working_tree() -> anyhow::Result<()> {
         let started = Instant::now();
         let result = match part {
             Part::Rolling => rolling::run(&old, &new),
+            Part::OneMachine => small::run(&old, &new, 1),
+            Part::TwoMachines => small::run(&old, &new, 2),
             Part::Backup => backup::run(&old, &new),
             Part::Disks => disks::run(&old, &new),
             Part::Volumes => volumes::run(&old, &new),
