@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::application::{self, CLAIM, Data, Writer};
 
-/// How long `podium why` may be quiet about a fault on real hardware. It covers the detection of a dead machine.
+/// How long `podium why` may be quiet about a fault, with a timing factor of 1. It covers the detection of a dead machine.
 const DETECTION_TIME: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -154,7 +154,7 @@ impl Owner {
                 Some(advice) if advice.is_empty() => {
                     let Err(fault) = self.check_cluster() else { return Ok(()) };
                     let is_overdue =
-                        quiet_since.elapsed() > self.rig.cluster.scale_timeout(DETECTION_TIME);
+                        quiet_since.elapsed() > DETECTION_TIME * self.read_timing_factor();
                     ensure!(!is_overdue, "`podium why` is quiet, but {fault:#}");
                 }
                 Some(advice) => {
@@ -166,6 +166,10 @@ impl Owner {
             std::thread::park_timeout(POLL_INTERVAL);
         }
         bail!("the advice of `podium why` has not made it quiet: {last}")
+    }
+
+    fn read_timing_factor(&self) -> u32 {
+        self.rig_config.timings.as_ref().and_then(|timings| timings.factor).unwrap_or(1)
     }
 
     /// Returns the causes and remedies of all problems, or `None` if no machine responds.
