@@ -44,6 +44,6 @@ mod native {
 
     #[test]
     fn owner_follows_only_the_printed_advice() -> anyhow::Result<()> {
-        super::live(&native_options("life", super::MACHINES)?, 0)
+        super::live(&native_options("life", super::MACHINES)?, 4)
     }
 }
