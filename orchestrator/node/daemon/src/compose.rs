@@ -55,7 +55,7 @@ use podium_membership::node_name::{NameSources, Renamed};
 use podium_membership::startup::{Cluster, OpenedMachine, Options, RestartSender};
 use podium_node_common::init_client::{self, InitEvents};
 use podium_node_health::self_check::HealthCheck;
-use podium_node_images::{ImageCollection, LocalImages, PeerSelector};
+use podium_node_images::{BuiltInImage, ImageCollection, LocalImages, PeerSelector};
 use podium_node_network::ip_families::{self, ClusterCidrs};
 use podium_node_network::overlay::{self, OverlayEndpoint};
 use podium_node_network::pod_network::{Network, SharedDataplane};
@@ -576,6 +576,8 @@ impl NodeContext {
             peers: Arc::clone(&self.cluster.peers),
             directory: self.directory.clone(),
         };
+        let built_in =
+            BuiltInImage::new(config.shim.clone(), Path::new(STATE).join("built-in-image"));
         let (drivers, start_volume_tasks) = self.build_volume_drivers();
         let env = AgentEnv {
             drivers,
@@ -587,7 +589,7 @@ impl NodeContext {
             )),
             events: Arc::new(EventWriter::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
             network: Arc::new(self.start_network_policy(network)?),
-            images: Arc::new(LocalImages::new(images, peer_selector)),
+            images: Arc::new(LocalImages::new(images, peer_selector, built_in)),
             tokens: Arc::new(PodTokens {
                 client: Arc::clone(&self.client),
                 published: self.published.clone(),

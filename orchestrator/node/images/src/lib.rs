@@ -3,6 +3,7 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod built_in;
 pub mod loaded_images;
 pub mod peer_to_peer_protocol;
 mod peer_to_peer_pull;
@@ -21,6 +22,7 @@ use podium_init::config::{self, ImageSignatures, MachineConfig};
 use podium_node_common::events;
 use podium_types::Severity;
 
+pub use built_in::BuiltInImage;
 pub use peer_to_peer_pull::PeerSelector;
 
 /// Image GC interval. A few concurrent pulls can fill a small disk in minutes.
@@ -32,11 +34,12 @@ const GC_FAILED_INTERVAL: Duration = Duration::from_secs(300);
 pub struct LocalImages {
     images: Images,
     peer_selector: Arc<PeerSelector>,
+    built_in: BuiltInImage,
 }
 
 impl LocalImages {
-    pub fn new(images: Images, peer_selector: PeerSelector) -> Self {
-        Self { images, peer_selector: Arc::new(peer_selector) }
+    pub fn new(images: Images, peer_selector: PeerSelector, built_in: BuiltInImage) -> Self {
+        Self { images, peer_selector: Arc::new(peer_selector), built_in }
     }
 }
 
@@ -47,6 +50,9 @@ impl ImageStore for LocalImages {
         credentials: &'a [String],
     ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>> {
         Box::pin(async move {
+            if BuiltInImage::is_named_by(reference) {
+                return self.built_in.get().await.map(Some);
+            }
             let reference = parse(reference)?;
             let image = self
                 .images
@@ -64,6 +70,9 @@ impl ImageStore for LocalImages {
         credentials: &'a [String],
     ) -> BoxFuture<'a, Result<PulledImage, ImageError>> {
         Box::pin(async move {
+            if BuiltInImage::is_named_by(reference) {
+                return self.built_in.get().await;
+            }
             let reference = parse(reference)?;
             let logins = credentials_for(credentials, &reference);
             let attempts =

@@ -1,0 +1,82 @@
+//! The program in the temporary pod of `podium volume cp`. Every machine has it as a [built-in image](IMAGE), so the pod
+//! needs no registry, and the CLI may run on any platform.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, BufReader, BufWriter, Write as _};
+use std::os::fd::AsFd as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use crate::{FilesError, Packer, Summary, WINDOW_BYTES, unpack};
+
+/// The repository of the image. No registry is asked for it.
+pub const IMAGE: &str = "podium.dev/volume-files";
+/// The executable's name in the image, and the first argument that makes `shim` run this program.
+pub const EXECUTABLE: &str = "shim";
+pub const FLAG: &str = "--volume-files";
+/// Where the pod mounts the volume.
+pub const VOLUME: &str = "/data";
+/// The pod ends by itself after this time without a command, in case the CLI was killed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs `wait`, `pack PATH` or `unpack PATH [UID:GID]`. The last prints the numbers of its [`Summary`].
+#[must_use]
+pub fn run(arguments: &[OsString]) -> ExitCode {
+    let words: Vec<&str> = arguments.iter().filter_map(|argument| argument.to_str()).collect();
+    let result = match words[..] {
+        ["wait"] => wait_until_idle(),
+        ["pack", path] => pack(Path::new(path)),
+        ["unpack", path, ref owner @ ..] => receive(Path::new(path), owner.first().copied()),
+        _ => return ExitCode::from(2),
+    };
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    // The exit code remains if the message cannot be written.
+    let _ = writeln!(io::stderr(), "{}", podium_std_ext::format_chain(&error));
+    ExitCode::FAILURE
+}
+
+fn pack(source: &Path) -> Result<(), FilesError> {
+    // Rust's own standard output would search the data for line ends.
+    let output = io::stdout().as_fd().try_clone_to_owned().map_err(FilesError::Send)?;
+    let packer = Packer::new(BufWriter::with_capacity(WINDOW_BYTES, fs::File::from(output)));
+    // The file system has made it.
+    let recovered = Path::new(VOLUME).join("lost+found");
+    let has_files = fs::read_dir(&recovered).is_ok_and(|mut files| files.next().is_some());
+    if has_files { packer.pack(source) } else { packer.skip(recovered).pack(source) }
+}
+
+fn receive(target: &Path, owner: Option<&str>) -> Result<(), FilesError> {
+    let owner = owner.map(str::parse).transpose().map_err(|_| FilesError::Damaged)?;
+    let input = BufReader::with_capacity(WINDOW_BYTES, io::stdin().lock());
+    let Summary { files, other_owners, omissions } = unpack(target, input, owner)?;
+    writeln!(io::stdout(), "{files} {other_owners} {omissions}").map_err(FilesError::Send)
+}
+
+/// Reads what `unpack` has printed.
+#[must_use]
+pub fn parse_summary(output: &str) -> Option<Summary> {
+    let mut numbers = output.split_whitespace().map(|word| word.parse().ok());
+    Some(Summary {
+        files: numbers.next()??,
+        other_owners: numbers.next()??,
+        omissions: numbers.next()??,
+    })
+}
+
+/// Returns once the container has had no other process for [`IDLE_TIMEOUT`].
+fn wait_until_idle() -> Result<(), FilesError> {
+    let mut busy_at = Instant::now();
+    while busy_at.elapsed() < IDLE_TIMEOUT {
+        std::thread::sleep(Duration::from_secs(1));
+        let entries =
+            fs::read_dir("/proc").map_err(|error| FilesError::Read("/proc".into(), error))?;
+        let mut processes =
+            entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
+        if processes.any(|id| id != std::process::id()) {
+            busy_at = Instant::now();
+        }
+    }
+    Ok(())
+}
