@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::kind::resources;
@@ -16,6 +17,7 @@ use crate::{GroupResource, ObjectKey, time};
 /// only.
 pub const PATH: &str = "/podium/v1/trash";
 /// The annotation of `kube-system` that says how long deleted objects are kept. Without it, the trash is off.
+/// On a claim or a StorageClass, the value `off` lets a deletion erase the volume at once.
 pub const RETENTION: &str = "podium.dev/trash-retention";
 /// The value of [`RETENTION`] in a new cluster.
 pub const DEFAULT_RETENTION: &str = "24h";
@@ -26,6 +28,11 @@ pub const EVICTION: &str = "podium.dev/trash-eviction";
 pub const VOLUME_LABEL: &str = "podium.dev/trash";
 /// The annotation that accompanies [`VOLUME_LABEL`] with the time of the deletion.
 pub const VOLUME_DELETED_AT: &str = "podium.dev/deleted-at";
+/// The annotation that accompanies [`VOLUME_LABEL`] if the claim was a [temporary clone](find_clone_source). Its value is
+/// the UID of the source. While that exists, the volume gives way to any claim, and before all others.
+pub const CLONE_OF: &str = "podium.dev/clone-of";
+/// A clone that has existed for longer is not temporary.
+const CLONE_LIFETIME: SignedDuration = SignedDuration::from_hours(12);
 /// The annotation of a restored object. Its value starts with the UID of the original.
 pub const RESTORED_FROM: &str = "podium.dev/restored-from";
 /// The annotation of a restored Service with the load balancer addresses that it had. It gets them again if they are
@@ -75,6 +82,48 @@ const RECREATED: [GroupResource; 6] = [
 #[must_use]
 pub fn parse_retention(text: &str) -> Option<Duration> {
     if text.eq_ignore_ascii_case("off") { Some(Duration::ZERO) } else { time::parse_period(text) }
+}
+
+/// Whether a claim or a StorageClass has opted out of the trash.
+#[must_use]
+pub fn has_opted_out(object: &Value) -> bool {
+    object::annotation(object, RETENTION).is_some_and(|value| value.eq_ignore_ascii_case("off"))
+}
+
+/// Returns the claim of which a controller has lately made this one, directly or through a snapshot, if that still
+/// exists. Backup tools make such clones.
+#[must_use]
+pub fn find_clone_source(
+    claim: &Value,
+    now: Timestamp,
+    read: impl Fn(&ObjectKey) -> Option<Value>,
+) -> Option<Value> {
+    let created = object::creation_timestamp(claim)?;
+    // The claims of a StatefulSet's template hold the application's own data.
+    let owner =
+        object::controller_of(claim).filter(|owner| !["StatefulSet", "Pod"].contains(&owner.kind));
+    if owner.is_none()
+        || !(SignedDuration::ZERO..=CLONE_LIFETIME).contains(&now.duration_since(created))
+    {
+        return None;
+    }
+    let read_named = |resource, name: &Value| {
+        read(&ObjectKey::new(resource, object::namespace(claim), name.as_str()?))
+    };
+    let reference = &claim["spec"]["dataSource"];
+    let name = match reference["kind"].as_str()? {
+        "PersistentVolumeClaim" => reference["name"].clone(),
+        "VolumeSnapshot" => {
+            let snapshots = GroupResource::new("snapshot.storage.k8s.io", "volumesnapshots");
+            read_named(snapshots, &reference["name"])?["spec"]["source"]["persistentVolumeClaimName"].clone()
+        }
+        _ => return None,
+    };
+    let is_original = |source: &Value| {
+        object::deletion_timestamp(source).is_none()
+            && object::creation_timestamp(source) <= Some(created)
+    };
+    read_named(resources::PERSISTENT_VOLUME_CLAIMS, &name).filter(is_original)
 }
 
 /// Whether the trash keeps an object, and whether a partial restore or an import creates it.

@@ -1,12 +1,12 @@
-//! Admission plugin that protects the settings of the trash on `kube-system`. Weakening them makes later deletions
-//! permanent.
+//! Admission plugin that protects the settings of the trash on `kube-system` and on claims. Weakening them makes later
+//! deletions permanent.
 //!
 //! An update that omits a setting keeps it, because `kubectl replace` and GitOps tools do that by accident. Only
 //! administrators, who may also purge the trash, may weaken one.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;
-use podium_types::trash::{EVICTION, RETENTION, parse_retention};
+use podium_types::trash::{EVICTION, RETENTION, has_opted_out, parse_retention};
 use podium_types::{namespace, object};
 use serde_json::Value;
 
@@ -25,12 +25,38 @@ impl MutatingPlugin for TrashSettings {
     ) -> BoxFuture<'a, Result<(), Status>> {
         let is_system = *request.resource.storage_resource() == resources::NAMESPACES
             && request.name == namespace::SYSTEM;
+        let is_claim = *request.resource.storage_resource() == resources::PERSISTENT_VOLUME_CLAIMS;
         let result = match request.old {
+            _ if is_claim && object.is_object() => protect_claim(&request, object),
             Some(old) if is_system && object.is_object() => protect(&request, old, object),
             Some(_) | None => Ok(()),
         };
         Box::pin(std::future::ready(result))
     }
+}
+
+/// Lets only administrators opt a claim out. For others the annotation is dropped, because it may be in the template of a
+/// workload, whose claims must still be created.
+fn protect_claim(request: &AdmissionRequest<'_>, claim: &mut Value) -> Result<(), Status> {
+    let old = request.old.and_then(|old| object::annotation(old, RETENTION));
+    let Some(new) = object::annotation(claim, RETENTION).filter(|new| Some(*new) != old) else {
+        return Ok(());
+    };
+    if !["on", "off"].contains(&new.to_ascii_lowercase().as_str()) {
+        let cause = format!("the annotation {RETENTION} of a claim must be on or off");
+        return Err(Status::forbidden(
+            &resources::PERSISTENT_VOLUME_CLAIMS,
+            object::name(claim),
+            &cause,
+        ));
+    }
+    if has_opted_out(claim) && (request.user.is_cluster() || !request.user.is_in_group(MASTERS)) {
+        object::set_annotation(claim, RETENTION, old);
+        request.warnings.add(format!(
+            "the annotation {RETENTION} was ignored; only {MASTERS} may set it to off"
+        ));
+    }
+    Ok(())
 }
 
 /// Keeps the trash settings that an update of `kube-system` omits, and lets only administrators weaken them.

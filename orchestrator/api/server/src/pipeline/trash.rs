@@ -90,6 +90,8 @@ struct Entry<'a> {
     members: Vec<Member<'a>>,
     /// Whether a volume's data is kept for one of its claims.
     has_volume: bool,
+    /// Whether that claim was a temporary clone.
+    is_temporary: bool,
 }
 
 impl Entry<'_> {
@@ -128,6 +130,7 @@ impl Entry<'_> {
             "deletedAt": header.as_ref().and_then(|header| Timestamp::from_second(header.time).ok()),
             "partial": header.as_ref().is_some_and(|header| header.partial),
             "replaced": header.as_ref().is_some_and(|header| header.replaced),
+            "temporary": self.is_temporary,
             "key": root.map(|member| member.storage_key),
             "objects": self.members.iter().map(|member| member.storage_key).collect::<Value>(),
         })
@@ -190,15 +193,19 @@ fn list_entries(view: &View) -> Vec<Entry<'_>> {
     for member in view.range(OBJECTS).filter_map(Member::read) {
         members.entry(member.entry).or_default().push(member);
     }
-    let with_volume: BTreeSet<String> = list_kept_volumes(view)
+    let volumes = list_kept_volumes(view);
+    let with_volume: BTreeSet<String> =
+        volumes.iter().filter_map(|volume| find_entry(view, &volume.claim_uid)).collect();
+    let clones = volumes
         .iter()
-        .filter_map(|volume| find_entry(view, &volume.claim_uid))
-        .collect();
+        .filter(|volume| object::annotation(&volume.object, trash::CLONE_OF).is_some());
+    let temporary: BTreeSet<&str> = clones.map(|volume| volume.claim_uid.as_str()).collect();
     let build_entry = |(id, members)| Entry {
         id,
         header: view.get(&format!("{ENTRIES}{id}")),
         members,
         has_volume: with_volume.contains(id),
+        is_temporary: temporary.contains(id),
     };
     let mut entries: Vec<Entry<'_>> = members.into_iter().map(build_entry).collect();
     entries.sort_by_key(|entry| entry.header.map(|header| header.create_revision));

@@ -260,3 +260,26 @@ fn ten_thousand_jobs_do_not_push_out_a_namespace() {
         assert_eq!([&names[0], &names[names.len() - 1]], ["job-9999", "shop"]);
     });
 }
+
+#[test]
+fn only_an_administrator_opts_a_claim_out() {
+    block_on(async {
+        let mut world = with_trash(None).await;
+        let [first, second] = [
+            create_claim(&world, "a", json!([])).await,
+            create_claim(&world, "b", json!([])).await,
+        ];
+        let annotate = |value: &str| json!({"metadata": {"annotations": {RETENTION: value}}});
+        assert!(error_of(world.merge(&first, "", annotate("1h")).await).2.contains("on or off"));
+        world.merge(&first, "", annotate("Off")).await.unwrap();
+        let subject = json!({"kind": "User", "name": world.admin.name});
+        let binding = json!({"metadata": {"name": "gitops"}, "subjects": [subject], "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"}});
+        world.create(resources::CLUSTER_ROLE_BINDINGS, binding).await.unwrap();
+        world.admin.groups.clear();
+        world.merge(&second, "", annotate("off")).await.unwrap();
+        for key in [first, second] {
+            world.delete(&key, &DeleteOptions::default()).await.unwrap();
+        }
+        assert_eq!(list_names(&world).await, ["b"]);
+    });
+}

@@ -399,6 +399,61 @@ fn volume_in_the_trash_is_kept_until_a_claim_needs_its_space() {
 }
 
 #[test]
+fn temporary_clone_gives_way_first_and_also_if_eviction_is_off() {
+    use podium_types::trash::{CLONE_OF, EVICTION, VOLUME_DELETED_AT, VOLUME_LABEL};
+    for (eviction, has_source, erased) in
+        [("on", true, "clone"), ("off", true, "clone"), ("on", false, "real"), ("off", false, "")]
+    {
+        let mut cluster = with_disks();
+        let source = claim(&mut cluster, "source", "missing", &json!({}));
+        let uid = object::uid(&cluster.api.get(&source).unwrap()).to_owned();
+        let six = json!({"resources": {"requests": {"storage": "6Gi"}}});
+        claim(&mut cluster, "new", "now", &six);
+        let (wanted, _) = only_allotment(&cluster);
+        for (name, annotations) in [
+            ("real", json!({VOLUME_DELETED_AT: "1"})),
+            ("clone", json!({VOLUME_DELETED_AT: "2", CLONE_OF: uid})),
+        ] {
+            let metadata =
+                json!({"name": name, "labels": {VOLUME_LABEL: name}, "annotations": annotations});
+            let allotment = json!({"apiVersion": "podium.dev/v1", "kind": "Allotment", "metadata": metadata, "spec": {"nodeName": "n2"}});
+            cluster.make_with(allotment, json!({"bytes": 6 * GIB}));
+            let key = ObjectKey::new(ALLOTMENTS, "", name);
+            cluster.patch(&key, None, json!({"metadata": {"finalizers": ["podium.dev/bytes"]}}));
+            cluster.patch(
+                &key,
+                Some("status"),
+                json!({"status": {"phase": "Ready", "bytes": 6 * GIB}}),
+            );
+        }
+        if !has_source {
+            cluster.delete(&source, Propagation::Background);
+        }
+        cluster.make_with(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "kube-system", "labels": {EVICTION: eviction}}}), json!({}));
+        cluster.patch(
+            &ObjectKey::new(MACHINES, "", "n2"),
+            Some("status"),
+            json!({"status": {"room": [{"bytes": GIB}]}}),
+        );
+        cluster.patch(
+            &wanted,
+            Some("status"),
+            json!({"status": {"phase": "Refused", "message": "no room"}}),
+        );
+        cluster.settle();
+        let is_erased = |name: &&str| {
+            cluster.api.get(&ObjectKey::new(ALLOTMENTS, "", *name)).unwrap()["spec"]["erase"]
+                == true
+        };
+        assert_eq!(
+            ["real", "clone"].into_iter().filter(is_erased).collect::<String>(),
+            erased,
+            "{eviction} {has_source}"
+        );
+    }
+}
+
+#[test]
 fn claim_avoids_the_space_of_the_trash_and_waits_if_eviction_is_off() {
     use podium_types::trash::{EVICTION, VOLUME_LABEL};
     for (spare_node, eviction, expected) in [

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use podium_store::{KEY_LIMIT_BYTES, Record, View};
 use podium_types::kind::resources;
-use podium_types::storage::is_bound_to;
+use podium_types::storage::{self, is_bound_to};
 use podium_types::{ObjectKey, canonical, object, trash};
 use serde_json::{Value, json};
 
@@ -16,6 +16,7 @@ use crate::planted_bugs::trash::{Bug, active};
 use crate::registry::definition_key;
 use crate::status::Status;
 use crate::stored::parse;
+use crate::stored_objects::lookup;
 
 const ENTRY_ID_BYTES: std::ops::RangeInclusive<usize> = 8..=36;
 
@@ -46,8 +47,10 @@ impl Capture<'_> {
         let has_data = self.is_claim() || *resource == resources::SECRETS;
         let has_volume = self.is_claim() && self.stored["spec"]["volumeName"].is_string();
         let is_recreated = object::controller_of(self.stored).is_some() && !has_data;
+        let has_opted_out = self.is_claim() && self.has_opted_out();
         let entry = match find_cause(self.view, self.target, self.stored) {
             Some(entry) => entry,
+            None if has_opted_out => return,
             // A bound PVC always gets an entry, whoever deletes it, so that its volume's data is kept.
             None if has_volume && !active(Bug::CollectedClaimIsErased) => uid.to_owned(),
             None if self.user.is_cluster() || is_recreated || is_history => return,
@@ -61,7 +64,25 @@ impl Capture<'_> {
         if entry == uid {
             write.put(format!("{ENTRIES}{entry}").into(), json!(self.build_header()).to_string());
         }
-        self.keep_volume(&entry, write);
+        if has_opted_out {
+            return;
+        }
+        // A claim that goes with its owner or its namespace is part of a real deletion.
+        let source = (self.is_claim() && entry == uid)
+            .then(|| {
+                trash::find_clone_source(self.stored, self.pipeline.now().wall, lookup(self.view))
+            })
+            .flatten();
+        self.keep_volume(&entry, source.as_ref().map(object::uid), write);
+    }
+
+    /// Whether the claim has opted out of the trash, or else its class.
+    fn has_opted_out(&self) -> bool {
+        if object::annotation(self.stored, trash::RETENTION).is_some() {
+            return trash::has_opted_out(self.stored);
+        }
+        let class = ObjectKey::new(resources::STORAGE_CLASSES, "", storage::class_of(self.stored));
+        lookup(self.view)(&class).is_some_and(|class| trash::has_opted_out(&class))
     }
 
     /// Copies an object that a restore deletes into the trash entry with the ID `entry`. Fails if the object, or the
@@ -84,7 +105,7 @@ impl Capture<'_> {
         if !trash::is_retained(&volume) && trash::find_erased_storage(&volume).is_none() {
             return Err(self.refuse("the trash cannot keep the data of its volume"));
         }
-        self.keep_volume(entry, write);
+        self.keep_volume(entry, None, write);
         Ok(())
     }
 
@@ -179,7 +200,12 @@ impl Capture<'_> {
 
     /// Copies a claim's PersistentVolume, and labels its storage so that the reclaim policy does not erase it. The
     /// storage is the Allotment or ReplicatedVolume behind it. `None` only means that there was nothing more to keep.
-    fn keep_volume(&self, entry: &str, write: &mut PendingWrite) -> Option<()> {
+    fn keep_volume(
+        &self,
+        entry: &str,
+        source_uid: Option<&str>,
+        write: &mut PendingWrite,
+    ) -> Option<()> {
         let (record, volume) = self.find_volume()?;
         write.guard_unchanged(record);
         write.put(
@@ -195,6 +221,7 @@ impl Capture<'_> {
             trash::VOLUME_DELETED_AT,
             Some(&self.pipeline.now().micro_time()),
         );
+        object::set_annotation(&mut storage, trash::CLONE_OF, source_uid);
         write.guard_unchanged(record);
         write.put(record.key.clone(), canonical::encode(&storage));
         Some(())

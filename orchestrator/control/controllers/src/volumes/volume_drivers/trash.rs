@@ -1,10 +1,11 @@
 //! Volumes in the trash. Their space counts as free, and the oldest one on a node is erased when another volume fails
-//! for lack of it. Placement prefers nodes on which that is not needed, and [`EVICTION`] turns it off.
+//! for lack of it. Placement prefers nodes on which that is not needed, and [`EVICTION`] turns it off. The volume
+//! of a temporary clone goes first, and gives way in any case.
 //!
 //! The API server labels a volume when its claim is deleted, and deletes the volume when the claim leaves the trash.
 
 use podium_types::kinds::podium::allotment::Allotment;
-use podium_types::trash::{EVICTION, VOLUME_DELETED_AT, VOLUME_LABEL};
+use podium_types::trash::{CLONE_OF, EVICTION, VOLUME_DELETED_AT, VOLUME_LABEL};
 use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step, namespace};
 use serde_json::json;
 
@@ -25,6 +26,8 @@ struct TrashedVolume<'a> {
     object: &'a Object,
     volume: BackingVolume<'a>,
     bytes: u64,
+    /// Whether it is a temporary clone whose source still exists.
+    is_temporary: bool,
 }
 
 impl Controller for TrashReclaimer {
@@ -58,24 +61,26 @@ impl Controller for TrashReclaimer {
             cache.all::<Allotment>().map(|(_, allotment)| BackingVolume::Single(allotment));
         let volumes = allotments
             .chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
-        let mut waiting = volumes.flat_map(|volume| list_waiting_files(cache, volume));
-        let Some(file) = waiting.find(|file| file.node == node) else { return plan };
+        let mut waiting = volumes
+            .flat_map(|volume| list_waiting_files(cache, volume).map(move |file| (volume, file)));
+        let Some((waiter, file)) = waiting.find(|(_, file)| file.node == node) else { return plan };
         // One at a time: the node reports its free space before it reports the erasure.
-        let oldest = list_on_node(cache, node, file.disk).min_by_key(|trashed| {
+        let oldest = list_evictable(cache, waiter, &file).min_by_key(|trashed| {
             let annotations = trashed.volume.metadata().annotations.as_ref();
             let deleted_at = annotations.and_then(|annotations| annotations.get(VOLUME_DELETED_AT));
-            (!trashed.object.terminating(), deleted_at)
+            (!trashed.object.terminating(), !trashed.is_temporary, deleted_at)
         });
-        if let Some(TrashedVolume { object, volume, .. }) = oldest
+        if let Some(TrashedVolume { object, volume, is_temporary, .. }) = oldest
             && !object.terminating()
         {
             let message = format!(
                 "Erasing the data of the deleted claim {}, because {node} needs the space",
                 volume.claim()
             );
+            let severity = if is_temporary { Severity::Normal } else { Severity::Warning };
             plan.push_with_event(
                 object.delete(Propagation::Background),
-                object.build_event(self.name(), Severity::Warning, "TrashEvicted", message),
+                object.build_event(self.name(), severity, "TrashEvicted", message),
             );
         }
         plan
@@ -98,7 +103,7 @@ pub(super) fn release(cache: &Cache, object: &Object, storage: BackingVolume<'_>
         deleter::is_erased_on_release(volume) && !has_new_claim
     };
     let volume = volumes_of(cache, &object.key.name).find(|volume| !is_unchanged(volume))?;
-    let mut patch = json!({"metadata": {"labels": {VOLUME_LABEL: null}, "annotations": {VOLUME_DELETED_AT: null}}});
+    let mut patch = json!({"metadata": {"labels": {VOLUME_LABEL: null}, "annotations": {VOLUME_DELETED_AT: null, CLONE_OF: null}}});
     if let Some((claim, _)) = &volume.claim_ref {
         patch["spec"] = json!({"claim": format!("{}/{}", claim.namespace, claim.name)});
     }
@@ -123,16 +128,20 @@ pub(super) fn find_changed_nodes<'a>(cache: &'a Cache, change: &'a Change) -> Ve
 
 /// Returns the bytes that emptying the trash would free on a node's disk, or on all of its disks if `disk` is empty.
 pub(super) fn measure(cache: &Cache, node: &str, disk: &str) -> u64 {
-    list_on_node(cache, node, disk).map(|trashed| trashed.bytes).fold(0, u64::saturating_add)
+    add_bytes(list_on_node(cache, node, disk))
 }
 
-/// Returns the part of a class's published capacity on a node that is in the trash.
+/// Returns the part of a class's published capacity on a node that is in the trash, other than temporary clones.
 pub(crate) fn measure_trash(cache: &Cache, node: &str, class: &Class) -> podium_types::Quantity {
-    super::quantity(if capacity::uses_local_disks(class) {
-        measure(cache, node, capacity::disk_of(class))
-    } else {
-        0
-    })
+    if !capacity::uses_local_disks(class) {
+        return super::quantity(0);
+    }
+    let trashed = list_on_node(cache, node, capacity::disk_of(class));
+    super::quantity(add_bytes(trashed.filter(|trashed| !trashed.is_temporary)))
+}
+
+fn add_bytes<'a>(volumes: impl Iterator<Item = TrashedVolume<'a>>) -> u64 {
+    volumes.map(|trashed| trashed.bytes).fold(0, u64::saturating_add)
 }
 
 fn forbids_eviction(object: &Object) -> bool {
@@ -146,12 +155,7 @@ pub(super) fn list_waiting_files<'a>(
     volume: BackingVolume<'a>,
 ) -> impl Iterator<Item = VolumeFile<'a>> {
     let is_wanted = find_claim_uid(volume).is_none() && !volume.is_to_be_erased();
-    // A rebuilt replica waits instead, as does a volume that an import fills.
-    let is_awaited =
-        cache.by_uid(volume.requester_uid()).is_some_and(|claim| !forbids_eviction(claim));
-    let may_evict =
-        move |file: &VolumeFile<'_>| is_wanted && file.has_error && (is_awaited || file.bytes > 0);
-    volume.files().into_iter().filter(may_evict).filter(move |file| {
+    volume.files().into_iter().filter(move |file| is_wanted && file.has_error).filter(move |file| {
         let (mut size, _) = volume.bytes();
         if volume.needs_source()
             && let Some((_, source)) = BackingVolume::named(cache, volume.source())
@@ -164,9 +168,24 @@ pub(super) fn list_waiting_files<'a>(
             .named::<Machine>("", file.node)
             .and_then(|machine| capacity::free_bytes(machine, file.disk).max());
         free.is_some_and(|free| {
-            free < needed && needed <= free.saturating_add(measure(cache, file.node, file.disk))
+            free < needed
+                && needed <= free.saturating_add(add_bytes(list_evictable(cache, volume, file)))
         })
     })
+}
+
+/// Lists the volumes in the trash that may be erased for one file of a volume.
+fn list_evictable<'a>(
+    cache: &'a Cache,
+    volume: BackingVolume<'a>,
+    file: &VolumeFile<'a>,
+) -> impl Iterator<Item = TrashedVolume<'a>> + use<'a> {
+    // A rebuilt replica erases no real deletion, nor does a volume that an import fills.
+    let is_awaited =
+        cache.by_uid(volume.requester_uid()).is_some_and(|claim| !forbids_eviction(claim));
+    let may_erase_any = is_awaited || file.bytes > 0;
+    list_on_node(cache, file.node, file.disk)
+        .filter(move |trashed| may_erase_any || trashed.is_temporary)
 }
 
 /// Lists the volumes in the trash that may be erased on a node, with their space. One that names no disk may be on any.
@@ -181,7 +200,11 @@ fn list_on_node<'a>(
     let volumes =
         allotments.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
     volumes.filter(|volume| find_claim_uid(*volume).is_some()).filter_map(move |volume| {
-        if cache.object(&ObjectKey::of_namespace(namespace::SYSTEM)).is_some_and(forbids_eviction) {
+        let source_uid = volume.metadata().annotations.as_ref().and_then(|it| it.get(CLONE_OF));
+        let source = source_uid.and_then(|uid| cache.by_uid(uid));
+        let is_temporary = source.is_some_and(|source| !source.terminating());
+        let system = cache.object(&ObjectKey::of_namespace(namespace::SYSTEM));
+        if !is_temporary && system.is_some_and(forbids_eviction) {
             return None;
         }
         let name = volume.metadata().name.as_deref()?;
@@ -192,6 +215,6 @@ fn list_on_node<'a>(
             return None;
         }
         let (object, _) = BackingVolume::named(cache, name)?;
-        Some(TrashedVolume { object, volume, bytes: file.bytes })
+        Some(TrashedVolume { object, volume, bytes: file.bytes, is_temporary })
     })
 }
