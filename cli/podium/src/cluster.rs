@@ -13,6 +13,7 @@ pub(crate) mod bootstrap;
 mod dashboard;
 pub(crate) mod expulsion;
 pub(crate) mod generate;
+mod helper_pod;
 pub(crate) mod import;
 mod kubeconfig;
 pub(crate) mod load_image;

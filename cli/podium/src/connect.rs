@@ -162,6 +162,11 @@ impl SecretsDir {
         Self { name: Some(rig.name().to_owned()), endpoint: Vec::new(), credentials: None }
     }
 
+    pub(crate) fn for_folder(folder: &Path, addresses: impl Iterator<Item = SocketAddr>) -> Self {
+        let endpoint = addresses.map(|address| address.to_string()).collect();
+        Self { name: None, endpoint, credentials: Some(folder.to_owned()) }
+    }
+
     pub(crate) fn name(&self) -> &str {
         self.name.as_deref().unwrap_or(rig::DEFAULT)
     }

@@ -3,16 +3,22 @@
 //! The BackupPlan schedules automatic backups. [`restore`] restores one.
 
 mod contents;
+mod copy;
 mod credentials;
 pub(super) mod delivery;
 mod inspect;
 mod jobs;
+mod kit;
 mod latest;
+mod lost;
+mod machines;
 mod partial;
+mod placement;
 pub(crate) mod restore;
 pub(crate) mod resume;
 mod source;
 mod take_over;
+mod whole;
 
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
@@ -39,6 +45,8 @@ const WORKER_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) enum Command {
     /// Set the backup encryption key, creating the key file if needed.
     Key(SetKeyArgs),
+    /// Write all that a restore onto blank machines needs into a new, private directory.
+    Kit(kit::Options),
     /// Save a backup to a file.
     Save(SaveArgs),
     /// Run the BackupPlan now and wait for it.
@@ -49,6 +57,10 @@ pub(crate) enum Command {
     Prune(ClusterArgs),
     /// Destructive: delete the backup that `--backup` names from a bucket. Its space is freed after the next backup.
     Delete(inspect::DeleteArgs),
+    /// Keep a backup in a bucket from expiring.
+    Pin(Source),
+    /// Let a pinned backup expire again.
+    Unpin(Source),
     /// List the backups in a bucket or file.
     List(Source),
     /// Read an entire backup and verify it.
@@ -57,6 +69,8 @@ pub(crate) enum Command {
     Contents(contents::ListArgs),
     /// Write a backup's manifests, machine configs and volume images to files. Needs no cluster.
     Extract(contents::ExtractArgs),
+    /// Copy a file or directory out of a volume in a backup. Needs no cluster.
+    Cp(copy::Options),
     /// Restore a backup into a new, empty cluster, or some of its objects into a running one.
     Restore(Box<restore::Options>),
     /// Old spelling of `podium cluster resume`.
@@ -112,6 +126,7 @@ struct BackupSupport {
     restore_hold: bool,
     partial_restore: bool,
     resumable_restore: bool,
+    checked_restore: bool,
     /// The store keys of the credentials that a restore does not replace.
     kept_keys: Option<Vec<String>>,
 }
@@ -129,15 +144,19 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
         Command::Now(arguments) => jobs::run_now(&arguments.cluster.api(dir)?, arguments),
         Command::Cancel(cluster) => jobs::cancel(&cluster.api(dir)?),
         Command::Prune(cluster) => jobs::prune(&cluster.api(dir)?),
-        Command::Delete(arguments) => inspect::delete(arguments),
-        Command::List(source) => inspect::list(source),
+        Command::Kit(options) => kit::run(dir, options),
+        Command::Delete(arguments) => inspect::delete(dir, arguments),
+        Command::Pin(source) => inspect::set_pin(dir, source, true),
+        Command::Unpin(source) => inspect::set_pin(dir, source, false),
+        Command::List(source) => inspect::list(dir, source),
         Command::Check(source) => {
-            let (key, storage) = source.open()?;
-            inspect::check(Reader { key: &key, storage: &*storage }, source.backup.as_deref())?
+            let storage = source.open(dir)?;
+            inspect::check(storage.reader(), source.backup.as_deref(), storage.bucket.as_deref())?
                 .print()
         }
-        Command::Contents(arguments) => contents::list(arguments),
-        Command::Extract(arguments) => contents::extract(arguments),
+        Command::Contents(arguments) => contents::list(dir, arguments),
+        Command::Extract(arguments) => contents::extract(dir, arguments),
+        Command::Cp(options) => copy::run(dir, options),
         Command::Restore(options) => restore::run(dir, options),
         Command::Resume(options) => resume::run(dir, options),
         Command::Fetch(options) => fetch(options),
@@ -250,7 +269,7 @@ fn write_verified(
     write(temporary.as_file_mut())?;
     temporary.as_file().sync_all()?;
     let checked =
-        inspect::check(Reader { key, storage: &Archive::open(temporary.reopen()?)? }, None)?;
+        inspect::check(Reader { key, storage: &Archive::open(temporary.reopen()?)? }, None, None)?;
     let mut file = file.to_owned();
     if !checked.is_complete() && file.try_exists()? {
         progress::note(format!(

@@ -5,11 +5,9 @@ mod checks;
 mod classes;
 mod controller;
 mod earlier;
-mod exec;
 #[cfg(target_os = "linux")]
 pub(crate) mod files;
 mod findings;
-mod helper;
 mod network_policy;
 mod protection;
 mod route_inputs;

@@ -33,7 +33,7 @@ pub(super) struct SelectionArgs {
     pub(super) empty_volumes: bool,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub(super) struct RunArgs {
     /// Move objects in the way to the trash, and restart the pods that use them.
     #[arg(long)]

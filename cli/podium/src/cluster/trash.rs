@@ -140,6 +140,7 @@ fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
         json!({
             "id": entry.id, "namespace": entry.root.namespace, "object": format_key(&entry.root),
             "deletedBy": entry.user, "deletedAt": entry.time, "objects": entry.keys.len(), "partial": entry.is_partial, "replaced": entry.is_replaced,
+            "temporary": entry.is_temporary,
         })
     };
     let text = match entries[..] {
@@ -155,7 +156,7 @@ fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
 
 fn format_entries(entries: &[Entry]) -> String {
     let rows = entries.iter().map(|entry| {
-        let Entry { id, root, keys, user, time, is_partial, is_replaced } = entry;
+        let Entry { id, root, keys, user, time, is_partial, is_replaced, is_temporary } = entry;
         [
             format!("{id:.8}"),
             root.namespace.clone(),
@@ -163,10 +164,11 @@ fn format_entries(entries: &[Entry]) -> String {
             user.clone(),
             time.to_string(),
             format!(
-                "{}{}{}",
+                "{}{}{}{}",
                 keys.len(),
                 if *is_partial { "(partial)" } else { "" },
-                if *is_replaced { "(replaced)" } else { "" }
+                if *is_replaced { "(replaced)" } else { "" },
+                if *is_temporary { "(temporary)" } else { "" }
             ),
             entry.list_claims().count().to_string(),
         ]

@@ -26,6 +26,7 @@ use crate::output;
 
 mod accept_loss;
 pub(super) mod adopt;
+pub(super) mod copy;
 mod discard_replica;
 pub(super) mod new_storage;
 mod persistent;
@@ -60,6 +61,8 @@ struct ListOptions {
 enum Command {
     /// List persistent volumes, their replicas, and the impact of losing each machine.
     List(ListOptions),
+    /// Copy files into or out of a claim, also while no pod runs.
+    Cp(copy::Options),
     /// Move volumes to another machine, disk or class. Their pods stop during the copy.
     Move(relocate::Options),
     /// Check and repair a volume's file system when it is next mounted.
@@ -77,6 +80,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         None => list(dir, &options.list),
         Some(Command::List(options)) => list(dir, options),
         Some(Command::Adopt(options)) => adopt::run(dir, options),
+        Some(Command::Cp(options)) => copy::run(dir, options),
         Some(Command::Move(options)) => relocate::run(dir, options),
         Some(Command::Repair(options)) => repair::run(dir, options),
         Some(Command::DiscardReplica(options)) => discard_replica::run(dir, options),
@@ -230,7 +234,8 @@ impl State {
                 message: &replica_status.message,
             }
         };
-        let primary = if status.serving { volume.writer() } else { None };
+        let primary =
+            if status.serving && volume.suspension().is_none() { volume.writer() } else { None };
         Volume {
             name: metadata.name.as_deref().unwrap_or_default(),
             claim: &spec.claim,

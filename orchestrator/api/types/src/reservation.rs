@@ -88,6 +88,15 @@ pub fn is_gated(pod: &Value) -> bool {
     list_at(pod, &["spec", "schedulingGates"]).iter().any(|gate| gate["name"] == NAME)
 }
 
+/// Keeps a pod from being scheduled.
+pub fn gate(pod: &mut Value) {
+    if !is_gated(pod) {
+        let mut gates = list_at(pod, &["spec", "schedulingGates"]).to_vec();
+        gates.push(json!({"name": NAME}));
+        pod["spec"]["schedulingGates"] = gates.into();
+    }
+}
+
 /// Returns the merge patch that removes a pod's gate, if it no longer uses a reserved name.
 #[must_use]
 pub fn ungate(pod: &Value, reservations: &Reservations) -> Option<Value> {

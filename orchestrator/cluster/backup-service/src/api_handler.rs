@@ -67,6 +67,7 @@ impl BackupHandler {
                 return Ok(json!(backups.probe(about, decode_body(body).await?).await?));
             }
             ("PUT", wire::KEY) => self.set_key(Key::parse(&read_body(body).await?)?, about).await?,
+            ("POST", wire::CHECK) => backups.check_restore(&decode_body(body).await?).await?,
             ("POST", wire::VOLUME) => backups.deliver(serde_json::from_str(about)?, body).await?,
             ("POST", wire::PARTIAL_VOLUME) => {
                 backups.forward(serde_json::from_str(about)?, body).await?;
@@ -156,7 +157,7 @@ fn describe_key(view: &View) -> Value {
     let kept: Vec<String> =
         super::credentials::list_kept(view).into_iter().map(|(key, _)| key).collect();
     json!({
-        "fingerprint": fingerprint, "restoreHold": true, "partialRestore": true,
+        "fingerprint": fingerprint, "restoreHold": true, "partialRestore": true, "checkedRestore": true,
         "keptKeys": kept, "resumableRestore": restore::can_resume(view),
     })
 }

@@ -57,7 +57,9 @@ impl Backups {
         mut pods: Vec<Value>,
     ) -> anyhow::Result<Captured> {
         pods.retain(|pod| {
-            pod["status"]["phase"] == "Running" && group.iter().any(|source| uses(pod, source))
+            pod["status"]["phase"] == "Running"
+                && !is_between_restarts(pod)
+                && group.iter().any(|source| uses(pod, source))
         });
         pods.retain(|pod| {
             [BEFORE, AFTER].iter().any(|hook| object::annotation(pod, hook).is_some())
@@ -201,6 +203,19 @@ impl HookRunner {
     }
 }
 
+fn choose_container(pod: &Value) -> Option<&str> {
+    object::annotation(pod, CONTAINER).or(pod["spec"]["containers"][0]["name"].as_str())
+}
+
+/// Whether the hooks' container has crashed. It then writes nothing, and no command can run in it.
+fn is_between_restarts(pod: &Value) -> bool {
+    let lists = ["containerStatuses", "initContainerStatuses"].into_iter();
+    let mut statuses = lists.flat_map(|list| object::list_at(pod, &["status", list]));
+    statuses.any(|status| {
+        status["name"].as_str() == choose_container(pod) && status["state"]["running"].is_null()
+    })
+}
+
 fn format_key(pod: &Value) -> String {
     format!("{PENDING}{}", object::key_of(resources::PODS, pod).storage_key())
 }
@@ -220,8 +235,7 @@ fn parse_command(text: &str) -> Result<Vec<String>, HookError> {
 /// stderr.
 async fn run(streams: &dyn PodStreams, pod: &Value, command: &str) -> Result<(), HookError> {
     let command = parse_command(command)?;
-    let container =
-        object::annotation(pod, CONTAINER).or(pod["spec"]["containers"][0]["name"].as_str());
+    let container = choose_container(pod);
     let mut containers = ["containers", "initContainers"]
         .into_iter()
         .flat_map(|list| object::list_at(pod, &["spec", list]));

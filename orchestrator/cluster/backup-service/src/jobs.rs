@@ -110,11 +110,19 @@ impl JobRun<'_> {
         let report = reader.verify(&root, verified.unwrap_or_default()).await?;
         if !report.damage.is_empty() {
             let mut problems = report.describe_damage();
-            if let Err(error) = report.mark_damaged_packs(&repository).await {
+            if let Err(error) = report.mark_damaged_packs(&*repository.store).await {
                 problems.push(format!(
                     "cannot mark the damage for the next backup: {}",
                     error.describe()
                 ));
+            }
+            let mut older = reader.list_affected(&report).await.unwrap_or_else(|error| {
+                problems.push(format!("cannot check the older backups: {}", error.describe()));
+                Vec::new()
+            });
+            older.retain(|other| *other != name);
+            if !older.is_empty() {
+                problems.push(format!("these backups are damaged too: {}", older.join(", ")));
             }
             return Ok(JobOutcome::Damaged(format!("{name}: {}", problems.join("; "))));
         }
@@ -139,7 +147,7 @@ impl JobRun<'_> {
     }
 
     /// Deletes the expired backups and their unused data from the bucket, and summarizes the result.
-    async fn prune(&self) -> anyhow::Result<JobOutcome> {
+    async fn prune(&mut self) -> anyhow::Result<JobOutcome> {
         let repository = self.open_repository()?;
         let (known_revision, trigger) = self.read_latest(&repository).await?;
         let scope = schedule::choose_expiry(&self.plan, trigger);
@@ -159,8 +167,15 @@ impl JobRun<'_> {
             is_full: schedule::is_bucket_full(&self.plan),
             confirm: &|| self.confirm(Job::Prune).boxed(),
         };
-        let PruneReport { retained, foreign, last_copies, deleted, freed_bytes } =
-            pruner.run().await?;
+        let PruneReport {
+            retained,
+            foreign,
+            last_copies,
+            protected,
+            damaged,
+            deleted,
+            freed_bytes,
+        } = pruner.run().await?;
         let mut message = format!(
             "deleted {deleted} backups and freed {} KiB; {retained} backups remain",
             freed_bytes >> 10
@@ -181,6 +196,16 @@ impl JobRun<'_> {
                 last_copies.join(", ")
             );
         }
+        if !protected.is_empty() {
+            message = format!(
+                "{message}; these have expired, but are pinned or being restored: {}",
+                protected.join(", ")
+            );
+        }
+        if !damaged.is_empty() {
+            message = format!("{message}; these are damaged: {}", damaged.join(", "));
+        }
+        self.plan.status.damaged = damaged;
         Ok(if freed_bytes > 0 { JobOutcome::Freed(message) } else { JobOutcome::Done(message) })
     }
 

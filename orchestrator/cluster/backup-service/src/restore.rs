@@ -26,6 +26,7 @@ use podium_store::{
     Guard, OPERATION_LIMIT, Operation, Outcome, Revision, StoreHandle, Transaction, TransactionId,
     View,
 };
+use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::RESTORE_KEY;
 use podium_types::version_gate::Version;
@@ -106,12 +107,7 @@ impl Backups {
                 self.write(Guard::Absent(RESTORE_KEY.into()), vec![marker]).await?;
                 continue;
             };
-            let other = &progress.backup;
-            ensure!(
-                *other == request.backup,
-                "the cluster is in use: it is already the restore target of backup {other}. Reset its machines or \
-                 use blank ones"
-            );
+            check_same_backup(&progress, &request)?;
             if progress.phase != Phase::Clearing {
                 return Ok(progress);
             }
@@ -128,6 +124,15 @@ impl Backups {
                     .push(put_marker(&RestoreProgress { phase: Phase::Filling, ..progress })?);
             }
             self.write(guard, operations).await?;
+        }
+    }
+
+    /// Fails if [`Self::begin`] would.
+    pub(super) async fn check_restore(&self, request: &RestoreRequest) -> anyhow::Result<()> {
+        let view = self.store.read().await?;
+        match read_marker(&view) {
+            Some(marker) => check_same_backup(&marker.progress, request),
+            None => self.check_target(&view, request),
         }
     }
 
@@ -264,6 +269,15 @@ impl Backups {
     }
 }
 
+fn check_same_backup(progress: &RestoreProgress, request: &RestoreRequest) -> anyhow::Result<()> {
+    let other = &progress.backup;
+    ensure!(
+        *other == request.backup,
+        "the cluster is in use: it is already the restore target of backup {other}. Reset its machines or use blank ones"
+    );
+    Ok(())
+}
+
 /// Returns the marker if a restore of this backup is in the phase Filling.
 fn require_filling(view: &View, backup: &str) -> anyhow::Result<Marker> {
     match read_marker(view) {
@@ -281,7 +295,12 @@ fn put_marker(progress: &RestoreProgress) -> anyhow::Result<Operation> {
 }
 
 fn build_puts(records: Records, scope: KeyScope) -> anyhow::Result<Vec<Operation>> {
-    if let Some((key, _)) = records.iter().find(|(key, _)| belongs(key) != scope) {
+    // The CLI chooses the patches that are added to the target's own.
+    let patches = ObjectKey::prefix(&resources::MACHINE_CONFIG_PATCHES, None);
+    let is_allowed = |key: &str| {
+        belongs(key) == scope || (scope == KeyScope::Objects && key.starts_with(&patches))
+    };
+    if let Some((key, _)) = records.iter().find(|(key, _)| !is_allowed(key)) {
         bail!(
             "cannot restore {key}: it is not in the category {scope:?}; use the `podium` version that the machines run"
         );

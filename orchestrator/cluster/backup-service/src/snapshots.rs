@@ -10,11 +10,12 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use podium_api::host_traits::{IdSource as _, SystemIds};
 use podium_backup::format::{Volume, VolumeKind};
-use podium_backup::wire::{ANNOTATION, LABEL};
+use podium_backup::wire::LABEL;
 use podium_store::{StoreHandle as _, View};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
+use podium_types::kinds::podium::backup_plan::BACKUP_ANNOTATION;
 use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, SOURCE_PREFIX};
 use podium_types::object::creation_timestamp;
 use podium_types::trash::{VOLUME_LABEL, find_storage};
@@ -145,7 +146,7 @@ fn opts_out(view: &View, claim: &str, volume: &Volume) -> bool {
         let snapshot = read(ObjectKey::new(resources::ALLOTMENTS, "", volume.handle.as_str()));
         creation_timestamp(&claim) > creation_timestamp(&snapshot)
     };
-    claim["metadata"]["annotations"][ANNOTATION] == "false"
+    claim["metadata"]["annotations"][BACKUP_ANNOTATION] == "false"
         && !(volume.sort == VolumeKind::Snapshot && is_younger())
 }
 

@@ -19,7 +19,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use md5::{Digest as _, Md5};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
-use reqwest::{RequestBuilder, StatusCode, Url};
+use reqwest::{RequestBuilder, Url};
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
 use rusty_s3::{S3Action as _, UrlStyle};
 
@@ -217,7 +217,7 @@ impl ObjectSource for Bucket {
                 self.sign_get(credentials, name).header("range", &header)
             };
             match self.call(name, &sign).await {
-                Ok(Response { status: StatusCode::PARTIAL_CONTENT, body }) => Ok(body),
+                Ok(Response { is_partial: true, body, .. }) => Ok(body),
                 // A server may ignore the range (RFC 9110, 14.2).
                 Ok(whole) => Ok(cut(&whole.body, &range)),
                 Err(BackupError::Rejected { status: 416, .. }) => Ok(Vec::new()),

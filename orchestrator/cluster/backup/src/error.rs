@@ -2,6 +2,8 @@
 
 use std::io;
 
+const BACKBLAZE_FULL: &str = "storage cap exceeded";
+
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("invalid backup key")]
@@ -16,7 +18,9 @@ pub enum BackupError {
     #[error("backup object {0} is missing")]
     Missing(String),
     /// The storage holds no backup: it has no root (top-level) object.
-    #[error("no backup was found for this backup key")]
+    #[error(
+        "the source has no backup for this key: check the prefix, and that the key is the one that wrote the backups"
+    )]
     Empty,
     /// An object is authentic but contradicts the rest of the backup.
     #[error("the backup is inconsistent: {0}")]
@@ -46,9 +50,9 @@ pub enum BackupError {
     LatestDamaged(String),
     #[error("the BackupPlan or the leader has changed")]
     Superseded,
-    /// An error response, with its HTTP status and S3 error code.
-    #[error("the bucket returned {status} {code} for {name}{}", suggest_remedy(code))]
-    Rejected { status: u16, code: String, name: String },
+    /// An error response, with its HTTP status, S3 error code and message.
+    #[error("the bucket returned {status} {code} for {name}{}{message}{}", if message.is_empty() { "" } else { ": " }, suggest_remedy(code))]
+    Rejected { status: u16, code: String, message: String, name: String },
     /// Such as the error page of a proxy.
     #[error(
         "the response with status {0} is not from an S3 server; check the endpoint and any proxy"
@@ -73,11 +77,12 @@ impl BackupError {
         matches!(self, Self::Damaged(_) | Self::Missing(_) | Self::Inconsistent(_))
     }
 
-    /// Whether the bucket is out of space or quota. The codes are those of Ceph and MinIO.
+    /// Whether the bucket is out of space or quota. The codes are those of Ceph and MinIO. Backblaze has none for it.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        let Self::Rejected { status, code, .. } = self else { return false };
+        let Self::Rejected { status, code, message, .. } = self else { return false };
         *status == 507
+            || (*status == 403 && message.contains(BACKBLAZE_FULL))
             || matches!(code.as_str(), "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded")
     }
 

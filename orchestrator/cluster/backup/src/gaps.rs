@@ -7,6 +7,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, table, trash};
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::format::{BackupManifest, Records};
@@ -49,21 +50,64 @@ impl fmt::Display for Gap<'_> {
     }
 }
 
-/// The claim of each `local` or `replicated` volume in a backup's state, by handle.
+/// Where the files of a claim are that no backup reads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub enum OtherStorage {
+    /// A static volume in a directory of a machine, with the source `hostPath` or `local`.
+    Directory,
+    /// NFS or a CSI driver.
+    External,
+}
+
+/// The claims of a backup's state, as `namespace/name`.
 #[derive(Debug, Default)]
-pub struct Claims(BTreeMap<String, String>);
+pub struct Claims {
+    /// Those of `local` and `replicated` volumes, by handle.
+    built_in: BTreeMap<String, String>,
+    pub others: BTreeMap<String, OtherStorage>,
+}
 
 impl Claims {
     pub fn add(&mut self, records: &Records) {
         let prefix = ObjectKey::prefix(&resources::PERSISTENT_VOLUMES, None);
         let volumes = records.iter().filter(|(key, _)| key.starts_with(&prefix));
-        self.0.extend(volumes.filter_map(|(_, value)| read_claim(value)));
+        // The rehearsal reports invalid JSON.
+        for volume in volumes.filter_map(|(_, value)| serde_json::from_slice::<Value>(value).ok()) {
+            let spec = &volume["spec"];
+            let Some((namespace, name)) =
+                spec["claimRef"]["namespace"].as_str().zip(spec["claimRef"]["name"].as_str())
+            else {
+                continue;
+            };
+            let claim = format!("{namespace}/{name}");
+            if let Some(storage) = trash::find_storage(&volume) {
+                self.built_in.insert(storage.name, claim);
+            } else if volume["status"]["phase"] == "Bound" {
+                let is_directory = spec["hostPath"].is_object() || spec["local"].is_object();
+                self.others.insert(
+                    claim,
+                    if is_directory { OtherStorage::Directory } else { OtherStorage::External },
+                );
+            }
+        }
+    }
+
+    #[must_use]
+    pub fn list_on(&self, storage: OtherStorage) -> Vec<&str> {
+        self.others
+            .iter()
+            .filter(|(_, it)| **it == storage)
+            .map(|(claim, _)| claim.as_str())
+            .collect()
     }
 
     /// Names a volume by its claim and its handle.
     #[must_use]
     pub fn describe(&self, handle: &str) -> String {
-        self.0.get(handle).map_or_else(|| handle.to_owned(), |claim| format!("{claim} ({handle})"))
+        self.built_in
+            .get(handle)
+            .map_or_else(|| handle.to_owned(), |claim| format!("{claim} ({handle})"))
     }
 
     /// Lists the claims whose volumes were left out on purpose.
@@ -72,7 +116,7 @@ impl Claims {
         let failed = root.failed.iter().map(|(handle, _)| handle);
         let attempted: BTreeSet<&String> =
             root.volumes.iter().map(|volume| &volume.handle).chain(failed).collect();
-        self.0
+        self.built_in
             .iter()
             .filter(|(handle, _)| !attempted.contains(handle))
             .map(|(_, claim)| claim.clone())
@@ -80,20 +124,36 @@ impl Claims {
     }
 }
 
-fn read_claim(persistent_volume: &[u8]) -> Option<(String, String)> {
-    // The rehearsal reports invalid JSON.
-    let volume: Value = serde_json::from_slice(persistent_volume).ok()?;
-    let claim = &volume["spec"]["claimRef"];
-    Some((
-        trash::find_storage(&volume)?.name,
-        format!("{}/{}", claim["namespace"].as_str()?, claim["name"].as_str()?),
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::format::Volume;
+
+    #[test]
+    fn every_bound_claim_without_data_is_listed_whatever_its_volume() {
+        let volume = |name: &str, phase: &str, mut spec: Value| {
+            spec["claimRef"] = serde_json::json!({"namespace": "shop", "name": name});
+            let object = serde_json::json!({"spec": spec, "status": {"phase": phase}});
+            (format!("/registry/core/persistentvolumes/_/{name}"), object.to_string().into())
+        };
+        let parse = |text: &str| serde_json::from_str(text).unwrap();
+        let mut claims = Claims::default();
+        claims.add(&vec![
+            volume("a", "Bound", parse(r#"{"hostPath": {}}"#)),
+            volume("b", "Bound", parse(r#"{"local": {}}"#)),
+            volume("c", "Bound", parse(r#"{"nfs": {}}"#)),
+            volume("d", "Bound", parse(r#"{"csi": {"driver": "other", "volumeHandle": "d"}}"#)),
+            volume("e", "Released", parse(r#"{"hostPath": {}}"#)),
+            volume(
+                "f",
+                "Bound",
+                parse(r#"{"csi": {"driver": "local.podium.dev", "volumeHandle": "f"}}"#),
+            ),
+        ]);
+        assert_eq!(claims.list_on(OtherStorage::Directory), ["shop/a", "shop/b"]);
+        assert_eq!(claims.list_on(OtherStorage::External), ["shop/c", "shop/d"]);
+        assert_eq!(claims.list_excluded(&BackupManifest::default()), ["shop/f"]);
+    }
 
     #[test]
     fn gap_names_the_claim_and_the_age_of_its_data() {

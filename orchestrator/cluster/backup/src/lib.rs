@@ -27,6 +27,7 @@
 
 pub mod archive;
 pub mod bucket;
+mod directory;
 mod error;
 pub mod format;
 #[doc(hidden)]
@@ -36,7 +37,9 @@ mod key;
 mod loose;
 mod object_store;
 pub mod packed;
+pub mod protection;
 mod prune;
+mod random_access;
 mod read;
 pub mod restore;
 mod retention;
@@ -47,10 +50,12 @@ pub mod wire;
 mod write;
 
 pub use bucket::Bucket;
+pub use directory::Directory;
 pub use error::BackupError;
 pub use key::Key;
 pub use object_store::{ListedObject, ObjectSink, ObjectSource, ObjectStore, Repository};
 pub use prune::{PruneReport, Pruner, delete_backup};
+pub use random_access::VolumeReader;
 pub use read::{Batch, Reader};
 pub use retention::{Expiry, Retention};
 pub use verify::VerifyReport;

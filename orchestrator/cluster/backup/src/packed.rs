@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   v2/roots/<name>   the manifest; `backups/<name>` is a copy that makes older releases report a later version
+//!                     further copies protect a backup from pruning: see `protection`
 //!   v2/pages/<id>     the pack and slot of each chunk in 1 GiB of a volume
 //!   v2/hashes/<id>    that page again, with the chunks' hashes; only the next backup needs it
 //!   v2/packs/<id>     a header and chunks

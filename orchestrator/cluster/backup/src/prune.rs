@@ -18,6 +18,7 @@ use crate::error::{BackupError, ignore_damage, run_blocking};
 use crate::format::{CHUNKS, ContentId, ROOTS, revision_of};
 use crate::packed::catalog::ListedPack;
 use crate::packed::{self, DAMAGED, HASHES, PAGES, PackId, count_minutes, pack};
+use crate::protection::list_roots;
 use crate::{ListedObject, ObjectStore, Repository, Retention, gaps};
 use usage::{Usage, shorten};
 
@@ -58,11 +59,22 @@ pub struct PruneReport {
     pub foreign: usize,
     /// The expired backups that are retained, because they have the last copies of a volume.
     pub last_copies: Vec<String>,
+    /// The expired backups that are retained, because they are pinned or being restored.
+    pub protected: Vec<String>,
+    /// The retained backups that refer to a pack which is missing or marked as damaged.
+    pub damaged: Vec<String>,
     pub deleted: usize,
     pub freed_bytes: u64,
 }
 
-/// Deletes a backup's roots. The next prune deletes its data.
+struct Marks {
+    usage: Usage,
+    /// The pages (chunk indexes) of the latest backup.
+    latest_pages: BTreeSet<ContentId>,
+    damaged: Vec<String>,
+}
+
+/// Deletes a backup's roots, other than those that protect it. The next prune deletes its data.
 pub async fn delete_backup(store: &dyn ObjectStore, name: &str) -> Result<(), BackupError> {
     store.delete(&format!("{ROOTS}{name}")).await?;
     store.delete(&format!("{}{name}", packed::ROOTS)).await
@@ -80,18 +92,26 @@ impl Pruner<'_> {
         if latest_revision > self.revision {
             return Err(BackupError::Foreign(latest));
         }
-        let selected = self.retention.select(&backups);
+        let mut selected = self.retention.select(&backups);
+        let protections = self.list_protected().await?;
+        let mut protected = Vec::new();
+        for name in names.iter().filter(|name| protections.contains(*name)) {
+            if selected.insert(name) {
+                protected.push(name.clone());
+            }
+        }
         let unselected = names.iter().filter(|name| !selected.contains(name)).collect();
         let last_copies = self.find_last_copies(&latest, unselected).await?;
         let (retained, expired): (Vec<&String>, Vec<&String>) = names
             .iter()
             .rev()
             .partition(|name| selected.contains(name) || last_copies.contains(name));
-        let (usage, latest_pages) = self.mark(&retained).await?;
+        let Marks { usage, latest_pages, damaged } = self.mark(&retained).await?;
         for name in expired.iter().rev() {
             (self.confirm)().await?;
             delete_backup(&*self.repository.store, name).await?;
         }
+        self.settle_protections(&expired).await?;
         let freed = [
             self.delete_packs(&usage, latest_revision).await?,
             self.delete_pages(PAGES, &usage.pages, latest_revision).await?,
@@ -107,9 +127,31 @@ impl Pruner<'_> {
                 .filter(|backup| !backup.is_from(self.retention.cluster))
                 .count(),
             last_copies,
+            protected,
+            damaged,
             deleted: expired.len(),
             freed_bytes: freed.iter().sum(),
         })
+    }
+
+    async fn list_protected(&self) -> Result<BTreeSet<String>, BackupError> {
+        let mut roots = list_roots(&*self.repository.store).await?;
+        roots.retain(|root| root.protection.is_some_and(|it| it.applies_at(self.retention.now)));
+        Ok(roots.into_iter().map(|root| root.backup).collect())
+    }
+
+    /// Deletes the holds that have ended. Fails if an expired backup has been protected since the mark phase.
+    async fn settle_protections(&self, expired: &[&String]) -> Result<(), BackupError> {
+        for root in list_roots(&*self.repository.store).await? {
+            let Some(protection) = root.protection else { continue };
+            if !protection.applies_at(self.retention.now) {
+                (self.confirm)().await?;
+                self.repository.store.delete(&root.object).await?;
+            } else if expired.contains(&&root.backup) {
+                return Err(BackupError::Superseded);
+            }
+        }
+        Ok(())
     }
 
     /// Finds the expired backups that have a volume which the latest could neither read nor carry over. Those copies
@@ -144,14 +186,12 @@ impl Pruner<'_> {
         Ok(found)
     }
 
-    /// Collects the data that the retained backups use, and the pages (chunk indexes) of the latest. `retained` is
-    /// ordered latest first. Fails if one is unreadable, or if the latest is damaged.
-    async fn mark(
-        &self,
-        retained: &[&String],
-    ) -> Result<(Usage, BTreeSet<ContentId>), BackupError> {
+    /// Collects the data that the retained backups use. `retained` is ordered latest first. Fails if one is unreadable,
+    /// or if the latest is damaged.
+    async fn mark(&self, retained: &[&String]) -> Result<Marks, BackupError> {
         let mut usage = Usage::new(self.repository).await?;
         let mut latest_pages = BTreeSet::new();
+        let mut damaged = Vec::new();
         for (age, &name) in retained.iter().enumerate() {
             let root = match usage.mark(self.repository.reader(), name).await {
                 Err(error) if error.is_damage() => {
@@ -159,17 +199,19 @@ impl Pruner<'_> {
                 }
                 root => root?,
             };
+            let has_damage = root.list_pages().iter().any(|id| usage.damaged_pages.contains(id));
+            if has_damage {
+                damaged.push(name.clone());
+            }
             if age == 0 {
                 // An expired backup may be the last one that can be restored.
-                if usage.has_damage
-                    || (self.is_known_damaged && root.revision == self.known_revision)
-                {
+                if has_damage || (self.is_known_damaged && root.revision == self.known_revision) {
                     return Err(BackupError::LatestDamaged(name.clone()));
                 }
                 latest_pages.extend(root.list_pages());
             }
         }
-        Ok((usage, latest_pages))
+        Ok(Marks { usage, latest_pages, damaged })
     }
 
     /// Whether data of this revision belongs to a backup that this cluster has begun and not completed.

@@ -10,6 +10,7 @@ use crate::error::{BackupError, ignore_damage, run_blocking};
 use crate::format::{
     BackupManifest, ContentId, Layout, ROOTS, Records, Volume, decode, revision_of,
 };
+use crate::protection::list_roots;
 use crate::series::{self, ListedBackup};
 use crate::{Key, ObjectSource, loose, packed};
 
@@ -34,14 +35,9 @@ pub struct Batch {
 impl<'a> Reader<'a> {
     /// Lists the backup names in the order of their revisions.
     pub async fn names(&self) -> Result<Vec<String>, BackupError> {
-        let mut sorted = BTreeSet::new();
-        for prefix in [ROOTS, packed::ROOTS] {
-            let mut listing = self.storage.list(prefix);
-            while let Some(object) = listing.try_next().await? {
-                let name = object.name.strip_prefix(prefix).unwrap_or_default();
-                sorted.extend(revision_of(name).map(|revision| (revision, name.to_owned())));
-            }
-        }
+        let roots = list_roots(self.storage).await?.into_iter();
+        let sorted: BTreeSet<_> =
+            roots.map(|root| (revision_of(&root.backup), root.backup)).collect();
         Ok(sorted.into_iter().map(|(_, name)| name).collect())
     }
 
@@ -72,15 +68,26 @@ impl<'a> Reader<'a> {
         self.read_root(&newest.latest).await
     }
 
-    /// Reads either of the two copies of a root.
+    /// Reads either of the two copies of a root, or else one that [protects](crate::protection) the backup.
     async fn read_root(self, name: &str) -> Result<BackupManifest, BackupError> {
-        match self.decode_root(format!("{ROOTS}{name}")).await {
-            Err(error) if error.is_damage() => {
-                ignore_damage(self.decode_root(format!("{}{name}", packed::ROOTS)).await)?
-                    .ok_or(error)
-            }
-            root => root,
+        let error = match self.decode_root(format!("{ROOTS}{name}")).await {
+            Err(error) if error.is_damage() => error,
+            root => return root,
+        };
+        if let Some(root) =
+            ignore_damage(self.decode_root(format!("{}{name}", packed::ROOTS)).await)?
+        {
+            return Ok(root);
         }
+        for copy in list_roots(self.storage).await? {
+            if copy.backup == name
+                && copy.protection.is_some()
+                && let Some(root) = ignore_damage(self.decode_root(copy.object).await)?
+            {
+                return Ok(root);
+            }
+        }
+        Err(error)
     }
 
     async fn decode_root(self, name: String) -> Result<BackupManifest, BackupError> {

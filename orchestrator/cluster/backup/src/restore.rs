@@ -12,13 +12,16 @@
 
 mod hold;
 mod keys;
+pub mod machines;
 mod objects;
 mod placement;
 
-pub use hold::{needs_hold, pause, set_hold};
+pub use hold::{needs_hold, pause, reserve_claims, set_hold};
 pub use keys::{KeyScope, belongs, shows_use};
 pub use objects::{ObjectRewriter, describe_file, name_source};
-pub use placement::{FirstReplica, FreeSpace, PlacementError, assign_disks, place};
+pub use placement::{
+    FirstReplica, FreeSpace, PlacementError, Places, assign_disks, find_place, place,
+};
 
 use crate::format::BackupManifest;
 

@@ -282,6 +282,10 @@ pub fn status_after_job(
                 status.rehearsal.generation = 0;
             }
         }
+        // The next backup uploads the damaged data again. If that one is damaged too, a third would not help.
+        (Job::Rehearsal, JobOutcome::Damaged(_)) if !has_damage(plan) => {
+            status.backup.generation = 0;
+        }
         (Job::Prune, JobOutcome::Freed(_)) if is_bucket_full(plan) => status.backup.generation = 0,
         _ => {}
     }

@@ -1,18 +1,20 @@
 //! The rehearsal: a dry-run restore, which reads and verifies a backup and discards the data.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::de::IgnoredAny;
 
-use crate::error::BackupError;
+use crate::error::{BackupError, ignore_damage};
 use crate::format::{BackupManifest, Layout, Volume};
 use crate::gaps::Claims;
 use crate::packed::catalog::Catalog;
+use crate::packed::page::{Group, Page};
 use crate::packed::{self, PackId};
 use crate::restore::{FirstReplica, ObjectRewriter};
-use crate::{Reader, Repository};
+use crate::{ObjectSink, Reader};
 
 #[derive(Debug, Default)]
 pub struct VerifyReport {
@@ -38,9 +40,9 @@ impl VerifyReport {
     }
 
     /// Marks the damaged packs in the bucket, so that the next backup uploads their chunks again.
-    pub async fn mark_damaged_packs(&self, repository: &Repository) -> Result<(), BackupError> {
+    pub async fn mark_damaged_packs(&self, store: &dyn ObjectSink) -> Result<(), BackupError> {
         for pack in &self.damaged_packs {
-            repository.store.put(&pack.name_under(packed::DAMAGED), Bytes::new()).await?;
+            store.put(&pack.name_under(packed::DAMAGED), Bytes::new()).await?;
         }
         Ok(())
     }
@@ -67,6 +69,34 @@ impl Reader<'_> {
             Some((_, error)) => Err(error),
             None => Ok(report),
         }
+    }
+
+    /// Lists the backups that refer to a pack which is missing, marked as damaged, or damaged according to `report`.
+    pub async fn list_affected(&self, report: &VerifyReport) -> Result<Vec<String>, BackupError> {
+        let catalog = Catalog::load(self.storage).await?;
+        let is_broken = |group: &Group| {
+            catalog.find_complete(group).is_none() || report.damaged_packs.contains(&group.pack)
+        };
+        let mut verdicts = BTreeMap::new();
+        let mut affected = Vec::new();
+        for name in self.names().await? {
+            let root = ignore_damage(self.root(Some(&name)).await)?;
+            let mut is_affected = root.is_none();
+            for id in root
+                .filter(|root| root.layout == Layout::Packed)
+                .iter()
+                .flat_map(BackupManifest::list_pages)
+            {
+                if let Entry::Vacant(slot) = verdicts.entry(id) {
+                    let page =
+                        ignore_damage(self.decode::<Page>(id.name_under(packed::PAGES)).await)?;
+                    slot.insert(page.is_none_or(|page| page.groups.iter().any(is_broken)));
+                }
+                is_affected |= verdicts[&id];
+            }
+            affected.extend(is_affected.then_some(name));
+        }
+        Ok(affected)
     }
 
     /// Finds all damage in the state, and in the volume data that was uploaded after the revision `verified`; 0

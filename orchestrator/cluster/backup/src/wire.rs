@@ -24,6 +24,9 @@ pub const BACK_UP_NOW: &str = "now";
 pub const ARCHIVE: &str = "archive";
 /// GET: the [`RestoreProgress`] in JSON, or null. POST: a [`RestoreRequest`].
 pub const RESTORE: &str = "restore";
+/// POST: fails if the [`RestoreRequest`] would be refused, and changes nothing. `"checkedRestore": true` says that this
+/// version has it, and accepts MachineConfigPatches as [`RECORDS`].
+pub const CHECK: &str = "restore/check";
 /// POST: framed [`VolumeChunk`]s for the [`VolumeDelivery`] given as JSON in the [`ABOUT`] parameter.
 pub const VOLUME: &str = "restore/volume";
 /// POST: like [`VOLUME`], for a partial restore into a running cluster.
@@ -43,8 +46,6 @@ pub const ABOUT: &str = "about";
 /// Label on the Allotments (storage allocations) of backup snapshots. Its value is the requesting voter's name, or
 /// empty for a snapshot created by a restore. Backups exclude all labelled snapshots.
 pub const LABEL: &str = "podium.dev/backup-by";
-/// PVC annotation. The value `false` excludes the volume from backups.
-pub const ANNOTATION: &str = "podium.dev/backup";
 
 /// Port on which a worker serves its copy of the state backup as an [archive](crate::archive) to clients that first
 /// send the [access token](crate::Key::download_token).

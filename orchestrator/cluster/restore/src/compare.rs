@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use podium_types::kind::resources;
+use podium_types::kinds::podium::address_pool::PUBLISHED;
 use podium_types::object;
 use serde_json::{Value, json};
 
@@ -11,7 +12,8 @@ use crate::rewrite::{self, ANNOTATIONS, remove_fields};
 use crate::{IMPORTED_FROM, Item, Mark, Stage, State, addresses};
 
 /// Annotations that say how an object was written, not what it is.
-const BOOKKEEPING: [&str; 4] = [
+const BOOKKEEPING: [&str; 5] = [
+    PUBLISHED,
     IMPORTED_FROM,
     "kubectl.kubernetes.io/last-applied-configuration",
     "deployment.kubernetes.io/revision",

@@ -80,6 +80,8 @@ pub enum Request<'a> {
         propagation: Propagation,
         entry: Option<&'a str>,
     },
+    /// Deletes a pod with its UID, without waiting for its node to stop it.
+    ForceDelete(&'a Value),
     ListTrash,
     ReadTrash(&'a [&'a str]),
     PurgeTrash(&'a [&'a str]),

@@ -54,6 +54,10 @@ pub enum RestoreError {
         "its data is on external storage; if no other cluster uses that, first restore persistentvolume/{0}"
     )]
     ExternalData(String),
+    #[error(
+        "a pod uses it together with pvc/{other}, and would start on data from two different times; add pvc/{claim} to the command, or keep its present data with --skip pvc/{claim}"
+    )]
+    OtherInstant { claim: String, other: String },
     #[error("its data was or will be erased with its claim; restore the claim instead")]
     NoClaim,
     #[error("it stays Terminating, and usable, for as long as its claim exists")]

@@ -1,5 +1,6 @@
 //! Helm's release records: Secrets whose key `release` has JSON, compressed with gzip and encoded in base64.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::io::Read as _;
 
@@ -29,6 +30,14 @@ pub(crate) fn find_release_namespace<'a>(object: &'a Value, release: &str) -> Op
     } else {
         None
     }
+}
+
+/// Compares the revisions of two records of one release.
+pub(crate) fn compare_revisions(left: &Value, right: &Value) -> Option<Ordering> {
+    let release = object::label(left, "name").filter(|_| is_record(left) && is_record(right))?;
+    let read_revision = |record| object::label(record, "version")?.parse::<u64>().ok();
+    let is_same = find_release_namespace(right, release) == Some(object::namespace(left));
+    is_same.then_some(read_revision(left)?.cmp(&read_revision(right)?))
 }
 
 /// Whether this is the last record of a release, as `helm uninstall` leaves it before it deletes anything.

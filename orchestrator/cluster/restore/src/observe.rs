@@ -149,7 +149,18 @@ fn list_reads(items: &[Item]) -> Vec<(GroupResource, Request<'_>)> {
         {
             listed_collections.insert(core(resources::SERVICES, "Service", ""));
         }
-        if item.is_claim() || item.key.resource == resources::NAMESPACES {
+        let claim_namespace = item.original["spec"]["claimRef"]["namespace"].as_str();
+        if let Some(namespace) = claim_namespace {
+            listed_collections.insert(core(
+                resources::PERSISTENT_VOLUME_CLAIMS,
+                "PersistentVolumeClaim",
+                namespace,
+            ));
+        }
+        if item.is_claim()
+            || item.key.resource == resources::NAMESPACES
+            || claim_namespace.is_some()
+        {
             listed_collections.insert(core(resources::PERSISTENT_VOLUMES, "PersistentVolume", ""));
             for (resource, kind) in [
                 (resources::ALLOTMENTS, "Allotment"),

@@ -13,7 +13,7 @@ use crate::item::is_terminating;
 use crate::observe::Observation;
 use crate::select::{find_role, format_key, is_default_role, volume_key};
 use crate::views::has_phase;
-use crate::volumes::{VolumePlanner, find_unprotected, plan_unbound};
+use crate::volumes::{VolumePlanner, find_unprotected, is_awaited_by_claim, plan_unbound};
 use crate::{
     Item, Mark, Options, RestoreError, Role, Selection, Source, Stage, State, VolumePlan,
     addresses, compare, helm, rename, rewrite, workload,
@@ -193,6 +193,12 @@ impl Planner<'_> {
                 "it exists with other content, which the rest of the cluster may depend on",
             );
         }
+        if let Some(other) = self.selection.companions.get(&item.key)
+            && matches!(item.state, State::Exists { .. } | State::Terminating)
+        {
+            let (claim, other) = (item.key.name.clone(), other.name.clone());
+            item.state = State::Failed(RestoreError::OtherInstant { claim, other });
+        }
         if self.options.replace && has_outdated_status(item) {
             item.state = State::Replace;
         }
@@ -256,7 +262,10 @@ impl Planner<'_> {
             && key.resource.resource != "volumesnapshotclasses"
         {
             State::Failed(RestoreError::Snapshot)
-        } else if key.resource == resources::PERSISTENT_VOLUMES && !trash::is_retained(original) {
+        } else if key.resource == resources::PERSISTENT_VOLUMES
+            && !trash::is_retained(original)
+            && !is_awaited_by_claim(self.observed, original)
+        {
             State::Failed(RestoreError::NoClaim)
         } else if !self.observed.is_current && trash::has_finished(&key.resource, original) {
             State::Skipped("a cluster before 0.4.0 would run it again")
@@ -345,8 +354,15 @@ impl Planner<'_> {
         if matches!(item.state, State::Replace | State::Exists { .. }) && !item.is_claim() {
             item.notes.extend(compare::describe_differences(item));
         }
-        if item.state == State::Replace && helm::is_record(&item.object) {
+        if item.state == State::Replace
+            && helm::is_record(&item.object)
+            && self.options.source == Source::Trash
+        {
             item.notes.push("later revisions stay; check `helm history`".to_owned());
+        }
+        if matches!(item.volume, VolumePlan::Rebind(_)) && self.options.source != Source::Trash {
+            item.notes
+                .push("the backup does not have its files, so they stay as they are".to_owned());
         }
         if item.state == State::Planned && !item.is_history() {
             let missing = workload::list_inputs(&item.original).into_iter().filter(|key| {

@@ -89,9 +89,33 @@ impl<D: Destination> Remover<'_, D> {
             self.send_deletion(pod, Propagation::Background, None).await?;
         }
         for pod in &pods {
+            // If it still runs, it writes to a volume that is being replaced.
+            if changing.iter().any(|item| item.is_claim() && must_stop(pod, item)) {
+                self.remove_if_unreachable(pod).await?;
+            }
+        }
+        for pod in &pods {
             self.wait_until_gone(pod).await?;
         }
         self.restart_pods(&reservations, &pods).await
+    }
+
+    /// Ends the deletion of a pod whose node is down, and so cannot confirm that it has stopped.
+    async fn remove_if_unreachable(&self, pod: &Value) -> Result<(), RestoreError> {
+        let Some(name) = pod["spec"]["nodeName"].as_str() else { return Ok(()) };
+        let node = get(self.cluster, Reference::core("Node", "", name)).await?.unwrap_or_default();
+        let mut conditions = object::list_at(&node, &["status", "conditions"]).iter();
+        if conditions
+            .any(|condition| condition["type"] == "Ready" && condition["status"] != "Unknown")
+        {
+            return Ok(());
+        }
+        let change = format!("not waiting for {}, because {name} does not respond", describe(pod));
+        self.cluster.report(Progress::SideEffect(&change));
+        match self.cluster.send(Request::ForceDelete(pod)).await {
+            Err(RestoreError::Rejected { code: 404 | 409, .. }) => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     /// Creates the stopped pods without a controller again, and releases their reservations.
@@ -198,8 +222,12 @@ impl<D: Destination> Remover<'_, D> {
             };
             self.cluster.report(Progress::Waiting(&describe(&live)));
             if second % FINALIZER_SECONDS == 0 {
-                for object in self.list_contents(&live).await?.iter().chain([&live]) {
+                let contents = self.list_contents(&live).await?;
+                for object in contents.iter().chain([&live]) {
                     self.remove_finalizers(object).await?;
+                }
+                for pod in contents.iter().filter(|object| object["kind"] == "Pod") {
+                    self.remove_if_unreachable(pod).await?;
                 }
             }
             self.cluster.sleep().await;

@@ -1,5 +1,6 @@
 //! Selects the objects of a restore.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
@@ -10,7 +11,7 @@ use podium_types::{ObjectKey, kinds, object, trash};
 use serde_json::Value;
 
 use crate::views::{RoleRef, read_view, read_volume_name};
-use crate::{Objects, RestoreError, workload};
+use crate::{Objects, RestoreError, helm, workload};
 
 /// The saved objects of one restore.
 #[derive(Debug, Clone, Default)]
@@ -22,8 +23,10 @@ pub struct Selection {
     pub dependencies: BTreeSet<ObjectKey>,
     /// When the objects were deleted or backed up.
     pub saved_at: Option<Timestamp>,
-    /// The objects of an earlier import that its source no longer has.
+    /// The objects in the cluster that must go, because the source does not have them.
     pub obsolete: Objects,
+    /// The claims that were not asked for, each with a selected one that shares a pod with it.
+    pub companions: BTreeMap<ObjectKey, ObjectKey>,
     /// The claims with several volumes in the trash, each with the flags that choose one.
     pub ambiguous: BTreeMap<ObjectKey, Vec<String>>,
 }
@@ -119,6 +122,45 @@ pub fn select(saved: &Objects, named: &[ObjectKey]) -> Selection {
 }
 
 impl Selection {
+    /// Makes the data of the selected workloads part of the request, and adds the [companions](Self::companions) of the
+    /// selected claims. A pod must not start on volumes from different times. `has_data` says whether the backup has
+    /// the volume of a claim.
+    pub fn include_volumes(
+        &mut self,
+        saved: &Objects,
+        skip: &[Selector],
+        has_data: impl Fn(&ObjectKey) -> bool,
+    ) {
+        let is_claim = |key: &ObjectKey| key.resource == resources::PERSISTENT_VOLUME_CLAIMS;
+        let is_skipped = |key: &ObjectKey| skip.iter().any(|selector| selector.matches(key));
+        self.dependencies.retain(|key| !is_claim(key));
+        let claims: Vec<ObjectKey> =
+            self.objects.keys().filter(|key| is_claim(key) && has_data(key)).cloned().collect();
+        for claim in claims {
+            for other in workload::list_companions(saved, &claim) {
+                let is_needed = has_data(&other) && (!is_skipped(&claim) || is_skipped(&other));
+                if is_needed && !self.objects.contains_key(&other) {
+                    self.insert(saved, &other);
+                    self.companions.insert(other, claim.clone());
+                }
+            }
+        }
+    }
+
+    /// Makes those of the cluster's Secrets [obsolete](Self::obsolete) that record later revisions of the Helm releases in
+    /// a selected namespace. Helm would take them for the deployed ones.
+    pub fn retire_later_revisions(&mut self, live: Vec<Value>) {
+        for record in live {
+            let key = object::key_of(resources::SECRETS, &record);
+            let saved =
+                self.objects.values().filter_map(|saved| helm::compare_revisions(saved, &record));
+            let is_later = saved.max().is_some_and(Ordering::is_lt);
+            if is_later && self.requested.contains(&ObjectKey::of_namespace(&key.namespace)) {
+                self.obsolete.insert(key, record);
+            }
+        }
+    }
+
     /// Adds the named objects with everything that their deletion would take along. An earlier object with the same key
     /// stays.
     pub(crate) fn add(&mut self, saved: &Objects, named: &[ObjectKey]) {

@@ -39,6 +39,8 @@ pub struct Entry {
     /// Whether a restore has replaced its objects. Only its ID selects such an entry, so that a repeated command does
     /// not undo itself.
     pub is_replaced: bool,
+    /// Whether it is a clone that a controller has made for a short time. Only its ID or its name selects it.
+    pub is_temporary: bool,
 }
 
 /// Something that a restore leaves behind. The strings are entry IDs, unless noted.
@@ -52,6 +54,8 @@ pub enum Leftover {
     Unfinished(String),
     /// A claim of a restored namespace was deleted separately.
     Claim { key: ObjectKey, id: String },
+    /// An earlier deletion has another version of a restored object.
+    OlderVersion { key: ObjectKey, id: String, time: Timestamp },
     /// The same user made this many other deletions at about the same time.
     Related(usize),
     /// This Helm release was uninstalled with `--keep-history`, or not at all.
@@ -92,6 +96,7 @@ impl Entry {
             time: entry.deleted_at.as_deref().and_then(parse_time).unwrap_or(Timestamp::MAX),
             is_partial: entry.partial == Some(true),
             is_replaced: entry.replaced == Some(true),
+            is_temporary: entry.temporary == Some(true),
         })
     }
 }
@@ -114,6 +119,7 @@ struct ListedEntry {
     deleted_at: Option<String>,
     partial: Option<bool>,
     replaced: Option<bool>,
+    temporary: Option<bool>,
 }
 
 pub async fn list(cluster: &impl Destination) -> Result<Listing, RestoreError> {
@@ -208,10 +214,12 @@ impl Deletions {
 
         self.add_dependencies(cluster, &usable, earliest.time, &mut selection).await?;
         Self::mark_ambiguous(cluster, query, &usable, &mut selection).await?;
+        self.record_older_versions(&usable, &selection);
         // Other deletions by the same user at about the same time.
         let is_related = |entry: &&Entry| {
             entry.user == earliest.user
                 && entry.time.duration_since(earliest.time).abs() <= RELATED_WITHIN
+                && !entry.is_temporary
                 && !selection.objects.contains_key(&entry.root)
                 && !self.objects.contains_key(&entry.id)
         };
@@ -280,6 +288,27 @@ impl Deletions {
             }
         }
         Ok(())
+    }
+
+    /// Records the previous deletion of each selected object that was named or holds values. A chart may have generated a
+    /// new password in between. `entries` is ordered newest first.
+    fn record_older_versions(&mut self, entries: &[&Entry], selection: &Selection) {
+        for key in selection.objects.keys() {
+            let has_values = [resources::SECRETS, resources::CONFIG_MAPS].contains(&key.resource);
+            if !has_values && !selection.requested.contains(key) {
+                continue;
+            }
+            let deletions = entries.iter().filter(|entry| entry.keys.contains(key));
+            let mut older =
+                deletions.skip_while(|entry| !self.objects.contains_key(&entry.id)).skip(1);
+            if let Some(Entry { id, time, .. }) = older.next() {
+                self.leftovers.push(Leftover::OlderVersion {
+                    key: key.clone(),
+                    id: id.clone(),
+                    time: *time,
+                });
+            }
+        }
     }
 
     /// Records for the final report the `related` deletions: those that the same user made at about the same time, and

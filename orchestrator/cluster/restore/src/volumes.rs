@@ -281,6 +281,14 @@ fn request_new_volume(claim: &mut Value) {
     }
 }
 
+/// Whether a deleted PersistentVolume still has its claim and its data. That is so if its finalizers were removed.
+pub(crate) fn is_awaited_by_claim(observed: &Observation, volume: &Value) -> bool {
+    let find = |key: &ObjectKey| observed.objects.get(key).filter(|live| !is_terminating(live));
+    let claim = read_claim_ref(volume).and_then(|reference| find(&reference.to_key()));
+    claim.is_some_and(|claim| is_bound_to(volume, claim))
+        && trash::find_storage(volume).is_none_or(|storage| find(&storage).is_some())
+}
+
 /// Returns the name of a claim's PersistentVolume if the claim's removal would erase its data, because neither the
 /// reclaim policy nor the trash keeps it.
 pub(crate) fn find_unprotected<'a>(observed: &'a Observation, key: &ObjectKey) -> Option<&'a str> {

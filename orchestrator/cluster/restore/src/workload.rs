@@ -6,9 +6,10 @@ use std::collections::BTreeSet;
 use podium_types::kind::resources;
 use podium_types::object::{self, list_at};
 use podium_types::selector::LabelSelector;
-use podium_types::{ObjectKey, reservation};
+use podium_types::{GroupResource, ObjectKey, reservation, trash};
 use serde_json::Value;
 
+use crate::Objects;
 use crate::views::{WorkloadStatus, read_view};
 
 /// Returns the JSON pointer of an object's pod template, which is the object itself for a pod.
@@ -67,6 +68,36 @@ pub fn list_claims_beside(workload: &Value, claim: &ObjectKey) -> BTreeSet<Objec
         );
     }
     claims
+}
+
+/// Lists the saved pods that use a claim, or else the workloads whose pods would. A Job is left out, because one that
+/// copies or scans many volumes does not make them belong together.
+#[must_use]
+pub fn list_users<'a>(saved: &'a Objects, claim: &ObjectKey) -> Vec<&'a Value> {
+    let list = |resource: GroupResource| {
+        let first = ObjectKey::new(resource.clone(), &claim.namespace, "");
+        let objects = saved.range(first..);
+        let in_namespace = objects.take_while(move |(key, _)| {
+            key.resource == resource && key.namespace == claim.namespace
+        });
+        in_namespace.map(|(_, object)| object).filter(|object| uses(object, claim))
+    };
+    let is_lasting = |pod: &&Value| {
+        !trash::has_finished(&resources::PODS, pod)
+            && object::controller_of(pod)
+                .is_none_or(|owner| !["Job", "PersistentVolumeClaim"].contains(&owner.kind))
+    };
+    let pods: Vec<&Value> = list(resources::PODS).filter(is_lasting).collect();
+    if !pods.is_empty() {
+        return pods;
+    }
+    list(resources::STATEFUL_SETS).chain(list(resources::DEPLOYMENTS)).collect()
+}
+
+/// Lists the claims that share a pod with this one, and the claim itself if it has a pod.
+#[must_use]
+pub fn list_companions(saved: &Objects, claim: &ObjectKey) -> BTreeSet<ObjectKey> {
+    list_users(saved, claim).into_iter().flat_map(|user| list_claims_beside(user, claim)).collect()
 }
 
 /// Returns the claims that a StatefulSet has had: those of its pods, and those of its first replica, which are created

@@ -9,7 +9,7 @@ use podium_api::patch::Patch;
 use podium_api::pipeline::WriteOptions;
 use podium_api::{Pipeline, Status, Target, User};
 use podium_controllers::pod::Pod;
-use podium_types::kind::resources::{CUSTOM_RESOURCE_DEFINITIONS, NAMESPACES, SECRETS};
+use podium_types::kind::resources::{CUSTOM_RESOURCE_DEFINITIONS, NAMESPACES, NODES, SECRETS};
 use podium_types::object;
 use serde_json::{Value, json};
 
@@ -87,7 +87,8 @@ fn create(simulation: &mut Simulation<'_>, user: &User, manifest: &Value) -> Res
     let stored =
         simulation.fork.get(&object::key_of(resource.storage_resource().clone(), manifest));
     if !stored.is_null() {
-        if resource.namespaced() || *resource.storage_resource() == NAMESPACES {
+        // A restore sends the labels and taints that it is going to give the Nodes.
+        if resource.namespaced() || [NAMESPACES, NODES].contains(resource.storage_resource()) {
             update_existing(pipeline, user, &existing, manifest, &options);
         }
         return Ok(());

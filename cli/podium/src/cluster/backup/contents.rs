@@ -8,17 +8,19 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use futures::TryStreamExt as _;
+use podium_backup::Reader;
 use podium_backup::format::{BackupManifest, MACHINE_CONFIGS, Volume};
-use podium_backup::{Key, ObjectSource, Reader};
+use podium_backup::restore::machines::build_node_patch;
 use podium_restore::{Objects, Selection, Selector, clean_metadata, find_key, format_key, select};
 use podium_types::kind::resources;
+use podium_types::kinds::podium::machine_config_patch::selects;
 use podium_types::storage::is_bound_to;
 use podium_types::{ObjectKey, trash};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::latest::{self, Purpose};
-use super::source::{Source, runtime};
+use super::source::{Source, Storage, runtime};
 use crate::cluster::object_restore::add_exit_code;
 use crate::connect::api::escaped;
 use crate::{output, progress, secret};
@@ -55,8 +57,7 @@ pub(crate) struct ExtractArgs {
 
 /// A backup whose state has been read.
 pub(super) struct Backup {
-    key: Key,
-    storage: Box<dyn ObjectSource>,
+    pub(super) storage: Storage,
     pub(super) runtime: Runtime,
     pub(super) root: BackupManifest,
     pub(super) objects: Objects,
@@ -64,12 +65,20 @@ pub(super) struct Backup {
 }
 
 impl Backup {
+    /// Opens a backup for a command that changes no cluster.
+    pub(super) fn open(dir: &Path, source: &Source) -> anyhow::Result<Self> {
+        Self::read(source.open(dir)?, source.backup.as_deref(), &Purpose::read_from(dir, source)?)
+    }
+
     /// Reads a backup's manifest and its whole state into memory.
-    pub(super) fn open(source: &Source, purpose: &Purpose) -> anyhow::Result<Self> {
-        let (key, storage) = source.open()?;
+    pub(super) fn read(
+        storage: Storage,
+        name: Option<&str>,
+        purpose: &Purpose,
+    ) -> anyhow::Result<Self> {
         let runtime = runtime()?;
-        let reader = Reader { key: &key, storage: &*storage };
-        let root = latest::read_root(reader, &runtime, source.backup.as_deref(), purpose)?;
+        let reader = storage.reader();
+        let root = latest::read_root(reader, &runtime, name, purpose)?;
         let records = progress::during("reading the backup", || {
             runtime.block_on(reader.state(&root).try_concat())
         })?;
@@ -80,7 +89,6 @@ impl Backup {
             root.records
         );
         let mut backup = Self {
-            key,
             storage,
             runtime,
             root,
@@ -100,7 +108,7 @@ impl Backup {
     }
 
     pub(super) fn reader(&self) -> Reader<'_> {
-        Reader { key: &self.key, storage: &*self.storage }
+        self.storage.reader()
     }
 
     /// The keys of the objects that a partial restore can create.
@@ -117,8 +125,7 @@ impl Backup {
     }
 
     pub(super) fn find_volume(&self, claim: &ObjectKey) -> Option<&Volume> {
-        let storage = find_storage(&self.objects, claim)?;
-        self.root.volumes.iter().find(|volume| volume.handle == storage.name)
+        find_volume(&self.root, &self.objects, claim)
     }
 
     /// Says whether the backup has a Machine's config or a claim's volume. It is empty for other objects.
@@ -156,6 +163,15 @@ impl Backup {
     }
 }
 
+pub(super) fn find_volume<'a>(
+    root: &'a BackupManifest,
+    objects: &Objects,
+    claim: &ObjectKey,
+) -> Option<&'a Volume> {
+    let storage = find_storage(objects, claim)?;
+    root.volumes.iter().find(|volume| volume.handle == storage.name)
+}
+
 /// Returns the key of the storage that a claim is bound to. Only the name of its volume is read, so that no other field
 /// can hide the volume.
 fn find_storage(objects: &Objects, claim: &ObjectKey) -> Option<ObjectKey> {
@@ -167,8 +183,8 @@ fn find_storage(objects: &Objects, claim: &ObjectKey) -> Option<ObjectKey> {
 }
 
 /// Prints the objects in a backup, and for each Machine and claim, whether its data is included.
-pub(super) fn list(arguments: &ListArgs) -> anyhow::Result<()> {
-    let backup = Backup::open(&arguments.source, &Purpose::Read)?;
+pub(super) fn list(dir: &Path, arguments: &ListArgs) -> anyhow::Result<()> {
+    let backup = Backup::open(dir, &arguments.source)?;
     let keys = backup
         .listed_keys()
         .filter(|key| arguments.namespace.as_ref().is_none_or(|name| key.namespace == *name));
@@ -185,9 +201,9 @@ pub(super) fn list(arguments: &ListArgs) -> anyhow::Result<()> {
 
 /// Writes the selected objects, machine configs and volumes into a new directory, and then fails if the backup lacks
 /// any.
-pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
+pub(super) fn extract(dir: &Path, arguments: &ExtractArgs) -> anyhow::Result<()> {
     let ExtractArgs { source, objects, namespace, out, volumes } = arguments;
-    let backup = Backup::open(source, &Purpose::Read)?;
+    let backup = Backup::open(dir, source)?;
     let keys = select_keys(&backup, objects, namespace.as_deref())?;
     DirBuilder::new()
         .mode(0o700)
@@ -199,6 +215,7 @@ pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
     for key in &keys {
         if key.resource == resources::MACHINES {
             extractor.write_machine_config(&key.name)?;
+            extractor.write_machine_settings(&key.name)?;
             continue;
         }
         let mut object = backup.objects[key].clone();
@@ -272,6 +289,35 @@ impl Extractor<'_> {
         let name = format!("machine-{}.yaml", escaped(machine));
         secret::write(&self.directory.join(&name), config)?;
         self.files.push(name);
+        Ok(())
+    }
+
+    /// Writes the labels and taints of a machine as a manifest, and the config patches that apply to it.
+    fn write_machine_settings(&mut self, machine: &str) -> anyhow::Result<()> {
+        let objects = &self.backup.objects;
+        let Some(node) = objects.get(&ObjectKey::new(resources::NODES, "", machine)) else {
+            return Ok(());
+        };
+        let mut files = Vec::new();
+        if let Some(manifest) = build_node_patch(node, &Value::Null) {
+            files.push((
+                format!("node-{}.yaml", escaped(machine)),
+                serde_saphyr::to_string(&manifest)?,
+            ));
+        }
+        for (key, patch) in
+            objects.iter().filter(|(key, _)| key.resource == resources::MACHINE_CONFIG_PATCHES)
+        {
+            let text =
+                super::machines::read_patch_text(objects, patch).filter(|_| selects(patch, node));
+            files.extend(text.map(|text| (format!("config-{}.yaml", escaped(&key.name)), text)));
+        }
+        for (name, text) in files {
+            if !self.files.contains(&name) {
+                secret::write(&self.directory.join(&name), &text)?;
+                self.files.push(name);
+            }
+        }
         Ok(())
     }
 

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use futures::StreamExt as _;
 use http::header::EXPECT;
 use http::{HeaderMap, HeaderValue};
 use podium_backup::bucket::OUTAGE_LIMIT;
 use podium_backup::format::{BackupManifest, CHUNK_BYTES, Volume, VolumeKind};
-use podium_backup::restore::{FirstReplica, FreeSpace, assign_disks, describe_file, place};
+use podium_backup::restore::{FirstReplica, FreeSpace, assign_disks, describe_file};
 use podium_backup::wire::{
     self, DiskStatus, FileStatus, FileVersion, Resume, VolumeChunk, VolumeDelivery,
 };
@@ -111,30 +111,27 @@ impl VolumeSender<'_> {
         if self.can_resume { FirstReplica::Written } else { FirstReplica::Cloned }
     }
 
-    /// Chooses a machine with enough space for the volumes of each machine in the backup. The result and `requested`,
-    /// which has the choices already made, map the old machine's name to the new one's.
-    pub(super) fn place(
-        &self,
-        manifest: &BackupManifest,
-        requested: &BTreeMap<String, String>,
-    ) -> anyhow::Result<BTreeMap<String, String>> {
-        let mut space = if manifest.volumes.is_empty() {
-            FreeSpace::new()
-        } else {
-            self.read_reported_space()?
-        };
-        if self.can_resume {
-            // Machines report less space than they have.
-            for (machine, disks) in &mut space {
-                match self.probe(machine, &[]) {
-                    Ok(status) => *disks = status.free_bytes,
-                    Err(error) => progress::note(format!(
-                        "podium: warning: cannot measure the space of {machine}: {error:#}"
-                    )),
+    /// Measures the free space of the machines that respond, unless the manifest has no volumes.
+    pub(super) fn measure_space(&self, manifest: &BackupManifest) -> anyhow::Result<FreeSpace> {
+        if manifest.volumes.is_empty() {
+            return Ok(FreeSpace::new());
+        }
+        let mut space = self.read_reported_space()?;
+        // Machines report less space than they have.
+        space.retain(|machine, disks| {
+            let measured = if self.can_resume { self.probe(machine, &[]) } else { return true };
+            match measured {
+                Ok(status) => *disks = status.free_bytes,
+                Err(error) => {
+                    progress::note(format!(
+                        "podium: warning: {machine} gets no volumes: {error:#}"
+                    ));
+                    return false;
                 }
             }
-        }
-        place(manifest, space, requested, self.first_replica()).map_err(|reason| anyhow!(reason))
+            true
+        });
+        Ok(space)
     }
 
     /// Finds the machine that has all or a part of a volume from an earlier run.
@@ -161,8 +158,11 @@ impl VolumeSender<'_> {
         progress::until(CAPACITY_TIMEOUT, RETRY_DELAY, || {
             let mut machines = list_machines(self.api)?;
             machines.retain(|machine| machine.spec.identity_key.is_some());
+            let nodes = list_nodes(self.api)?;
+            machines.retain(|machine| {
+                !nodes.iter().any(|node| node.name() == machine.name() && node.is_witness())
+            });
             if self.endpoint == wire::PARTIAL_VOLUME {
-                let nodes = list_nodes(self.api)?;
                 machines.retain(|machine| {
                     nodes.iter().any(|node| node.name() == machine.name() && node.is_ready())
                 });

@@ -1,10 +1,13 @@
-//! `podium backup list`, `check` and `delete`, and the reports of volumes that a backup lacks.
+//! `podium backup list`, `check`, `pin` and `delete`, and the reports of volumes that a backup lacks.
 
-use anyhow::ensure;
+use std::path::Path;
+
+use anyhow::{bail, ensure};
 use clap::Args;
 use podium_backup::format::{BackupManifest, Provenance};
-use podium_backup::gaps::{self, Gap};
-use podium_backup::{Reader, delete_backup, series};
+use podium_backup::gaps::{self, Claims, Gap, OtherStorage};
+use podium_backup::protection::{self, Protection, list_roots};
+use podium_backup::{BackupError, Bucket, Reader, delete_backup, series};
 use podium_client::exit::ExitReason;
 use serde_json::{Value, json};
 
@@ -24,21 +27,40 @@ pub(crate) struct DeleteArgs {
 /// A backup without damage.
 pub(super) struct Checked {
     root: BackupManifest,
-    excluded: Vec<String>,
+    claims: Claims,
 }
 
-pub(super) fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<Checked> {
+/// Fails if the backup is damaged. In a `bucket`, the damage is marked, so that no later backup shares it.
+pub(super) fn check(
+    reader: Reader<'_>,
+    name: Option<&str>,
+    bucket: Option<&Bucket>,
+) -> anyhow::Result<Checked> {
     let runtime = runtime()?;
     let root = latest::read_root(reader, &runtime, name, &Purpose::Read)?;
     let report =
         progress::during("checking the backup", || runtime.block_on(reader.verify(&root, 0)))?;
-    ensure!(
-        report.damage.is_empty(),
-        "the backup {} is damaged:\n  {}\nIn a bucket, new backups share the damage until a rehearsal finds it: run `podium backup now` twice.",
+    if report.damage.is_empty() {
+        return Ok(Checked { root, claims: report.claims });
+    }
+    let mut lines = vec![format!(
+        "the backup {} is damaged:\n  {}",
         root.name(),
         report.describe_damage().join("\n  ")
-    );
-    Ok(Checked { excluded: report.claims.list_excluded(&root), root })
+    )];
+    let mut others = progress::during("checking the other backups", || {
+        runtime.block_on(reader.list_affected(&report))
+    })?;
+    others.retain(|other| *other != root.name());
+    if !others.is_empty() {
+        lines.push(format!("These backups are damaged too: {}.", others.join(", ")));
+    }
+    if let Some(bucket) = bucket {
+        // If the credentials are read-only, the rehearsal of that command marks the damage, and starts another backup.
+        drop(runtime.block_on(report.mark_damaged_packs(bucket)));
+        lines.push("Run `podium backup now`, which uploads the damaged data again.".to_owned());
+    }
+    bail!(lines.join("\n"))
 }
 
 impl Checked {
@@ -50,12 +72,9 @@ impl Checked {
     pub(super) fn print(&self) -> anyhow::Result<()> {
         let gaps = gaps::list(&self.root);
         let (mut object, summary) = describe(&self.root);
-        object["excluded"] = json!(self.excluded);
+        let omissions = describe_omissions(&self.root, &self.claims, &mut object);
         let verdict = if gaps.is_empty() { "it can be restored" } else { "it is incomplete" };
-        output::print_result(
-            &object,
-            format!("{summary}; {verdict}{}", format_excluded(&self.excluded)),
-        )?;
+        output::print_result(&object, format!("{summary}; {verdict}{omissions}"))?;
         if gaps.is_empty() {
             return Ok(());
         }
@@ -74,12 +93,28 @@ pub(super) fn format_gaps(gaps: &[Gap<'_>]) -> String {
     gaps.iter().map(format).collect()
 }
 
-pub(super) fn format_excluded(claims: &[String]) -> String {
-    if claims.is_empty() {
-        String::new()
-    } else {
-        format!("\nExcluded, and Lost after a restore: {}", claims.join(", "))
-    }
+/// Returns one line for each kind of claims whose data a backup never has, and adds them to `result`.
+pub(super) fn describe_omissions(
+    root: &BackupManifest,
+    claims: &Claims,
+    result: &mut Value,
+) -> String {
+    let excluded = claims.list_excluded(root);
+    result["excluded"] = json!(excluded);
+    result["otherStorage"] = json!(claims.others);
+    let lists = [
+        ("Excluded, and Lost after a restore", excluded.join(", ")),
+        (
+            "Not included, because they are directories of machines; their pods wait after a restore",
+            claims.list_on(OtherStorage::Directory).join(", "),
+        ),
+        (
+            "Not included, because they are on NFS or CSI storage",
+            claims.list_on(OtherStorage::External).join(", "),
+        ),
+    ];
+    let lines = lists.iter().filter(|(_, names)| !names.is_empty());
+    lines.map(|(heading, names)| format!("\n{heading}: {names}")).collect()
 }
 
 pub(super) fn encode_gaps(root: &BackupManifest) -> Value {
@@ -130,16 +165,21 @@ fn describe(root: &BackupManifest) -> (Value, String) {
 }
 
 /// Prints a summary of each backup, and then fails if any cannot be read.
-pub(super) fn list(source: &Source) -> anyhow::Result<()> {
-    let (key, storage) = source.open()?;
-    let reader = Reader { key: &key, storage: &*storage };
+pub(super) fn list(dir: &Path, source: &Source) -> anyhow::Result<()> {
+    let storage = source.open(dir)?;
+    let reader = storage.reader();
     let runtime = runtime()?;
     let mut names = runtime.block_on(reader.names())?;
     names.retain(|name| source.backup.as_ref().is_none_or(|selected| selected == name));
     if names.is_empty() {
-        return Err(ExitReason::NotFound
-            .because(format!("no backup found for the key {}", key.fingerprint())));
+        return Err(ExitReason::NotFound.because(match &source.backup {
+            Some(name) => format!("the source has no backup {name}"),
+            None => {
+                format!("{}; it has no directory {}", BackupError::Empty, storage.key.fingerprint())
+            }
+        }));
     }
+    let roots = runtime.block_on(list_roots(reader.storage))?;
     let mut backups = Vec::new();
     let mut lines = Vec::new();
     let mut unreadable = 0;
@@ -152,6 +192,13 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
                     backup["trigger"] = json!(trigger);
                     let trigger = backup["trigger"].as_str().unwrap_or_default();
                     summary = format!("{summary}, trigger: {trigger}, cluster: {:.8}", cluster.uid);
+                }
+                let is_pinned = roots
+                    .iter()
+                    .any(|it| it.backup == *name && it.protection == Some(Protection::Pin));
+                backup["pinned"] = json!(is_pinned);
+                if is_pinned {
+                    summary.push_str(", pinned");
                 }
                 let line =
                     gaps::list(&root).iter().fold(summary, |line, gap| format!("{line}; {gap}"));
@@ -170,31 +217,81 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Pins or unpins the named backup, or else the latest.
+pub(super) fn set_pin(dir: &Path, source: &Source, is_pinned: bool) -> anyhow::Result<()> {
+    let storage = source.open(dir)?;
+    let bucket = storage.require_bucket()?;
+    let runtime = runtime()?;
+    let purpose = Purpose::read_from(dir, source)?;
+    let name =
+        latest::read_root(storage.reader(), &runtime, source.backup.as_deref(), &purpose)?.name();
+    let summary = if is_pinned {
+        runtime.block_on(protection::protect(&storage.key, bucket, &name, Protection::Pin))?;
+        format!(
+            "Pinned {name}. It stays until `podium backup unpin {} --backup {name}`.",
+            source.format()
+        )
+    } else {
+        let roots = runtime.block_on(list_roots(bucket))?;
+        let has_pin = roots
+            .iter()
+            .any(|root| root.backup == name && root.protection == Some(Protection::Pin));
+        ensure!(
+            has_pin,
+            "{name} is not pinned; `podium backup list {}` shows those that are",
+            source.format()
+        );
+        runtime.block_on(protection::release(&storage.key, bucket, &name, Protection::Pin))?;
+        format!("Unpinned {name}. It expires like the others.")
+    };
+    output::print_result(&json!({"backup": name, "pinned": is_pinned}), summary)
+}
+
 /// Deletes one backup from a bucket, after confirmation.
-pub(super) fn delete(DeleteArgs { source, confirmation }: &DeleteArgs) -> anyhow::Result<()> {
+pub(super) fn delete(
+    dir: &Path,
+    DeleteArgs { source, confirmation }: &DeleteArgs,
+) -> anyhow::Result<()> {
     let name = source
         .backup
         .as_ref()
         .ok_or_else(|| ExitReason::Usage.because("name the backup to delete with --backup"))?;
-    let key = source.key.read()?;
-    let bucket = source
-        .open_bucket(&key)?
-        .ok_or_else(|| ExitReason::Usage.because("the source must be s3://BUCKET/PREFIX"))?;
+    let storage = source.open(dir)?;
+    let bucket = storage.require_bucket()?;
     let runtime = runtime()?;
-    let backups = runtime.block_on(Reader { key: &key, storage: &bucket }.list())?;
+    let backups = runtime.block_on(storage.reader().list())?;
     if backups.iter().all(|backup| backup.name != *name) {
         return Err(ExitReason::NotFound.because(format!("the bucket has no backup {name}")));
     }
+    let roots = runtime.block_on(list_roots(bucket))?;
+    let protections: Vec<Protection> =
+        roots.iter().filter(|it| it.backup == *name).filter_map(|it| it.protection).collect();
+    ensure!(
+        !protections.contains(&Protection::Pin),
+        "{name} is pinned; first run `podium backup unpin {} --backup {name}`",
+        source.format()
+    );
     progress::note(format!(
         "The backup {name} will be lost. {} other backups remain.",
         backups.len() - 1
     ));
-    if series::list(&backups, None).last().is_some_and(|newest| newest.latest == *name) {
+    if protections.iter().any(|hold| hold.applies_at(jiff::Timestamp::now())) {
+        progress::note("A restore of it is running, or has not succeeded.");
+    }
+    if !source.is_plan()
+        && series::list(&backups, None).last().is_some_and(|newest| newest.latest == *name)
+    {
         progress::note(
-            "It is the latest. The BackupPlan reports it as restorable until you run `podium backup now`.",
+            "It is the latest. Run `podium backup now` afterwards, so that the BackupPlan has one again.",
         );
     }
     confirmation.require("Delete it?")?;
-    runtime.block_on(delete_backup(&bucket, name))?;
+    for hold in protections {
+        runtime.block_on(protection::release(&storage.key, bucket, name, hold))?;
+    }
+    runtime.block_on(delete_backup(bucket, name))?;
+    if source.is_plan() && super::jobs::replace_latest(&source.cluster.api(dir)?, name)? {
+        progress::note("It was the latest, so the BackupPlan takes a new one.");
+    }
     output::print_result(&json!({"deleted": name}), format!("Deleted {name}."))
 }

@@ -54,6 +54,15 @@ pub(super) fn run_now(api: &Api, arguments: &NowArgs) -> anyhow::Result<()> {
     request(api, &json!({"spec": {"requested": jiff::Timestamp::now()}}), &jobs)
 }
 
+/// Has the plan take a new backup, without waiting for it, if `deleted` was its latest. Returns whether it was.
+pub(super) fn replace_latest(api: &Api, deleted: &str) -> anyhow::Result<bool> {
+    let is_latest = read_plan(api)?.status.latest == deleted;
+    if is_latest {
+        api.send("PATCH", PLAN, &json!({"spec": {"requested": jiff::Timestamp::now()}}))?;
+    }
+    Ok(is_latest)
+}
+
 pub(super) fn prune(api: &Api) -> anyhow::Result<()> {
     request_by_annotation(api, RUN_PRUNE, &[Job::Prune])
 }
@@ -89,7 +98,7 @@ pub(super) fn cancel(api: &Api) -> anyhow::Result<()> {
     output::print_result(&json!({"cancelled": null}), "No task is running.")
 }
 
-fn read_plan(api: &Api) -> anyhow::Result<BackupPlan> {
+pub(super) fn read_plan(api: &Api) -> anyhow::Result<BackupPlan> {
     let missing = "the cluster has no BackupPlan: create one, or back up to a file with `podium backup save FILE`";
     Ok(serde_json::from_value(
         api.find(PLAN)?.ok_or_else(|| ExitReason::NotFound.because(missing))?,

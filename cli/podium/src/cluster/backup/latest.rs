@@ -1,5 +1,7 @@
 //! The choice of a backup when `--backup` names none. A bucket may have the backups of several clusters.
 
+use std::path::Path;
+
 use anyhow::Context as _;
 use podium_backup::format::{BackupManifest, ClusterIdentity};
 use podium_backup::series::{self, Series};
@@ -7,6 +9,7 @@ use podium_backup::{BackupError, Reader};
 use podium_client::exit::ExitReason;
 use tokio::runtime::Runtime;
 
+use super::source::Source;
 use crate::connect::Api;
 use crate::progress;
 
@@ -35,6 +38,15 @@ impl Purpose {
         Ok(Self::RestoreInto(cluster))
     }
 
+    /// The bucket of a cluster's plan is read as that cluster's.
+    pub(super) fn read_from(dir: &Path, source: &Source) -> anyhow::Result<Self> {
+        if source.is_plan() {
+            Self::restore_into(&source.cluster.api(dir)?)
+        } else {
+            Ok(Self::Read)
+        }
+    }
+
     fn cluster(&self) -> Option<&ClusterIdentity> {
         match self {
             Self::RestoreInto(cluster) => Some(cluster),
@@ -51,7 +63,11 @@ pub(super) fn read_root(
     purpose: &Purpose,
 ) -> anyhow::Result<BackupManifest> {
     if name.is_some() {
-        return Ok(runtime.block_on(reader.root(name))?);
+        return match runtime.block_on(reader.root(name)) {
+            Err(BackupError::Missing(_)) => Err(ExitReason::NotFound
+                .because(format!("the source has no backup {}", name.unwrap_or_default()))),
+            root => Ok(root?),
+        };
     }
     let series = series::list(&runtime.block_on(reader.list())?, purpose.cluster());
     let choice = choose(&series, purpose)?;

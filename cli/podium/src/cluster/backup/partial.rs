@@ -1,291 +1,152 @@
 //! `podium backup restore SOURCE KIND/NAME`: restores a part of a backup into a running cluster. Each volume becomes a
 //! new one.
 
+mod copier;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use anyhow::Context as _;
-use podium_backup::format::{BackupManifest, Volume, VolumeKind};
-use podium_backup::restore::{FirstReplica, name_source};
-use podium_backup::{gaps, wire};
-use podium_restore::{Input, Item, Source, State, VolumePlan, find_key, select};
+use podium_backup::format::Volume;
+use podium_backup::wire;
+use podium_restore::{Input, Selection, Source, find_key, select};
 use podium_types::kind::resources;
-use podium_types::kinds::podium::replicated_volume::{FIRST_COPY, MIN_IN_SYNC};
-use podium_types::{ObjectKey, object};
-use serde::Serialize;
-use serde_json::{Value, json};
+use podium_types::{ObjectKey, table};
+use serde_json::json;
 
 use super::contents::{Backup, SEARCH_SCOPE};
 use super::delivery::VolumeSender;
 use super::inspect;
 use super::latest::Purpose;
+use super::lost::LostClaims;
 use super::restore::Options;
-use crate::cluster::object_restore::{Client, DataSource, add_exit_code};
-use crate::cluster::objects::{Claim, Storage, list_nodes};
-use crate::cluster::volumes::new_storage::{build_affinity, build_storage};
+use super::source::{Hold, Storage};
+use crate::cluster::object_restore::{Client, RunArgs, add_exit_code};
 use crate::connect::Api;
-use crate::connect::api::decode;
+use crate::connect::api::escaped;
 use crate::{progress, secret};
+use copier::VolumeCopier;
 
-const ALLOTMENTS: &str = "/apis/podium.dev/v1/allotments";
-const REPLICATED_VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
-const NO_SPACE: &str = "A restore erases no volume, neither one that it replaces nor one in the trash. Choose another machine with \
-    --place OLD=NEW, or make space: `podium trash purge` erases the data of a deleted claim";
-
-/// Restores the named objects. Each of their volumes is copied under a new, random handle.
-pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::Result<()> {
-    let backup = Backup::open(&arguments.source, &Purpose::restore_into(api)?)?;
-    let mut options = arguments.selection.to_options()?;
-    let resolve = |selector| {
-        find_key(
-            backup.restorable_keys(),
-            selector,
-            arguments.selection.namespace.as_deref(),
-            SEARCH_SCOPE,
-        )
-        .map_err(add_exit_code)
+/// Restores the named objects, or the claims of lost machines. Each volume is copied under a new, random handle.
+pub(super) fn run(
+    storage: Storage,
+    api: &Api,
+    arguments: &Options,
+    can_resume: bool,
+) -> anyhow::Result<()> {
+    let backup =
+        Backup::read(storage, arguments.source.backup.as_deref(), &Purpose::restore_into(api)?)?;
+    let namespace = arguments.selection.namespace.as_deref();
+    let lost = match &arguments.lost_machine[..] {
+        [] => None,
+        machines => Some(LostClaims::find(api, &backup, machines, namespace)?),
     };
-    let named =
-        arguments.selection.objects.iter().map(resolve).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut named = lost.as_ref().map(|lost| lost.restorable.clone()).unwrap_or_default();
+    for selector in &arguments.selection.objects {
+        named.push(
+            find_key(backup.restorable_keys(), selector, namespace, SEARCH_SCOPE)
+                .map_err(add_exit_code)?,
+        );
+    }
     inspect::warn_of_unknown(&backup.root, &arguments.without_volumes);
-    let mut selection = select(&backup.objects, &named);
+    if !named.is_empty() {
+        restore_named(api, &backup, arguments, &named, can_resume)?;
+    }
+    lost.as_ref().map_or(Ok(()), LostClaims::check_complete)
+}
+
+fn restore_named(
+    api: &Api,
+    backup: &Backup,
+    arguments: &Options,
+    named: &[ObjectKey],
+    can_resume: bool,
+) -> anyhow::Result<()> {
+    let run = RunArgs {
+        replace: arguments.run.replace || !arguments.lost_machine.is_empty(),
+        ..arguments.run.clone()
+    };
+    let mut options = arguments.selection.to_options()?;
+    let find_volume = |key: &ObjectKey| {
+        backup.find_volume(key).filter(|it| !arguments.without_volumes.contains(&it.handle))
+    };
+    let mut selection = select(&backup.objects, named);
     selection.saved_at = jiff::Timestamp::from_second(backup.root.taken).ok();
+    if options.new_name.is_none() {
+        selection.include_volumes(&backup.objects, &run.skip, |claim| find_volume(claim).is_some());
+    }
+    if options.new_name.is_none() && run.replace {
+        retire_later_revisions(api, &mut selection, named)?;
+    }
     let mut handles = BTreeMap::new();
-    let volumes = selection.objects.keys().filter_map(|key| backup.find_volume(key));
-    for volume in volumes.filter(|volume| !arguments.without_volumes.contains(&volume.handle)) {
+    let mut ages = Vec::new();
+    for (claim, volume) in selection.objects.keys().filter_map(|key| Some((key, find_volume(key)?)))
+    {
         handles.insert(
             volume.handle.clone(),
             format!("pvc-{}", hex::encode(&secret::random()?[..16])),
         );
+        if !run.skip.iter().any(|selector| selector.matches(claim)) {
+            ages.push(format!("\n  {}", describe_age(claim, volume)));
+        }
     }
-    options.source = Source::Backup { name: backup.root.name(), handles };
-    let copier = VolumeCopier {
-        api,
-        sender: VolumeSender {
-            api,
-            reader: backup.reader(),
-            runtime: &backup.runtime,
-            endpoint: wire::PARTIAL_VOLUME,
-            backup: backup.root.name(),
-            can_resume,
-        },
-        backup: &backup,
-        arguments,
-        destinations: RefCell::default(),
-    };
+    let name = backup.root.name();
+    if !ages.is_empty() {
+        progress::note(format!(
+            "The backup {name} has this data, and none of the later writes:{}",
+            ages.concat()
+        ));
+    }
     if arguments.source.backup.is_none() {
         progress::note(format!(
-            "Using the latest backup. To continue after an interruption, add --backup {}.",
-            backup.root.name()
+            "Using the latest backup. To continue after an interruption, add --backup {name}."
         ));
     }
-    let outcome = arguments.run.restore_objects(
-        &Client::new(api, &copier)?,
-        Input::Saved(&selection),
-        options,
-    )?;
-    arguments.run.report(&outcome, json!({"backup": backup.root.name()}))
+    options.source = Source::Backup { name: name.clone(), handles };
+    let sender = VolumeSender {
+        api,
+        reader: backup.reader(),
+        runtime: &backup.runtime,
+        endpoint: wire::PARTIAL_VOLUME,
+        backup: name.clone(),
+        can_resume,
+    };
+    let copier = VolumeCopier { api, sender, backup, arguments, destinations: RefCell::default() };
+    let hold =
+        if run.dry_run { None } else { backup.storage.hold(&backup.runtime, name.clone())? };
+    let client = Client::new(api, &copier)?;
+    let outcome = run.restore_objects(&client, Input::Saved(&selection), options);
+    if client.has_written() && !outcome.as_ref().is_ok_and(|outcome| outcome.reserved.is_empty()) {
+        Hold::keep(hold);
+    }
+    let outcome = outcome?;
+    run.report(&outcome, json!({"backup": name, "places": *copier.destinations.borrow()}))
 }
 
-/// The spec of a new Allotment.
-#[derive(Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct NewAllotment<'a> {
-    /// A snapshot has no size of its own.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bytes: Option<u64>,
-    block: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    snapshot: bool,
-    claim: &'a str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    made_for: Option<&'a str>,
-    node_name: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    disk: &'a str,
-}
-
-struct VolumeCopier<'a> {
-    api: &'a Api,
-    sender: VolumeSender<'a>,
-    backup: &'a Backup,
-    arguments: &'a Options,
-    /// The machine that receives the volumes of each old machine. They stay together, because a pod may need several.
-    destinations: RefCell<BTreeMap<String, String>>,
-}
-
-impl DataSource for VolumeCopier<'_> {
-    /// Rejects stale volumes, and records in `destinations` the machine that receives each volume to be copied. That is
-    /// the machine with an earlier copy, the one from `--place`, the one of the replaced volume if it is Ready, or
-    /// else one with space.
-    fn check(&self, items: &[Item]) -> anyhow::Result<()> {
-        let copied = items
-            .iter()
-            .filter(|item| item.is_pending() && matches!(item.volume, VolumePlan::Create(_)));
-        let volumes: Vec<(&Item, &Volume)> =
-            copied.filter_map(|item| Some((item, self.backup.find_volume(&item.key)?))).collect();
-        let mut stale = gaps::list(&self.backup.root);
-        stale.retain(|gap| volumes.iter().any(|(_, volume)| volume.handle == gap.handle));
-        inspect::check_stale(stale, self.arguments.stale_volumes || self.arguments.run.dry_run)?;
-        let mut destinations = self.destinations.borrow_mut();
-        destinations.extend(self.arguments.place.iter().cloned());
-        let mut unsent = BackupManifest::default();
-        let nodes = list_nodes(self.api)?;
-        for (item, volume) in volumes {
-            let live: Claim = item.live.as_ref().map(decode).transpose()?.unwrap_or_default();
-            let handle = live.spec.volume_name.as_deref().unwrap_or_default();
-            if item.state == State::Created
-                && let Some(machine) = self.find_earlier_copy(volume, handle)?
-            {
-                destinations.insert(volume.node.clone(), machine);
-                continue;
-            }
-            // The workload is known to run on the machine of the volume that is replaced.
-            if item.state == State::Replace
-                && let Some(machine) = self.find_machine(handle)?
-                && nodes.iter().any(|node| node.name() == machine && node.is_ready())
-            {
-                destinations.entry(volume.node.clone()).or_insert(machine);
-            }
-            unsent.volumes.push(volume.clone());
-        }
-        let mut requested = destinations.clone();
-        requested.retain(|old, _| unsent.volumes.iter().any(|volume| volume.node == *old));
-        destinations.extend(
-            self.sender
-                .place(&unsent, &requested)
-                .map_err(|error| anyhow::anyhow!("{error:#}. {NO_SPACE}"))?,
+fn retire_later_revisions(
+    api: &Api,
+    selection: &mut Selection,
+    named: &[ObjectKey],
+) -> anyhow::Result<()> {
+    for namespace in named.iter().filter(|key| key.resource == resources::NAMESPACES) {
+        let path = format!(
+            "/api/v1/namespaces/{}/secrets?labelSelector=owner%3Dhelm",
+            escaped(&namespace.name)
         );
-        Ok(())
-    }
-
-    /// Creates the storage for a PersistentVolume, unless an earlier run did.
-    fn copy(
-        &self,
-        item: &Item,
-        claim: &Value,
-        persistent_volume: Option<&mut Value>,
-    ) -> anyhow::Result<()> {
-        let persistent_volume = persistent_volume.context("the claim has no PersistentVolume")?;
-        let volume =
-            self.backup.find_volume(&item.key).context("the backup does not have the volume")?;
-        let handle = object::name(persistent_volume).to_owned();
-        // The backup's PersistentVolume is changed in place, so that it keeps its other fields.
-        persistent_volume["spec"]["csi"]["volumeHandle"] = json!(handle);
-        let claim_name = format!("{}/{}", object::namespace(claim), object::name(claim));
-        if volume.sort == VolumeKind::Replicated {
-            return self.copy_replicated(volume, &handle, &claim_name);
+        let mut records = api.items(&path)?;
+        for record in &mut records {
+            record["apiVersion"] = json!("v1");
+            record["kind"] = json!("Secret");
         }
-        let spec = NewAllotment {
-            bytes: Some(volume.bytes),
-            claim: &claim_name,
-            made_for: Some(object::uid(claim)),
-            ..NewAllotment::default()
-        };
-        let machine = self.create_allotment(volume, &handle, &handle, spec)?;
-        persistent_volume["spec"]["nodeAffinity"] = build_affinity(&machine);
-        Ok(())
+        selection.retire_later_revisions(records);
     }
+    Ok(())
 }
 
-impl VolumeCopier<'_> {
-    /// Finds the machine of a local volume.
-    fn find_machine(&self, handle: &str) -> anyhow::Result<Option<String>> {
-        let allotment = if handle.is_empty() {
-            None
-        } else {
-            self.api.find_as::<Storage>(&format!("{ALLOTMENTS}/{handle}"))?
-        };
-        Ok(allotment.map(|allotment| allotment.spec.node_name))
-    }
-
-    /// Finds the machine to which an earlier run has sent all or a part of a volume.
-    fn find_earlier_copy(&self, volume: &Volume, handle: &str) -> anyhow::Result<Option<String>> {
-        if let Some(replicated) =
-            self.api.find_as::<Storage>(&format!("{REPLICATED_VOLUMES}/{handle}"))?
-        {
-            let first_replica = replicated.spec.copies.into_iter().next().unwrap_or_default();
-            return Ok(Some(first_replica.node_name));
-        }
-        match self.find_machine(handle)? {
-            None => self.sender.find_earlier_transfer(volume, handle),
-            machine => Ok(machine),
-        }
-    }
-
-    /// Uploads the first replica and creates the ReplicatedVolume. A temporary snapshot, if one is needed, is erased
-    /// once that replica has been cloned from it.
-    fn copy_replicated(&self, volume: &Volume, handle: &str, claim: &str) -> anyhow::Result<()> {
-        let snapshot = name_source(handle);
-        if self.api.find(&format!("{REPLICATED_VOLUMES}/{handle}"))?.is_none() {
-            let machine = match self.sender.first_replica() {
-                FirstReplica::Written => self.upload(volume, handle, claim)?,
-                FirstReplica::Cloned => {
-                    let snapshot_spec =
-                        NewAllotment { snapshot: true, claim, ..NewAllotment::default() };
-                    self.create_allotment(volume, handle, &snapshot, snapshot_spec)?
-                }
-            };
-            let original = self
-                .backup
-                .objects
-                .get(&ObjectKey::new(resources::REPLICATED_VOLUMES, "", &volume.handle))
-                .context("the backup does not have the ReplicatedVolume")?;
-            let original: Storage = decode(original)?;
-            let spec = json!({
-                "bytes": volume.bytes, "block": volume.block, "claim": claim, "replicas": original.spec.replicas,
-                "copies": [{"id": FIRST_COPY, "nodeName": machine, "disk": volume.disk}],
-                "lastCopy": FIRST_COPY, "source": snapshot,
-            });
-            let mut replicated = build_storage("ReplicatedVolume", handle, &spec);
-            object::set_annotation(
-                &mut replicated,
-                MIN_IN_SYNC,
-                original.metadata.annotation(MIN_IN_SYNC),
-            );
-            self.api.send("POST", REPLICATED_VOLUMES, &replicated)?;
-        }
-        let path = format!("{ALLOTMENTS}/{snapshot}");
-        if self.api.find(&path)?.is_some() {
-            self.api.send("DELETE", &path, &Value::Null)?;
-        }
-        Ok(())
-    }
-
-    /// Sends the data to a machine under `handle`, and creates the Allotment `name` from `spec`, unless it exists.
-    /// The mode and the disk are those of `volume`. Returns the Allotment's machine.
-    fn create_allotment(
-        &self,
-        volume: &Volume,
-        handle: &str,
-        name: &str,
-        spec: NewAllotment<'_>,
-    ) -> anyhow::Result<String> {
-        if let Some(machine) = self.find_machine(name)? {
-            return Ok(machine);
-        }
-        let machine = self.upload(volume, handle, spec.claim)?;
-        let spec =
-            NewAllotment { block: volume.block, node_name: &machine, disk: &volume.disk, ..spec };
-        let mut allotment = build_storage("Allotment", name, &json!(spec));
-        object::set_label(&mut allotment, wire::LABEL, spec.snapshot.then_some(""));
-        self.api.send("POST", ALLOTMENTS, &allotment)?;
-        Ok(machine)
-    }
-
-    /// Sends the data to a machine, and returns the machine.
-    fn upload(&self, volume: &Volume, handle: &str, claim: &str) -> anyhow::Result<String> {
-        let machine = self
-            .destinations
-            .borrow()
-            .get(&volume.node)
-            .cloned()
-            .context("the volume has not been placed")?;
-        progress::note(format!(
-            "copying {} MiB of {claim} to {machine}",
-            volume.data_bytes() >> 20
-        ));
-        self.sender.send_all(&machine, &[(volume, handle)])?;
-        Ok(machine)
-    }
+/// Says from when the data of a claim is.
+pub(super) fn describe_age(claim: &ObjectKey, volume: &Volume) -> String {
+    let taken = jiff::Timestamp::from_second(volume.taken).unwrap_or_default();
+    let seconds = jiff::Timestamp::now().as_second().saturating_sub(volume.taken).max(0);
+    let age = table::age(Duration::from_secs(seconds.unsigned_abs()));
+    format!("{}/{} as of {taken}, {age} ago", claim.namespace, claim.name)
 }

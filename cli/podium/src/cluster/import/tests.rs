@@ -234,8 +234,8 @@ mod files {
     use std::os::unix::fs::MetadataExt as _;
     use std::path::Path;
 
-    use super::super::files::{pack, unpack};
     use super::super::tools::{LIST_FILES, REMOVE_FILES, Tool};
+    use podium_volume_files::{Packer, clear_attributes, unpack};
 
     const FILL: &str = r#"mkdir -p db/empty ..odd; head -c 3000000 /dev/urandom >db/rows; ln db/rows hard; ln -s /missing link; mkfifo fifo
         truncate -s 8M sparse; echo end >>sparse; truncate -s 20M sparse; : >"$(printf '.a\nb\377')"
@@ -253,7 +253,7 @@ mod files {
 
     fn read_stream(directory: &Path) -> Vec<u8> {
         let mut stream = Vec::new();
-        pack(directory, &mut stream).unwrap();
+        Packer::new(&mut stream).pack(directory).unwrap();
         stream
     }
 
@@ -273,10 +273,11 @@ mod files {
         run(source, FILL);
         set_attribute(b"\0\xff");
         let stream = read_stream(source);
-        assert!(unpack(own, &stream[..stream.len() - 9]).is_err());
+        assert!(unpack(own, &stream[..stream.len() - 9], None).is_err());
         assert_ne!(run(own, LIST_FILES), "");
         assert_eq!(run(own, &format!("{REMOVE_FILES}; {LIST_FILES}")), "");
-        unpack(own, &stream[..]).unwrap();
+        clear_attributes(own).unwrap();
+        unpack(own, &stream[..], None).unwrap();
         let tar = Tool::GnuTar;
         run(
             source,

@@ -3,11 +3,19 @@
 //! BusyBox's tar loses large owner IDs, holes and extended attributes. So the pods run this program, which is static,
 //! or else GNU tar.
 
+use anyhow::Context as _;
 use serde_json::Value;
 
+use crate::cluster::helper_pod::Helper;
+use crate::cluster::helper_pod::exec::{Exec, Input};
+
+/// Keeps the connection from timing out while a command prints nothing.
+const HEARTBEAT: &str =
+    "(while sleep 20 2>&-; do echo >&2; done) </dev/null >/dev/null & heartbeat=$!";
+const UPLOAD_CHUNK_BYTES: usize = 32 << 10;
 pub(super) const DEFAULT_IMAGE: &str = "busybox";
 pub(super) const TAR_IMAGE: &str = "debian:stable-slim";
-pub(super) const PROGRAM: &str = "/tools/podium";
+const PROGRAM: &str = "/tools/podium";
 /// Prints something unless the volume is as good as new.
 pub(super) const LIST_FILES: &str = "find . -mindepth 1 ! -path ./lost+found -print | head -n 1";
 pub(super) const REMOVE_FILES: &str = "rm -rf ./* ./.[!.]* ./..?*";
@@ -30,6 +38,21 @@ impl Tool {
             node["status"]["nodeInfo"]["architecture"] == podium_types::HOST_ARCHITECTURE
         };
         if is_portable && nodes.iter().all(is_compatible) { Self::Podium } else { Self::GnuTar }
+    }
+
+    /// Uploads this executable to the pod, or checks that the pod has GNU tar.
+    pub(super) fn install(self, helper: &Helper<'_, '_>) -> anyhow::Result<()> {
+        if self == Self::GnuTar {
+            return helper
+                .run("tar --version | grep GNU")
+                .map(drop)
+                .context("--helper-image needs GNU tar, because a node cannot run this program");
+        }
+        let program = std::fs::read("/proc/self/exe").context("cannot read this program")?;
+        let script = format!("head -c {} >{PROGRAM} && chmod +x {PROGRAM}", program.len());
+        let mut upload = helper.start(&script, Input::Counted)?;
+        program.chunks(UPLOAD_CHUNK_BYTES).try_for_each(|chunk| upload.write_input(chunk))?;
+        upload.wait().map(drop).context("cannot copy this program to the temporary pod")
     }
 
     /// Writes the files to standard output.
@@ -61,5 +84,19 @@ impl Tool {
                 format!("({TAR} {TAR_CREATE} . || cat /proc/sys/kernel/random/uuid) | sha256sum")
             }
         }
+    }
+}
+
+impl Helper<'_, '_> {
+    /// Starts a shell command in the volume.
+    pub(super) fn start(&self, script: &str, input: Input) -> anyhow::Result<Exec> {
+        let script = format!(
+            "{HEARTBEAT}; (cd /data || exit; {script}); code=$?; kill $heartbeat; exit $code"
+        );
+        self.exec(&["sh", "-c", &script], input)
+    }
+
+    pub(super) fn run(&self, script: &str) -> anyhow::Result<String> {
+        self.start(script, Input::None)?.wait()
     }
 }

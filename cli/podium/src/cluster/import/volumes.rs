@@ -2,6 +2,9 @@
 
 mod preflight;
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, bail, ensure};
 use podium_restore::{Item, Objects, RestoreError, State, VolumePlan, workload};
 use podium_types::kind::resources;
@@ -10,10 +13,10 @@ use podium_types::{ObjectKey, object, trash};
 use serde_json::{Value, json};
 
 use super::ImportArgs;
-use super::exec::Input;
-use super::helper::{self, Helper, Helpers, format_collection, format_path};
 use super::simulate::Placement;
 use super::tools::{DEFAULT_IMAGE, LIST_FILES, REMOVE_FILES, TAR_IMAGE, Tool};
+use crate::cluster::helper_pod::exec::Input;
+use crate::cluster::helper_pod::{self, Helper, Helpers, format_collection, format_path};
 use crate::cluster::object_restore::DataSource;
 use crate::cluster::objects::{Claim, NODES, Pod, StorageClass};
 use crate::connect::Api;
@@ -28,7 +31,10 @@ pub(super) struct Copier<'a> {
     source: &'a Api,
     destination: &'a Api,
     pub(super) helpers: Helpers<'a>,
+    tool: Tool,
     allows_running: bool,
+    /// The claims whose files have been measured. `None` in a dry run, which starts no pods.
+    measured: Option<RefCell<BTreeSet<ObjectKey>>>,
     /// Has the PersistentVolumes of the source.
     source_objects: &'a Objects,
     placement: Placement,
@@ -55,7 +61,7 @@ impl DataSource for Copier<'_> {
             find_user(self.destination, claim)?.is_none(),
             "a pod in this cluster is already using the new claim"
         );
-        let writer = self.helpers.start(self.destination, &self.build_writer(item, claim)?)?;
+        let writer = self.start_helper(self.destination, &self.build_writer(item, claim)?)?;
         if !writer.run(LIST_FILES)?.is_empty() {
             let [original, copy] = self.compute_digests([&reader, &writer], &name)?;
             if original == copy {
@@ -74,7 +80,7 @@ impl DataSource for Copier<'_> {
         let sent = self.transfer(&reader, &writer, &name)?;
         let [original, copy] = self.compute_digests([&reader, &writer], &name)?;
         ensure!(
-            self.helpers.tool != Tool::Podium || copy == sent,
+            self.tool != Tool::Podium || copy == sent,
             "the new volume does not have the files that were sent to it"
         );
         self.check_unused(&item.original)?;
@@ -108,7 +114,9 @@ impl<'a> Copier<'a> {
         Ok(Self {
             source,
             destination,
-            helpers: Helpers::new(tool, image),
+            helpers: Helpers::new("podium-import-", image, &["sleep", "604800"]),
+            tool,
+            measured: (!arguments.run.dry_run).then(RefCell::default),
             allows_running: arguments.allow_running,
             source_objects,
             placement,
@@ -148,7 +156,14 @@ impl<'a> Copier<'a> {
         let mut reader = self.helpers.build_reader_pod(claim);
         reader["spec"]["nodeName"] = json!(find_user(api, claim)?.map(|pod| pod.spec.node_name));
         reader["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
-        self.helpers.start(api, &reader)
+        self.start_helper(api, &reader)
+    }
+
+    fn start_helper(&self, api: &'a Api, pod: &Value) -> anyhow::Result<Helper<'_, 'a>> {
+        helper_pod::delete_leftovers(api, pod)?;
+        let helper = self.helpers.start(api, pod)?;
+        self.tool.install(&helper)?;
+        Ok(helper)
     }
 
     /// Builds the pod that writes the copy. It decides where the volume is created, so it goes where the claim's
@@ -184,7 +199,7 @@ impl<'a> Copier<'a> {
     ) -> anyhow::Result<String> {
         const CANNOT_WRITE: &str =
             "cannot write the files (if the volume is full, raise the new claim's request)";
-        let tool = self.helpers.tool;
+        let tool = self.tool;
         let mut unpack = writer.start(
             &format!("rmdir lost+found 2>/dev/null; {}", tool.format_unpack()),
             Input::Closed,
@@ -208,8 +223,7 @@ impl<'a> Copier<'a> {
         name: &str,
     ) -> anyhow::Result<[String; 2]> {
         progress::set_detail("volume", &format!("verifying {name}"));
-        let commands =
-            helpers.map(|helper| helper.start(&self.helpers.tool.format_digest(), Input::None));
+        let commands = helpers.map(|helper| helper.start(&self.tool.format_digest(), Input::None));
         let [original, copy] = commands.map(|command| command?.wait());
         let digests = [original?, copy?];
         ensure!(
@@ -247,7 +261,7 @@ fn find_user(api: &Api, claim: &Value) -> anyhow::Result<Option<Pod>> {
     for pod in pods.iter().filter(|pod| workload::uses(pod, &key)) {
         let pod: Pod = decode(pod).with_context(|| format!("pod {}", format_name(pod)))?;
         let is_active = !pod.spec.node_name.is_empty() && !pod.has_terminated();
-        if is_active && pod.metadata.label(helper::LABEL).is_none() {
+        if is_active && pod.metadata.label(helper_pod::LABEL).is_none() {
             return Ok(Some(pod));
         }
     }

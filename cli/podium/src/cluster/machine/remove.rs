@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_types::kinds::podium::machine_operation::{MachineOperationStatus, RemovalRisk};
@@ -14,6 +15,7 @@ use serde_json::json;
 use super::MachineArgs;
 use super::operation::{Operation, Settings};
 use crate::cluster::expulsion::connect_elsewhere;
+use crate::cluster::objects::list_nodes;
 use crate::cluster::volumes::adopt::list_forgotten;
 use crate::confirm::Confirmation;
 use crate::connect::Api;
@@ -75,7 +77,11 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 
 /// Fails if the machine has volumes that the cluster does not know. The operation refuses a machine that does not respond.
 fn refuse_forgotten_volumes(api: &Api, name: &str) -> anyhow::Result<()> {
-    let forgotten = list_forgotten(api, name).unwrap_or_default();
+    if !list_nodes(api)?.iter().any(|node| node.name() == name && node.is_ready()) {
+        return Ok(());
+    }
+    let forgotten = list_forgotten(api, name)
+        .with_context(|| format!("{name} was not removed: cannot list the volumes on its disks"))?;
     if forgotten.is_empty() {
         return Ok(());
     }

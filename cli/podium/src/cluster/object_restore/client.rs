@@ -52,7 +52,7 @@ impl<'a> Client<'a> {
         self.shows_plan.set(true);
     }
 
-    pub(super) fn has_written(&self) -> bool {
+    pub(crate) fn has_written(&self) -> bool {
         self.sender.has_written.load(Ordering::Relaxed)
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use podium_restore::trash::Leftover;
-use podium_restore::{Item, Origin, Outcome, Role, State, VolumePlan, format_key};
+use podium_restore::{Item, Mark, Origin, Outcome, Role, State, VolumePlan, format_key};
 use serde_json::{Value, json};
 
 use super::RunArgs;
@@ -73,6 +73,17 @@ fn list_remedies(outcome: &Outcome) -> Vec<String> {
     let mut lines = Vec::new();
     if !obstacles.is_empty() {
         lines.push(format!("the requested content of {} was not restored: another version exists and was not overwritten", format_keys(&obstacles)));
+        let is_imported = |item: &&Item| {
+            item.is_claim()
+                && item
+                    .live
+                    .as_ref()
+                    .and_then(Mark::read)
+                    .is_some_and(|mark| matches!(mark.origin, Origin::Import { .. }))
+        };
+        if obstacles.iter().any(is_imported) {
+            lines.push("An earlier import made these volumes. If the application has run here since, this cluster has the newer data, and the import is finished: do not replace it.".to_owned());
+        }
         lines.push("Repeat the command with --replace, which moves that version to the trash and restarts the pods that use it.".to_owned());
         if obstacles.iter().all(|item| item.role != Role::Named && item.state != State::Terminating)
         {
@@ -125,7 +136,7 @@ pub(crate) fn describe_leftover(leftover: &Leftover) -> String {
             format_key(key)
         ),
         Leftover::Obsolete { key, is_removed: true } => {
-            format!("{} goes to the trash, because the source no longer has it.", format_key(key))
+            format!("{} goes to the trash, because the source does not have it.", format_key(key))
         }
         Leftover::Obsolete { key, is_removed: false } => format!(
             "{0} is left from an earlier import, and the source no longer has it; --replace moves it to the trash, and --skip {0} keeps it",
@@ -134,6 +145,11 @@ pub(crate) fn describe_leftover(leftover: &Leftover) -> String {
         Leftover::StoppedPod(key) => format!(
             "pod/{0} was stopped, and is not back; fix the cause and run `podium undelete pod/{0} -n {1}`, or give it up with `podium cluster resume -n {1} --force`",
             key.name, key.namespace
+        ),
+        Leftover::OlderVersion { key, id, time } => format!(
+            "The trash also has an older version of {0}, deleted at {time}. To use that, run `podium undelete {0}{1} --id {id:.8} --replace`.",
+            format_key(key),
+            if key.namespace.is_empty() { String::new() } else { format!(" -n {}", key.namespace) }
         ),
         Leftover::Related(count) => format!(
             "The same user made {count} other deletions at about that time. `podium trash list` shows them, and --since undoes them together."

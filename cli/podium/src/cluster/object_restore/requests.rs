@@ -125,6 +125,10 @@ impl<'a> Sender<'a> {
                     &options,
                 )
             }
+            Request::ForceDelete(pod) => {
+                let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": object::uid(pod)}, "gracePeriodSeconds": 0});
+                self.write("DELETE", &self.find_path(Reference::from_object(pod))?, &options)
+            }
             Request::ListTrash => match self.exchange("GET", PATH, None) {
                 Err(RestoreError::Rejected { code: 404, .. }) => Err(RestoreError::Rejected {
                     code: 404,

@@ -3,7 +3,7 @@
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, object, reservation};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{AdmissionRequest, MutatingPlugin};
 use crate::pipeline::admission_chain::Options;
@@ -63,9 +63,7 @@ fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Statu
         if object["spec"]["nodeName"].is_string() {
             return reject(&awaited);
         }
-        let mut gates = object::list_at(object, &["spec", "schedulingGates"]).to_vec();
-        gates.push(json!({"name": reservation::NAME}));
-        object["spec"]["schedulingGates"] = gates.into();
+        reservation::gate(object);
     }
     Ok(())
 }

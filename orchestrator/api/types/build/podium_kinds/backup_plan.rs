@@ -52,6 +52,7 @@ pub(super) fn definitions() -> [(&'static str, Value); 6] {
         "prune": own("BackupRun", "Last run of the deletion of expired backups."),
         "verified": text("The name of the last backup in which a restore test found no damage."),
         "awaitedMachines": list(&json!({"type": "string"}), "The machines that the last backup could not reach. It is repeated once when one returns."),
+        "damaged": list(&json!({"type": "string"}), "The retained backups whose data the last prune found missing or marked as damaged."),
         "progress": own("BackupProgress", "The task that is running."),
         "conditions": list(&json!({"$ref": CONDITION}), "BackedUp, Rehearsed, WorkersKeep and Pruned."),
     });

@@ -38,6 +38,8 @@ struct LinkState {
 
 pub(super) struct Response {
     pub(super) status: StatusCode,
+    /// Whether the body is only the requested range. Some servers say so with status 200.
+    pub(super) is_partial: bool,
     pub(super) body: Vec<u8>,
 }
 
@@ -152,7 +154,10 @@ impl Link {
                 progress.notify_one();
             }
         }
-        Ok(Response { status: response.status(), body })
+        let status = response.status();
+        let is_partial = status == StatusCode::PARTIAL_CONTENT
+            || response.headers().contains_key("content-range");
+        Ok(Response { status, is_partial, body })
     }
 
     async fn throttle(&self, bytes: usize, select_counter: fn(&mut LinkState) -> &mut u64) {
@@ -183,7 +188,7 @@ impl LinkState {
     }
 }
 
-/// Reports only the S3 error code, because the rest may quote the request.
+/// Reports only the S3 error code and message, because the rest may quote the request.
 fn parse_error(name: &str, response: &Response) -> BackupError {
     let text = String::from_utf8_lossy(&response.body);
     let rest = text.split_once("<Code>").unwrap_or_default().1;
@@ -194,12 +199,51 @@ fn parse_error(name: &str, response: &Response) -> BackupError {
     if code.is_empty() && matches!(response.status.as_u16(), 300..=405) {
         return BackupError::NotS3(response.status.as_u16());
     }
-    BackupError::Rejected { status: response.status.as_u16(), code, name: name.to_owned() }
+    let message = read_message(&text);
+    BackupError::Rejected { status: response.status.as_u16(), code, message, name: name.to_owned() }
+}
+
+/// Returns the server's own explanation as one line, without words that could be a signature or a token.
+fn read_message(body: &str) -> String {
+    const WORD_BYTES_MAX: usize = 39;
+    let rest = body.split_once("<Message>").unwrap_or_default().1;
+    let escaped = rest.split_once("</Message>").unwrap_or_default().0;
+    let entities =
+        [("&#39;", "'"), ("&apos;", "'"), ("&#34;", "\""), ("&quot;", "\""), ("&amp;", "&")];
+    let text =
+        entities.iter().fold(escaped.to_owned(), |text, (entity, sign)| text.replace(entity, sign));
+    let words = text
+        .split(|sign: char| sign.is_whitespace() || sign.is_control())
+        .filter(|word| !word.is_empty());
+    let words: Vec<&str> =
+        words.map(|word| if word.len() > WORD_BYTES_MAX { "…" } else { word }).collect();
+    format!("{:.300}", words.join(" "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn error_shows_the_message_of_the_bucket_without_secrets() {
+        let parse = |message: &str| {
+            let body =
+                format!("<Error><Code>AccessDenied</Code><Message>{message}</Message></Error>");
+            parse_error(
+                "a",
+                &Response { status: StatusCode::FORBIDDEN, is_partial: false, body: body.into() },
+            )
+        };
+        let capped =
+            parse("Cannot upload files, storage cap exceeded. See the Caps &amp; Alerts page");
+        assert!(capped.is_full() && capped.to_string().ends_with("See the Caps & Alerts page"));
+        let denied = parse(&format!("bad\n\u{1b}signature {}", "f".repeat(64)));
+        assert!(!denied.is_full());
+        assert_eq!(
+            denied.to_string(),
+            "the bucket returned 403 AccessDenied for a: bad signature …"
+        );
+    }
 
     #[test]
     fn rate_limit_spaces_traffic_and_saves_no_credit() {

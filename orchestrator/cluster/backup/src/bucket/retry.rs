@@ -67,7 +67,12 @@ mod tests {
             (403, "AccessDenied", false),
             (404, "NoSuchBucket", false),
         ] {
-            let error = BackupError::Rejected { status, code: code.into(), name: String::new() };
+            let error = BackupError::Rejected {
+                status,
+                code: code.into(),
+                message: String::new(),
+                name: String::new(),
+            };
             assert_eq!(choose_delay(&error, false, minutes(16)).is_some(), is_retried, "{error}");
             assert!(choose_delay(&error, true, minutes(20)).is_none() && !error.is_damage());
         }

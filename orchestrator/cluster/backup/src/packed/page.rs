@@ -20,7 +20,7 @@ pub(crate) struct Page {
 }
 
 /// A page's chunks in one pack.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Group {
     pub(crate) pack: PackId,
     /// The mean stored size of the chunks. With it, pruning estimates a pack's unused space without reading the pack.
@@ -32,7 +32,7 @@ pub(crate) struct Group {
 }
 
 /// Consecutive slots that hold consecutive chunks.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Run {
     slot: u16,
     position: u16,

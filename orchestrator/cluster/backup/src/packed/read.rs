@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 
 use super::pack::{Codec, Header, StoredChunk};
@@ -64,7 +65,7 @@ pub(crate) fn read_batches(
     let list_requests = move |visit: Result<Visit, BackupError>| async move {
         let visit = visit?;
         let header = Header::fetch(reader, visit.group.pack).await?;
-        Ok::<_, BackupError>(stream::iter(plan_requests(&visit, &header)?).map(Ok))
+        Ok::<_, BackupError>(stream::iter(plan_requests(&visit, &header, &(0..u64::MAX))?).map(Ok))
     };
     let pages = stream::iter((0..).zip(pages).skip((cursor >> 32) as usize));
     let visits = pages.map(list_visits).buffered(2).try_flatten();
@@ -75,18 +76,41 @@ pub(crate) fn read_batches(
     batches.buffered(reader.concurrency()).boxed()
 }
 
-/// Plans the range requests for the chunks that one page needs from one pack, and merges nearby ranges. Only the last
+/// Reads those chunks of a page whose offsets in the volume are in `wanted`.
+pub(crate) async fn read_range(
+    reader: Reader<'_>,
+    page: &Page,
+    wanted: &Range<u64>,
+) -> Result<Vec<(u64, Bytes)>, BackupError> {
+    let is_wanted = |(_, offset): (u16, u64)| wanted.contains(&page.offset.saturating_add(offset));
+    let mut chunks = Vec::new();
+    for group in page.groups.iter().filter(|group| group.list_chunks().any(is_wanted)) {
+        let visit = Visit { group: group.clone(), page_offset: page.offset, cursor: 0 };
+        let header = Header::fetch(reader, group.pack).await?;
+        for request in plan_requests(&visit, &header, wanted)? {
+            chunks.extend(fetch(reader, request).await?.chunks);
+        }
+    }
+    Ok(chunks)
+}
+
+/// Plans the range requests for the `wanted` chunks of one page in one pack, and merges nearby ranges. Only the last
 /// request advances the cursor. Fails if the pack's header does not have the chunks that the page expects.
-fn plan_requests(visit: &Visit, header: &Header) -> Result<Vec<Request>, BackupError> {
+fn plan_requests(
+    visit: &Visit,
+    header: &Header,
+    wanted: &Range<u64>,
+) -> Result<Vec<Request>, BackupError> {
     let pack = visit.group.pack;
     let mut requests: Vec<Request> = Vec::new();
     // Each use is a slot in the pack and an offset in the page. A chunk may be used at several offsets.
-    let uses: Vec<(u16, u64)> = visit.group.list_chunks().collect();
+    let mut uses: Vec<(u16, u64)> = visit.group.list_chunks().collect();
     if checksum(uses.iter().filter_map(|(slot, _)| Some(&header.find(*slot)?.id)))
         != visit.group.checksum
     {
         return Err(BackupError::Damaged(pack.name()));
     }
+    uses.retain(|(_, offset)| wanted.contains(&visit.page_offset.saturating_add(*offset)));
     for uses in uses.chunk_by(|(slot, _), (next_slot, _)| slot == next_slot) {
         let slot = uses[0].0;
         let stored = header.find(slot).ok_or_else(|| BackupError::Damaged(pack.name()))?.clone();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::TryFutureExt as _;
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 
 use crate::error::BackupError;
@@ -49,8 +50,8 @@ pub(super) struct Usage {
     pub(super) pages: BTreeSet<ContentId>,
     /// The chunks of the loose layout, by the [start](shorten) of their IDs.
     pub(super) loose_chunks: SharedIndex,
-    /// Whether a marked page refers to a pack that is missing or damaged.
-    pub(super) has_damage: bool,
+    /// The marked pages that refer to a pack which is missing or damaged.
+    pub(super) damaged_pages: BTreeSet<ContentId>,
 }
 
 impl Usage {
@@ -62,7 +63,7 @@ impl Usage {
             packs,
             pages: BTreeSet::new(),
             loose_chunks: SharedIndex::new(repository),
-            has_damage: false,
+            damaged_pages: BTreeSet::new(),
         })
     }
 
@@ -87,18 +88,22 @@ impl Usage {
             }
         } else {
             let mut pages = stream::iter(ids)
-                .map(|id| reader.decode::<Page>(id.name_under(PAGES)))
+                .map(|id| {
+                    reader.decode::<Page>(id.name_under(PAGES)).map_ok(move |page| (id, page))
+                })
                 .buffered(reader.concurrency());
-            while let Some(page) = pages.try_next().await? {
-                page.groups.iter().for_each(|group| self.mark_group(group));
+            while let Some((id, page)) = pages.try_next().await? {
+                page.groups.iter().for_each(|group| self.mark_group(id, group));
             }
         }
         Ok(root)
     }
 
-    fn mark_group(&mut self, group: &Group) {
+    fn mark_group(&mut self, page: ContentId, group: &Group) {
         let number = self.catalog.find(group.pack);
-        self.has_damage |= number.is_none_or(|number| self.catalog.packs[number].is_damaged);
+        if number.is_none_or(|number| self.catalog.packs[number].is_damaged) {
+            self.damaged_pages.insert(page);
+        }
         if let Some(number) = number {
             self.packs[number].add(group);
         }

@@ -4,7 +4,8 @@
 
 use bytes::Bytes;
 use podium_types::kind::resources;
-use podium_types::{ObjectKey, canonical, namespace, object, restore_hold};
+use podium_types::reservation::{self, Reservations};
+use podium_types::{ObjectKey, canonical, namespace, object, restore_hold, trash};
 use serde_json::{Value, json};
 
 /// Whether a record needs the restore hold, because it refers to storage or addresses that the original cluster may
@@ -43,6 +44,30 @@ pub fn pause((key, value): (String, Bytes)) -> (String, Bytes) {
         podium_types::pause::pause(&key.resource, &mut object).then_some(object)
     });
     (key, paused.map_or(value, |object| canonical::encode(&object).into()))
+}
+
+/// Returns the record with these claims [reserved](reservation), so that their pods do not start without their files.
+#[must_use]
+pub fn reserve_claims((key, value): (String, Bytes), claims: &Reservations) -> (String, Bytes) {
+    let parsed = if claims.is_empty() { None } else { parse(&key, &value) };
+    let Some((ObjectKey { resource, name, .. }, mut object)) = parsed else { return (key, value) };
+    if resource == resources::NAMESPACES {
+        let mut reserved = reservation::read(&object);
+        reserved.extend(claims.clone().into_iter().filter(|(claim, _)| claim.namespace == name));
+        object::set_annotation(
+            &mut object,
+            reservation::NAME,
+            reservation::format(&reserved).as_deref(),
+        );
+    } else if resource == resources::PODS
+        && !trash::has_finished(&resource, &object)
+        && reservation::find_awaited(&object, claims).is_some()
+    {
+        reservation::gate(&mut object);
+    } else {
+        return (key, value);
+    }
+    (key, canonical::encode(&object).into())
 }
 
 fn parse(key: &str, value: &[u8]) -> Option<(ObjectKey, Value)> {

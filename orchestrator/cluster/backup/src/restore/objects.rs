@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use super::FirstReplica;
+use super::{FirstReplica, find_place};
 use crate::error::BackupError;
 use crate::format::{BackupManifest, Records, Volume, VolumeKind};
 use crate::wire::File;
@@ -100,7 +100,7 @@ impl<'a> ObjectRewriter<'a> {
         first_replica: FirstReplica,
     ) -> Self {
         let with_machine = |volume: &'a Volume| {
-            Some((volume.handle.as_str(), (volume, places.get(&volume.node)?.as_str())))
+            Some((volume.handle.as_str(), (volume, find_place(places, volume)?)))
         };
         let taken = print_time(jiff::Timestamp::from_second(root.taken).unwrap_or_default());
         Self {

@@ -1,5 +1,5 @@
 //! Chooses the machine that receives each volume in a restore. Volumes that were on one machine stay together, because
-//! a pod may need several of them.
+//! a pod may need several of them, unless the caller asks for a machine for a single volume.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,11 +23,21 @@ pub enum FirstReplica {
 /// Free bytes for volumes, by machine and disk.
 pub type FreeSpace = BTreeMap<String, BTreeMap<String, u64>>;
 
+/// The target machine for the volumes of each old machine. An entry for a volume's handle takes precedence.
+pub type Places = BTreeMap<String, String>;
+
+#[must_use]
+pub fn find_place<'a>(places: &'a Places, volume: &Volume) -> Option<&'a str> {
+    places.get(&volume.handle).or_else(|| places.get(&volume.node)).map(String::as_str)
+}
+
 /// The reason why the volumes of a backup cannot be placed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlacementError {
     #[error("the backup has no volumes from machine {0}")]
     UnknownMachine(String),
+    #[error("{0} is not a machine of this cluster that responds")]
+    Unavailable(String),
     #[error(
         "no machine has space for the volumes of {old}, {mebibytes} MiB, on the disks they require"
     )]
@@ -49,9 +59,14 @@ pub fn place(
 ) -> Result<BTreeMap<String, String>, PlacementError> {
     let mut groups = BTreeMap::<&str, Vec<&Volume>>::new();
     for volume in &root.volumes {
-        groups.entry(&volume.node).or_default().push(volume);
+        let group =
+            if requested.contains_key(&volume.handle) { &volume.handle } else { &volume.node };
+        groups.entry(group).or_default().push(volume);
     }
-    if let Some(unknown) = requested.keys().find(|old| !groups.contains_key(old.as_str())) {
+    let is_known = |old: &str| {
+        groups.contains_key(old) || root.volumes.iter().any(|volume| volume.node == old)
+    };
+    if let Some(unknown) = requested.keys().find(|old| !is_known(old)) {
         return Err(PlacementError::UnknownMachine(unknown.clone()));
     }
     let total_bytes = |volumes: &[&Volume]| {
@@ -72,6 +87,9 @@ pub fn place(
     let mut places = BTreeMap::<String, String>::new();
     for (old, volumes) in groups {
         let target = requested.get(old);
+        if let Some(target) = target.filter(|target| !capacities.contains_key(*target)) {
+            return Err(PlacementError::Unavailable(target.clone()));
+        }
         let allowed =
             capacities.iter().filter(|(name, _)| target.is_none_or(|target| target == *name));
         let fitting = allowed.filter_map(|(name, capacity)| {
@@ -93,6 +111,14 @@ pub fn place(
         let name = name.clone();
         capacities.insert(name.clone(), remaining);
         places.insert(old.to_owned(), name);
+    }
+    // A volume keeps its own entry only if it leaves the others of its machine.
+    for volume in &root.volumes {
+        if let Some(machine) = places.get(&volume.handle).cloned()
+            && *places.entry(volume.node.clone()).or_insert_with(|| machine.clone()) == machine
+        {
+            places.remove(&volume.handle);
+        }
     }
     Ok(places)
 }
@@ -205,6 +231,26 @@ mod tests {
         };
         assert_eq!(assign(6).unwrap().into_values().collect::<String>(), "yyxxx");
         assert_eq!(assign(5), None);
+    }
+
+    #[test]
+    fn single_volume_can_leave_the_others_of_its_machine() {
+        let volume = |handle: &str| Volume {
+            handle: handle.into(),
+            node: "a".into(),
+            bytes: 5,
+            ..Volume::default()
+        };
+        let root =
+            BackupManifest { volumes: ["v", "w"].map(volume).into(), ..BackupManifest::default() };
+        let space = ["x", "y"].map(|name| (name.to_owned(), [(String::new(), 6)].into()));
+        let requested = [("v".into(), "x".into()), ("w".into(), "y".into())].into();
+        let places = place(&root, space.into(), &requested, FirstReplica::Written).unwrap();
+        assert_eq!(places, [("a".into(), "x".into()), ("w".into(), "y".into())].into());
+        assert_eq!(
+            root.volumes.iter().filter_map(|it| find_place(&places, it)).collect::<String>(),
+            "xy"
+        );
     }
 
     #[test]

@@ -45,7 +45,7 @@ fn new_plan_runs_all_jobs_once_then_follows_schedule() {
 }
 
 #[test]
-fn outage_is_retried_soon_but_damage_waits_for_the_next_backup() {
+fn outage_is_retried_soon_and_damage_starts_one_backup() {
     let mut plan = plan();
     assert_eq!(
         live(&mut plan, "01T10:00", &[(Backup, JobOutcome::Failed)]),
@@ -57,7 +57,13 @@ fn outage_is_retried_soon_but_damage_waits_for_the_next_backup() {
         [Backup, Rehearsal, Prune]
     );
     assert_eq!(rehearsed(&plan), "Unknown");
-    assert_eq!(live(&mut plan, "01T10:20", &[(Rehearsal, JobOutcome::Damaged)]), [Rehearsal]);
+    plan.status =
+        status_after_job(&plan, Rehearsal, &JobOutcome::Damaged(String::new()), at("01T10:20"));
+    // The new backup is damaged too.
+    assert_eq!(
+        live(&mut plan, "01T10:20", &[(Rehearsal, JobOutcome::Damaged)]),
+        [Backup, Rehearsal, Prune]
+    );
     assert_eq!(live(&mut plan, "01T11:00", &[]), []);
     live(&mut plan, "02T03:00", &[(Rehearsal, JobOutcome::Failed)]);
     assert_eq!(rehearsed(&plan), "False");

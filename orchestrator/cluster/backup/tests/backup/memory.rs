@@ -40,6 +40,7 @@ impl Contents {
         };
         if self.quota.is_some_and(|quota| self.measure("") + data.len() > quota) {
             return Err(BackupError::Rejected {
+                message: String::new(),
                 status: 403,
                 code: "QuotaExceeded".into(),
                 name: name.into(),

@@ -1,7 +1,9 @@
 //! Pruning: what it frees, when it refuses, and power loss in the middle.
 
-use podium_backup::delete_backup;
+use futures::FutureExt as _;
 use podium_backup::format::revision_of;
+use podium_backup::protection::{Protection, protect, release};
+use podium_backup::{Directory, VolumeReader, delete_backup};
 
 use super::memory::Memory;
 use super::*;
@@ -177,5 +179,98 @@ mod extended {
     #[tokio::test]
     async fn power_loss_damages_no_listed_backup() {
         super::run_sequences(300).await;
+    }
+}
+
+#[tokio::test]
+async fn pinned_or_held_backup_outlives_its_retention_and_its_original_roots() {
+    let (memory, repository) = Memory::create();
+    let mut names = Vec::new();
+    for revision in 1..=4 {
+        let cluster = Cluster { parts: vec![(0, noise(revision, CHUNK_BYTES))], ..Cluster::of(3) };
+        names.push((cluster.back_up(&repository, revision).await.unwrap(), cluster));
+    }
+    let protections =
+        [Protection::Pin, Protection::hold_from(NOW), Protection::Hold(NOW.as_second())];
+    for ((name, _), protection) in names.iter().zip(protections) {
+        protect(&repository.key, &*memory, name, protection).await.unwrap();
+    }
+    // Release 0.4.0 expires the original, and keeps the copy.
+    delete_backup(&*memory, &names[0].0).await.unwrap();
+    let report = prune(&repository, 1).await.unwrap();
+    assert_eq!(
+        (report.protected, report.deleted),
+        (vec![names[0].0.clone(), names[1].0.clone()], 1)
+    );
+    for ((name, cluster), protection) in names[..2].iter().zip(protections) {
+        release(&repository.key, &*memory, name, protection).await.unwrap();
+        cluster.assert_is_in(repository.reader(), Some(name)).await;
+    }
+    assert_eq!(prune(&repository, 1).await.unwrap().retained, 1);
+    assert_eq!(repository.reader().names().await.unwrap(), [names[3].0.clone()]);
+    assert!(protect(&repository.key, &*memory, &names[0].0, Protection::Pin).await.is_err());
+}
+
+#[tokio::test]
+async fn prune_keeps_the_data_of_a_backup_that_is_held_after_its_mark_phase() {
+    let (memory, repository) = Memory::create();
+    let first = Cluster::with_chunks(2);
+    let name = first.back_up(&repository, 1).await.unwrap();
+    Cluster::of(3).back_up(&repository, 2).await.unwrap();
+    let confirm = || protect(&repository.key, &*memory, &name, Protection::hold_from(NOW)).boxed();
+    let spec = &BackupPlanSpec { keep: 1, ..BackupPlanSpec::default() };
+    let retention = Retention { spec, cluster: &CLUSTER, scope: Expiry::All, now: NOW };
+    let pruner = Pruner {
+        repository: &repository,
+        retention,
+        revision: 9,
+        known_revision: 0,
+        is_known_damaged: false,
+        is_full: false,
+        confirm: &confirm,
+    };
+    assert!(matches!(pruner.run().await, Err(BackupError::Superseded)));
+    first.assert_is_in(repository.reader(), Some(&name)).await;
+}
+
+#[tokio::test]
+async fn older_backups_that_share_damage_are_named() {
+    let (memory, repository) = Memory::create();
+    let mut names = vec![Cluster::of(3).back_up(&repository, 1).await.unwrap()];
+    for revision in 2..=3 {
+        names.push(Cluster::with_chunks(3).back_up(&repository, revision).await.unwrap());
+    }
+    let is_shared = |name: &&String| name.starts_with("v2/packs/0000000000000002");
+    let pack = memory.lock().objects.keys().rfind(is_shared).unwrap().clone();
+    memory.lock().objects.insert(pack, vec![0; 300_000].into());
+    let reader = repository.reader();
+    let report = reader.verify(&reader.root(None).await.unwrap(), 0).await.unwrap();
+    assert_eq!(reader.list_affected(&report).await.unwrap(), names[1..]);
+    report.mark_damaged_packs(&*memory).await.unwrap();
+    Cluster::with_chunks(3).back_up(&repository, 4).await.unwrap();
+    assert_eq!(prune(&repository, 9).await.unwrap().damaged, [names[2].clone(), names[1].clone()]);
+}
+
+#[tokio::test]
+async fn copy_of_a_bucket_is_read_at_any_offset() {
+    let (memory, repository) = Memory::create();
+    let cluster = Cluster::with_chunks(3);
+    let names =
+        [cluster.back_up_loosely(&repository, 1).await, cluster.back_up(&repository, 2).await];
+    let copy = tempfile::tempdir().unwrap();
+    for (name, contents) in &memory.lock().objects {
+        let path = copy.path().join(repository.key.fingerprint()).join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, contents).unwrap();
+    }
+    let reader =
+        Reader { key: &repository.key, storage: &Directory::open(copy.path(), &repository.key) };
+    for name in names {
+        let root = reader.root(Some(&name.unwrap())).await.unwrap();
+        let mut volume = VolumeReader::open(reader, &root.volumes[0]).await.unwrap();
+        let mut data = [1; 20];
+        volume.read_at(&mut data, 2 * MIB - 10).await.unwrap();
+        assert_eq!(data[..], [&[0; 10], &cluster.parts[2].1[..10]].concat());
+        assert!(volume.read_at(&mut data, (MIB << 20) - 10).await.is_err());
     }
 }

@@ -140,7 +140,7 @@ async fn damage_to_any_object_is_harmless_or_found_and_the_next_backup_resends_o
             let report = reader.verify(&reader.root(None).await.unwrap(), 0).await.unwrap();
             let is_essential = name.contains("/packs/") || name.contains("/pages/");
             assert_eq!(report.damage.len(), usize::from(is_essential), "{name}");
-            report.mark_damaged_packs(&repository).await.unwrap();
+            report.mark_damaged_packs(&*repository.store).await.unwrap();
             assert_eq!(prune(&repository, 1).await.is_err(), is_essential, "{name}");
             assert!(
                 measure_backup(&memory, &repository, &cluster, 2).await < sealed.len() + 2500,

@@ -60,7 +60,7 @@ impl Query {
 
     pub(super) fn matches(&self, entry: &Entry) -> bool {
         let has_id = if self.ids.is_empty() {
-            !entry.is_replaced
+            !entry.is_replaced && (!entry.is_temporary || !self.objects.is_empty())
         } else {
             self.ids.iter().any(|id| entry.id.starts_with(id))
         };

@@ -42,7 +42,7 @@ impl Saved {
 #[derive(Clone)]
 pub(crate) enum Command {
     Undelete(Query),
-    /// With the `KIND/NAME` to restore.
+    /// With each `KIND/NAME` to restore.
     Restore(Saved, &'static str),
     Import(Saved),
 }
@@ -81,9 +81,16 @@ impl<'a> Client<'a> {
             }
             Command::Import(saved) => (saved, "namespace/shop", Source::Import),
         };
-        let key =
-            find_key(saved.objects.keys(), &selector.parse().unwrap(), Some("shop"), "the backup")?;
-        let mut selection = select(&saved.objects, &[key]);
+        let find = |text: &str| {
+            find_key(saved.objects.keys(), &text.parse().unwrap(), Some("shop"), "the backup")
+        };
+        let keys = selector.split(' ').map(find).collect::<Result<Vec<_>, _>>()?;
+        let mut selection = select(&saved.objects, &keys);
+        if source != Source::Import && options.new_name.is_none() {
+            let has_data =
+                |claim: &_| saved.objects.get(claim).and_then(|it| saved.read(it)).is_some();
+            selection.include_volumes(&saved.objects, &options.skip, has_data);
+        }
         selection.saved_at = Some(saved.time);
         finish(restore(self, Input::Saved(&selection), &Options { source, ..options.clone() }))
     }
@@ -154,8 +161,13 @@ impl Destination for Client<'_> {
         let handle = if let Some(volume) = volume {
             let handle = object::name(volume).to_owned();
             volume["spec"]["csi"]["volumeHandle"] = json!(handle);
+            let earlier =
+                cluster.get("Allotment", &handle)["spec"]["nodeName"].as_str().map(str::to_owned);
+            let node = earlier.unwrap_or_else(|| cluster.name_node());
+            let terms = &mut volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
+            terms[0]["matchExpressions"][0]["values"] = json!([node]);
             if cluster.get("Allotment", &handle).is_null() {
-                let spec = json!({"bytes": 16 << 20, "claim": format!("shop/{name}"), "madeFor": object::uid(claim), "nodeName": "n1"});
+                let spec = json!({"bytes": 16 << 20, "claim": format!("shop/{name}"), "madeFor": object::uid(claim), "nodeName": node});
                 cluster.create(&json!({"apiVersion": "podium.dev/v1", "kind": "Allotment", "metadata": {"name": handle, "finalizers": ["podium.dev/bytes"]}, "spec": spec})).unwrap();
             }
             handle
@@ -163,7 +175,7 @@ impl Destination for Client<'_> {
             cluster.patch(
                 CLAIM,
                 name,
-                &json!({"metadata": {"annotations": {storage::SELECTED_NODE: "n1"}}}),
+                &json!({"metadata": {"annotations": {storage::SELECTED_NODE: cluster.name_node()}}}),
             );
             cluster.settle();
             cluster.find_handle(&cluster.get(CLAIM, name)).unwrap()

@@ -1,6 +1,6 @@
-//! An in-memory cluster of one machine. The content of a volume is one number.
+//! An in-memory cluster of one machine, and of the dead ones that it has replaced. The content of a volume is one number.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,9 +28,6 @@ pub(crate) const HALF_COPIED: u64 = u64::MAX;
 const BASE: &str = "
 - {apiVersion: v1, kind: Namespace, metadata: {name: kube-system, annotations: {podium.dev/trash-retention: 24h}}}
 - {apiVersion: v1, kind: Namespace, metadata: {name: default}}
-- {apiVersion: v1, kind: Node, metadata: {name: n1, labels: {kubernetes.io/hostname: n1}},
-   status: {allocatable: {cpu: '4', memory: 8Gi, pods: '110'}, conditions: [{type: Ready, status: 'True'}]}}
-- {apiVersion: podium.dev/v1, kind: Machine, metadata: {name: n1}}
 - {apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: local.podium.dev}, spec: {attachRequired: false}}
 - {apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {name: local}, provisioner: local.podium.dev, volumeBindingMode: WaitForFirstConsumer}
 ";
@@ -78,6 +75,8 @@ pub(crate) struct Cluster {
     pub(crate) disks: RefCell<BTreeMap<String, u64>>,
     /// The contents that each pod found when it started.
     pub(crate) starts: RefCell<Vec<Vec<u64>>>,
+    /// The number of the machine that runs.
+    machine: Cell<u32>,
 }
 
 /// The store never waits, but the pipeline may yield.
@@ -106,14 +105,45 @@ impl Cluster {
             leader: (driver, watch, TrashTimers::default()).into(),
             disks: RefCell::default(),
             starts: RefCell::default(),
+            machine: Cell::new(0),
         };
         parse(BASE).iter().for_each(|object| cluster.create(object).unwrap());
-        cluster.set_status(
-            &ObjectKey::new(resources::MACHINES, "", "n1"),
-            &json!({"room": [{"disk": "state", "bytes": 1_u64 << 40}]}),
-        );
+        cluster.add_machine();
         cluster.apply(APPLICATION);
         cluster
+    }
+
+    pub(crate) fn name_node(&self) -> String {
+        format!("n{}", self.machine.get())
+    }
+
+    fn add_machine(&self) {
+        self.machine.update(|number| number + 1);
+        let name = self.name_node();
+        let manifests = format!(
+            "[{{apiVersion: v1, kind: Node, metadata: {{name: {name}, labels: {{kubernetes.io/hostname: {name}}}}},
+               status: {{allocatable: {{cpu: '4', memory: 8Gi, pods: '110'}}, conditions: [{{type: Ready, status: 'True'}}]}}}},
+              {{apiVersion: podium.dev/v1, kind: Machine, metadata: {{name: {name}}}}}]"
+        );
+        parse(&manifests).iter().for_each(|object| self.create(object).unwrap());
+        let room = json!({"room": [{"disk": "state", "bytes": 1_u64 << 40}]});
+        self.set_status(&ObjectKey::new(resources::MACHINES, "", name), &room);
+    }
+
+    /// The machine dies with its volumes, and stays listed. Another takes its place.
+    pub(crate) fn lose_machine(&self) {
+        let name = self.name_node();
+        let unreachable = json!({"conditions": [{"type": "Ready", "status": "Unknown"}]});
+        self.set_status(&ObjectKey::new(resources::NODES, "", &name), &unreachable);
+        self.patch("Node", &name, &json!({"spec": {"unschedulable": true}}));
+        self.add_machine();
+    }
+
+    /// Whether the volume with this handle is on a dead machine.
+    pub(crate) fn is_lost(&self, handle: &str) -> bool {
+        self.get("Allotment", handle)["spec"]["nodeName"]
+            .as_str()
+            .is_some_and(|name| name != self.name_node())
     }
 
     pub(crate) fn pick(&self, count: usize) -> usize {
@@ -186,7 +216,8 @@ impl Cluster {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.get("Pod", "db-0")["status"]["phase"] == "Running"
+        let pod = self.get("Pod", "db-0");
+        pod["status"]["phase"] == "Running" && pod["spec"]["nodeName"] == self.name_node()
     }
 
     /// Makes the database write to its volumes, and returns their handles.
@@ -264,7 +295,9 @@ impl Cluster {
     fn run_node(&self) {
         let leader = self.leader.borrow();
         let cache = leader.0.cache();
-        for (key, allotment) in cache.all::<Allotment>() {
+        let node = self.name_node();
+        for (key, allotment) in cache.all::<Allotment>().filter(|(_, it)| it.spec.node_name == node)
+        {
             if allotment.spec.erase && allotment.status.phase != Some(AllotmentPhase::Erased) {
                 self.disks.borrow_mut().remove(&key.name);
                 self.set_status(key, &json!({"phase": "Erased"}));
@@ -273,7 +306,7 @@ impl Cluster {
                 self.set_status(key, &json!({"phase": "Ready", "bytes": allotment.spec.bytes}));
             }
         }
-        for (key, pod) in cache.all::<Pod>().filter(|(_, pod)| pod.bound()) {
+        for (key, pod) in cache.all::<Pod>().filter(|(_, pod)| *pod.node == node) {
             if pod.terminating() {
                 self.call(pod.remove());
             } else if pod.phase == Phase::Pending {

@@ -30,7 +30,7 @@ fn prepare_import(manifests: &str) -> (Cluster, Command) {
 fn nothing_is_removed_that_admission_would_not_accept_again() {
     for limit in ["requests.storage: 16Mi", "pods: '0'", "limits.cpu: '1'", ""] {
         let cluster = start();
-        let command = Command::Restore(Saved::take(&cluster), "pvc/data-db-0");
+        let command = Command::Restore(Saved::take(&cluster), "pvc/data-db-0 pvc/wal-db-0");
         cluster.write(2);
         let set_level = |level| {
             cluster.patch(
@@ -59,7 +59,7 @@ fn nothing_is_removed_that_admission_would_not_accept_again() {
 fn stopped_pod_without_a_controller_returns_after_any_interruption() {
     for writes in 0.. {
         let cluster = start();
-        let command = Command::Restore(Saved::take(&cluster), "pvc/data-db-0");
+        let command = Command::Restore(Saved::take(&cluster), "pvc/data-db-0 pvc/wal-db-0");
         cluster.write(2);
         cluster.apply("[{apiVersion: v1, kind: Pod, metadata: {name: bare, namespace: shop},
             spec: {containers: [{name: a, image: a}], volumes: [{name: data, persistentVolumeClaim: {claimName: data-db-0}}]}}]");
@@ -237,7 +237,7 @@ fn replaced_version_never_starts_on_the_restored_data() {
 #[test]
 fn claim_in_use_is_not_restored_paused_into_a_running_namespace() {
     let cluster = start();
-    let command = Command::Restore(Saved::take(&cluster), "pvc/data-db-0");
+    let command = Command::Restore(Saved::take(&cluster), "pvc/data-db-0 pvc/wal-db-0");
     let result = Client::new(&cluster, &command).run(&Options { paused: true, ..replace() });
     assert_eq!(result.unwrap_err(), RestoreError::NotPaused("shop".to_owned()));
 }

@@ -1,4 +1,5 @@
-//! Seeded sequences of writes, deletions, recreations, backups, restores, undeletes, imports and interruptions.
+//! Seeded sequences of writes, deletions, recreations, backups, restores, undeletes, imports, interruptions and
+//! dead machines.
 //!
 //! Rule 1: after a success, the claims and the Secret have the requested content, and no restore starts a workload on other content.
 //! Rule 2: where a restore advises `--replace`, that succeeds.
@@ -16,6 +17,9 @@ use crate::client::{Client, Command, Saved};
 use crate::cluster::{CLAIM, CLAIMS, Cluster, finish};
 
 const STEPS: u64 = 12;
+const BOTH_CLAIMS: &str = "pvc/data-db-0 pvc/wal-db-0";
+const SELECTORS: [&str; 5] =
+    ["namespace/shop", "namespace/shop", "statefulset/db", BOTH_CLAIMS, "pvc/data-db-0"];
 
 struct Model {
     cluster: Cluster,
@@ -70,7 +74,7 @@ impl Model {
     fn step(&mut self) {
         let cluster = &self.cluster;
         let claim = CLAIMS[cluster.pick(2)];
-        let action = cluster.pick(24);
+        let action = cluster.pick(26);
         println!("  action {action}");
         match action {
             0..3 => cluster.delete("Namespace", "shop"),
@@ -98,17 +102,41 @@ impl Model {
             11 | 12 if cluster.is_running() => self.backups.push(Saved::take(cluster)),
             13..16 => {
                 let backup = self.backups[cluster.pick(self.backups.len())].clone();
-                self.restore(Command::Restore(
-                    backup,
-                    ["namespace/shop", "namespace/shop", "pvc/data-db-0"][cluster.pick(3)],
-                ));
+                self.restore(Command::Restore(backup, SELECTORS[cluster.pick(SELECTORS.len())]));
             }
             16 | 17 => self.restore(Command::Import(self.source.clone())),
             18 | 19 => {
                 self.last_command.take().into_iter().for_each(|command| self.restore(command));
             }
+            20 if cluster.is_running() => self.lose_machine(),
             _ => self.use_trash(),
         }
+    }
+
+    /// Restores the claims of a dead machine, as `--lost-machine` does. Nothing may wait for that machine.
+    fn lose_machine(&mut self) {
+        self.cluster.lose_machine();
+        self.cluster.settle();
+        let starts = self.cluster.starts.borrow().len();
+        let command = Command::Restore(
+            self.backups[self.cluster.pick(self.backups.len())].clone(),
+            BOTH_CLAIMS,
+        );
+        let options = Options { replace: true, ..Options::default() };
+        let writes = self.cluster.pick(24);
+        if !self.run_checked(&command, &options, writes).is_ok_and(|outcome| outcome.is_success()) {
+            assert!(
+                self.run_checked(&command, &options, usize::MAX).unwrap().is_success(),
+                "rule 2: a dead machine"
+            );
+        }
+        let requested = self.list_requested(&command);
+        let expected: Vec<u64> =
+            CLAIMS.iter().filter_map(|claim| requested[*claim].as_u64()).collect();
+        assert!(
+            self.cluster.starts.borrow()[starts..].iter().all(|found| *found == expected),
+            "rule 1: other data"
+        );
     }
 
     fn list_entries(&self) -> Vec<Entry> {
@@ -161,12 +189,13 @@ impl Model {
                 }
                 (&now, objects)
             }
-            Command::Restore(saved, "pvc/data-db-0") => (
+            // One claim of the pod is never restored without the other.
+            Command::Restore(saved, selector) if *selector != "namespace/shop" => (
                 saved,
                 saved
                     .objects
                     .values()
-                    .filter(|object| object::name(object) == CLAIMS[0])
+                    .filter(|object| CLAIMS.contains(&object::name(object)))
                     .cloned()
                     .collect(),
             ),
@@ -195,7 +224,8 @@ impl Model {
         if result.as_ref().is_ok_and(is_advised) && self.cluster.pick(3) > 0 {
             options.replace = true;
             let outcome = self.run_checked(&command, &options, usize::MAX).unwrap();
-            let is_available = !matches!(command, Command::Undelete(_));
+            let is_available =
+                !matches!(command, Command::Undelete(_) | Command::Restore(_, "pvc/data-db-0"));
             assert!(
                 !is_advised(&outcome) && (outcome.is_success() || !is_available),
                 "rule 2: --replace does not help"
@@ -253,7 +283,14 @@ impl Model {
             }
         }
         // The set may have been scaled to zero just before its namespace took it along.
-        if is_success && requested.len() == 3 && set["spec"]["replicas"] == 1 {
+        // An undelete also brings back a volume whose machine may return.
+        let is_on_dead_machine = matches!(command, Command::Undelete(_))
+            && CLAIMS
+                .iter()
+                .filter_map(|claim| cluster.find_handle(&cluster.get(CLAIM, claim)))
+                .any(|it| cluster.is_lost(&it));
+        if is_success && requested.len() == 3 && set["spec"]["replicas"] == 1 && !is_on_dead_machine
+        {
             // The controller's backoff may be long after its claims were rejected.
             assert!(
                 (0..600).any(|_| {

@@ -106,6 +106,12 @@ async fn perform(pipeline: &Pipeline, request: Request<'_>) -> Result<Value, Sta
             };
             pipeline.delete(user, &find(Reference::from_object(object))?, &options).await?.object
         }
+        Request::ForceDelete(pod) => {
+            let uid = Some(object::uid(pod).to_owned());
+            let options =
+                DeleteOptions { uid, grace_period_seconds: Some(0), ..DeleteOptions::default() };
+            pipeline.delete(user, &find(Reference::from_object(pod))?, &options).await?.object
+        }
         Request::ListTrash => pipeline.list_trash().await?,
         Request::ReadTrash(ids) => pipeline.read_trash_contents(ids).await?,
         Request::PurgeTrash(ids) => pipeline.purge_trash(Some(&ids.join(","))).await?.into(),

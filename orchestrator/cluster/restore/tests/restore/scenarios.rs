@@ -307,9 +307,12 @@ fn stateful_set_brings_its_missing_claims_or_waits() {
         find(&outcome, "StatefulSet", "db").state,
         State::Failed(RestoreError::MissingClaim(CLAIMS[0].to_owned()))
     );
-    expect(true, &cluster, &Command::Restore(backup, "sts/db"), &Options::default());
+    let restore = Command::Restore(backup, "sts/db");
+    expect(false, &cluster, &restore, &Options::default());
+    assert!(!cluster.is_running());
+    expect(true, &cluster, &restore, &replace());
     assert!(cluster.is_running());
-    assert_eq!(CLAIMS.map(|claim| cluster.read(claim)), [Some(1), Some(2)]);
+    assert_eq!(CLAIMS.map(|claim| cluster.read(claim)), [Some(1); 2]);
 }
 
 #[test]
@@ -443,4 +446,106 @@ fn pod_without_a_controller_is_started_again_with_the_replaced_secret() {
     expect(true, &cluster, &Command::Restore(backup, "secret/login"), &replace());
     assert_eq!(cluster.starts.take(), [vec![], vec![1, 1]]);
     assert_eq!(cluster.get("Secret", "login")["data"]["password"], "Zmlyc3Q=");
+}
+
+#[test]
+fn volume_of_a_live_claim_is_undeleted() {
+    let cluster = start();
+    let name = cluster.get(CLAIM, CLAIMS[0])["spec"]["volumeName"].as_str().unwrap().to_owned();
+    cluster.delete("PersistentVolume", &name);
+    cluster.patch("PersistentVolume", &name, &json!({"metadata": {"finalizers": null}}));
+    cluster.settle();
+    assert_eq!(cluster.get(CLAIM, CLAIMS[0])["status"]["phase"], "Lost");
+    expect(true, &cluster, &undelete(&format!("pv/{name}")), &Options::default());
+    assert_eq!(cluster.get(CLAIM, CLAIMS[0])["status"]["phase"], "Bound");
+    assert_eq!(cluster.read(CLAIMS[0]), Some(1));
+}
+
+#[test]
+fn undelete_names_the_older_version_of_a_secret() {
+    let cluster = start();
+    let first = cluster.get("Secret", "login");
+    cluster.delete("Secret", "login");
+    cluster.apply("[{apiVersion: v1, kind: Secret, metadata: {name: login, namespace: shop}, stringData: {password: second}}]");
+    cluster.delete("Secret", "login");
+    let outcome = expect(true, &cluster, &undelete("secret/login"), &Options::default());
+    let [Leftover::OlderVersion { id, .. }] = &outcome.leftovers[..] else {
+        panic!("{:?}", outcome.leftovers)
+    };
+    let query = Query {
+        objects: vec!["secret/login".parse().unwrap()],
+        ids: vec![id.clone()],
+        ..Query::default()
+    };
+    expect(true, &cluster, &Command::Undelete(query), &replace());
+    assert_eq!(cluster.get("Secret", "login")["data"], first["data"]);
+}
+
+#[test]
+fn class_or_claim_opts_out_of_the_trash_except_for_a_replacement() {
+    let cluster = start();
+    let backup = Command::Restore(Saved::take(&cluster), "statefulset/db");
+    let annotate = |value| json!({"metadata": {"annotations": {trash::RETENTION: value}}});
+    let class = Reference {
+        api_version: "storage.k8s.io/v1",
+        kind: "StorageClass",
+        namespace: "",
+        name: "local",
+    };
+    cluster.send(Request::Patch(class, &annotate("off")));
+    let replaced = cluster.write(2);
+    expect(true, &cluster, &backup, &replace());
+    cluster.patch(CLAIM, CLAIMS[0], &annotate("on"));
+    let [kept, erased] = cluster.write(3);
+    CLAIMS.iter().for_each(|claim| cluster.delete(CLAIM, claim));
+    cluster.delete("Pod", "db-0");
+    cluster.settle();
+    let disks = cluster.disks.borrow();
+    assert_eq!(
+        [&replaced[0], &replaced[1], &kept, &erased].map(|it| disks.get(it).copied()),
+        [Some(2), Some(2), Some(3), None]
+    );
+}
+
+#[test]
+fn clone_is_temporary_only_if_a_controller_has_just_made_it() {
+    let cluster = start();
+    let source = cluster.get(CLAIM, CLAIMS[0]);
+    let owner = json!({"apiVersion": "v1", "kind": "Secret", "name": "login", "uid": object::uid(&cluster.get("Secret", "login")), "controller": true});
+    let now = cluster.pipeline.now().wall;
+    let find = |owners: serde_json::Value, hours: i64, name: &str| {
+        let clone = json!({
+            "metadata": {"namespace": "shop", "ownerReferences": owners, "creationTimestamp": now},
+            "spec": {"dataSource": {"kind": CLAIM, "name": name}},
+        });
+        trash::find_clone_source(&clone, now + jiff::SignedDuration::from_hours(hours), |key| {
+            cluster.list_all().remove(key)
+        })
+    };
+    assert_eq!(
+        find(json!([owner]), 12, CLAIMS[0]).as_ref().map(object::uid),
+        Some(object::uid(&source))
+    );
+    assert_eq!(
+        [
+            find(json!([owner]), 13, CLAIMS[0]),
+            find(json!([]), 1, CLAIMS[0]),
+            find(json!([owner]), 1, "gone")
+        ],
+        [None, None, None]
+    );
+}
+
+#[test]
+fn later_helm_revisions_become_obsolete() {
+    let record = |version: u32| json!({"kind": "Secret", "type": "helm.sh/release.v1", "metadata": {"namespace": "shop", "name": format!("v{version}"), "labels": {"name": "shop", "version": version.to_string()}}});
+    let mut selection = podium_restore::Selection::default();
+    selection.requested.insert(ObjectKey::of_namespace("shop"));
+    selection
+        .objects
+        .extend([2, 9].map(|version| {
+            (object::key_of(resources::SECRETS, &record(version)), record(version))
+        }));
+    selection.retire_later_revisions([1, 9, 10].map(record).into());
+    assert_eq!(selection.obsolete.keys().map(|key| key.name.as_str()).collect::<Vec<_>>(), ["v10"]);
 }

@@ -1,6 +1,7 @@
 //! Checks that every volume of an import can be copied, before anything is created or replaced.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, bail, ensure};
 use podium_diagnostics::plan::PlanRequest;
@@ -8,11 +9,11 @@ use podium_restore::{Item, State, VolumePlan, format_key, remove_fields, workloa
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
 use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
-use podium_types::{object, storage};
+use podium_types::{ObjectKey, object, storage, trash};
 use serde_json::{Value, json};
 
 use super::{Copier, format_name};
-use crate::cluster::import::helper::format_collection;
+use crate::cluster::helper_pod::format_collection;
 use crate::cluster::objects::{Claim, Machine, StorageClass, list_machines};
 use crate::cluster::plan;
 use crate::connect::api::decode;
@@ -160,6 +161,27 @@ impl Space {
             );
         };
         *free -= bytes;
-        Ok(())
+        check_size(copier, claim, bytes)
     }
+}
+
+/// Fails if a claim's files exceed its request, which a directory on a node or an NFS server does not enforce.
+fn check_size(copier: &Copier<'_>, claim: &Item, requested_bytes: u64) -> anyhow::Result<()> {
+    let name = decode::<Claim>(&claim.original)?.spec.volume_name.unwrap_or_default();
+    let volume =
+        copier.source_objects.get(&ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name));
+    let is_built_in = volume.and_then(trash::find_storage).is_some();
+    let is_unmeasured =
+        |measured: &RefCell<BTreeSet<ObjectKey>>| measured.borrow_mut().insert(claim.key.clone());
+    if is_built_in || !copier.measured.as_ref().is_some_and(is_unmeasured) {
+        return Ok(());
+    }
+    let usage = copier.start_reader(copier.source, &claim.original)?.run("du -sk . | cut -f 1")?;
+    let mebibytes = usage.parse::<u64>().context("a temporary pod has printed no size")? >> 10;
+    ensure!(
+        mebibytes <= requested_bytes >> 20,
+        "its files take {mebibytes} MiB, but it requests {} MiB; raise its request in the source, or pass --skip for it and fill a larger claim with `podium volume cp`",
+        requested_bytes >> 20
+    );
+    Ok(())
 }

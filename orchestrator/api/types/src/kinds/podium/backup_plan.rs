@@ -23,6 +23,8 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "backupplan
 
 /// The name of the cluster's only BackupPlan.
 pub const CLUSTER: &str = "cluster";
+/// The argument of `podium backup` commands that stands for the bucket of the plan.
+pub const SOURCE: &str = "backupplan/cluster";
 /// The condition types of a BackupPlan. They report on the last backup to the bucket, on its restore test, on the
 /// copies of the cluster state that workers keep, and on pruning.
 pub const CONDITIONS: [&str; 4] = ["BackedUp", "Rehearsed", "WorkersKeep", "Pruned"];
@@ -33,6 +35,8 @@ pub const RUN_BACKUP: &str = "podium.dev/run-backup";
 pub const RUN_PRUNE: &str = "podium.dev/run-prune";
 /// The annotation that cancels the run with this [ID](BackupProgress::id).
 pub const CANCEL: &str = "podium.dev/cancel";
+/// The annotation of a claim whose value `false` excludes its volume from backups.
+pub const BACKUP_ANNOTATION: &str = "podium.dev/backup";
 /// The pod annotation with the command that runs before its volumes are captured, as a JSON array.
 pub const PRE_BACKUP_HOOK: &str = "podium.dev/pre-backup";
 /// The same for the command that runs afterwards.
@@ -127,6 +131,8 @@ pub struct BackupPlanStatus {
     pub verified: String,
     /// The machines that the last backup could not reach. It is repeated once when one of them returns.
     pub awaited_machines: Vec<String>,
+    /// The retained backups whose data the last prune found missing or marked as damaged.
+    pub damaged: Vec<String>,
     pub progress: Option<BackupProgress>,
     /// The plan's conditions, whose types are listed in [`CONDITIONS`].
     pub conditions: Vec<Value>,
@@ -197,12 +203,27 @@ impl Rules for BackupPlanRules {
         if name == CLUSTER { Vec::new() } else { vec![reason] }
     }
 
-    fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let path = Path::Root.child("spec");
         let spec = at(object, &["spec"]);
         for (field, _) in SCHEDULES {
-            if let Err(error) = Schedule::parse(text(spec, field), None) {
-                report.invalid(&path.child(field), text(spec, field), &error.to_string());
+            let schedule = text(spec, field);
+            let is_new = old.is_none_or(|old| old["spec"][field] != schedule);
+            match Schedule::parse(schedule, None) {
+                Err(error) => report.invalid(&path.child(field), schedule, &error.to_string()),
+                // A date that never comes is the only way to turn one of the other tasks off.
+                Ok(times)
+                    if field == "schedule"
+                        && is_new
+                        && times.next(Timestamp::UNIX_EPOCH).is_none() =>
+                {
+                    report.invalid(
+                        &path.child(field),
+                        schedule,
+                        "names a date that does not exist",
+                    );
+                }
+                Ok(_) => {}
             }
         }
         if let Err(error @ ScheduleError::Zone) =

@@ -1,18 +1,19 @@
-//! The temporary pods that mount a claim during its copy.
+//! The temporary pods that mount a claim while `podium cluster import` or `podium volume cp` copies its files.
+
+pub(super) mod exec;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use podium_std_ext::MutexExt as _;
 use podium_types::object;
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use super::exec::{Exec, Input};
-use super::tools::{PROGRAM, Tool};
+use self::exec::{Exec, Input};
 use crate::cluster::objects::Pod;
 use crate::connect::Api;
 use crate::connect::api::{decode, escaped};
@@ -20,13 +21,16 @@ use crate::progress;
 
 /// The label of a temporary pod. Its value is the UID of its claim.
 pub(super) const LABEL: &str = "podium.dev/import-helper";
+const ROOT: u32 = 0;
 const POD_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const UPLOAD_CHUNK_BYTES: usize = 32 << 10;
 
 pub(super) struct Helpers<'a> {
-    pub(super) tool: Tool,
+    /// The start of the pods' names.
+    prefix: &'a str,
     image: &'a str,
+    /// It keeps the container running.
+    command: &'a [&'a str],
     /// The cluster of each pod that exists, by its path.
     running: Mutex<BTreeMap<String, &'a Api>>,
 }
@@ -39,8 +43,8 @@ pub(super) struct Helper<'h, 'a> {
 }
 
 impl<'a> Helpers<'a> {
-    pub(super) fn new(tool: Tool, image: &'a str) -> Self {
-        Self { tool, image, running: Mutex::default() }
+    pub(super) fn new(prefix: &'a str, image: &'a str, command: &'a [&'a str]) -> Self {
+        Self { prefix, image, command, running: Mutex::default() }
     }
 
     /// Runs `work`. If a signal ends the program meanwhile, the pods are deleted first.
@@ -82,15 +86,15 @@ impl<'a> Helpers<'a> {
         json!({
             "apiVersion": "v1", "kind": "Pod",
             "metadata": {
-                "generateName": "podium-import-", "namespace": object::namespace(claim), "labels": {LABEL: uid},
+                "generateName": self.prefix, "namespace": object::namespace(claim), "labels": {LABEL: uid},
                 "ownerReferences": [{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": name, "uid": uid, "controller": true}],
             },
             "spec": {
                 "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "automountServiceAccountToken": false,
                 "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}, {"name": "tools", "emptyDir": {}}],
                 "containers": [{
-                    "name": "copy", "image": self.image, "imagePullPolicy": "IfNotPresent", "command": ["sleep", "604800"],
-                    "securityContext": {"runAsUser": 0},
+                    "name": "copy", "image": self.image, "imagePullPolicy": "IfNotPresent", "command": self.command,
+                    "securityContext": {"runAsUser": ROOT},
                     "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"cpu": "1", "memory": "256Mi"}},
                     "volumeMounts": [{"name": "data", "mountPath": "/data", "readOnly": is_read_only}, {"name": "tools", "mountPath": "/tools"}],
                 }],
@@ -98,21 +102,9 @@ impl<'a> Helpers<'a> {
         })
     }
 
-    /// Replaces any pod that an earlier import has left, waits until the new one runs, and installs the copy tool in
-    /// it.
+    /// Creates a pod, and waits until it runs. Neither a pause nor a restore holds it back.
     pub(super) fn start(&self, api: &'a Api, pod: &Value) -> anyhow::Result<Helper<'_, 'a>> {
         let pods = format_collection("pods", pod);
-        let selector =
-            escaped(&format!("{LABEL}={}", object::label(pod, LABEL).unwrap_or_default()));
-        let leftovers = format!("{pods}?labelSelector={selector}");
-        for leftover in api.items(&leftovers)? {
-            delete_pod(api, &format_path("pods", &leftover));
-        }
-        let deleted = progress::until(POD_TIMEOUT, POLL_INTERVAL, || {
-            Ok(api.items(&leftovers)?.is_empty().then_some(()))
-        })?;
-        deleted.context("the temporary pod of an earlier import does not stop")?;
-
         let mut running = self.lock();
         let created = api.send("POST", &pods, pod)?;
         let helper = Helper { helpers: self, api, path: format_path("pods", &created) };
@@ -128,12 +120,17 @@ impl<'a> Helpers<'a> {
                 "volume",
                 &format!("starting the pod {} {}", pod.metadata.name, describe_delay(&pod)),
             );
+            let mut statuses = pod.status.container_statuses.iter();
+            ensure!(
+                !statuses.any(|status| status.is_waiting_for(&["ErrImageNeverPull"])),
+                "the machine {} needs Podium 0.5.0 or later for this",
+                pod.spec.node_name
+            );
             Ok((pod.status.phase != "Pending").then_some(()))
         })?;
         started.with_context(|| {
             format!("the pod {} did not start: {}", pod.metadata.name, describe_delay(&pod))
         })?;
-        helper.install_tool()?;
         Ok(helper)
     }
 
@@ -143,31 +140,22 @@ impl<'a> Helpers<'a> {
 }
 
 impl Helper<'_, '_> {
-    /// Starts a shell command in the volume.
-    pub(super) fn start(&self, script: &str, input: Input) -> anyhow::Result<Exec> {
-        Exec::start(self.api, &self.path, &format!("cd /data || exit; {script}"), input)
+    pub(super) fn exec(&self, command: &[&str], input: Input) -> anyhow::Result<Exec> {
+        Exec::start(self.api, &self.path, command, input)
     }
+}
 
-    pub(super) fn run(&self, script: &str) -> anyhow::Result<String> {
-        self.start(script, Input::None)?.wait()
+/// Deletes the temporary pods that earlier commands have left for the claim of `pod`, and waits until they are gone.
+pub(super) fn delete_leftovers(api: &Api, pod: &Value) -> anyhow::Result<()> {
+    let selector = escaped(&format!("{LABEL}={}", object::label(pod, LABEL).unwrap_or_default()));
+    let leftovers = format!("{}?labelSelector={selector}", format_collection("pods", pod));
+    for leftover in api.items(&leftovers)? {
+        delete_pod(api, &format_path("pods", &leftover));
     }
-
-    /// Uploads this executable to the pod, or checks that the pod has GNU tar.
-    fn install_tool(&self) -> anyhow::Result<()> {
-        if self.helpers.tool == Tool::GnuTar {
-            return self
-                .run("tar --version | grep GNU")
-                .map(drop)
-                .context("--helper-image needs GNU tar, because a node cannot run this program");
-        }
-        let program = std::fs::read("/proc/self/exe").context("cannot read this program")?;
-        let mut upload = self.start(
-            &format!("head -c {} >{PROGRAM} && chmod +x {PROGRAM}", program.len()),
-            Input::Counted,
-        )?;
-        program.chunks(UPLOAD_CHUNK_BYTES).try_for_each(|chunk| upload.write_input(chunk))?;
-        upload.wait().map(drop).context("cannot copy this program to the temporary pod")
-    }
+    let deleted = progress::until(POD_TIMEOUT, POLL_INTERVAL, || {
+        Ok(api.items(&leftovers)?.is_empty().then_some(()))
+    })?;
+    deleted.context("the temporary pod of an earlier command does not stop")
 }
 
 impl Drop for Helper<'_, '_> {

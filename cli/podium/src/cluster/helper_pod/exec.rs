@@ -1,5 +1,6 @@
 //! Runs a command in a pod over a WebSocket, as `kubectl exec` does.
 
+use std::io::{self, Read, Write};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -26,13 +27,10 @@ const STATUS: u8 = 3;
 const CLOSE: u8 = 255;
 const SILENCE_MAX: Duration = Duration::from_secs(600);
 const STDERR_BYTES_MAX: usize = 4096;
-
-/// Keeps the connection from timing out while a command prints nothing.
-const HEARTBEAT: &str =
-    "(while sleep 20 2>&-; do echo >&2; done) </dev/null >/dev/null & heartbeat=$!";
+const FRAME_BYTES: usize = 128 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Input {
+pub(crate) enum Input {
     None,
     /// The command knows how much to read. This works with Kubernetes before 1.30 too.
     Counted,
@@ -40,17 +38,17 @@ pub(super) enum Input {
     Closed,
 }
 
-pub(super) struct Exec {
+pub(crate) struct Exec {
     socket: WebSocket<Session>,
     stderr: Vec<u8>,
 }
 
 impl Exec {
-    /// Opens the WebSocket, and starts a shell script in the pod's container `copy`.
-    pub(super) fn start(
+    /// Opens the WebSocket, and starts a command in the pod's container `copy`.
+    pub(crate) fn start(
         api: &Api,
         pod_path: &str,
-        script: &str,
+        command: &[&str],
         input: Input,
     ) -> anyhow::Result<Self> {
         let mut nonce = [0; 16];
@@ -67,10 +65,9 @@ impl Exec {
             (SEC_WEBSOCKET_KEY, HeaderValue::try_from(key)?),
             (SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol)),
         ]);
-        let command = format!(
-            "command=sh&command=-c&command={}",
-            escaped(&format!("{HEARTBEAT}; ({script}); code=$?; kill $heartbeat; exit $code"))
-        );
+        let command: Vec<String> =
+            command.iter().map(|word| format!("command={}", escaped(word))).collect();
+        let command = command.join("&");
         let path = format!(
             "{pod_path}/exec?container=copy&stdin={has_input}&stdout=true&stderr=true&{command}"
         );
@@ -89,7 +86,7 @@ impl Exec {
 
     /// Returns the next chunk of stdout, or `None` once the command has succeeded. A failed command, or a connection
     /// that ends without the exit status, is an error.
-    pub(super) fn read_output(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
+    pub(crate) fn read_output(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         loop {
             let Message::Binary(frame) =
                 self.socket.read().context("the connection ended before the command did")?
@@ -116,25 +113,61 @@ impl Exec {
         }
     }
 
-    pub(super) fn write_input(&mut self, data: &[u8]) -> anyhow::Result<()> {
+    pub(crate) fn write_input(&mut self, data: &[u8]) -> anyhow::Result<()> {
         // If the command has exited, its own error says more.
         self.socket
             .send(Message::binary([&[STDIN], data].concat()))
             .or_else(|error| self.wait().and(Err(error.into())))
     }
 
-    pub(super) fn finish_input(mut self) -> anyhow::Result<()> {
+    /// Returns the output.
+    pub(crate) fn finish_input(mut self) -> anyhow::Result<String> {
         // The exit status tells whether a failure here matters.
         drop(self.socket.send(Message::binary(vec![CLOSE, STDIN])));
-        self.wait().map(drop)
+        self.wait()
     }
 
     /// Returns the rest of the output.
-    pub(super) fn wait(&mut self) -> anyhow::Result<String> {
+    pub(crate) fn wait(&mut self) -> anyhow::Result<String> {
         let mut output = Vec::new();
         while let Some(data) = self.read_output()? {
             output.extend(data);
         }
         Ok(String::from_utf8_lossy(&output).trim().to_owned())
+    }
+}
+
+/// Writes to the command's input.
+impl Write for Exec {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let frame = &data[..data.len().min(FRAME_BYTES)];
+        self.write_input(frame).map_err(io::Error::other)?;
+        Ok(frame.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A command's output as a stream. It ends only if the command has succeeded.
+pub(crate) struct Output {
+    exec: Exec,
+    unread: io::Cursor<Vec<u8>>,
+}
+
+impl From<Exec> for Output {
+    fn from(exec: Exec) -> Self {
+        Self { exec, unread: io::Cursor::default() }
+    }
+}
+
+impl Read for Output {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.unread.position() == self.unread.get_ref().len() as u64 {
+            let data = self.exec.read_output().map_err(io::Error::other)?;
+            self.unread = io::Cursor::new(data.unwrap_or_default());
+        }
+        self.unread.read(buffer)
     }
 }

@@ -1,0 +1,146 @@
+//! `podium backup restore --lost-machine`: finds the claims whose data was on machines that are gone.
+
+use std::collections::BTreeSet;
+
+use anyhow::ensure;
+use podium_client::exit::ExitReason;
+use podium_restore::workload::list_companions;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, object, reservation, trash};
+use serde_json::Value;
+
+use super::contents::Backup;
+use crate::cluster::objects::{Node, Storage, list_nodes};
+use crate::connect::Api;
+use crate::progress;
+
+pub(super) struct LostClaims {
+    /// Those whose data the backup has, and the other claims of their pods.
+    pub(super) restorable: Vec<ObjectKey>,
+    pub(super) missing: Vec<ObjectKey>,
+}
+
+/// What the cluster knows about its built-in volumes.
+struct Survey<'a> {
+    machines: &'a [String],
+    nodes: Vec<Node>,
+    allotments: Vec<Storage>,
+    replicated: Vec<Storage>,
+}
+
+impl LostClaims {
+    pub(super) fn find(
+        api: &Api,
+        backup: &Backup,
+        machines: &[String],
+        namespace: Option<&str>,
+    ) -> anyhow::Result<Self> {
+        let survey = Survey {
+            machines,
+            nodes: list_nodes(api)?,
+            allotments: api.items_as("/apis/podium.dev/v1/allotments")?,
+            replicated: api.items_as("/apis/podium.dev/v1/replicatedvolumes")?,
+        };
+        let volumes = api.items("/api/v1/persistentvolumes")?;
+        let mut lost: BTreeSet<ObjectKey> =
+            volumes.iter().filter_map(|volume| survey.find_lost_claim(volume)).collect();
+        // An interrupted run has deleted the lost claims, and reserved their names.
+        for (claim, uid) in api.items("/api/v1/namespaces")?.iter().flat_map(reservation::read) {
+            let was_there =
+                backup.find_volume(&claim).is_some_and(|volume| machines.contains(&volume.node));
+            if was_there || survey.has_trashed(&uid) {
+                lost.insert(claim);
+            }
+        }
+        lost.retain(|claim| namespace.is_none_or(|name| claim.namespace == name));
+        if lost.is_empty() {
+            let names = machines.join(" or ");
+            ensure!(
+                !machines.iter().any(|name| survey.is_ready(name)),
+                "{names} is Ready, and has lost no volume"
+            );
+            return Err(
+                ExitReason::NotFound.because(format!("no claim has its only copy on {names}"))
+            );
+        }
+        let (mut restorable, missing): (Vec<_>, Vec<_>) =
+            lost.iter().cloned().partition(|claim| backup.find_volume(claim).is_some());
+        let companions: BTreeSet<_> =
+            restorable.iter().flat_map(|claim| list_companions(&backup.objects, claim)).collect();
+        for claim in
+            companions.difference(&lost).filter(|claim| backup.find_volume(claim).is_some())
+        {
+            progress::note(format!(
+                "podium: warning: {0}/{1} is not lost, but goes back to the same time, because a pod uses it with a lost claim; --skip pvc/{1} keeps it",
+                claim.namespace, claim.name
+            ));
+            restorable.push(claim.clone());
+        }
+        Ok(Self { restorable, missing })
+    }
+
+    /// Fails if the backup lacks a lost claim.
+    pub(super) fn check_complete(&self) -> anyhow::Result<()> {
+        if self.missing.is_empty() {
+            return Ok(());
+        }
+        let lines: String = self
+            .missing
+            .iter()
+            .map(|claim| format!("\n  {}/{}", claim.namespace, claim.name))
+            .collect();
+        Err(ExitReason::Trouble.because(format!(
+            "the backup does not have the data of these lost claims, so their pods still wait:{lines}\n\
+             Repeat the command with an older backup. Deleting a claim and its pod starts the application without its data."
+        )))
+    }
+}
+
+impl Survey<'_> {
+    fn is_ready(&self, machine: &str) -> bool {
+        self.nodes.iter().any(|node| node.name() == machine && node.is_ready())
+    }
+
+    fn is_named(&self, machine: &str) -> bool {
+        self.machines.iter().any(|name| name == machine)
+    }
+
+    /// Returns the claim of a PersistentVolume if only the named machines had its data, and none of them serves it.
+    fn find_lost_claim(&self, volume: &Value) -> Option<ObjectKey> {
+        let key = trash::find_storage(volume).filter(|_| volume["status"]["phase"] == "Bound")?;
+        let is_it = |storage: &&Storage| storage.metadata.name == key.name;
+        let is_lost = if key.resource == resources::ALLOTMENTS {
+            let required =
+                "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
+            let allotment = self.allotments.iter().find(is_it);
+            let machine = allotment
+                .map(|it| it.spec.node_name.as_str())
+                .or_else(|| volume.pointer(required)?.as_str())?;
+            self.is_named(machine)
+                && (!self.is_ready(machine) || allotment.is_none_or(Storage::is_lost))
+        } else {
+            let replicated = self.replicated.iter().find(is_it)?;
+            let mut machines = replicated.spec.copies.iter().map(|copy| copy.node_name.as_str());
+            let has_left = |machine: &str| self.nodes.iter().all(|node| node.name() != machine);
+            machines.clone().any(|machine| self.is_named(machine))
+                && machines.all(|machine| {
+                    has_left(machine) || (self.is_named(machine) && !self.is_ready(machine))
+                })
+        };
+        let read = |field| object::str_at(volume, &["spec", "claimRef", field]);
+        is_lost.then_some(ObjectKey::new(
+            resources::PERSISTENT_VOLUME_CLAIMS,
+            read("namespace")?,
+            read("name")?,
+        ))
+    }
+
+    /// Whether the trash has the volume of the claim with this UID on a named machine.
+    fn has_trashed(&self, claim_uid: &str) -> bool {
+        let mut trashed = self
+            .allotments
+            .iter()
+            .filter(|it| it.metadata.label(trash::VOLUME_LABEL) == Some(claim_uid));
+        trashed.any(|allotment| self.is_named(&allotment.spec.node_name))
+    }
+}
