@@ -3,7 +3,7 @@
 
 use podium_types::kind::resources;
 use podium_types::kinds::batch::cron_job::Schedule;
-use podium_types::kinds::podium::backup_plan::{CLUSTER, CONDITIONS, RESTORE_KEY};
+use podium_types::kinds::podium::backup_plan::{CLUSTER, CONDITIONS, RESTORE_KEY, SOURCE};
 use podium_types::{namespace, restore_hold};
 use serde_json::Value;
 
@@ -71,6 +71,19 @@ pub(crate) fn diagnose(cache: &ObjectCache<'_>) -> Trouble {
     if let Some(finding) = check_age(cache, &plan) {
         return finding.into_trouble(&subject, "The latest backup is old");
     }
+    if let Some(first) = plan.status.damaged.first() {
+        let because = format!(
+            "data that these backups need is missing or corrupt: {}",
+            quote(&plan.status.damaged.join(", "))
+        );
+        let next = format!(
+            "`podium backup check {SOURCE} --backup {0}` shows which of its volumes are affected. To give it up, run `podium \
+             backup delete {SOURCE} --backup {0}`, and then `podium backup prune`",
+            shell_safe(first)
+        );
+        return Finding::new(Reason::RehearsalFailed, because, next)
+            .into_trouble(&subject, "Older backups cannot be restored");
+    }
     if let Some(finding) = check_rehearsal(&plan) {
         return finding.into_trouble(&subject, "The latest backup has not been verified");
     }
@@ -78,6 +91,22 @@ pub(crate) fn diagnose(cache: &ObjectCache<'_>) -> Trouble {
         Some(message) => subject.report_healthy(&format!("is running its {}", quote(message))),
         None => subject.report_healthy("is active"),
     }
+}
+
+/// Returns the start of the command that restores from the cluster's backups. Only the user knows the name of a file.
+pub(crate) fn format_restore(cache: &ObjectCache<'_>) -> String {
+    let plan = cache.get(resources::BACKUP_PLANS, "", CLUSTER).map(BackupPlan::from);
+    let has_bucket = plan.is_some_and(|plan| plan.spec.s3.is_some());
+    format!("podium backup restore {}", if has_bucket { SOURCE } else { "BACKUP" })
+}
+
+/// Returns the advice for the volumes of machines that may be gone for good.
+pub(crate) fn advise_restore(cache: &ObjectCache<'_>, machines: &[&str]) -> String {
+    format!(
+        "`{} --lost-machine {}` starts the applications elsewhere, without the writes since the backup",
+        format_restore(cache),
+        machines.iter().map(|name| shell_safe(name)).collect::<Vec<_>>().join(",")
+    )
 }
 
 /// Reports a restore that has not finished, or a restored cluster that has not taken over from the original.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use podium_types::kind::resources;
 use podium_types::object;
+use podium_types::reservation;
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::Value;
 
@@ -334,12 +335,14 @@ impl<'a> NamespaceView<'a> {
     /// Lists the problems in this namespace. For a terminating namespace, reports only the termination.
     pub(crate) fn diagnose_all(&self) -> Vec<Trouble> {
         let namespace = self.cache.get(resources::NAMESPACES, "", self.name);
+        let reserved = namespace.as_ref().map(reservation::read).unwrap_or_default();
         if let Some(termination) = namespace.and_then(|json| self.check_termination(&json.into())) {
             return vec![termination];
         }
         let mut troubles = workload::diagnose_all(self);
         troubles.extend(service::diagnose_all(self));
         troubles.extend(pvc::diagnose_all(self));
+        troubles.extend(pvc::diagnose_reserved(self, &reserved));
         troubles.extend(ingress::diagnose_all(self));
         troubles.extend(crate::network_policy::check_dns(self));
         troubles.extend(crate::network_policy::check_limits(self));

@@ -6,15 +6,16 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::machine::is_expelled;
-use podium_types::{LabelSelector, VoterEligibility};
+use podium_types::{LabelSelector, VoterEligibility, object, trash};
+use serde_json::Value;
 
-use crate::Reason;
 use crate::namespace::ObjectCache;
 use crate::objects::cluster::{Machine, Node};
 use crate::objects::workload::DisruptionBudget;
-use crate::summary::ObjectSummary;
+use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::Severity::{Critical, Waiting, Warning};
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
+use crate::{Reason, backup};
 
 /// Minimum number of nodes that must have the same problem for their diagnoses to be merged.
 const MERGE_THRESHOLD: usize = 3;
@@ -228,11 +229,19 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
     if ready.is_unknown() {
         // The conditions of an unreachable node are stale, but a failing disk may explain the outage.
         troubles.retain(|trouble| trouble.reason == Reason::DiskFailing);
-        troubles.push(if ready.reason == DECLARED_LOST {
+        let mut outage = if ready.reason == DECLARED_LOST {
             diagnose_lost(&subject, ready.transition_time())
         } else {
             diagnose_unreachable(cache, &subject, is_upgrading, ready.transition_time())
-        });
+        };
+        if outage.severity == Critical && has_local_volumes(cache, name) {
+            let advice = backup::advise_restore(cache, &[name]);
+            outage.next = format!(
+                "{}. It has the only copy of some volumes: {advice}.",
+                outage.next.trim_end_matches('.')
+            );
+        }
+        troubles.push(outage);
         return trouble::rank_and_name(troubles);
     }
     if !ready.is_true() {
@@ -256,6 +265,21 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
         troubles.push(finding.into_trouble(&subject, &format!("{subject} accepts no new pods")));
     }
     trouble::rank_and_name(troubles)
+}
+
+/// Whether a claim has a `local` volume on a node. It is false if this run has reached its scan limit.
+fn has_local_volumes(cache: &ObjectCache<'_>, node: &str) -> bool {
+    let is_in_use = |allotment: &Value| {
+        let spec = &allotment["spec"];
+        spec["nodeName"] == node
+            && spec["nfs"].is_null()
+            && spec["snapshot"] != true
+            && object::label(allotment, trash::VOLUME_LABEL).is_none()
+    };
+    cache.try_charge_search()
+        && (cache.stored(&resources::ALLOTMENTS, None).into_iter())
+            .filter(|bytes| mentions(bytes, node))
+            .any(|bytes| serde_json::from_slice(bytes).is_ok_and(|allotment| is_in_use(&allotment)))
 }
 
 /// Reports each of the [`PROBLEM_CONDITIONS`] that is true.

@@ -5,9 +5,12 @@
 //! namespace's Events.
 
 use podium_types::kind::resources;
+use podium_types::kinds::core::node::WITNESS;
 use podium_types::kinds::podium::allotment::pending_repair;
+use podium_types::kinds::podium::backup_plan::BACKUP_ANNOTATION;
 use podium_types::object;
 use podium_types::problem::AttachFailure;
+use podium_types::reservation::Reservations;
 use podium_types::storage::{self, CLAIM_PROTECTION, NO_PROVISIONER, SELECTED_NODE};
 use podium_types::{quantity, trash};
 
@@ -19,11 +22,13 @@ use crate::objects::storage::{
 };
 use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::{Finding, Severity, Trouble, quote, shell_safe};
-use crate::{Reason, messages, pod};
+use crate::{Reason, backup, messages, pod};
 
 const KIND: &str = "PersistentVolumeClaim";
 /// Time within which a running provisioner creates a volume or reports an error.
 const PROVISIONING_GRACE_SECONDS: i64 = 60;
+/// After this long, a wait for data is an outage, whether or not the command still runs.
+pub(crate) const RESTORE_SECONDS: i64 = 120;
 const CREATE_VOLUME: &str =
     "Create a PersistentVolume with the PVC's storage class, size, accessModes and volumeMode";
 
@@ -49,6 +54,31 @@ pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
         .map_while(|summary| view.parse_within_budget(&summary))
         .map(|object| ClaimView { view, object: &object }.diagnose());
     troubles.take_while(|_| !view.is_over_budget()).collect()
+}
+
+/// Reports the PVCs that a restore has reserved. An interrupted one may not have created any pod that waits for them.
+pub(crate) fn diagnose_reserved(
+    view: &NamespaceView<'_>,
+    reserved: &Reservations,
+) -> Option<Trouble> {
+    let mut claims =
+        reserved.keys().filter(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS);
+    let claim = claims.find_map(|key| read_claim(view, &key.name))?;
+    let subject = view.object_ref(KIND, claim.name());
+    let because = "a restore, undelete, import or move has reserved it, so its pods do not start";
+    let finding = Finding::new(Reason::Restoring, because, advise_on_reservation(view))
+        .with_severity(
+            view.cache.severity_after_grace(RESTORE_SECONDS, claim.creation_timestamp()),
+        );
+    Some(finding.into_trouble(&subject, &format!("{subject} waits for its data")))
+}
+
+pub(crate) fn advise_on_reservation(view: &NamespaceView<'_>) -> String {
+    format!(
+        "Wait for the restore, undelete, import or move of its data, or repeat that command if it was interrupted. If the \
+         backup did not have its files, put them in place, and run `podium cluster resume -n {} --force`",
+        view.name
+    )
 }
 
 /// Finds a PVC that prevents a pod from being scheduled or started. A PVC that is waiting for the scheduler does not
@@ -86,7 +116,11 @@ fn check_pod_volume(view: &NamespaceView<'_>, pod: &Pod, volume: &Volume) -> Opt
         ));
     }
     let claim = ClaimView { view, object: &object };
-    let (state, finding) = match claim.check_replicas().or_else(|| claim.check_damage()) {
+    let (state, finding) = match claim
+        .check_loss()
+        .or_else(|| claim.check_replicas())
+        .or_else(|| claim.check_damage())
+    {
         Some(finding) => ("is unavailable", finding),
         None => ("is not bound", claim.check_binding()?),
     };
@@ -178,16 +212,8 @@ impl ClaimView<'_, '_> {
             let mut finding = self.check_binding().unwrap_or_else(|| self.explain_first_consumer());
             finding.since = finding.since.or(self.object.creation_timestamp());
             ("is not bound", finding)
-        } else if let Some(lost) = conditions.find_true("VolumeLost") {
-            let next = format!(
-                "Bring the volume's machine or disk back online. Otherwise go back to the data of a backup: `podium \
-                 backup restore BACKUP pvc/{} -n {} --replace`. If the claim was moved or replaced lately, its earlier volume \
-                 is still in `podium trash list`",
-                shell_safe(name),
-                shell_safe(self.object.namespace())
-            );
-            let finding = Finding::new(Reason::VolumeLost, quote(&lost.message), next);
-            ("has lost its data", finding.with_severity(Severity::Critical))
+        } else if let Some(finding) = self.check_loss() {
+            ("has lost its data", finding)
         } else if let Some(finding) = self.check_replicas().or_else(|| self.check_damage()) {
             ("is unavailable", finding)
         } else if let Some(finding) = self.check_comparison() {
@@ -197,9 +223,7 @@ impl ClaimView<'_, '_> {
         } else if let Some(finding) = self.check_expansion() {
             ("has not been expanded yet", finding)
         } else if let Some(degraded) = conditions.find_true("VolumeDegraded") {
-            let next = "Bring that machine back online, or make sure that another has free space; `podium \
-                volume list` shows the \
-             replicas' sync progress";
+            let next = self.advise_on_replica();
             (
                 "is missing a replica",
                 Finding::new(Reason::VolumeDegraded, quote(&degraded.message), next),
@@ -212,6 +236,52 @@ impl ClaimView<'_, '_> {
         } else {
             return None;
         })
+    }
+
+    fn advise_on_replica(self) -> String {
+        let wanted =
+            self.find_storage().and_then(|storage| storage.json["spec"]["replicas"].as_u64());
+        let nodes = self.view.cache.stored(&resources::NODES, None).into_iter();
+        let machines = nodes.filter(|node| !mentions(node, WITNESS)).count() as u64;
+        if wanted.is_some_and(|wanted| machines < wanted) {
+            return format!(
+                "The cluster has fewer machines than the volume has replicas. Add a machine, or keep a single copy: `podium \
+                 volume move {} --to-class local`",
+                self.format_arguments()
+            );
+        }
+        "Bring that machine back online, or make sure that another has free space; `podium volume list` shows the \
+         replicas' sync progress"
+            .to_owned()
+    }
+
+    fn check_loss(self) -> Option<Finding> {
+        let lost = self.object.status.conditions.find_true("VolumeLost")?;
+        let finding = Finding::new(Reason::VolumeLost, quote(&lost.message), self.advise_on_loss());
+        Some(finding.with_severity(Severity::Critical))
+    }
+
+    fn advise_on_loss(self) -> String {
+        let cache = self.view.cache;
+        let claim = format!("pvc/{}", self.format_arguments());
+        let machine = self
+            .find_storage()
+            .and_then(|storage| storage.json["spec"]["nodeName"].as_str().map(str::to_owned));
+        let remedy = match machine {
+            _ if self.object.annotation(BACKUP_ANNOTATION) == Some("false") => format!(
+                "no backup has its data, because it opted out. To start without the data, run `kubectl delete {claim} --wait=false`, \
+                 and delete its pods"
+            ),
+            Some(machine) => backup::advise_restore(cache, &[&machine]),
+            None => format!(
+                "go back to the data of a backup: `{} {claim} --replace`",
+                backup::format_restore(cache)
+            ),
+        };
+        format!(
+            "Bring the volume's machine or disk back online. Otherwise {remedy}. If the claim was moved or replaced lately, its \
+             earlier volume is still in `podium trash list`"
+        )
     }
 
     /// Finds the Allotment or ReplicatedVolume of a bound PVC.
@@ -270,12 +340,24 @@ impl ClaimView<'_, '_> {
     /// Diagnoses a replicated volume that has no in-sync replica on an available machine.
     fn check_replicas(self) -> Option<Finding> {
         let report = self.object.status.conditions.find_true("VolumeClosed")?;
-        let next = format!(
-            "Bring the machine with the in-sync replica back online; if it is permanently lost, `podium volume \
-             accept-loss {} -n {}` shows what data is lost",
-            shell_safe(self.object.name()),
-            self.view.name
-        );
+        let storage = self.find_storage().map(|storage| storage.json).unwrap_or_default();
+        let copies = object::list_at(&storage, &["spec", "copies"]).iter();
+        let machines: Vec<&str> = copies.filter_map(|copy| copy["nodeName"].as_str()).collect();
+        let is_down = |name: &&str| {
+            self.view.node(name).is_none_or(|node| node.status.conditions.get("Ready").is_unknown())
+        };
+        let next = if !machines.is_empty() && machines.iter().all(is_down) {
+            format!(
+                "Bring a machine with a replica back online. Otherwise {}",
+                backup::advise_restore(self.view.cache, &machines)
+            )
+        } else {
+            format!(
+                "Bring the machine with the in-sync replica back online; if it is permanently lost, `podium volume accept-loss {}` \
+                 shows what data is lost",
+                self.format_arguments()
+            )
+        };
         let finding = Finding::new(Reason::VolumeClosed, quote(&report.message), next);
         Some(finding.with_severity(Severity::Critical))
     }
@@ -289,7 +371,12 @@ impl ClaimView<'_, '_> {
             "Lost" => {
                 let because =
                     format!("its PersistentVolume {volume} is gone or is bound to another PVC");
-                let next = "Recreate the PersistentVolume if its data still exists; otherwise delete the PVC";
+                let next = format!(
+                    "If the PersistentVolume was deleted, `podium undelete pv/{volume}` brings it back. Otherwise go back to the \
+                     data of a backup: `{} pvc/{} --replace`",
+                    backup::format_restore(self.view.cache),
+                    self.format_arguments()
+                );
                 Some(
                     Finding::new(Reason::VolumeLost, because, next)
                         .with_severity(Severity::Critical),

@@ -79,6 +79,7 @@ views! {
     struct BackupPlanStatus {
         conditions: Conditions,
         backup: BackupRun,
+        damaged: Vec<String>,
         progress: Option<BackupProgress>,
     }
 

@@ -23,8 +23,6 @@ use crate::trouble::{Finding, Severity, quote, shell_safe};
 
 /// Time within which a running scheduler binds a pod or marks it as unschedulable.
 const SCHEDULING_GRACE_SECONDS: i64 = 10;
-/// After this long, a pod that waits for its data is an outage, whether or not the command still runs.
-const RESTORE_SECONDS: i64 = 120;
 const DEFAULT_SCHEDULER: &str = "default-scheduler";
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
@@ -87,11 +85,13 @@ pub(super) fn examine(pod: PodView<'_, '_>) -> Finding {
         let because = format!("blocked by scheduling gate {}", quote(&gates.join(" and ")));
         let waits_for_data = gates.contains(&podium_types::reservation::NAME);
         let next = if waits_for_data {
-            "Wait for the restore, undelete, import or move of its data, or repeat that command if it was interrupted"
+            crate::pvc::advise_on_reservation(pod.view)
         } else {
             "Wait for the gate's owner to remove it, or remove it from spec.schedulingGates"
+                .to_owned()
         };
-        let is_recent = pod.view.cache.is_within(RESTORE_SECONDS, pod.object.creation_timestamp());
+        let is_recent =
+            pod.view.cache.is_within(crate::pvc::RESTORE_SECONDS, pod.object.creation_timestamp());
         let severity =
             if waits_for_data && !is_recent { Severity::Warning } else { Severity::Waiting };
         return Finding::new(Reason::NotScheduled, because, next).with_severity(severity);
@@ -274,6 +274,14 @@ fn explain_volume_node(pod: PodView<'_, '_>) -> Finding {
         Some(node) if node.spec.unschedulable && is_being_upgraded(pod, &name) => Finding::waiting(
             Reason::Upgrading,
             format!("its volume is on node {name}, which is being upgraded"),
+        ),
+        Some(node) if node.status.conditions.get("Ready").is_unknown() => Finding::new(
+            Reason::NoNodeMatches,
+            format!("its volume is on node {name}, which is unreachable"),
+            format!(
+                "Bring that node back online. Otherwise {}",
+                crate::backup::advise_restore(pod.view.cache, &[&name])
+            ),
         ),
         Some(node) if node.spec.unschedulable => Finding::new(
             Reason::Cordoned,

@@ -54,7 +54,7 @@ fn pod_reports_why_its_pvc_is_unbound() {
     says(&world.at("pod.a"), Reason::ProvisioningFailed, "the array is full", "disk.example");
     world.put(CLAIMS, "shop/data", claim("late", "Lost"));
     assert_eq!(world.listed()[0].1, Severity::Critical);
-    says(&world.at(DATA), Reason::VolumeLost, "is gone", "Recreate the PersistentVolume");
+    says(&world.at(DATA), Reason::VolumeLost, "is gone", "`podium undelete pv/");
 }
 
 #[test]
