@@ -11,6 +11,7 @@ use podium_local_cluster::debian;
 use podium_local_cluster::registry::content::{self, Image};
 
 const PROGRAMS: &str = "usr/lib/postgresql/15/bin";
+const EXTENSIONS: &str = "usr/share/postgresql/15/extension";
 const LIBRARIES: [&str; 2] = ["lib/x86_64-linux-gnu", "usr/lib/x86_64-linux-gnu"];
 const NOBODY: u32 = 65_534;
 /// 30 MB of ICU locale data, which the C locale does not use.
@@ -59,9 +60,16 @@ pub(super) fn build(cache: &Path) -> anyhow::Result<Image> {
     let mut image = content::labelled(cache, "library/postgres", "15")?
         .with("seed.tar", &made.join("seed.tar"))?
         .with("lib64/ld-linux-x86-64.so.2", &loader)?;
-    for path in
-        [&server, "usr/lib/postgresql/15/lib/plpgsql.so", "usr/share/postgresql/15/timezonesets"]
-    {
+    let amcheck = ["1.0", "1.0--1.1", "1.1--1.2", "1.2--1.3"]
+        .map(|step| format!("{EXTENSIONS}/amcheck--{step}.sql"));
+    let others = [
+        &server,
+        "usr/lib/postgresql/15/lib/plpgsql.so",
+        "usr/lib/postgresql/15/lib/amcheck.so",
+        "usr/share/postgresql/15/timezonesets",
+        &format!("{EXTENSIONS}/amcheck.control"),
+    ];
+    for path in others.into_iter().chain(amcheck.iter().map(String::as_str)) {
         image = image.with(path, &tree.join(path))?;
     }
     let mut list = Command::new(loader);

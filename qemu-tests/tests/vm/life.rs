@@ -2,6 +2,7 @@
 //! breaks, the owner runs only what `podium why` and the error messages print. `make suite ONLY=life` runs many lives.
 
 mod application;
+mod backups;
 mod owner;
 mod steps;
 
@@ -18,9 +19,9 @@ const STEPS: usize = 15;
 /// The most machines that an owner has at once.
 pub(crate) const MACHINES: u16 = 4;
 
-/// Lives one life. In QEMU, the volume also moves between classes, and the cluster is upgraded.
+/// Lives one life. With an odd seed, the backups go to a bucket instead of a file. In QEMU, the volume also moves between classes, and the cluster is upgraded.
 pub(crate) fn live(options: &ClusterOptions, seed: u64) -> anyhow::Result<()> {
-    let mut owner = Owner::start(options)?;
+    let mut owner = Owner::start(options, seed % 2 == 1)?;
     let mut chance = Rng::new(seed);
     let mut take_steps = || {
         owner.settle()?;

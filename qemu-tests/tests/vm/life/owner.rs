@@ -14,6 +14,7 @@ use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, podium};
 use serde_json::Value;
 
 use super::application::{self, CLAIM, Data, Writer};
+use crate::s3_server::Bucket;
 
 /// How long `podium why` may be quiet about a fault, with a timing factor of 1. It covers the detection of a dead machine.
 const DETECTION_TIME: Duration = Duration::from_secs(20);
@@ -29,6 +30,9 @@ pub(super) struct Owner {
     pub(super) writer: Writer,
     /// The test's additions to every config: the registry, the timings and the overlay.
     rig_config: Document,
+    pub(super) bucket: Option<Bucket>,
+    /// The source and the flags that name the owner's last backup.
+    pub(super) last_backup: String,
 }
 
 /// The result of a command.
@@ -41,7 +45,9 @@ pub(super) struct Reply {
 
 impl Owner {
     /// Runs `podium cluster new`, boots one machine and deploys the application.
-    pub(super) fn start(options: &ClusterOptions) -> anyhow::Result<Self> {
+    pub(super) fn start(options: &ClusterOptions, has_bucket: bool) -> anyhow::Result<Self> {
+        let mut options = options.clone();
+        let bucket = has_bucket.then(|| Bucket::start(&mut options));
         let directory = options.layout.cluster();
         let name = options.layout.name();
         podium(&[
@@ -61,11 +67,21 @@ impl Owner {
             Document::from_yaml(&fs::read_to_string(options.layout.machine_config())?)?;
         let writer = Writer::start(&rig)?;
         let (machines, lost, data) = (Vec::new(), BTreeSet::new(), Data::default());
-        let mut owner = Self { rig, machines, lost, data, writer, rig_config };
+        let mut owner = Self {
+            rig,
+            machines,
+            lost,
+            data,
+            writer,
+            rig_config,
+            bucket,
+            last_backup: String::new(),
+        };
         owner.install(0, Document::from_yaml(&fs::read_to_string(owner.file("first.yaml"))?)?)?;
         owner.rig.wait_ready()?;
         owner.rig.until("the application", |rig| rig.apply(application::MANIFEST).map(Some))?;
-        owner.run(&format!("backup key {}", owner.file("backup.key").display()))?;
+        application::write_history(&owner.rig)?;
+        owner.set_up_backups()?;
         Ok(owner)
     }
 
@@ -114,22 +130,6 @@ impl Owner {
         Ok(reply)
     }
 
-    pub(super) fn back_up(&mut self) -> anyhow::Result<()> {
-        self.writer.acknowledge_into(&mut self.data);
-        drop(fs::remove_file(self.file("last.backup")));
-        self.run("backup save last.backup --key backup.key")?;
-        self.data.backed_up.clone_from(&self.data.acknowledged);
-        Ok(())
-    }
-
-    /// Runs a command that goes back to the last backup.
-    pub(super) fn restore(&mut self, command: &str) -> anyhow::Result<Reply> {
-        let reply = self
-            .ask(&format!("{} --key backup.key --yes", command.replace("BACKUP", "last.backup")))?;
-        self.give_up_newer_data();
-        Ok(reply)
-    }
-
     /// Accepts the loss of all that the last backup lacks.
     pub(super) fn give_up_newer_data(&mut self) {
         self.writer.forget();
@@ -138,10 +138,14 @@ impl Owner {
 
     pub(super) fn check_data(&mut self) -> anyhow::Result<()> {
         self.writer.acknowledge_into(&mut self.data);
-        let file = self.rig.until("the file", |rig| {
-            application::exec(&rig.kubectl, "touch /data/log; cat /data/log").map(Some)
-        })?;
-        self.data.check(&file)
+        for path in ["/data/log", "/wal/log"] {
+            let script = format!("touch {path}; cat {path}");
+            let file = self
+                .rig
+                .until("the file", |rig| application::exec(&rig.kubectl, &script).map(Some))?;
+            self.data.check(&file).context(path)?;
+        }
+        Ok(())
     }
 
     /// Follows the advice of `podium why` until it is quiet. Fails if it stays quiet although something is wrong.
@@ -183,18 +187,37 @@ impl Owner {
 
     /// Runs the first printed command that fits what the owner knows. Returns the error of one that fails.
     fn follow(&mut self, advice: &str) -> anyhow::Result<Option<String>> {
-        for command in list_commands(advice) {
+        let mut commands = list_commands(advice);
+        // The applications come back before the machine is given up.
+        commands.sort_by_key(|command| !command.contains("--lost-machine"));
+        for command in commands {
             let is_lost = |name: &str| self.lost.iter().any(|it| machine_name(*it) == name);
             let reply = match command.split(' ').collect::<Vec<_>>()[..] {
-                ["cluster", "recover"] if !self.lost.is_empty() => self.recover()?,
+                ["cluster", "recover"] if !self.lost.is_empty() => {
+                    let reply = self.recover()?;
+                    if reply.is_success {
+                        self.expect_no_traffic_to_lost()?;
+                    }
+                    reply
+                }
+                ["backup", "restore", _, "--lost-machine", names]
+                    if names.split(',').any(is_lost) || self.lost.is_empty() =>
+                {
+                    self.restore_as_advised(command)?
+                }
+                ["backup", "now"] if self.lost.is_empty() => self.ask(command)?,
+                ["volume", "move", .., "--to-class", "local"] if self.lost.is_empty() => {
+                    self.ask(&format!("{command} --yes"))?
+                }
                 ["machine", "remove", name, "--powered-off"] if is_lost(name) => {
                     self.remove_lost(command)?
                 }
-                ["volume", "accept-loss", ..] if !self.lost.is_empty() => {
-                    self.accept_loss(command)?
-                }
-                ["backup", "restore", "BACKUP", ..] if self.lost.is_empty() => {
-                    self.restore(command)?
+                ["volume", "accept-loss", name, ..] => match self.accept_loss(name)? {
+                    Some(reply) => reply,
+                    None => continue,
+                },
+                ["backup", "restore", .., "--replace"] if self.lost.is_empty() => {
+                    self.restore_as_advised(command)?
                 }
                 _ => continue,
             };
@@ -223,9 +246,30 @@ impl Owner {
         refusal.context("no machine is left")
     }
 
-    fn accept_loss(&mut self, command: &str) -> anyhow::Result<Reply> {
-        // Each write has reached all replicas, so the owner loses none.
-        self.ask(&format!("{command} --yes"))
+    /// An owner may hope to repair the machines that a recovery has left out. Until then they must get no requests.
+    fn expect_no_traffic_to_lost(&mut self) -> anyhow::Result<()> {
+        let lost: Vec<String> = self.lost.iter().copied().map(machine_name).collect();
+        self.rig.until("the Service to drop the pods of the lost machines", |rig| {
+            let slices = rig.list("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices")?;
+            let mut endpoints =
+                slices.iter().filter_map(|slice| slice["endpoints"].as_array()).flatten();
+            let is_stale = |it: &Value| {
+                it["conditions"]["ready"] == true && lost.iter().any(|name| it["nodeName"] == *name)
+            };
+            Ok((!endpoints.any(is_stale)).then_some(()))
+        })
+    }
+
+    /// Keeps the replica of a running machine, if one has it.
+    fn accept_loss(&self, volume: &str) -> anyhow::Result<Option<Reply>> {
+        for name in self.machines.iter().copied().map(machine_name) {
+            // Each write has reached all replicas, so the owner loses none.
+            let reply = self.ask(&format!("volume accept-loss {volume} --keep {name} --yes"))?;
+            if reply.is_success {
+                return Ok(Some(reply));
+            }
+        }
+        Ok(None)
     }
 
     fn remove_lost(&mut self, command: &str) -> anyhow::Result<Reply> {

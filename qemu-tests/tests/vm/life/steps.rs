@@ -13,7 +13,7 @@ use podium_qemu_tests::versions::BaseImage;
 use serde_json::Value;
 
 use super::MACHINES;
-use super::application::CLAIM;
+use super::application::{CLAIM, CLAIMS};
 use super::owner::{Owner, list_commands};
 
 /// In QEMU, the volume becomes replicated as soon as possible, and this step is an upgrade.
@@ -36,6 +36,9 @@ pub(super) enum Step {
     RotateKey(&'static str),
     BackUp,
     Restore,
+    EditPlan(usize),
+    /// All machines are lost, and a new cluster takes over the application and the bucket.
+    Rebuild(usize),
     Upgrade,
 }
 
@@ -58,6 +61,10 @@ pub(super) fn choose(owner: &Owner, number: usize, chance: &mut Rng) -> anyhow::
         Step::BackUp,
         Step::Restore,
     ];
+    if owner.bucket.is_some() {
+        steps.push(Step::EditPlan(number));
+        steps.extend(is_local.then_some(Step::Rebuild(number)));
+    }
     if machines.len() < MACHINES.into() {
         // The fewer machines, the likelier the cluster grows.
         steps.extend(std::iter::repeat_n(Step::Add, 2 * (usize::from(MACHINES) - machines.len())));
@@ -99,10 +106,10 @@ impl Step {
             Self::Lose(machines) => machines.iter().try_for_each(|machine| lose(owner, *machine)),
             Self::MoveVolume(machine) => {
                 let name = machine_name(*machine);
-                owner.run(&format!("volume move {CLAIM} --to-machine {name} --yes")).map(drop)
+                owner.run(&format!("volume move {CLAIMS} --to-machine {name} --yes")).map(drop)
             }
             Self::ReplicateVolume => {
-                owner.run(&format!("volume move {CLAIM} --to-class replicated --yes"))?;
+                owner.run(&format!("volume move {CLAIMS} --to-class replicated --yes"))?;
                 owner.settle()?;
                 owner.back_up()
             }
@@ -110,12 +117,9 @@ impl Step {
             Self::RebootAll => owner.run("machine reboot --all --yes").map(drop),
             Self::RotateKey(key) => owner.run(&format!("key rotate {key}")).map(drop),
             Self::BackUp => owner.back_up(),
-            Self::Restore => {
-                let reply =
-                    owner.restore(&format!("backup restore BACKUP pvc/{CLAIM} --replace"))?;
-                ensure!(reply.is_success, "{}", reply.text);
-                Ok(())
-            }
+            Self::Restore => owner.restore("statefulset/db --replace"),
+            Self::EditPlan(number) => owner.edit_plan(*number),
+            Self::Rebuild(number) => owner.rebuild(*number),
             Self::Upgrade => {
                 let next =
                     BaseImage::read(&OsImage::open(&image()?)?)?.derive(Default::default())?;
@@ -154,7 +158,7 @@ fn remove(owner: &mut Owner, machine: u16) -> anyhow::Result<()> {
             list_commands(&reply.text).into_iter().find(|it| it.starts_with("volume move"));
         let advice = advice.with_context(|| reply.text.clone())?;
         let advice =
-            advice.replace("CLAIM", CLAIM).replace("NAME", &machine_name(owner.machines[0]));
+            advice.replace("CLAIM", CLAIMS).replace("NAME", &machine_name(owner.machines[0]));
         owner.run(&format!("{advice} --yes"))?;
         owner.run(&command)?;
     }

@@ -1,10 +1,6 @@
 //! Backup, pruning and restore of one machine against MinIO with a self-signed certificate and Object Lock.
 
 mod interruptions;
-#[path = "../../../../orchestrator/cluster/backup/tests/backup/minio.rs"]
-mod minio;
-#[path = "../../../../orchestrator/cluster/backup/tests/backup/proxy.rs"]
-mod proxy;
 
 use std::process::Command;
 
@@ -17,7 +13,7 @@ use podium_qemu_tests::scenario::{Rig, blank};
 use podium_switch::OutsidePort;
 use serde_json::json;
 
-use minio::Minio;
+use crate::s3_server::minio::{self, Minio};
 
 /// MinIO's port on the rig's gateway.
 const S3_PORT: u16 = 9000;

@@ -4,6 +4,7 @@
 //! test that has started.
 
 mod backup;
+mod bucket;
 mod disks;
 mod module;
 mod rolling;
@@ -28,6 +29,8 @@ enum Part {
     TwoMachines,
     /// Restore a backup of the earlier release
     Backup,
+    /// Use the earlier release's bucket and trash, and roll back with a pinned backup
+    Bucket,
     /// Boot the current image on disks of the earlier release
     Disks,
     /// Open volumes and snapshots after an upgrade and after a rollback
@@ -40,6 +43,7 @@ impl Part {
     fn is_supported_by(self, release: &Release) -> bool {
         match self {
             Self::Rolling | Self::Backup | Self::Volumes => release.has_backups(),
+            Self::Bucket => release.run(&["backup", "prune", "--help"]).is_ok(),
             Self::OneMachine | Self::TwoMachines | Self::Disks | Self::Module => true,
         }
     }
@@ -59,7 +63,7 @@ fn earlier_release_upgrades_to_the_working_tree() -> anyhow::Result<()> {
     let mut failed = Vec::new();
     for part in if is_default { Part::value_variants() } else { &parts } {
         if !part.is_supported_by(&old) {
-            let reason = format!("{from} has no backups or replicated volumes");
+            let reason = format!("{from} lacks the backups or volumes that it needs");
             ensure!(is_default, "PARTS: cannot run {part:?}: {reason}");
             println!("{part:?} does not apply: {reason}");
             continue;
@@ -70,6 +74,7 @@ fn earlier_release_upgrades_to_the_working_tree() -> anyhow::Result<()> {
             Part::OneMachine => small::run(&old, &new, 1),
             Part::TwoMachines => small::run(&old, &new, 2),
             Part::Backup => backup::run(&old, &new),
+            Part::Bucket => bucket::run(&old, &new),
             Part::Disks => disks::run(&old, &new),
             Part::Volumes => volumes::run(&old, &new),
             Part::Module => module::run(&new),

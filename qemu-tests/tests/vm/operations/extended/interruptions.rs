@@ -13,8 +13,8 @@ use podium_switch::OutsidePort;
 use serde_json::{Value, json};
 
 use super::S3_PORT;
-use super::minio::{ACCESS_KEY, Minio, SECRET};
-use super::proxy::{Fault, Proxy};
+use crate::s3_server::minio::{ACCESS_KEY, Minio, SECRET};
+use crate::s3_server::proxy::{Fault, Proxy};
 
 const SOURCE: &str = "s3://backups/shop";
 const CHECKSUM: &str = "cat /data/rows /wal/rows | sha256sum";

@@ -1,0 +1,273 @@
+//! Tests of restores as an owner runs them: after the loss of a machine, and onto blank machines from a recovery kit.
+
+mod postgres;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context as _, ensure};
+use podium_local_cluster::links::machine_name;
+use podium_qemu_tests::scenario::{Rig, native_options, project, refused};
+use serde_json::{Value, json};
+
+use crate::s3_server::Bucket;
+
+/// The owner's directory, with the backup key in it.
+pub(crate) struct Desk {
+    directory: tempfile::TempDir,
+    connection: Vec<String>,
+}
+
+impl Desk {
+    pub(crate) fn new(rig: &Rig) -> anyhow::Result<Self> {
+        let desk = Self { directory: tempfile::tempdir()?, connection: rig.podium_arguments(&[]) };
+        desk.run("backup key backup.key")?;
+        Ok(desk)
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Runs a command line of `podium`. The result has its standard error and output.
+    pub(crate) fn run(&self, line: &str) -> anyhow::Result<String> {
+        let mut command = Command::new(std::env::var_os("PODIUM").context("PODIUM is not set")?);
+        command.args(line.split_whitespace()).current_dir(self.path("")).env("HOME", self.path(""));
+        if !line.contains("--credentials") {
+            command.args(&self.connection);
+        }
+        let output = command.env_remove("KUBECONFIG").output()?;
+        let text = String::from_utf8([output.stderr, output.stdout].concat())?;
+        ensure!(output.status.success(), "podium {line}: {}: {text}", output.status);
+        Ok(text)
+    }
+
+    /// Waits until `podium why` prints a command that has `text`, and returns its arguments.
+    pub(crate) fn wait_for_advice(&self, rig: &mut Rig, text: &str) -> anyhow::Result<String> {
+        rig.until(&format!("advice with {text}"), |_| {
+            let report = self.run("why").unwrap_or_else(|error| error.to_string());
+            let commands = report.split('`').filter_map(|quoted| quoted.strip_prefix("podium "));
+            let mut commands =
+                commands.map(|command| command.split_whitespace().collect::<Vec<_>>().join(" "));
+            commands
+                .find(|command| command.contains(text))
+                .with_context(|| report.clone())
+                .map(Some)
+        })
+    }
+}
+
+/// A StatefulSet whose pods have two volumes, and are Ready only if both have their file. `more` has further fields of
+/// the pod's spec, each followed by a comma.
+fn build_database(name: &str, replicas: u32, more: &str) -> String {
+    let claim = |name| {
+        format!(
+            "{{metadata: {{name: {name}}}, spec: {{storageClassName: local, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 16Mi}}}}}}}}"
+        )
+    };
+    format!(
+        "---\n{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: {name}}}, spec: {{replicas: {replicas}, podManagementPolicy: Parallel,
+          selector: {{matchLabels: {{app: {name}}}}}, volumeClaimTemplates: [{}, {}], template: {{metadata: {{labels: {{app: {name}}}}},
+          spec: {{{more} terminationGracePeriodSeconds: 0, containers: [{{name: main, image: busybox, command: [sleep, '1000000'],
+          volumeMounts: [{{name: data, mountPath: /data}}, {{name: wal, mountPath: /wal}}]}}]}}}}}}}}\n",
+        claim("data"),
+        claim("wal")
+    )
+}
+
+fn write(rig: &mut Rig, pod: &str, text: &str) -> anyhow::Result<()> {
+    let script =
+        format!("echo {text} | tee /data/rows >/wal/rows; sync /data/rows /wal/rows /data /wal");
+    rig.until(pod, |rig| rig.strict_shell("default", pod, &script).map(|_| Some(())))
+}
+
+/// Returns the contents of both volumes as soon as the pod runs.
+fn read(rig: &mut Rig, pod: &str) -> anyhow::Result<String> {
+    let rows = rig.until(pod, |rig| {
+        rig.strict_shell("default", pod, "cat /data/rows /wal/rows 2>&1 || true").map(Some)
+    })?;
+    Ok(rows.split_whitespace().collect::<Vec<_>>().join(" "))
+}
+
+fn list_backups(desk: &Desk, source: &str) -> anyhow::Result<Vec<Value>> {
+    let text = desk.run(&format!("backup list {source} -o json"))?;
+    let listing: Value = serde_json::from_str(&text[text.find('{').context("no JSON")?..])?;
+    listing["backups"].as_array().cloned().context("no backups")
+}
+
+mod native {
+    use super::*;
+
+    const APART: &str =
+        "affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution:
+        [{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: db}}}]}},";
+
+    #[test]
+    fn applications_of_a_dead_machine_come_back_with_the_command_that_why_prints()
+    -> anyhow::Result<()> {
+        let mut options = native_options("restore-lost", 3)?.with_workers(2);
+        let bucket = Bucket::start(&mut options);
+        let rig = &mut Rig::boot(&options)?;
+        let desk = Desk::new(rig)?;
+        let source = format!("backupplan/cluster {}", bucket.format_flag());
+        rig.kubectl.run(&["taint", "node", "n1", "busy:NoSchedule"])?;
+        rig.until("the database", |rig| rig.apply(&build_database("db", 2, APART)).map(Some))?;
+        ["db-0", "db-1"].iter().try_for_each(|pod| write(rig, pod, "good"))?;
+        rig.apply(&Bucket::build_plan(json!({"keep": 1})))?;
+        desk.run("backup now --no-rehearsal")?;
+        desk.run(&format!("backup pin {source}"))?;
+        let night = rig.field("default", "backupplan/cluster", ".status.latest")?;
+
+        write(rig, "db-0", "damaged")?;
+        desk.run("backup now --no-rehearsal")?;
+        let restore = format!("backup restore {source} --backup {night} --yes");
+        refused(
+            desk.run(&format!("{restore} statefulset/db")),
+            "Repeat the command with --replace",
+        )?;
+        refused(
+            desk.run(&format!("{restore} pvc/data-db-0 --replace")),
+            "add pvc/wal-db-0 to the command",
+        )?;
+        assert_eq!(read(rig, "db-0")?, "damaged damaged");
+        desk.run(&format!("{restore} pvc/data-db-0 --replace --skip pvc/wal-db-0"))?;
+        assert_eq!(read(rig, "db-0")?, "good damaged");
+        desk.run(&format!("{restore} statefulset/db --replace"))?;
+        assert_eq!([read(rig, "db-0")?, read(rig, "db-1")?], ["good good"; 2]);
+        let refusal = refused(
+            desk.run(&format!("backup delete {source} --backup {night} --yes")),
+            "is pinned",
+        )?;
+        desk.run(&format!(
+            "{} {}",
+            refusal.split('`').nth(1).context("no advice")?.trim_start_matches("podium "),
+            bucket.format_flag()
+        ))?;
+        desk.run("backup now --no-rehearsal")?;
+        ensure!(list_backups(&desk, &source)?.iter().all(|backup| backup["name"] != night));
+
+        let machine = rig.machine_of("db-0")?;
+        refused(
+            desk.run(&format!("backup restore {source} --lost-machine {}", machine_name(machine))),
+            "is Ready",
+        )?;
+        rig.cluster.machine(machine).cut_power()?;
+        let advice = desk.wait_for_advice(rig, "--lost-machine")?;
+        // This backup has only the data that it has carried over.
+        refused(desk.run("backup now --no-rehearsal"), "not BackedUp")?;
+        let command = format!("{advice} {} --yes", bucket.format_flag());
+        refused(desk.run(&command), "these pods can run on none")?;
+        rig.kubectl.run(&["taint", "node", "n1", "busy-"])?;
+        let [dry_run, restore, remove] = read_guide(machine)?;
+        assert_eq!(restore, advice);
+        desk.run(&format!("{dry_run} {}", bucket.format_flag()))?;
+        let output = desk.run(&command)?;
+        ensure!(output.contains("default/wal-db-0 as of "), "{output}");
+        assert_eq!((read(rig, "db-0")?.as_str(), rig.machine_of("db-0")?), ("good good", 0));
+        refused(desk.run(&command), "no claim has its only copy")?;
+        assert_eq!(desk.wait_for_advice(rig, "machine remove")?, remove);
+        desk.run(&format!("{remove} --yes")).map(drop)
+    }
+
+    /// Returns the arguments of the commands in the guide for a dead machine.
+    fn read_guide(machine: u16) -> anyhow::Result<[String; 3]> {
+        let guide = fs::read_to_string(project().join("docs/storage/dead-machine.md"))?;
+        let commands = guide.lines().filter_map(|line| line.strip_prefix("podium "));
+        let commands: Vec<_> =
+            commands.map(|command| command.replace("n2", &machine_name(machine))).collect();
+        commands.try_into().ok().context("the guide has other commands")
+    }
+
+    const STATIC: &str = "---
+{apiVersion: v1, kind: PersistentVolume, metadata: {name: wiki}, spec: {storageClassName: wiki, capacity: {storage: 1Gi},
+  accessModes: [ReadWriteOnce], hostPath: {path: /var/wiki, type: DirectoryOrCreate}}}
+";
+
+    #[test]
+    fn kit_restores_the_cluster_with_its_labels_and_patches_and_holds_back_pods_without_files()
+    -> anyhow::Result<()> {
+        use podium_qemu_tests::scenario::volumes::{claim, pod, select_machine};
+        let mut options = native_options("restore-kit", 2)?.with_workers(1);
+        let bucket = Bucket::start(&mut options);
+        let rig = &mut Rig::boot(&options)?;
+        let desk = Desk::new(rig)?;
+        rig.kubectl.run(&["label", "node", "n1", "role=db", "disk=fast"])?;
+        rig.kubectl.run(&["taint", "node", "n2", "special:PreferNoSchedule"])?;
+        fs::write(desk.path("patch"), "machine: {maxPods: 77}")?;
+        desk.run("machine patch n2 -f patch --yes")?;
+        let databases = build_database("db", 1, "nodeSelector: {role: db},")
+            + &build_database("cache", 1, "nodeSelector: {disk: fast},");
+        let wiki = claim("wiki", "wiki", "1Gi", "") + &pod("wiki", &["wiki"], &select_machine(0));
+        rig.until("the applications", |rig| {
+            rig.apply(&format!("{databases}{STATIC}{wiki}")).map(Some)
+        })?;
+        ["db-0", "cache-0"].iter().try_for_each(|pod| write(rig, pod, pod))?;
+        rig.apply(&Bucket::build_plan(json!({})))?;
+        desk.run("backup now --no-rehearsal")?;
+        ensure!(
+            desk.run("backup save night")?
+                .contains("their pods wait after a restore: default/wiki")
+        );
+        desk.run("backup kit kit")?;
+        refused(desk.run("backup kit kit"), "kit exists")?;
+        for path in fs::read_dir(desk.path("kit"))?
+            .map(|entry| entry.unwrap().path())
+            .chain([desk.path("kit")])
+        {
+            ensure!(
+                fs::metadata(&path)?.permissions().mode().trailing_zeros() >= 6,
+                "{}",
+                path.display()
+            );
+        }
+        fs::remove_file(desk.path("backup.key"))?;
+        let restore = format!(
+            "backup restore kit --credentials kit --endpoint {} {}",
+            rig.cluster.api_address(0),
+            bucket.format_flag()
+        );
+        refused(desk.run(&format!("{restore} --dry-run")), "the cluster is in use")?;
+
+        for machine in rig.cluster.machines() {
+            machine.cut_power()?;
+            machine.blank_disk()?;
+        }
+        rig.cluster.power_on()?;
+        rig.cluster.forget_authority();
+        rig.wait_ready()?;
+        rig.kubectl.run(&["label", "node", "n1", "role=web"])?;
+        rig.kubectl.run(&["label", "node", "n2", "role=db"])?;
+        let plan =
+            refused(desk.run(&format!("{restore} --dry-run")), "the pods of default/wiki wait")?;
+        ensure!(plan.contains("n1 gets back the label disk=fast"), "{plan}");
+        assert_eq!(rig.field("default", "node/n1", ".metadata.labels.disk")?, "");
+        let outcome = refused(desk.run(&restore), "the pods of default/wiki wait")?;
+        rig.cluster.forget_authority();
+        rig.wait_ready()?;
+        assert_eq!((read(rig, "db-0")?.as_str(), rig.machine_of("db-0")?), ("db-0 db-0", 1));
+        assert_eq!(
+            (read(rig, "cache-0")?.as_str(), rig.machine_of("cache-0")?),
+            ("cache-0 cache-0", 0)
+        );
+        rig.until("the patch and the taint", |rig| {
+            let [pods, taints] = [".status.capacity.pods", ".spec.taints[*].key"]
+                .map(|path| rig.field("default", "node/n2", path));
+            Ok((pods? == "77" && taints? == "special").then_some(()))
+        })?;
+        assert_eq!(rig.field("default", "pod/wiki", ".spec.nodeName")?, "");
+        fs::create_dir(desk.path("DIRECTORY"))?;
+        fs::write(desk.path("DIRECTORY/page"), "text")?;
+        let advice = outcome
+            .lines()
+            .find(|line| line.contains("wait for its files"))
+            .context("no advice")?;
+        for command in advice.split('`').filter_map(|quoted| quoted.strip_prefix("podium ")) {
+            desk.run(command)?;
+        }
+        rig.wait_for_pods("default", &["wiki"])?;
+        assert_eq!(rig.strict_shell("default", "wiki", "cat /wiki/page")?.trim(), "text");
+        Ok(())
+    }
+}
