@@ -7,8 +7,8 @@ use podium_tidy::project;
 use podium_tidy::steps::{self, Step};
 
 /// Commands that runnable blocks may use, because every test host has them.
-const PROGRAMS: [&str; 9] =
-    ["cat", "curl", "export", "kubectl", "ls", "podium", "sed", "tar", "umask"];
+const PROGRAMS: [&str; 11] =
+    ["cat", "cp", "curl", "export", "kubectl", "ls", "mkdir", "podium", "sed", "tar", "umask"];
 /// Additional commands of the libvirt guide.
 const LIBVIRT_PROGRAMS: [&str; 2] = ["for", "sudo"];
 
