@@ -36,7 +36,8 @@ impl Bucket {
             "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "bucket", "namespace": "kube-system"},
             "stringData": {"AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET},
         });
-        spec["s3"] = json!({"endpoint": format!("http://{GATEWAY}:{PORT}"), "bucket": "backups", "prefix": "shop", "secretName": "bucket"});
+        let prefix = spec["s3"]["prefix"].as_str().unwrap_or("shop").to_owned();
+        spec["s3"] = json!({"endpoint": format!("http://{GATEWAY}:{PORT}"), "bucket": "backups", "prefix": prefix, "secretName": "bucket"});
         let plan = json!({"apiVersion": "podium.dev/v1", "kind": "BackupPlan", "metadata": {"name": "cluster"}, "spec": spec});
         format!("{secret}\n{plan}")
     }

@@ -15,7 +15,8 @@ impl Owner {
     pub(super) fn set_up_backups(&mut self) -> anyhow::Result<()> {
         self.run("backup key backup.key")?;
         if self.bucket.is_some() {
-            self.rig.apply(&Bucket::build_plan(json!({"keep": 1})))?;
+            self.rig
+                .apply(&Bucket::build_plan(json!({"keep": 1, "s3": {"prefix": self.prefix}})))?;
         }
         Ok(())
     }
@@ -34,9 +35,13 @@ impl Owner {
                 "last.backup".to_owned()
             }
         };
+        self.record_backup();
+        Ok(())
+    }
+
+    fn record_backup(&mut self) {
         self.data.backed_up.clone_from(&self.data.acknowledged);
         self.data.last_in_backup = self.writer.read_last_begun();
-        Ok(())
     }
 
     /// Goes back to the last backup. A success must undo every later write.
@@ -79,7 +84,7 @@ impl Owner {
     }
 
     /// Loses all machines, and builds a new cluster of one from the recovery kit. It gets only the application back, and
-    /// continues in the same bucket, where its predecessor's backups have higher revisions.
+    /// at first continues under the same prefix.
     pub(super) fn rebuild(&mut self, number: usize) -> anyhow::Result<()> {
         self.back_up()?;
         let kit = format!("kit-{number}");
@@ -95,13 +100,22 @@ impl Owner {
         self.rig.wait_ready()?;
         self.last_backup = self.last_backup.replace(PLAN, &kit);
         self.restore("statefulset/db deployment/web service/web -n default")?;
-        self.set_up_backups()?;
         self.settle()?;
-        self.back_up()?;
+        self.set_up_backups()?;
+        self.writer.acknowledge_into(&mut self.data);
+        // Nothing is pruned while the predecessor's revisions are higher.
+        let reply = self.ask("backup now --no-rehearsal")?;
+        let needs_prefix = reply.text.contains("give this cluster another prefix");
+        ensure!(reply.is_success || needs_prefix, "{}", reply.text);
+        self.record_backup();
         // Without a name, the restore must choose this cluster's backup.
         self.last_backup =
             format!("{PLAN} {}", self.bucket.as_ref().context("no bucket")?.format_flag());
         self.restore("statefulset/db --replace")?;
+        if needs_prefix {
+            self.prefix = format!("rebuilt-{number}");
+            self.set_up_backups()?;
+        }
         self.settle()?;
         self.back_up()
     }

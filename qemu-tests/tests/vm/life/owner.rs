@@ -31,6 +31,8 @@ pub(super) struct Owner {
     /// The test's additions to every config: the registry, the timings and the overlay.
     rig_config: Document,
     pub(super) bucket: Option<Bucket>,
+    /// The cluster's prefix in the bucket.
+    pub(super) prefix: String,
     /// The source and the flags that name the owner's last backup.
     pub(super) last_backup: String,
 }
@@ -75,6 +77,7 @@ impl Owner {
             writer,
             rig_config,
             bucket,
+            prefix: "first".to_owned(),
             last_backup: String::new(),
         };
         owner.install(0, Document::from_yaml(&fs::read_to_string(owner.file("first.yaml"))?)?)?;
