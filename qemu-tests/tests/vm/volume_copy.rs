@@ -50,8 +50,14 @@ mod native {
         })?;
         refused(desk.run("volume cp data:/ out"), "has no volume yet")?;
         refused(desk.run("volume cp missing data:/"), "missing: No such file")?;
-        desk.run("volume cp in data:/")?;
-        desk.run("volume cp data:/ out")?;
+        desk.run("volume cp in data:/in")?;
+        desk.run("volume cp data:/in out")?;
+        run_shell(&desk.path(""), "mkdir -m 700 private")?;
+        desk.run("volume cp private data:/")?;
+        ["private", "whole"]
+            .iter()
+            .try_for_each(|name| desk.run(&format!("volume cp data:/ {name}")).map(drop))?;
+        assert_eq!(run_shell(&desk.path(""), "stat -c %a private whole")?, b"700\n755\n");
         expect_same(&desk, "out")?;
         refused(desk.run("volume cp data:/missing out"), "No such file")?;
 
@@ -65,18 +71,15 @@ mod native {
         rig.wait_for_pods("default", &["app"])?;
         refused(desk.run("volume cp in data:/"), "the pod app is running on this claim")?;
         desk.run("backup save night")?;
-        desk.run("backup cp night data:/ saved")?;
+        desk.run("backup cp night data:/in saved")?;
         expect_same(&desk, "saved")?;
-        desk.run("backup cp night pvc/data:photos/a one")?;
+        desk.run("backup cp night pvc/data:in/photos/a one")?;
         ensure!(fs::read(desk.path("one"))? == fs::read(desk.path("in/photos/a"))?);
 
         fs::write(desk.path("large"), vec![1; 32 << 20])?;
-        refused(
-            desk.run("volume cp large data:photos/a --allow-running"),
-            "No space left on device",
-        )?;
+        refused(desk.run("volume cp large data:in/photos/a --allow-running"), "does not fit")?;
         assert_eq!(
-            rig.strict_shell("default", "app", "stat -c %s /data/photos/a")?.trim(),
+            rig.strict_shell("default", "app", "stat -c %s /data/in/photos/a")?.trim(),
             "300000"
         );
         rig.kubectl.run(&[
@@ -84,11 +87,11 @@ mod native {
             "namespace/default",
             "pod-security.kubernetes.io/enforce=restricted",
         ])?;
-        refused(desk.run("volume cp data:photos/a two"), "pass --owner")?;
-        desk.run("volume cp one default/data:photos/b --allow-running --owner 100000:70000")?;
+        refused(desk.run("volume cp data:in/photos/a two"), "pass --owner")?;
+        desk.run("volume cp one default/data:new/b --allow-running --owner 100000:70000")?;
         assert_eq!(
-            rig.strict_shell("default", "app", "stat -c %u /data/photos/b")?.trim(),
-            "100000"
+            rig.strict_shell("default", "app", "stat -c %u /data/new/b /data/new")?.trim(),
+            "100000\n100000"
         );
         rig.until("the temporary pods to end", |rig| {
             Ok((rig.field("default", "pods", ".items[*].metadata.name")? == "app").then_some(()))

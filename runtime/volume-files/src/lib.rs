@@ -6,6 +6,7 @@
 pub mod ext4;
 mod pack;
 pub mod program;
+mod space;
 mod stream;
 mod unpack;
 
@@ -13,8 +14,9 @@ use std::io;
 use std::path::PathBuf;
 
 pub use pack::{Packer, clear_attributes};
+pub use space::fits;
 pub use stream::WINDOW_BYTES;
-pub use unpack::{InvalidOwner, Owner, Summary, unpack};
+pub use unpack::{InvalidOwner, Owner, Root, Summary, UnpackOptions, unpack};
 
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {

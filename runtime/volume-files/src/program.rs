@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::fs;
 use std::io::{self, BufReader, BufWriter, Write as _};
 use std::os::fd::AsFd as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use crate::{FilesError, Packer, Summary, WINDOW_BYTES, unpack};
+use crate::{FilesError, Packer, Summary, UnpackOptions, WINDOW_BYTES, space, unpack};
 
 /// The repository of the image. No registry is asked for it.
 pub const IMAGE: &str = "podium.dev/volume-files";
@@ -21,20 +21,37 @@ pub const VOLUME: &str = "/data";
 /// The pod ends by itself after this time without a command, in case the CLI was killed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs `wait`, `pack PATH` or `unpack PATH [UID:GID]`. The last prints the numbers of its [`Summary`].
+/// Runs `wait`, `room PATH`, `pack PATH` or `unpack PATH [UID:GID]`. The last prints the numbers of its [`Summary`].
 #[must_use]
 pub fn run(arguments: &[OsString]) -> ExitCode {
     let words: Vec<&str> = arguments.iter().filter_map(|argument| argument.to_str()).collect();
     let result = match words[..] {
         ["wait"] => wait_until_idle(),
+        ["room", path] => print_room(Path::new(path)),
         ["pack", path] => pack(Path::new(path)),
         ["unpack", path, ref owner @ ..] => receive(Path::new(path), owner.first().copied()),
         _ => return ExitCode::from(2),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
+    let error = match error {
+        FilesError::Read(path, cause) => FilesError::Read(strip_mount(path), cause),
+        FilesError::Write(path, cause) => FilesError::Write(strip_mount(path), cause),
+        error => error,
+    };
     // The exit code remains if the message cannot be written.
     let _ = writeln!(io::stderr(), "{}", podium_std_ext::format_chain(&error));
     ExitCode::FAILURE
+}
+
+/// The user knows the paths within the claim.
+fn strip_mount(path: PathBuf) -> PathBuf {
+    path.strip_prefix(VOLUME).map(|inner| Path::new("/").join(inner)).unwrap_or(path)
+}
+
+fn print_room(target: &Path) -> Result<(), FilesError> {
+    let bytes =
+        space::measure_room(target).map_err(|error| FilesError::Read(target.to_owned(), error))?;
+    writeln!(io::stdout(), "{bytes}").map_err(FilesError::Send)
 }
 
 fn pack(source: &Path) -> Result<(), FilesError> {
@@ -50,7 +67,8 @@ fn pack(source: &Path) -> Result<(), FilesError> {
 fn receive(target: &Path, owner: Option<&str>) -> Result<(), FilesError> {
     let owner = owner.map(str::parse).transpose().map_err(|_| FilesError::Damaged)?;
     let input = BufReader::with_capacity(WINDOW_BYTES, io::stdin().lock());
-    let Summary { files, other_owners, omissions } = unpack(target, input, owner)?;
+    let Summary { files, other_owners, omissions } =
+        unpack(target, input, UnpackOptions { owner, ..UnpackOptions::default() })?;
     writeln!(io::stdout(), "{files} {other_owners} {omissions}").map_err(FilesError::Send)
 }
 

@@ -24,7 +24,7 @@ use crate::stream::{Attributes, Message, Receiver};
 
 /// The name of the file that is being written, in its directory.
 const PARTIAL: &str = ".podium-partial";
-/// The file that marks a target which was empty before an unfinished copy.
+/// The file that marks a target which an unfinished copy has created.
 const UNFINISHED: &str = ".podium-unfinished";
 const DIRECTORY_FLAGS: OFlags =
     OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -51,6 +51,24 @@ impl FromStr for Owner {
     }
 }
 
+/// Whether the target directory gets the owner, the mode and the times of the source directory.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Root {
+    /// Only if the copy creates it.
+    #[default]
+    IfNew,
+    /// The same, but only its owner may write to it. That suits the root of a volume, which everyone may write to.
+    PrivateIfNew,
+    Always,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub struct UnpackOptions {
+    /// Replaces the owners in the stream.
+    pub owner: Option<Owner>,
+    pub root: Root,
+}
+
 /// What a copy has written.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Summary {
@@ -62,74 +80,99 @@ pub struct Summary {
     pub omissions: u64,
 }
 
-/// Writes the contents of a directory into `target`, or a single file to that path or into that directory. `owner`
-/// replaces the owners in the stream. A target directory that has files keeps its own owner and mode.
+/// Writes the contents of a directory into `target`, or a single file to that path or into that directory.
 pub fn unpack(
     target: &Path,
     input: impl Read,
-    owner: Option<Owner>,
+    options: UnpackOptions,
 ) -> Result<Summary, FilesError> {
     let mut receiver = Receiver::new(input);
     let mut message = receiver.receive()?;
     let describe = |error| FilesError::Write(target.to_owned(), error);
     let is_tree = matches!(message, Message::Directory(_));
-    let mut unpacker = Unpacker::open(target, is_tree, owner).map_err(describe)?;
+    let mut unpacker = Unpacker::open(target, is_tree, options).map_err(describe)?;
     while !matches!(message, Message::End) {
         let result = match message {
             Message::Data { offset, length } => unpacker.write(offset, receiver.read(length)?),
             message => unpacker.apply(message),
         };
-        result.map_err(|error| FilesError::Write(target.join(&unpacker.path), error))?;
+        result.map_err(|error| FilesError::Write(unpacker.locate(target), error))?;
         message = receiver.receive()?;
     }
     if unpacker.file.is_some() {
         return Err(FilesError::Damaged);
     }
     unpacker.finish().map_err(describe)?;
-    Ok(unpacker.summary)
+    Ok(std::mem::take(&mut unpacker.summary))
 }
 
 struct Unpacker {
     root: Rc<OwnedFd>,
     /// The name that a single file gets, if not its own.
     new_name: Option<OsString>,
-    /// Whether the root gets the attributes of the source directory.
-    is_root_new: bool,
+    /// The mode bits that the root may get from the source directory. `None` if it keeps all its attributes.
+    root_mask: Option<u32>,
     root_attributes: Option<Attributes>,
     owner: Option<Owner>,
     /// The directory that was opened last.
     parent: (PathBuf, Rc<OwnedFd>),
     /// The last path of the stream.
     path: PathBuf,
-    /// The regular file that is being written, and its size.
-    file: Option<(File, u64)>,
+    /// The regular file that is being written, its size and its directory.
+    file: Option<(File, u64, Rc<OwnedFd>)>,
     summary: Summary,
 }
 
+/// An incomplete file would fill the volume.
+impl Drop for Unpacker {
+    fn drop(&mut self) {
+        if let Some((_, _, parent)) = &self.file {
+            // The error that has stopped the copy matters more.
+            let _ = remove(parent, PARTIAL);
+        }
+    }
+}
+
 impl Unpacker {
-    fn open(target: &Path, is_tree: bool, owner: Option<Owner>) -> io::Result<Self> {
+    fn open(
+        target: &Path,
+        is_tree: bool,
+        UnpackOptions { owner, root: policy }: UnpackOptions,
+    ) -> io::Result<Self> {
         let is_directory =
             is_tree || target.is_dir() || target.as_os_str().as_bytes().ends_with(b"/");
         let new_name = target.file_name().filter(|_| !is_directory);
         let directory =
             if new_name.is_some() { target.with_file_name(".") } else { target.to_owned() };
-        fs::create_dir_all(directory.components().as_path())?;
-        let is_root_new = is_tree && is_new(&directory)?;
+        let is_created = create_directories(directory.components().as_path(), owner)?;
         let root = Rc::new(OwnedFd::from(File::open(&directory)?));
-        if is_root_new {
+        if is_tree && is_created {
             create_file(&root, UNFINISHED)?;
+            // The source directory may be all that protects the files.
+            let _ = rustix::fs::fchmod(&root, Mode::RWXU);
         }
+        let is_new = fs::symlink_metadata(directory.join(UNFINISHED)).is_ok();
+        let root_mask = match policy {
+            Root::IfNew => is_new.then_some(!0),
+            Root::PrivateIfNew => is_new.then_some(!0o022),
+            Root::Always => Some(!0),
+        };
         Ok(Self {
             parent: (PathBuf::new(), Rc::clone(&root)),
             root,
             new_name: new_name.map(OsStr::to_owned),
-            is_root_new,
+            root_mask,
             root_attributes: None,
             owner,
             path: PathBuf::new(),
             file: None,
             summary: Summary::default(),
         })
+    }
+
+    /// Returns where the last entry is written.
+    fn locate(&self, target: &Path) -> PathBuf {
+        if self.new_name.is_some() { target.to_owned() } else { target.join(&self.path) }
     }
 
     /// Opens the directory that has a path's last name, and returns it with that name. The root has none.
@@ -173,7 +216,7 @@ impl Unpacker {
             },
             Message::File(path, size) => {
                 let (parent, _) = self.resolve_file(&path)?;
-                self.file = Some((create_file(&parent, PARTIAL)?, size));
+                self.file = Some((create_file(&parent, PARTIAL)?, size, parent));
                 Ok(())
             }
             Message::SymbolicLink(path, target) => {
@@ -199,7 +242,7 @@ impl Unpacker {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let (file, _) = self.file.as_ref().ok_or_else(|| io::Error::other(FilesError::Damaged))?;
+        let (file, ..) = self.file.as_ref().ok_or_else(|| io::Error::other(FilesError::Damaged))?;
         file.write_all_at(data, offset)
     }
 
@@ -210,10 +253,12 @@ impl Unpacker {
             return Ok(());
         };
         let attributes = &attributes;
-        if let Some((file, size)) = self.file.take() {
-            file.set_len(size)?;
-            self.set_attributes(&file.into(), attributes)?;
-            return Ok(rustix::fs::renameat(&parent, PARTIAL, &parent, &name)?);
+        if let Some((file, size, directory)) = self.file.take() {
+            let result = file
+                .set_len(size)
+                .and_then(|()| self.set_attributes(&file.into(), attributes))
+                .and_then(|()| Ok(rustix::fs::renameat(&directory, PARTIAL, &parent, &name)?));
+            return result.or_else(|error| remove(&directory, PARTIAL).and(Err(error)));
         }
         let status = match rustix::fs::statat(&parent, &name, AtFlags::SYMLINK_NOFOLLOW) {
             // It is a special file that was omitted.
@@ -246,7 +291,8 @@ impl Unpacker {
     }
 
     fn finish(&mut self) -> io::Result<()> {
-        if let Some(attributes) = self.root_attributes.take().filter(|_| self.is_root_new) {
+        if let Some((mut attributes, mask)) = self.root_attributes.take().zip(self.root_mask) {
+            attributes.mode = attributes.mode.map(|mode| mode & mask);
             remove(&self.root, UNFINISHED)?;
             self.set_attributes(&Rc::clone(&self.root), &attributes)?;
         }
@@ -305,17 +351,19 @@ impl Unpacker {
     }
 }
 
-/// Whether a directory has no files, other than those of an unfinished copy into it.
-fn is_new(directory: &Path) -> io::Result<bool> {
-    if fs::symlink_metadata(directory.join(UNFINISHED)).is_ok() {
-        return Ok(true);
-    }
-    for entry in fs::read_dir(directory)? {
-        if entry?.file_name() != "lost+found" {
-            return Ok(false);
+/// Creates a directory and its missing parents for `owner`. Returns whether the directory was missing.
+fn create_directories(directory: &Path, owner: Option<Owner>) -> io::Result<bool> {
+    let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
+    let missing: Vec<&Path> = directory.ancestors().take_while(is_missing).collect();
+    fs::create_dir_all(directory)?;
+    for (path, Owner { user, group }) in missing.iter().filter_map(|path| Some((path, owner?))) {
+        match std::os::unix::fs::lchown(path, Some(user), Some(group)) {
+            // The summary counts the files that cannot get this owner either.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            result => result?,
         }
     }
-    Ok(true)
+    Ok(!missing.is_empty())
 }
 
 /// Creates a directory that its owner can fill, or prepares an existing one for that.

@@ -35,16 +35,34 @@ fn interrupted_copy_keeps_old_files_whole_and_can_be_repeated() {
     fs::set_permissions(source.path().join("photos"), Permissions::from_mode(0o555)).unwrap();
     fs::set_permissions(source.path(), Permissions::from_mode(0o751)).unwrap();
     let stream = pack(source.path());
+    let target = target.path().join("new");
     for length in
         (0..stream.len()).filter(|length| length % 997 == 0 || stream.len() - length < 200)
     {
-        assert!(unpack(target.path(), &stream[..length], None).is_err());
-        assert!(
-            fs::read(target.path().join("photos/a")).ok().is_none_or(|data| data == [1; 20_000])
-        );
+        assert!(unpack(&target, &stream[..length], UnpackOptions::default()).is_err());
+        assert!(!target.join("photos").join(PARTIAL).exists());
+        assert!(fs::read(target.join("photos/a")).ok().is_none_or(|data| data == [1; 20_000]));
     }
-    assert_eq!(unpack(target.path(), &stream[..], None).unwrap().files, 3);
-    assert!(pack(target.path()) == stream);
+    assert_eq!(unpack(&target, &stream[..], UnpackOptions::default()).unwrap().files, 3);
+    assert!(pack(&target) == stream);
+}
+
+#[test]
+fn empty_directory_keeps_its_mode_and_the_copy_of_a_volume_is_not_writable_for_others() {
+    let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    fs::set_permissions(source.path(), Permissions::from_mode(0o777)).unwrap();
+    fs::set_permissions(target.path(), Permissions::from_mode(0o700)).unwrap();
+    for (path, root, mode) in [
+        ("", Root::IfNew, 0o700),
+        ("", Root::PrivateIfNew, 0o700),
+        ("a", Root::PrivateIfNew, 0o755),
+        ("b", Root::IfNew, 0o777),
+        ("a", Root::Always, 0o777),
+    ] {
+        let target = target.path().join(path);
+        unpack(&target, &pack(source.path())[..], UnpackOptions { owner: None, root }).unwrap();
+        assert_eq!(read_mode(&target), mode, "{path} {root:?}");
+    }
 }
 
 #[test]
@@ -54,7 +72,7 @@ fn directory_with_files_keeps_them_and_its_own_mode() {
     fs::write(target.path().join("old"), "old").unwrap();
     fs::set_permissions(source.path(), Permissions::from_mode(0o777)).unwrap();
     fs::set_permissions(target.path(), Permissions::from_mode(0o700)).unwrap();
-    unpack(target.path(), &pack(source.path())[..], None).unwrap();
+    unpack(target.path(), &pack(source.path())[..], UnpackOptions::default()).unwrap();
     assert_eq!(
         (fs::read_dir(target.path()).unwrap().count(), read_mode(target.path())),
         (2, 0o700)
@@ -67,7 +85,7 @@ fn single_file_gets_the_target_name_or_goes_into_the_target_directory() {
     fs::write(source.path().join("a"), "text").unwrap();
     let stream = pack(&source.path().join("a"));
     for (path, written) in [("", "a"), ("b", "b"), ("b", "b"), ("new/", "new/a"), ("x/y", "x/y")] {
-        unpack(&target.path().join(path), &stream[..], None).unwrap();
+        unpack(&target.path().join(path), &stream[..], UnpackOptions::default()).unwrap();
         assert_eq!(fs::read_to_string(target.path().join(written)).unwrap(), "text");
     }
     assert!(Packer::new(Vec::new()).pack(&source.path().join("missing")).is_err());
@@ -115,7 +133,7 @@ fn no_name_or_link_leads_outside_the_target() {
             Message::SymbolicLink("link".into(), "../outside".into()),
         ];
         messages.extend(attack);
-        drop(unpack(&target, &encode(messages)[..], None));
+        drop(unpack(&target, &encode(messages)[..], UnpackOptions::default()));
         assert!(pack(&outside) == before, "attack {index}");
         assert!(!target.join("copy").exists(), "attack {index}");
     }
@@ -128,7 +146,12 @@ fn other_owner_takes_away_the_set_id_bits() {
     fs::write(&program, "").unwrap();
     fs::set_permissions(&program, Permissions::from_mode(0o4755)).unwrap();
     let Ok(owner) = format!("{}", rustix::process::getuid().as_raw()).parse() else { panic!() };
-    unpack(target.path(), &pack(&program)[..], Some(owner)).unwrap();
+    unpack(
+        target.path(),
+        &pack(&program)[..],
+        UnpackOptions { owner: Some(owner), root: Root::IfNew },
+    )
+    .unwrap();
     assert_eq!(read_mode(&target.path().join("program")), 0o755);
     assert!(
         ["", "root", "1:", "-1:1", "4294967295"].iter().all(|text| text.parse::<Owner>().is_err())

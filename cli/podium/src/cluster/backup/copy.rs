@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 use super::contents::{Backup, SEARCH_SCOPE};
 use super::source::Source;
 use crate::cluster::object_restore::add_exit_code;
-use crate::cluster::volumes::copy::{ClaimPath, print_summary, receive};
+use crate::cluster::volumes::copy::{ClaimPath, parse_local, print_summary, receive};
 use crate::progress;
 
 #[derive(Debug, Args)]
@@ -24,7 +24,7 @@ pub(crate) struct Options {
     #[arg(value_name = "CLAIM:PATH")]
     path: ClaimPath,
     /// A local path. Files with the same names are replaced, and all others stay.
-    #[arg(value_name = "TARGET")]
+    #[arg(value_name = "TARGET", value_parser = parse_local)]
     target: PathBuf,
     /// Namespace of the claim. Needed if several namespaces have a match.
     #[arg(long, short)]
@@ -68,7 +68,7 @@ pub(super) fn run(
     let (input, output) = io::pipe()?;
     let (packed, received) = progress::during("copying", || {
         std::thread::scope(|scope| {
-            let receiver = scope.spawn(|| receive(target, input, *owner));
+            let receiver = scope.spawn(|| receive(path, target, input, *owner));
             let output = BufWriter::with_capacity(WINDOW_BYTES, output);
             let packed = ext4::pack(&mut image, &Path::new("/").join(&path.path), output);
             (packed, receiver.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))

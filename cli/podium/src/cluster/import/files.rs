@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::ensure;
 use clap::{Args, ValueEnum};
-use podium_volume_files::{Packer, WINDOW_BYTES, clear_attributes, unpack};
+use podium_volume_files::{Packer, Root, UnpackOptions, WINDOW_BYTES, clear_attributes, unpack};
 
 #[derive(Debug, Args)]
 pub(crate) struct FilesArgs {
@@ -20,6 +20,8 @@ enum Action {
     Digest,
 }
 
+pub(super) const WHOLE_VOLUME: UnpackOptions = UnpackOptions { owner: None, root: Root::Always };
+
 pub(crate) fn run(arguments: &FilesArgs) -> anyhow::Result<()> {
     let root = Path::new(".");
     match arguments.action {
@@ -28,7 +30,7 @@ pub(crate) fn run(arguments: &FilesArgs) -> anyhow::Result<()> {
         }
         Action::Unpack => {
             clear_attributes(root)?;
-            let summary = unpack(root, BufReader::new(io::stdin().lock()), None)?;
+            let summary = unpack(root, BufReader::new(io::stdin().lock()), WHOLE_VOLUME)?;
             ensure!(
                 summary.other_owners == 0 && summary.omissions == 0,
                 "the volume cannot store all owners, extended attributes or special files"

@@ -273,11 +273,13 @@ mod files {
         run(source, FILL);
         set_attribute(b"\0\xff");
         let stream = read_stream(source);
-        assert!(unpack(own, &stream[..stream.len() - 9], None).is_err());
+        assert!(
+            unpack(own, &stream[..stream.len() - 9], super::super::files::WHOLE_VOLUME).is_err()
+        );
         assert_ne!(run(own, LIST_FILES), "");
         assert_eq!(run(own, &format!("{REMOVE_FILES}; {LIST_FILES}")), "");
         clear_attributes(own).unwrap();
-        unpack(own, &stream[..], None).unwrap();
+        unpack(own, &stream[..], super::super::files::WHOLE_VOLUME).unwrap();
         let tar = Tool::GnuTar;
         run(
             source,

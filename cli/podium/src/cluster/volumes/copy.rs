@@ -4,6 +4,7 @@ mod location;
 mod placement;
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, bail, ensure};
@@ -12,7 +13,9 @@ use podium_client::exit::ExitReason;
 use podium_types::kind::resources;
 use podium_types::{object, storage};
 use podium_volume_files::program::{self, EXECUTABLE, FLAG, VOLUME};
-use podium_volume_files::{FilesError, Owner, Packer, Summary, WINDOW_BYTES, unpack};
+use podium_volume_files::{
+    FilesError, Owner, Packer, Root, Summary, UnpackOptions, WINDOW_BYTES, fits, unpack,
+};
 use serde_json::{Value, json};
 
 use super::target::format_claim_path;
@@ -20,7 +23,7 @@ use crate::cluster::helper_pod::exec::{Input, Output};
 use crate::cluster::helper_pod::{Helper, Helpers, format_collection};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
-pub(crate) use location::{ClaimPath, Location};
+pub(crate) use location::{ClaimPath, Location, parse_local};
 use placement::Users;
 
 #[derive(Debug, Args)]
@@ -74,6 +77,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             "podium: warning: the pod {pod} may change the files during the copy"
         ));
     }
+    if is_upload && options.owner.is_none() {
+        users.warn_of_other_owner(&api, std::fs::metadata(local)?.uid())?;
+    }
     let executable = format!("/{EXECUTABLE}");
     let command = [executable.as_str(), FLAG, "wait"];
     let helpers = Helpers::new("podium-copy-", program::IMAGE, &command);
@@ -92,7 +98,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
                 path: &path,
                 owner: options.owner,
             };
-            if is_upload { transfer.upload(local) } else { transfer.download(local) }
+            if is_upload { transfer.upload(local) } else { transfer.download(remote, local) }
         })
     })?;
     if is_upload
@@ -150,6 +156,7 @@ struct Transfer<'a, 'c> {
 
 impl Transfer<'_, '_> {
     fn upload(&self, source: &Path) -> anyhow::Result<Summary> {
+        self.check_room(source)?;
         let owner = self.owner.map(|Owner { user, group }| format!("{user}:{group}"));
         let mut command = vec![self.executable, FLAG, "unpack", self.path];
         command.extend(owner.as_deref());
@@ -160,20 +167,35 @@ impl Transfer<'_, '_> {
             .context("the temporary pod has not confirmed the copy")
     }
 
-    fn download(&self, target: &Path) -> anyhow::Result<Summary> {
+    /// A full volume would stop its application.
+    fn check_room(&self, source: &Path) -> anyhow::Result<()> {
+        let exec = self.helper.exec(&[self.executable, FLAG, "room", self.path], Input::None)?;
+        let room: u64 = io::read_to_string(Output::from(exec))?.trim().parse()?;
+        ensure!(
+            fits(source, room)?,
+            "nothing was changed: {} does not fit into the {} MiB that the claim has left; raise its spec.resources.requests.storage",
+            source.display(),
+            room >> 20
+        );
+        Ok(())
+    }
+
+    fn download(&self, source: &ClaimPath, target: &Path) -> anyhow::Result<Summary> {
         let exec = self.helper.exec(&[self.executable, FLAG, "pack", self.path], Input::None)?;
-        receive(target, Output::from(exec), self.owner)
+        receive(source, target, Output::from(exec), self.owner)
     }
 }
 
 /// Writes a stream of files to this computer, and shows the progress.
 pub(crate) fn receive(
+    source: &ClaimPath,
     target: &Path,
     input: impl Read,
     owner: Option<Owner>,
 ) -> anyhow::Result<Summary> {
     let input = BufReader::with_capacity(WINDOW_BYTES, Counted::new(input));
-    unpack(target, input, owner).map_err(describe_failure)
+    let root = if source.is_root() { Root::PrivateIfNew } else { Root::IfNew };
+    unpack(target, input, UnpackOptions { owner, root }).map_err(describe_failure)
 }
 
 /// If the other end has failed, its error is the cause.

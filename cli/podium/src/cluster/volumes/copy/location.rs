@@ -26,12 +26,17 @@ impl FromStr for Location {
 
     /// A local name with a colon needs a leading `./`.
     fn from_str(text: &str) -> anyhow::Result<Self> {
-        ensure!(!text.is_empty(), "the path is empty");
         if text.starts_with(['/', '.']) || !text.contains(':') {
-            return Ok(Self::Local(text.into()));
+            return parse_local(text).map(Self::Local);
         }
         text.parse().map(Self::Claim)
     }
+}
+
+pub(crate) fn parse_local(text: &str) -> anyhow::Result<PathBuf> {
+    ensure!(!text.is_empty(), "the path is empty");
+    ensure!(text != "-", "standard input and output are not supported; name a file");
+    Ok(text.into())
 }
 
 impl FromStr for ClaimPath {
@@ -53,6 +58,10 @@ impl FromStr for ClaimPath {
 }
 
 impl ClaimPath {
+    pub(super) fn is_root(&self) -> bool {
+        self.path.split('/').all(|part| ["", "."].contains(&part))
+    }
+
     /// Returns the namespace that this argument or `--namespace` names.
     pub(crate) fn choose_namespace<'a>(
         &'a self,

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::cluster::helper_pod::LABEL;
 use crate::connect::Api;
 use crate::connect::api::escaped;
+use crate::progress;
 
 /// A container that has failed before counts as crashing until it has run for this long.
 const STABLE_AFTER: SignedDuration = SignedDuration::from_secs(10);
@@ -80,6 +81,18 @@ impl Users {
         Ok(())
     }
 
+    /// Warns if the application runs as a user who will not own the files.
+    pub(super) fn warn_of_other_owner(&self, api: &Api, file_owner: u32) -> anyhow::Result<()> {
+        let Some(Value::Object(mut template)) = self.find_template(api)? else { return Ok(()) };
+        let spec = template.remove("spec").unwrap_or_default();
+        if let Some(user) = find_user(&spec).filter(|user| ![0, file_owner.into()].contains(user)) {
+            progress::note(format!(
+                "podium: warning: the files keep the owner {file_owner}, but the application runs as {user}; --owner {user} gives them to it"
+            ));
+        }
+        Ok(())
+    }
+
     fn find_template(&self, api: &Api) -> anyhow::Result<Option<Value>> {
         if let Some(pod) = self.pods.first() {
             return Ok(Some(pod.clone()));
@@ -97,6 +110,13 @@ impl Users {
         }
         Ok(None)
     }
+}
+
+/// Returns the user that a pod's spec sets, unless its `fsGroup` gives that access to all files.
+fn find_user(spec: &Value) -> Option<u64> {
+    let users =
+        [&spec["containers"][0], spec].map(|it| it["securityContext"]["runAsUser"].as_u64());
+    users.into_iter().flatten().next().filter(|_| spec["securityContext"]["fsGroup"].is_null())
 }
 
 fn is_running_on(pod: &Value, claim: &str, now: Timestamp) -> bool {
