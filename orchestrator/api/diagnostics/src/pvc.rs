@@ -10,7 +10,7 @@ use podium_types::kinds::podium::allotment::pending_repair;
 use podium_types::kinds::podium::backup_plan::BACKUP_ANNOTATION;
 use podium_types::object;
 use podium_types::problem::AttachFailure;
-use podium_types::reservation::Reservations;
+use podium_types::reservation::{self, Reservations};
 use podium_types::storage::{self, CLAIM_PROTECTION, NO_PROVISIONER, SELECTED_NODE};
 use podium_types::{quantity, trash};
 
@@ -157,17 +157,21 @@ pub(crate) fn find_attach_failure(view: &NamespaceView<'_>, pod: &Pod) -> Option
     })
 }
 
-/// Returns the node to which one of a pod's volumes is tied.
-pub(crate) fn find_node(view: &NamespaceView<'_>, pod: &Pod) -> Option<String> {
-    storage::claims_of(&pod.json).into_iter().find_map(|name| {
-        let volume_name = read_claim(view, &name)?.spec.volume_name;
-        let volume = view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, &volume_name)?;
-        let required = PersistentVolume::from(volume).spec.node_affinity.required;
-        let term: NodeSelectorTerm = decode(required.node_selector_terms.first()?);
-        let NodeRequirement { key, operator, values } = term.match_expressions.first()?;
-        let node = values.first()?;
-        (key == "kubernetes.io/hostname" && operator == "In").then(|| shell_safe(node))
-    })
+/// Lists a pod's PVCs whose volumes are tied to a node, each with that node.
+pub(crate) fn list_nodes(view: &NamespaceView<'_>, pod: &Pod) -> Vec<(String, String)> {
+    let claims = storage::claims_of(&pod.json).into_iter();
+    claims
+        .filter_map(|name| {
+            let volume_name = read_claim(view, &name)?.spec.volume_name;
+            let volume = view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, &volume_name)?;
+            let required = PersistentVolume::from(volume).spec.node_affinity.required;
+            let term: NodeSelectorTerm = decode(required.node_selector_terms.first()?);
+            let NodeRequirement { key, operator, values } = term.match_expressions.first()?;
+            let node = values.first()?;
+            (key == "kubernetes.io/hostname" && operator == "In")
+                .then(|| (shell_safe(&name), shell_safe(node)))
+        })
+        .collect()
 }
 
 /// Explains a PVC that does not exist. A controller creates that of an ephemeral volume.
@@ -362,6 +366,12 @@ impl ClaimView<'_, '_> {
         Some(finding.with_severity(Severity::Critical))
     }
 
+    fn is_reserved(self) -> bool {
+        let namespace = self.view.get_cluster_scoped(resources::NAMESPACES, self.view.name);
+        let key = object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, &self.object.json);
+        namespace.is_some_and(|namespace| reservation::read(&namespace).contains_key(&key))
+    }
+
     /// Diagnoses an unbound PVC. Returns `None` if it is bound or is waiting for the scheduler to select a node.
     fn check_binding(self) -> Option<Finding> {
         let class_name = shell_safe(storage::class_of(&self.object.json));
@@ -381,6 +391,14 @@ impl ClaimView<'_, '_> {
                     Finding::new(Reason::VolumeLost, because, next)
                         .with_severity(Severity::Critical),
                 )
+            }
+            _ if self.is_reserved() => {
+                let next = advise_on_reservation(self.view);
+                Some(self.with_grace_period(
+                    Reason::Restoring,
+                    "it waits for its data".to_owned(),
+                    &next,
+                ))
             }
             _ if !volume.is_empty() => {
                 let because = match self.view.latest_event(&self.object.json, "FailedBinding") {

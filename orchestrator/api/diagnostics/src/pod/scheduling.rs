@@ -124,8 +124,9 @@ fn build_cache_key(pod: PodView<'_, '_>, scheduler_message: &str) -> String {
         .collect();
     let affinity = object::at(&pod.object.json, &["spec", "affinity"]);
     let selector = &pod.object.spec.node_selector;
-    let volume_node = crate::pvc::find_node(pod.view, pod.object);
-    format!("{scheduler_message} {selector:?} {affinity} {needs:?} {volume_node:?}")
+    let volume_nodes: Vec<_> =
+        crate::pvc::list_nodes(pod.view, pod.object).into_iter().map(|(_, node)| node).collect();
+    format!("{scheduler_message} {selector:?} {affinity} {needs:?} {volume_nodes:?}")
 }
 
 /// Explains the scheduler's message by the nodes that came closest to fitting.
@@ -258,13 +259,29 @@ fn explain_volumes(pod: PodView<'_, '_>, rejection: NodeRejection<'_>) -> Option
 /// Explains why the node to which a pod's volume is tied cannot take the pod.
 fn explain_volume_node(pod: PodView<'_, '_>) -> Finding {
     let next = "Bring that node back online, or make it schedulable for the pod";
-    let Some(name) = crate::pvc::find_node(pod.view, pod.object) else {
+    let volumes = crate::pvc::list_nodes(pod.view, pod.object);
+    let Some((_, first)) = volumes.first() else {
         return Finding::new(
             Reason::NoNodeMatches,
             "its volume is on a node that cannot accept the pod",
             next,
         );
     };
+    let is_down = |name: &&String| {
+        pod.view.node(name).is_none_or(|node| node.status.conditions.get("Ready").is_unknown())
+    };
+    let down = volumes.iter().map(|(_, node)| node).find(is_down);
+    if let Some((claim, other)) = volumes.iter().find(|(_, node)| node != first && down.is_none()) {
+        return Finding::new(
+            Reason::NoNodeMatches,
+            format!("its volumes are on different nodes, {first} and {other}"),
+            format!(
+                "Bring them together: `podium volume move {claim} -n {} --to-machine {first}`",
+                pod.view.name
+            ),
+        );
+    }
+    let name = down.unwrap_or(first).clone();
     match pod.view.node(&name) {
         None => Finding::new(
             Reason::NoNodeMatches,
