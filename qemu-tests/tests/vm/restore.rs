@@ -9,6 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::machine_name;
+use podium_qemu_tests::scenario::volumes::{claim, pod, select_machine};
 use podium_qemu_tests::scenario::{Rig, native_options, project, refused};
 use serde_json::{Value, json};
 
@@ -148,7 +149,24 @@ mod native {
         desk.run("backup now --no-rehearsal")?;
         ensure!(list_backups(&desk, &source)?.iter().all(|backup| backup["name"] != night));
 
+        desk.run("backup key new.key --replace")?;
+        desk.run("backup now --no-rehearsal")?;
+        refused(
+            desk.run(&format!("backup restore {source} statefulset/db --replace --yes")),
+            "pass its file with --key",
+        )?;
+        ensure!(
+            desk.run(&format!("backup check {source}"))?
+                .contains("the bucket has the later backup")
+        );
+        fs::rename(desk.path("new.key"), desk.path("backup.key"))?;
+
         let machine = rig.machine_of("db-0")?;
+        // No backup has this claim.
+        let cache = claim("cache", "local", "16Mi", "");
+        rig.apply(&(cache + &pod("filler", &["cache"], &select_machine(machine))))?;
+        rig.wait_for_pods("default", &["filler"])?;
+        rig.kubectl.run(&["annotate", "pvc/cache", "podium.dev/backup=false"])?;
         refused(
             desk.run(&format!("backup restore {source} --lost-machine {}", machine_name(machine))),
             "is Ready",
@@ -162,10 +180,14 @@ mod native {
         rig.kubectl.run(&["taint", "node", "n1", "busy-"])?;
         let [dry_run, restore, remove] = read_guide(machine)?;
         assert_eq!(restore, advice);
-        desk.run(&format!("{dry_run} {}", bucket.format_flag()))?;
-        let output = desk.run(&command)?;
+        desk.run(&format!("{dry_run} --empty-volumes {}", bucket.format_flag()))?;
+        let output = refused(desk.run(&command), "default/cache: it has opted out of backups")?;
         ensure!(output.contains("default/wal-db-0 as of "), "{output}");
         assert_eq!((read(rig, "db-0")?.as_str(), rig.machine_of("db-0")?), ("good good", 0));
+        ensure!(output.contains("repeat the command with --empty-volumes"), "{output}");
+        desk.run(&format!("{command} --empty-volumes"))?;
+        rig.apply(&pod("successor", &["cache"], ""))?;
+        rig.wait_for_pods("default", &["successor"])?;
         refused(desk.run(&command), "no claim has its only copy")?;
         assert_eq!(desk.wait_for_advice(rig, "machine remove")?, remove);
         desk.run(&format!("{remove} --yes")).map(drop)
@@ -188,7 +210,6 @@ mod native {
     #[test]
     fn kit_restores_the_cluster_with_its_labels_and_patches_and_holds_back_pods_without_files()
     -> anyhow::Result<()> {
-        use podium_qemu_tests::scenario::volumes::{claim, pod, select_machine};
         let mut options = native_options("restore-kit", 2)?.with_workers(1);
         let bucket = Bucket::start(&mut options);
         let rig = &mut Rig::boot(&options)?;
@@ -200,15 +221,26 @@ mod native {
         let databases = build_database("db", 1, "nodeSelector: {role: db},")
             + &build_database("cache", 1, "nodeSelector: {disk: fast},");
         let wiki = claim("wiki", "wiki", "1Gi", "") + &pod("wiki", &["wiki"], &select_machine(0));
+        let picky = claim("shared", "local", "16Mi", "")
+            + &pod("picky", &["shared"], "nodeSelector: {role: db},");
         rig.until("the applications", |rig| {
-            rig.apply(&format!("{databases}{STATIC}{wiki}")).map(Some)
+            rig.apply(&format!("{databases}{STATIC}{wiki}{picky}")).map(Some)
         })?;
+        rig.wait_for_pods("default", &["picky"])?;
+        rig.apply(&pod("easy", &["shared"], ""))?;
+        rig.wait_for_pods("default", &["easy", "wiki"])?;
         ["db-0", "cache-0"].iter().try_for_each(|pod| write(rig, pod, pod))?;
         rig.apply(&Bucket::build_plan(json!({})))?;
-        desk.run("backup now --no-rehearsal")?;
+        ensure!(desk.run("backup now --no-rehearsal")?.contains("other storage: default/wiki"));
         ensure!(
             desk.run("backup save night")?
                 .contains("their pods wait after a restore: default/wiki")
+        );
+        write(rig, "cache-0", "later")?;
+        desk.run("backup restore night statefulset/cache --as copy --yes")?;
+        assert_eq!(
+            [read(rig, "copy-0")?, read(rig, "cache-0")?],
+            ["cache-0 cache-0", "later later"]
         );
         desk.run("backup kit kit")?;
         refused(desk.run("backup kit kit"), "kit exists")?;
@@ -251,6 +283,7 @@ mod native {
             (read(rig, "cache-0")?.as_str(), rig.machine_of("cache-0")?),
             ("cache-0 cache-0", 0)
         );
+        rig.wait_for_pods("default", &["easy", "picky"])?;
         rig.until("the patch and the taint", |rig| {
             let [pods, taints] = [".status.capacity.pods", ".spec.taints[*].key"]
                 .map(|path| rig.field("default", "node/n2", path));

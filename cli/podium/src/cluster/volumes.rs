@@ -32,7 +32,7 @@ pub(super) mod new_storage;
 mod persistent;
 mod relocate;
 mod repair;
-mod target;
+pub(super) mod target;
 
 pub(super) const VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
 

@@ -175,6 +175,39 @@ impl Bucket {
         });
         Ok((objects.collect(), next))
     }
+
+    /// Returns the latest backup of every other key under the same prefix, with that key's fingerprint. The first
+    /// thousand of each are enough for a hint.
+    pub async fn list_other_keys(&self) -> Result<Vec<(String, String)>, BackupError> {
+        let parent = self.key_prefix.trim_end_matches('/').trim_end_matches(|sign| sign != '/');
+        let mut found = Vec::new();
+        for directory in self.list_directory(parent).await?.common_prefixes {
+            let fingerprint =
+                directory.prefix.strip_prefix(parent).unwrap_or_default().trim_end_matches('/');
+            if directory.prefix == self.key_prefix
+                || directory.prefix.len() != self.key_prefix.len()
+            {
+                continue;
+            }
+            let roots = format!("{}{}", directory.prefix, crate::packed::ROOTS);
+            let listing = self.list_directory(&roots).await?;
+            let names = listing.contents.iter().filter_map(|entry| entry.key.strip_prefix(&roots));
+            let latest =
+                names.filter(|name| name.starts_with(|sign: char| sign.is_ascii_digit())).max();
+            found.extend(latest.map(|name| (name.to_owned(), fingerprint.to_owned())));
+        }
+        Ok(found)
+    }
+
+    async fn list_directory(&self, path: &str) -> Result<ListObjectsV2Response, BackupError> {
+        let sign = |credentials: &Credentials| {
+            let mut action = self.bucket.list_objects_v2(Some(credentials));
+            action.with_prefix(path);
+            action.with_delimiter("/");
+            self.client.get(action.sign(SIGNATURE_VALIDITY))
+        };
+        parse_listing(&self.call(path, &sign).await?.body)
+    }
 }
 
 /// Parses an S3 listing in any default XML namespace. The parser requires Amazon's namespace, but Google Cloud Storage

@@ -74,22 +74,27 @@ impl Claims {
         let volumes = records.iter().filter(|(key, _)| key.starts_with(&prefix));
         // The rehearsal reports invalid JSON.
         for volume in volumes.filter_map(|(_, value)| serde_json::from_slice::<Value>(value).ok()) {
-            let spec = &volume["spec"];
-            let Some((namespace, name)) =
-                spec["claimRef"]["namespace"].as_str().zip(spec["claimRef"]["name"].as_str())
-            else {
-                continue;
-            };
-            let claim = format!("{namespace}/{name}");
-            if let Some(storage) = trash::find_storage(&volume) {
-                self.built_in.insert(storage.name, claim);
-            } else if volume["status"]["phase"] == "Bound" {
-                let is_directory = spec["hostPath"].is_object() || spec["local"].is_object();
-                self.others.insert(
-                    claim,
-                    if is_directory { OtherStorage::Directory } else { OtherStorage::External },
-                );
-            }
+            self.add_volume(&volume);
+        }
+    }
+
+    /// Adds the claim of a PersistentVolume.
+    pub fn add_volume(&mut self, volume: &Value) {
+        let spec = &volume["spec"];
+        let Some((namespace, name)) =
+            spec["claimRef"]["namespace"].as_str().zip(spec["claimRef"]["name"].as_str())
+        else {
+            return;
+        };
+        let claim = format!("{namespace}/{name}");
+        if let Some(storage) = trash::find_storage(volume) {
+            self.built_in.insert(storage.name, claim);
+        } else if volume["status"]["phase"] == "Bound" {
+            let is_directory = spec["hostPath"].is_object() || spec["local"].is_object();
+            self.others.insert(
+                claim,
+                if is_directory { OtherStorage::Directory } else { OtherStorage::External },
+            );
         }
     }
 

@@ -62,7 +62,9 @@ pub enum RestoreError {
     NoClaim,
     #[error("it stays Terminating, and usable, for as long as its claim exists")]
     BoundVolume,
-    #[error("its claim {0} is gone; restore that from a backup, or pass --empty-volumes")]
+    #[error(
+        "the data of its claim {0} is missing; restore that from a backup, or pass --empty-volumes"
+    )]
     MissingClaim(String),
     #[error(
         "an import had copied only a part of its files; repeat that, or name only this claim and pass --as to inspect them"

@@ -87,7 +87,12 @@ fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> It
         }
     }
     if let Some((named, new_name)) = selection.requested.first().zip(options.new_name.as_deref()) {
-        rename::apply(&mut item, named, new_name);
+        rename::apply(
+            &mut item,
+            named,
+            selection.objects.get(named).unwrap_or(&Value::Null),
+            new_name,
+        );
     }
     if options.paused {
         pause::pause(&key.resource, &mut item.object);
@@ -222,7 +227,9 @@ impl Planner<'_> {
                 .objects
                 .get(&volume)
                 .filter(|volume| is_bound_to(volume, &item.original));
-            VolumePlanner { observed: self.observed, options: self.options, saved }.plan(item);
+            let is_given_up = self.selection.given_up.contains(&item.key);
+            VolumePlanner { observed: self.observed, options: self.options, saved, is_given_up }
+                .plan(item);
         } else if item.is_claim() {
             plan_unbound(item, self.options);
         }
@@ -301,9 +308,11 @@ impl Planner<'_> {
             return None;
         }
         let mut claims = workload::list_created_claims(&item.original).into_iter();
+        // A copy cannot use the claims of its original.
+        let is_copy = item.new_key() != item.key;
         claims.find(|claim| {
             !self.selection.objects.contains_key(claim)
-                && !self.observed.objects.contains_key(claim)
+                && (is_copy || !self.observed.objects.contains_key(claim))
         })
     }
 
@@ -382,13 +391,7 @@ impl Planner<'_> {
         } else if item.has_outdated_job() {
             item.notes.push("the source has finished more of its work".to_owned());
         }
-        if item.key.resource == resources::STATEFUL_SETS {
-            if object::name(&item.object) != item.key.name
-                && !workload::list_created_claims(&item.original).is_empty()
-            {
-                item.notes.push("its claim templates give it new, empty volumes".to_owned());
-            }
-        } else if !item.object["status"].is_null() {
+        if item.key.resource != resources::STATEFUL_SETS && !item.object["status"].is_null() {
             let has_own_status =
                 item.live.as_ref().is_some_and(|live| keeps_other_status(item, live));
             item.lacks_status = has_own_status || !self.observed.is_current;

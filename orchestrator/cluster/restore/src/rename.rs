@@ -35,10 +35,20 @@ const ADDRESS_ANNOTATIONS: [&str; 8] = [
     "/internal-hostname",
 ];
 
-/// Gives the named object, or the namespace of its contents, the new name.
-pub(crate) fn apply(item: &mut Item, named: &ObjectKey, new_name: &str) {
+/// Gives the new name to the named object, whose saved version is `saved`, or to the namespace of its contents. The
+/// claims from a StatefulSet's templates follow its name.
+pub(crate) fn apply(item: &mut Item, named: &ObjectKey, saved: &Value, new_name: &str) {
     let Item { key, object, .. } = item;
-    if key == named {
+    if let Some((template, ordinal)) = workload::split_claim_name(saved, key) {
+        object::set_metadata(
+            object,
+            "name",
+            Some(json!(format!("{template}-{new_name}-{ordinal}"))),
+        );
+        // The copy adopts the claim if its retention policy says so.
+        object::set_metadata(object, "ownerReferences", None);
+        item.role = Role::Named;
+    } else if key == named {
         object::set_metadata(object, "name", Some(json!(new_name)));
         if key.resource == resources::NAMESPACES {
             object::set_label(object, "kubernetes.io/metadata.name", Some(new_name));

@@ -27,6 +27,8 @@ pub struct Selection {
     pub obsolete: Objects,
     /// The claims that were not asked for, each with a selected one that shares a pod with it.
     pub companions: BTreeMap<ObjectKey, ObjectKey>,
+    /// The claims whose data is lost and in no backup. With `empty_volumes`, they are replaced with empty ones.
+    pub given_up: BTreeSet<ObjectKey>,
     /// The claims with several volumes in the trash, each with the flags that choose one.
     pub ambiguous: BTreeMap<ObjectKey, Vec<String>>,
 }
@@ -145,6 +147,22 @@ impl Selection {
                 }
             }
         }
+    }
+
+    /// Adds a claim that is [given up](Self::given_up), without its PersistentVolume.
+    pub fn give_up(&mut self, key: &ObjectKey, claim: Value) {
+        self.objects.insert(key.clone(), claim);
+        self.requested.insert(key.clone());
+        self.given_up.insert(key.clone());
+    }
+
+    /// Whether a copy of the named object under a new name includes this claim.
+    #[must_use]
+    pub fn is_in_copy(&self, claim: &ObjectKey) -> bool {
+        self.requested.iter().any(|named| {
+            [claim, &ObjectKey::of_namespace(&claim.namespace)].contains(&named)
+                || workload::split_claim_name(&self.objects[named], claim).is_some()
+        })
     }
 
     /// Makes those of the cluster's Secrets [obsolete](Self::obsolete) that record later revisions of the Helm releases in

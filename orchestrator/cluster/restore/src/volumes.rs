@@ -21,6 +21,8 @@ pub(crate) struct VolumePlanner<'a> {
     pub(crate) options: &'a Options,
     /// The claim's saved PersistentVolume.
     pub(crate) saved: Option<&'a Value>,
+    /// Whether an empty volume may replace the claim's present one.
+    pub(crate) is_given_up: bool,
 }
 
 impl VolumePlanner<'_> {
@@ -37,6 +39,7 @@ impl VolumePlanner<'_> {
         let was_restored_empty = object::annotation(&live, RESTORED_EMPTY).is_some();
         let is_from_restore = matches!(item.state, State::Created | State::Restored);
         match &data_source {
+            Err(_) if self.is_given_up && !is_from_restore => {}
             // There is no data to restore, and none is required.
             Err(_) | Ok(VolumePlan::None) if self.options.empty_volumes || data_source.is_ok() => {
                 if is_from_restore {

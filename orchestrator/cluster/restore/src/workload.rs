@@ -82,16 +82,19 @@ pub fn list_users<'a>(saved: &'a Objects, claim: &ObjectKey) -> Vec<&'a Value> {
         });
         in_namespace.map(|(_, object)| object).filter(|object| uses(object, claim))
     };
-    let is_lasting = |pod: &&Value| {
-        !trash::has_finished(&resources::PODS, pod)
-            && object::controller_of(pod)
-                .is_none_or(|owner| !["Job", "PersistentVolumeClaim"].contains(&owner.kind))
-    };
-    let pods: Vec<&Value> = list(resources::PODS).filter(is_lasting).collect();
+    let pods: Vec<&Value> = list(resources::PODS).filter(|pod| is_lasting(pod)).collect();
     if !pods.is_empty() {
         return pods;
     }
     list(resources::STATEFUL_SETS).chain(list(resources::DEPLOYMENTS)).collect()
+}
+
+/// Whether a pod is part of an application, rather than a task that ends.
+#[must_use]
+pub fn is_lasting(pod: &Value) -> bool {
+    !trash::has_finished(&resources::PODS, pod)
+        && object::controller_of(pod)
+            .is_none_or(|owner| !["Job", "PersistentVolumeClaim"].contains(&owner.kind))
 }
 
 /// Lists the claims that share a pod with this one, and the claim itself if it has a pod.
@@ -117,6 +120,17 @@ pub(crate) fn list_created_claims(set: &Value) -> Vec<ObjectKey> {
             ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, object::namespace(set), name)
         })
         .collect()
+}
+
+/// Returns the template and the ordinal in the name of a StatefulSet's claim.
+#[must_use]
+pub fn split_claim_name<'a>(set: &Value, claim: &'a ObjectKey) -> Option<(&'a str, &'a str)> {
+    let (prefix, ordinal) = claim.name.rsplit_once('-')?;
+    let template = prefix.strip_suffix(object::name(set))?.strip_suffix('-')?;
+    let is_claim = claim.resource == resources::PERSISTENT_VOLUME_CLAIMS
+        && claim.namespace == object::namespace(set);
+    let has_template = list_claim_prefixes(set).any(|it| it.strip_suffix('-') == Some(prefix));
+    (is_claim && has_template && ordinal.parse::<u64>().is_ok()).then_some((template, ordinal))
 }
 
 /// Whether a Service sends traffic to the workload's pods.

@@ -1,6 +1,7 @@
 //! The steps of a life.
 
 use std::fs;
+use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use podium_init::config::document::Document;
@@ -124,7 +125,17 @@ impl Step {
                 let next =
                     BaseImage::read(&OsImage::open(&image()?)?)?.derive(Default::default())?;
                 fs::write(owner.file("next.efi"), next)?;
-                owner.run("upgrade next.efi").map(drop)
+                let started = Instant::now();
+                // A machine that has just been added says to wait.
+                loop {
+                    let reply = owner.ask("upgrade next.efi")?;
+                    let must_wait =
+                        reply.text.contains("wait until the running version is blessed");
+                    if reply.is_success || !must_wait || started.elapsed() > WAIT_TIMEOUT {
+                        ensure!(reply.is_success, "{}", reply.text);
+                        return Ok(());
+                    }
+                }
             }
         }
     }

@@ -26,7 +26,7 @@ use crate::connect::api::escaped;
 use crate::{output, progress, secret};
 
 /// Completes the error for an object that was not found.
-pub(super) const SEARCH_SCOPE: &str = "the backup; `podium backup contents` lists it";
+pub(super) const SEARCH_SCOPE: &str = "the backup; `podium backup contents` lists its objects, and --backup NAME chooses an older one";
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
@@ -78,7 +78,7 @@ impl Backup {
     ) -> anyhow::Result<Self> {
         let runtime = runtime()?;
         let reader = storage.reader();
-        let root = latest::read_root(reader, &runtime, name, purpose)?;
+        let root = latest::read_root(reader, storage.bucket.as_deref(), &runtime, name, purpose)?;
         let records = progress::during("reading the backup", || {
             runtime.block_on(reader.state(&root).try_concat())
         })?;

@@ -37,7 +37,7 @@ pub(super) fn check(
     bucket: Option<&Bucket>,
 ) -> anyhow::Result<Checked> {
     let runtime = runtime()?;
-    let root = latest::read_root(reader, &runtime, name, &Purpose::Read)?;
+    let root = latest::read_root(reader, bucket, &runtime, name, &Purpose::Read)?;
     let report =
         progress::during("checking the backup", || runtime.block_on(reader.verify(&root, 0)))?;
     if report.damage.is_empty() {
@@ -223,8 +223,14 @@ pub(super) fn set_pin(dir: &Path, source: &Source, is_pinned: bool) -> anyhow::R
     let bucket = storage.require_bucket()?;
     let runtime = runtime()?;
     let purpose = Purpose::read_from(dir, source)?;
-    let name =
-        latest::read_root(storage.reader(), &runtime, source.backup.as_deref(), &purpose)?.name();
+    let name = latest::read_root(
+        storage.reader(),
+        storage.bucket.as_deref(),
+        &runtime,
+        source.backup.as_deref(),
+        &purpose,
+    )?
+    .name();
     let summary = if is_pinned {
         runtime.block_on(protection::protect(&storage.key, bucket, &name, Protection::Pin))?;
         format!(

@@ -1,12 +1,17 @@
 //! `podium backup now`, `prune` and `cancel`: request or stop the jobs of the BackupPlan, and follow them.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Args;
+use podium_backup::gaps::Claims;
 use podium_backup::schedule::Job;
 use podium_client::exit::ExitReason;
-use podium_types::kinds::podium::backup_plan::{BackupPlan, CANCEL, RUN_BACKUP, RUN_PRUNE};
+use podium_types::kinds::podium::backup_plan::{
+    BACKUP_ANNOTATION, BackupPlan, CANCEL, RUN_BACKUP, RUN_PRUNE,
+};
+use podium_types::object;
 use serde_json::{Value, json};
 
 use super::BackupSupport;
@@ -31,7 +36,31 @@ pub(crate) struct NowArgs {
 }
 
 /// Requests the BackupPlan's jobs that this cluster supports, and waits for them.
+/// Names the claims whose data no backup has. A user who may only edit the plan cannot list them.
+fn warn_of_omitted_claims(api: &Api) {
+    let list = |resource| api.items(&format!("/api/v1/{resource}")).unwrap_or_default();
+    let mut claims = Claims::default();
+    for volume in list("persistentvolumes") {
+        claims.add_volume(&volume);
+    }
+    let mut names: BTreeSet<String> = claims.others.into_keys().collect();
+    let mut excluded = list("persistentvolumeclaims");
+    excluded.retain(|claim| object::annotation(claim, BACKUP_ANNOTATION) == Some("false"));
+    names.extend(
+        excluded
+            .iter()
+            .map(|claim| format!("{}/{}", object::namespace(claim), object::name(claim))),
+    );
+    if !names.is_empty() {
+        progress::note(format!(
+            "podium: warning: backups lack the data of these claims, which have opted out or are on other storage: {}",
+            Vec::from_iter(names).join(", ")
+        ));
+    }
+}
+
 pub(super) fn run_now(api: &Api, arguments: &NowArgs) -> anyhow::Result<()> {
+    warn_of_omitted_claims(api);
     // Changing `spec.requested` runs every job, including the rehearsal (a test download of the backup). Only an
     // annotation can request the backup without it.
     if arguments.no_rehearsal {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
+use podium_backup::bucket::Bucket;
 use podium_backup::format::{BackupManifest, ClusterIdentity};
 use podium_backup::series::{self, Series};
 use podium_backup::{BackupError, Reader};
@@ -21,7 +22,7 @@ pub(super) enum Purpose {
     /// A restore onto blank machines needs a single series.
     RestoreAll,
     /// A restore into this cluster prefers its own series.
-    RestoreInto(ClusterIdentity),
+    RestoreInto { cluster: ClusterIdentity, key_fingerprint: Option<String> },
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -35,7 +36,9 @@ impl Purpose {
         let system = api.read("/api/v1/namespaces/kube-system")?;
         let cluster =
             ClusterIdentity::of(&system).context("kube-system has no creationTimestamp")?;
-        Ok(Self::RestoreInto(cluster))
+        // Only administrators may read it.
+        let key_fingerprint = super::read_key_fingerprint(api).ok().flatten();
+        Ok(Self::RestoreInto { cluster, key_fingerprint })
     }
 
     /// The bucket of a cluster's plan is read as that cluster's.
@@ -49,7 +52,7 @@ impl Purpose {
 
     fn cluster(&self) -> Option<&ClusterIdentity> {
         match self {
-            Self::RestoreInto(cluster) => Some(cluster),
+            Self::RestoreInto { cluster, .. } => Some(cluster),
             Self::Read | Self::RestoreAll => None,
         }
     }
@@ -58,6 +61,7 @@ impl Purpose {
 /// Reads the manifest of the named backup, or of the latest one for this purpose.
 pub(super) fn read_root(
     reader: Reader<'_>,
+    bucket: Option<&Bucket>,
     runtime: &Runtime,
     name: Option<&str>,
     purpose: &Purpose,
@@ -74,7 +78,34 @@ pub(super) fn read_root(
     if let Some(warning) = choice.warning {
         progress::note(format!("podium: warning: {warning}"));
     }
+    if let Some(bucket) = bucket {
+        check_other_keys(bucket, runtime, choice.name, purpose)?;
+    }
     Ok(runtime.block_on(reader.root(Some(choice.name)))?)
+}
+
+/// A replaced key still opens its own backups, the last of which is not the latest. Fails if the cluster's present key
+/// has a later one, and warns if any other key has.
+fn check_other_keys(
+    bucket: &Bucket,
+    runtime: &Runtime,
+    chosen: &str,
+    purpose: &Purpose,
+) -> anyhow::Result<()> {
+    // The credentials may be limited to the directory of one key.
+    let others = runtime.block_on(bucket.list_other_keys()).unwrap_or_default();
+    let is_own = |fingerprint: &String| matches!(purpose, Purpose::RestoreInto { key_fingerprint: Some(own), .. } if own == fingerprint);
+    for (name, fingerprint) in others.iter().filter(|(name, _)| name.as_str() >= chosen) {
+        let fact =
+            format!("the bucket has the later backup {name}, which needs the key {fingerprint}");
+        if is_own(fingerprint) {
+            return Err(ExitReason::Usage.because(format!(
+                "{fact} that this cluster uses now; pass its file with --key, or take the older backup with --backup {chosen}"
+            )));
+        }
+        progress::note(format!("podium: warning: {fact}; this key's latest is {chosen}"));
+    }
+    Ok(())
 }
 
 fn choose<'a>(series: &'a [Series], purpose: &Purpose) -> anyhow::Result<Choice<'a>> {
@@ -87,7 +118,9 @@ fn choose<'a>(series: &'a [Series], purpose: &Purpose) -> anyhow::Result<Choice<
     );
     let chosen = match purpose {
         Purpose::Read => Some(newest),
-        Purpose::RestoreAll | Purpose::RestoreInto(_) => series::choose(series, purpose.cluster()),
+        Purpose::RestoreAll | Purpose::RestoreInto { .. } => {
+            series::choose(series, purpose.cluster())
+        }
     };
     let chosen = chosen
         .ok_or_else(|| ExitReason::Usage.because(format!("{several}: name one with --backup")))?;
@@ -110,6 +143,10 @@ mod tests {
         ClusterIdentity { uid: uid.to_owned(), created: 0 }
     }
 
+    fn restore_into(uid: &str) -> Purpose {
+        Purpose::RestoreInto { cluster: cluster(uid), key_fingerprint: None }
+    }
+
     fn build_series(uid: &str) -> Series {
         Series { cluster: Some(cluster(uid)), latest: format!("of-{uid}") }
     }
@@ -117,10 +154,10 @@ mod tests {
     #[test]
     fn restore_takes_its_own_series_or_asks_and_reading_takes_the_newest() {
         let series = ["old", "new"].map(build_series);
-        let own = choose(&series, &Purpose::RestoreInto(cluster("old"))).unwrap();
+        let own = choose(&series, &restore_into("old")).unwrap();
         assert!(own.name == "of-old" && own.warning.is_some());
         assert_eq!(choose(&series, &Purpose::Read).unwrap().name, "of-new");
-        for purpose in [Purpose::RestoreAll, Purpose::RestoreInto(cluster("third"))] {
+        for purpose in [Purpose::RestoreAll, restore_into("third")] {
             let error = choose(&series, &purpose).unwrap_err();
             assert!(error.to_string().contains("of-old and of-new: name one with --backup"));
         }
@@ -131,8 +168,8 @@ mod tests {
         let series = [build_series("old")];
         for (purpose, has_warning) in [
             (Purpose::RestoreAll, false),
-            (Purpose::RestoreInto(cluster("old")), false),
-            (Purpose::RestoreInto(cluster("new")), true),
+            (restore_into("old"), false),
+            (restore_into("new"), true),
         ] {
             let choice = choose(&series, &purpose).unwrap();
             assert_eq!((choice.name, choice.warning.is_some()), ("of-old", has_warning));

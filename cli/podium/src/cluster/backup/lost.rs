@@ -1,5 +1,8 @@
 //! `podium backup restore --lost-machine`: finds the claims whose data was on machines that are gone.
 
+use crate::cluster::volumes::target::format_claim_path;
+use podium_restore::Selection;
+use podium_types::kinds::podium::backup_plan::BACKUP_ANNOTATION;
 use std::collections::BTreeSet;
 
 use anyhow::ensure;
@@ -79,19 +82,43 @@ impl LostClaims {
         Ok(Self { restorable, missing })
     }
 
+    /// Has the claims whose data the backup lacks replaced with empty ones.
+    pub(super) fn give_up_missing(
+        &mut self,
+        api: &Api,
+        backup: &Backup,
+        selection: &mut Selection,
+    ) -> anyhow::Result<()> {
+        for key in std::mem::take(&mut self.missing) {
+            let live = api.find(&format_claim_path(&key.namespace, &key.name))?;
+            // An interrupted run may have deleted it.
+            match live.or_else(|| backup.objects.get(&key).cloned()) {
+                Some(claim) => selection.give_up(&key, claim),
+                None => self.missing.push(key),
+            }
+        }
+        Ok(())
+    }
+
     /// Fails if the backup lacks a lost claim.
-    pub(super) fn check_complete(&self) -> anyhow::Result<()> {
+    pub(super) fn check_complete(&self, backup: &Backup) -> anyhow::Result<()> {
         if self.missing.is_empty() {
             return Ok(());
         }
-        let lines: String = self
-            .missing
-            .iter()
-            .map(|claim| format!("\n  {}/{}", claim.namespace, claim.name))
-            .collect();
+        let describe = |claim: &ObjectKey| {
+            let reason = match backup.objects.get(claim) {
+                None => "it is newer than the backup",
+                Some(saved) if object::annotation(saved, BACKUP_ANNOTATION) == Some("false") => {
+                    "it has opted out of backups"
+                }
+                Some(_) => "an older backup may have it",
+            };
+            format!("\n  {}/{}: {reason}", claim.namespace, claim.name)
+        };
+        let lines: String = self.missing.iter().map(describe).collect();
         Err(ExitReason::Trouble.because(format!(
             "the backup does not have the data of these lost claims, so their pods still wait:{lines}\n\
-             Repeat the command with an older backup. Deleting a claim and its pod starts the application without its data."
+             To start them on empty volumes, repeat the command with --empty-volumes."
         )))
     }
 }

@@ -37,7 +37,7 @@ pub(super) fn run(
     let backup =
         Backup::read(storage, arguments.source.backup.as_deref(), &Purpose::restore_into(api)?)?;
     let namespace = arguments.selection.namespace.as_deref();
-    let lost = match &arguments.lost_machine[..] {
+    let mut lost = match &arguments.lost_machine[..] {
         [] => None,
         machines => Some(LostClaims::find(api, &backup, machines, namespace)?),
     };
@@ -49,17 +49,21 @@ pub(super) fn run(
         );
     }
     inspect::warn_of_unknown(&backup.root, &arguments.without_volumes);
-    if !named.is_empty() {
-        restore_named(api, &backup, arguments, &named, can_resume)?;
+    let mut selection = select(&backup.objects, &named);
+    if let Some(lost) = lost.as_mut().filter(|_| arguments.selection.empty_volumes) {
+        lost.give_up_missing(api, &backup, &mut selection)?;
     }
-    lost.as_ref().map_or(Ok(()), LostClaims::check_complete)
+    if !selection.objects.is_empty() {
+        restore_named(api, &backup, arguments, selection, can_resume)?;
+    }
+    lost.map_or(Ok(()), |lost| lost.check_complete(&backup))
 }
 
 fn restore_named(
     api: &Api,
     backup: &Backup,
     arguments: &Options,
-    named: &[ObjectKey],
+    mut selection: Selection,
     can_resume: bool,
 ) -> anyhow::Result<()> {
     let run = RunArgs {
@@ -70,13 +74,12 @@ fn restore_named(
     let find_volume = |key: &ObjectKey| {
         backup.find_volume(key).filter(|it| !arguments.without_volumes.contains(&it.handle))
     };
-    let mut selection = select(&backup.objects, named);
     selection.saved_at = jiff::Timestamp::from_second(backup.root.taken).ok();
     if options.new_name.is_none() {
         selection.include_volumes(&backup.objects, &run.skip, |claim| find_volume(claim).is_some());
     }
     if options.new_name.is_none() && run.replace {
-        retire_later_revisions(api, &mut selection, named)?;
+        retire_later_revisions(api, &mut selection)?;
     }
     let mut handles = BTreeMap::new();
     let mut ages = Vec::new();
@@ -86,7 +89,13 @@ fn restore_named(
             volume.handle.clone(),
             format!("pvc-{}", hex::encode(&secret::random()?[..16])),
         );
-        if !run.skip.iter().any(|selector| selector.matches(claim)) {
+        let is_skipped = run.skip.iter().any(|selector| selector.matches(claim));
+        if options.new_name.is_some() && !selection.is_in_copy(claim) {
+            progress::note(format!(
+                "podium: warning: the copy does not get the data of {0}; restore pvc/{0} or namespace/{1} with --as for that",
+                claim.name, claim.namespace
+            ));
+        } else if !is_skipped {
             ages.push(format!("\n  {}", describe_age(claim, volume)));
         }
     }
@@ -123,12 +132,10 @@ fn restore_named(
     run.report(&outcome, json!({"backup": name, "places": *copier.destinations.borrow()}))
 }
 
-fn retire_later_revisions(
-    api: &Api,
-    selection: &mut Selection,
-    named: &[ObjectKey],
-) -> anyhow::Result<()> {
-    for namespace in named.iter().filter(|key| key.resource == resources::NAMESPACES) {
+fn retire_later_revisions(api: &Api, selection: &mut Selection) -> anyhow::Result<()> {
+    for namespace in
+        selection.requested.clone().iter().filter(|key| key.resource == resources::NAMESPACES)
+    {
         let path = format!(
             "/api/v1/namespaces/{}/secrets?labelSelector=owner%3Dhelm",
             escaped(&namespace.name)

@@ -24,6 +24,14 @@ pub(super) struct Consumer<'a> {
     pub(super) volumes: Vec<&'a Volume>,
 }
 
+impl Consumer<'_> {
+    fn shares_volume_with(&self, other: &Self) -> bool {
+        self.volumes
+            .iter()
+            .any(|own| other.volumes.iter().any(|volume| volume.handle == own.handle))
+    }
+}
+
 /// Groups the local volumes of claims by the pods that use them. `list_users` returns the pods or workloads of a claim.
 pub(super) fn list_consumers<'a>(
     claims: &[(&ObjectKey, &'a Volume)],
@@ -102,6 +110,7 @@ impl Placer<'_> {
                 break verdicts;
             }
         };
+        let verdicts = self.reconcile_shared(consumers, requested, pins, verdicts);
         let mut chosen = requested.clone();
         let mut stranded = Vec::new();
         for (consumer, verdict) in consumers.iter().zip(verdicts) {
@@ -116,6 +125,42 @@ impl Placer<'_> {
             places: place(self.manifest, self.space.clone(), &chosen, self.first_replica)?,
             stranded,
         })
+    }
+
+    /// The first pod of a shared volume has chosen its machine alone. If another does not fit there, tries every machine
+    /// for all of them.
+    fn reconcile_shared(
+        &self,
+        consumers: &[Consumer<'_>],
+        requested: &Places,
+        mut pins: Vec<Option<String>>,
+        mut verdicts: Verdicts,
+    ) -> Verdicts {
+        let count_refusals = |verdicts: &Verdicts| verdicts.iter().filter(|it| it.is_err()).count();
+        for (index, consumer) in consumers.iter().enumerate() {
+            let group: Vec<usize> = (0..consumers.len())
+                .filter(|other| consumer.shares_volume_with(&consumers[*other]))
+                .collect();
+            let is_requested =
+                consumer.volumes.iter().any(|volume| find_place(requested, volume).is_some());
+            if verdicts[index].is_ok() || group.len() == 1 || is_requested {
+                continue;
+            }
+            for machine in self.space.keys() {
+                let mut trial = pins.clone();
+                for member in &group {
+                    trial[*member] = Some(machine.clone());
+                }
+                let is_better = |new: &Verdicts| {
+                    new[index].is_ok() && count_refusals(new) < count_refusals(&verdicts)
+                };
+                if let Some(better) = self.simulate(consumers, &trial).filter(is_better) {
+                    (pins, verdicts) = (trial, better);
+                    break;
+                }
+            }
+        }
+        verdicts
     }
 
     /// Returns `None` if there is nothing to simulate, or the cluster cannot do it.

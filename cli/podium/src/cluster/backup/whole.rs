@@ -94,7 +94,7 @@ pub(super) fn run(
     let reader = storage.reader();
     let earlier_run: Option<RestoreProgress> =
         serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
-    let manifest = read_manifest(reader, &runtime, options, earlier_run.as_ref())?;
+    let manifest = read_manifest(storage, &runtime, options, earlier_run.as_ref())?;
     let restore = Restore { api, reader, runtime: &runtime, root: &manifest, options, features };
     let mut steps = Steps::default();
     let inspection = steps.run("checking the state", || restore.inspect())?;
@@ -142,7 +142,7 @@ fn format_summary(backup: &str, keys: &RestoredKeys, is_held: bool, is_paused: b
 
 /// Reads the backup's manifest, without the volumes that the user has excluded.
 fn read_manifest(
-    reader: Reader<'_>,
+    storage: &source::Storage,
     runtime: &tokio::runtime::Runtime,
     options: &Options,
     earlier_run: Option<&RestoreProgress>,
@@ -151,7 +151,13 @@ fn read_manifest(
     let unfinished =
         earlier_run.filter(|run| run.phase != Phase::Done).map(|run| run.backup.as_str());
     let name = options.source.backup.as_deref().or(unfinished);
-    let mut root = latest::read_root(reader, runtime, name, &Purpose::RestoreAll)?;
+    let mut root = latest::read_root(
+        storage.reader(),
+        storage.bucket.as_deref(),
+        runtime,
+        name,
+        &Purpose::RestoreAll,
+    )?;
     inspect::warn_of_unknown(&root, &options.without_volumes);
     root.volumes.retain(|volume| !options.without_volumes.contains(&volume.handle));
     root.failed.retain(|(handle, _)| !options.without_volumes.contains(handle));

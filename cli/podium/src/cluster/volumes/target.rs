@@ -52,7 +52,7 @@ impl ClaimArgs {
     }
 }
 
-pub(super) fn format_claim_path(namespace: &str, name: &str) -> String {
+pub(crate) fn format_claim_path(namespace: &str, name: &str) -> String {
     format!("/api/v1/namespaces/{}/persistentvolumeclaims/{}", escaped(namespace), escaped(name))
 }
 

@@ -19,6 +19,7 @@ use crate::cluster::backup::delivery::VolumeSender;
 use crate::cluster::backup::inspect;
 use crate::cluster::backup::placement::{Placer, list_consumers};
 use crate::cluster::backup::restore::Options;
+use crate::cluster::helper_pod;
 use crate::cluster::object_restore::DataSource;
 use crate::cluster::objects::{Claim, Node, Storage, list_nodes};
 use crate::cluster::volumes::new_storage::{build_affinity, build_storage};
@@ -117,6 +118,22 @@ impl DataSource for VolumeCopier<'_> {
     }
 }
 
+/// Returns the pods that will need a machine again. An owner may have both the pod on a lost machine and its successor,
+/// so only its newest counts.
+fn list_lasting_pods<'a>(pods: impl Iterator<Item = &'a Value>) -> Vec<&'a Value> {
+    let is_lasting =
+        |pod: &&Value| object::label(pod, helper_pod::LABEL).is_none() && workload::is_lasting(pod);
+    let mut pods: Vec<&Value> = pods.filter(is_lasting).collect();
+    pods.sort_by_key(|pod| object::creation_timestamp(pod));
+    let by_owner = pods.into_iter().map(|pod| {
+        let owner = object::controller_of(pod).map_or(object::name(pod), |owner| owner.name);
+        // The ReplicaSets of a Deployment differ only in this suffix.
+        let revision = object::label(pod, "pod-template-hash").unwrap_or_default();
+        (owner.strip_suffix(revision).unwrap_or(owner), pod)
+    });
+    by_owner.collect::<BTreeMap<_, _>>().into_values().collect()
+}
+
 fn read_handle(claim: Option<&Value>) -> anyhow::Result<String> {
     let claim: Claim = claim.map(decode).transpose()?.unwrap_or_default();
     Ok(claim.spec.volume_name.unwrap_or_default())
@@ -185,9 +202,7 @@ impl VolumeCopier<'_> {
             let mut users: Vec<&Value> =
                 restored.map(|item| &item.object).filter(is_user).collect();
             if users.is_empty() {
-                let live = pods[claim.namespace.as_str()].iter().filter(is_user);
-                // A Deployment has the pod on the lost machine and its successor.
-                users.extend(live.max_by_key(|pod| object::creation_timestamp(pod)));
+                users = list_lasting_pods(pods[claim.namespace.as_str()].iter().filter(is_user));
             }
             if users.is_empty() {
                 users = workload::list_users(&self.backup.objects, claim);
@@ -205,7 +220,8 @@ impl VolumeCopier<'_> {
         ensure!(
             placement.stranded.is_empty(),
             "a volume must be on the machine of its pod, and these pods can run on none:\n  {}\n\
-             Add or change a machine and repeat the command, or choose one anyway with --place {old_machine}=MACHINE",
+             Add or label a machine, or correct the workload, and repeat the command. --skip pvc/NAME leaves a claim out, and \
+             --place {old_machine}=MACHINE chooses a machine anyway.",
             placement.stranded.join("\n  ")
         );
         for (item, volume) in volumes {
@@ -347,7 +363,7 @@ impl VolumeCopier<'_> {
             .context("the volume has not been placed")?;
         progress::note(format!(
             "copying {} MiB of {claim} to {machine}",
-            volume.data_bytes() >> 20
+            volume.data_bytes().div_ceil(1 << 20)
         ));
         self.sender.send_all(&machine, &[(volume, handle)])?;
         Ok(machine)
