@@ -186,7 +186,7 @@ check-macos:
 
 # Compares Podium with its peers, on an idle host: docs/reference/benchmarks.md. PARTS=api,boot selects benchmarks.
 bench: test-deps image
-	$(call install,nginx-light wrk dnsperf crun)
+	$(call install,nginx-light wrk dnsperf crun time)
 	@scripts/fetch-tools.sh restic
 	cargo build $(PROGRAMS) -p podium-bench -p podium-scale $(if $(findstring losses,$(PARTS)),-p podium-sim)
 	$(SUDO) env PODIUM=$(abspath $(PODIUM)) $(RELEASE)/podium-bench --image $(IMAGE) --programs $(RELEASE) --kubernetes $(TOOLS) \

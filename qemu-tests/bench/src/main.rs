@@ -32,6 +32,7 @@ mod store;
 mod throughput;
 mod undelete;
 mod upgrade;
+mod volume_copy;
 mod volumes;
 
 use std::path::{Path, PathBuf};
@@ -64,7 +65,7 @@ const COMPARISONS: [Benchmark<Vec<comparison::Row>>; 12] = [
 ];
 
 /// The benchmarks that return Markdown tables.
-const SECTIONS: [Benchmark<String>; 12] = [
+const SECTIONS: [Benchmark<String>; 13] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", single_node::measure),
@@ -74,6 +75,7 @@ const SECTIONS: [Benchmark<String>; 12] = [
     ("wireguard", throughput::wireguard),
     ("upgrade", upgrade::measure),
     ("volumes", volumes::measure),
+    ("copy", volume_copy::measure),
     ("undelete", undelete::measure),
     ("backups", backups::measure),
     ("backup-memory", backups::measure_memory),
