@@ -76,6 +76,23 @@ mod native {
         desk.run("backup cp night pvc/data:in/photos/a one")?;
         ensure!(fs::read(desk.path("one"))? == fs::read(desk.path("in/photos/a"))?);
 
+        // The copy's own pod cannot start before this one exists.
+        rig.apply(&claim("late", "local", "16Mi", ""))?;
+        rig.kubectl.run(&["taint", "nodes", "--all", "wait:NoSchedule"])?;
+        std::thread::scope(|scope| {
+            let copy = scope.spawn(|| desk.run("volume cp in late:/"));
+            rig.until("the temporary pod", |rig| {
+                Ok(rig
+                    .field("default", "pods", ".items[*].status.phase")?
+                    .contains("Pending")
+                    .then_some(()))
+            })?;
+            rig.apply(&pod("early", &["late"], ""))?;
+            rig.kubectl.run(&["taint", "nodes", "--all", "wait-"])?;
+            refused(copy.join().unwrap(), "the pod early started during the copy")
+        })?;
+        rig.kubectl.run(&["delete", "pod/early"])?;
+
         fs::write(desk.path("large"), vec![1; 32 << 20])?;
         refused(desk.run("volume cp large data:in/photos/a --allow-running"), "does not fit")?;
         assert_eq!(

@@ -140,6 +140,11 @@ impl<'a> Helpers<'a> {
 }
 
 impl Helper<'_, '_> {
+    /// Ends the pod, and with it any command that runs in it.
+    pub(super) fn stop(&self) {
+        delete_pod(self.api, &self.path);
+    }
+
     pub(super) fn exec(&self, command: &[&str], input: Input) -> anyhow::Result<Exec> {
         Exec::start(self.api, &self.path, command, input)
     }

@@ -6,6 +6,8 @@ mod placement;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
@@ -25,6 +27,9 @@ use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 pub(crate) use location::{ClaimPath, Location, parse_local};
 use placement::Users;
+
+/// How often a copy into a claim checks that no pod has started on it.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
@@ -98,17 +103,20 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
                 path: &path,
                 owner: options.owner,
             };
-            if is_upload { transfer.upload(local) } else { transfer.download(remote, local) }
+            if !is_upload {
+                transfer.download(remote, local)
+            } else if options.allow_running {
+                transfer.upload(local)
+            } else {
+                let find_started = || {
+                    Ok(Users::read(&api, &key)?
+                        .find_started(&users, jiff::Timestamp::now())
+                        .map(str::to_owned))
+                };
+                transfer.upload_while_unused(local, find_started)
+            }
         })
     })?;
-    if is_upload
-        && !options.allow_running
-        && let Some(pod) = Users::read(&api, &key)?.find_running(jiff::Timestamp::now())
-    {
-        progress::note(format!(
-            "podium: warning: the pod {pod} started during the copy; restart it, so that it reads all files"
-        ));
-    }
     print_summary(&summary)
 }
 
@@ -165,6 +173,38 @@ impl Transfer<'_, '_> {
         Packer::new(output).pack(source).map_err(describe_failure)?;
         program::parse_summary(&exec.finish_input()?)
             .context("the temporary pod has not confirmed the copy")
+    }
+
+    /// Stops as soon as `find_started` names a pod, whose files the copy would replace while it writes them.
+    fn upload_while_unused(
+        &self,
+        source: &Path,
+        find_started: impl Fn() -> anyhow::Result<Option<String>> + Sync,
+    ) -> anyhow::Result<Summary> {
+        let (running, ended) = mpsc::channel::<()>();
+        let (helper, find_started) = (self.helper, &find_started);
+        let watch = move || loop {
+            // The copy itself reports an outage of the API.
+            if let Ok(Some(pod)) = find_started() {
+                helper.stop();
+                return Some(pod);
+            } else if ended.recv_timeout(WATCH_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
+                return None;
+            }
+        };
+        let (result, started) = std::thread::scope(|scope| {
+            let watcher = scope.spawn(watch);
+            let result = self.upload(source);
+            drop(running);
+            (result, watcher.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        });
+        if let Some(pod) = started.map_or_else(find_started, |pod| Ok(Some(pod)))? {
+            bail!(
+                "the pod {pod} started during the copy, so the claim may have only some of the files; stop its workload, \
+                 pause any tool that would start it again, and repeat the copy"
+            );
+        }
+        result
     }
 
     /// A full volume would stop its application.

@@ -40,6 +40,15 @@ impl Users {
         applications.find(|pod| is_running_on(pod, &self.claim.name, now)).map(object::name)
     }
 
+    /// Returns the name of a pod that runs now, or that was not among the `earlier` users and so is about to run.
+    pub(super) fn find_started(&self, earlier: &Self, now: Timestamp) -> Option<&str> {
+        let is_new = |pod: &&Value| {
+            object::label(pod, LABEL).is_none()
+                && earlier.pods.iter().all(|old| object::uid(old) != object::uid(pod))
+        };
+        self.find_running(now).or_else(|| self.pods.iter().find(is_new).map(object::name))
+    }
+
     pub(super) fn check_access_mode(&self, claim: &Value) -> anyhow::Result<()> {
         let is_exclusive =
             list_at(claim, &["spec", "accessModes"]).contains(&json!("ReadWriteOncePod"));
@@ -112,11 +121,11 @@ impl Users {
     }
 }
 
-/// Returns the user that a pod's spec sets, unless its `fsGroup` gives that access to all files.
+/// Returns the user that a pod's spec sets.
 fn find_user(spec: &Value) -> Option<u64> {
     let users =
         [&spec["containers"][0], spec].map(|it| it["securityContext"]["runAsUser"].as_u64());
-    users.into_iter().flatten().next().filter(|_| spec["securityContext"]["fsGroup"].is_null())
+    users.into_iter().flatten().next()
 }
 
 fn is_running_on(pod: &Value, claim: &str, now: Timestamp) -> bool {
