@@ -76,7 +76,11 @@ impl Backups {
     ) -> anyhow::Result<WrittenBackup> {
         progress.set_step("cluster state");
         let mut sources = snapshots::list_sources(&view);
+        let unfinished = snapshots::list_unfinished_restores(&view, &sources);
+        // No data is carried over for those claims, so this backup must displace none that has it.
+        let trigger = if unfinished.is_empty() { trigger } else { Trigger::Other };
         let mut root = self.take_state(writer, view.clone(), trigger).await?;
+        root.failed.extend(unfinished);
         let mut unreachable = BTreeSet::new();
         while !sources.is_empty() {
             let first = sources.remove(0);

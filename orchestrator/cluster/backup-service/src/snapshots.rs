@@ -17,9 +17,9 @@ use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::kinds::podium::backup_plan::BACKUP_ANNOTATION;
 use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, SOURCE_PREFIX};
-use podium_types::object::creation_timestamp;
+use podium_types::object::{creation_timestamp, deletion_timestamp};
 use podium_types::trash::{VOLUME_LABEL, find_storage};
-use podium_types::{Machine, ObjectKey, Propagation, Step};
+use podium_types::{Machine, ObjectKey, Propagation, Step, reservation};
 use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -82,6 +82,25 @@ pub(super) fn list_sources(view: &View) -> Vec<Source> {
         }
     }
     sources
+}
+
+/// Returns the handle and the cause for each claim whose volume an unfinished restore has yet to create.
+pub(super) fn list_unfinished_restores(view: &View, sources: &[Source]) -> Vec<(String, String)> {
+    let namespaces: Vec<Value> = list_objects(view, &resources::NAMESPACES);
+    let reserved = namespaces.iter().flat_map(reservation::read).map(|(key, _)| key);
+    let describe = |key: ObjectKey| {
+        let name = format!("{}/{}", key.namespace, key.name);
+        let claim: Value = read_object(view, &key).unwrap_or_default();
+        let has_volume = (claim["status"]["phase"] == "Bound"
+            && deletion_timestamp(&claim).is_none())
+            || sources.iter().any(|source| source.claim == name);
+        let handle = format!("{}.{}", key.namespace, key.name);
+        (!has_volume).then(|| (handle, format!("{name}: its restore has not finished")))
+    };
+    reserved
+        .filter(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS)
+        .filter_map(describe)
+        .collect()
 }
 
 /// Returns a local volume or snapshot as a candidate for the backup, or `None` if it has no data to back up.
