@@ -149,6 +149,15 @@ mod native {
         desk.run("backup now --no-rehearsal")?;
         ensure!(list_backups(&desk, &source)?.iter().all(|backup| backup["name"] != night));
 
+        // An interrupted restore has left a claim reserved.
+        let reservation = "podium.dev/restoring=persistentvolumeclaims/half=";
+        rig.kubectl.run(&["annotate", "namespace/default", reservation])?;
+        let complete = rig.field("default", "backupplan/cluster", ".status.latest")?;
+        refused(desk.run("backup now --no-rehearsal"), "default/half is missing")?;
+        desk.run("cluster resume -n default --force")?;
+        desk.run("backup prune")?;
+        ensure!(list_backups(&desk, &source)?.iter().any(|backup| backup["name"] == complete));
+
         desk.run("backup key new.key --replace")?;
         desk.run("backup now --no-rehearsal")?;
         refused(
@@ -156,7 +165,7 @@ mod native {
             "pass its file with --key",
         )?;
         ensure!(
-            desk.run(&format!("backup check {source}"))?
+            desk.run(&format!("backup contents {source}"))?
                 .contains("the bucket has the later backup")
         );
         fs::rename(desk.path("new.key"), desk.path("backup.key"))?;
@@ -164,9 +173,15 @@ mod native {
         let machine = rig.machine_of("db-0")?;
         // No backup has this claim.
         let cache = claim("cache", "local", "16Mi", "");
-        rig.apply(&(cache + &pod("filler", &["cache"], &select_machine(machine))))?;
+        let notes = claim("notes", "local", "16Mi", "");
+        rig.apply(
+            &(cache + &notes + &pod("filler", &["cache", "notes"], &select_machine(machine))),
+        )?;
         rig.wait_for_pods("default", &["filler"])?;
         rig.kubectl.run(&["annotate", "pvc/cache", "podium.dev/backup=false"])?;
+        rig.strict_shell("default", "filler", "echo note >/notes/first; sync /notes/first /notes")?;
+        desk.run("backup now --no-rehearsal")?;
+        rig.kubectl.run(&["delete", "pod/filler"])?;
         refused(
             desk.run(&format!("backup restore {source} --lost-machine {}", machine_name(machine))),
             "is Ready",
@@ -175,19 +190,28 @@ mod native {
         let advice = desk.wait_for_advice(rig, "--lost-machine")?;
         // This backup has only the data that it has carried over.
         refused(desk.run("backup now --no-rehearsal"), "not BackedUp")?;
+        // Somebody deletes a stuck claim, and GitOps creates it again.
+        rig.kubectl.run(&["delete", "pvc/notes"])?;
+        rig.apply(&notes)?;
         let command = format!("{advice} {} --yes", bucket.format_flag());
         refused(desk.run(&command), "these pods can run on none")?;
         rig.kubectl.run(&["taint", "node", "n1", "busy-"])?;
         let [dry_run, restore, remove] = read_guide(machine)?;
         assert_eq!(restore, advice);
-        desk.run(&format!("{dry_run} --empty-volumes {}", bucket.format_flag()))?;
+        let plan = refused(
+            desk.run(&format!("{dry_run} --empty-volumes {}", bucket.format_flag())),
+            "default/notes was deleted and created again",
+        )?;
+        let remedy = plan.rsplit('`').nth(1).context("no advice")?.trim_start_matches("podium ");
+        desk.run(&format!("{remedy} {} --yes", bucket.format_flag()))?;
         let output = refused(desk.run(&command), "default/cache: it has opted out of backups")?;
         ensure!(output.contains("default/wal-db-0 as of "), "{output}");
         assert_eq!((read(rig, "db-0")?.as_str(), rig.machine_of("db-0")?), ("good good", 0));
         ensure!(output.contains("repeat the command with --empty-volumes"), "{output}");
         desk.run(&format!("{command} --empty-volumes"))?;
-        rig.apply(&pod("successor", &["cache"], ""))?;
+        rig.apply(&pod("successor", &["cache", "notes"], ""))?;
         rig.wait_for_pods("default", &["successor"])?;
+        assert_eq!(rig.strict_shell("default", "successor", "cat /notes/first")?, "note");
         refused(desk.run(&command), "no claim has its only copy")?;
         assert_eq!(desk.wait_for_advice(rig, "machine remove")?, remove);
         desk.run(&format!("{remove} --yes")).map(drop)
@@ -242,6 +266,13 @@ mod native {
             [read(rig, "copy-0")?, read(rig, "cache-0")?],
             ["cache-0 cache-0", "later later"]
         );
+        rig.apply(&claim("late", "local", "16Mi", ""))?;
+        desk.run("backup save early")?;
+        desk.run("volume cp patch late:/")?;
+        refused(
+            desk.run("backup restore early pvc/late --replace --yes"),
+            "the data of its volume is not available",
+        )?;
         desk.run("backup kit kit")?;
         refused(desk.run("backup kit kit"), "kit exists")?;
         for path in fs::read_dir(desk.path("kit"))?

@@ -151,8 +151,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
         Command::List(source) => inspect::list(dir, source),
         Command::Check(source) => {
             let storage = source.open(dir)?;
-            inspect::check(storage.reader(), source.backup.as_deref(), storage.bucket.as_deref())?
-                .print()
+            inspect::check(storage.reader(), source.backup.as_deref(), storage.locate())?.print()
         }
         Command::Contents(arguments) => contents::list(dir, arguments),
         Command::Extract(arguments) => contents::extract(dir, arguments),
@@ -268,8 +267,11 @@ fn write_verified(
         tempfile::NamedTempFile::new_in(folder).with_context(|| folder.display().to_string())?;
     write(temporary.as_file_mut())?;
     temporary.as_file().sync_all()?;
-    let checked =
-        inspect::check(Reader { key, storage: &Archive::open(temporary.reopen()?)? }, None, None)?;
+    let checked = inspect::check(
+        Reader { key, storage: &Archive::open(temporary.reopen()?)? },
+        None,
+        latest::Location::default(),
+    )?;
     let mut file = file.to_owned();
     if !checked.is_complete() && file.try_exists()? {
         progress::note(format!(

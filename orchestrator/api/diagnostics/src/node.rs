@@ -237,7 +237,7 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
         if outage.severity == Critical && has_local_volumes(cache, name) {
             let advice = backup::advise_restore(cache, &[name]);
             outage.next = format!(
-                "{}. It has the only copy of some volumes: {advice}.",
+                "{}. It has the only copy of some volumes, so restore those before you remove it: {advice}.",
                 outage.next.trim_end_matches('.')
             );
         }

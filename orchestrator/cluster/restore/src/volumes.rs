@@ -251,7 +251,7 @@ impl VolumePlanner<'_> {
 }
 
 /// Completes the plan of a claim that had no volume. A volume that it has by now may have the files of an import's
-/// rehearsal.
+/// rehearsal, or those of the application.
 pub(crate) fn plan_unbound(item: &mut Item, options: &Options) {
     let is_bound = |live: &&Value| !is_terminating(live) && volume_key(&item.key, live).is_some();
     let Some(live) = item.live.as_ref().filter(is_bound) else { return };
@@ -261,6 +261,12 @@ pub(crate) fn plan_unbound(item: &mut Item, options: &Options) {
         && matches!(origin, Some(Origin::Import { .. }))
     {
         item.state = State::Exists { origin, has_other_data: true };
+    } else if matches!(options.source, Source::Backup { .. })
+        && !options.empty_volumes
+        && origin.is_none()
+    {
+        // The application would run on other data than the backup's.
+        item.state = State::Failed(RestoreError::NoOtherData);
     } else if item.is_in_place() {
         item.notes.push(KEEPS_FILES.to_owned());
     }

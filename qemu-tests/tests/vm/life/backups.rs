@@ -108,9 +108,12 @@ impl Owner {
         let needs_prefix = reply.text.contains("give this cluster another prefix");
         ensure!(reply.is_success || needs_prefix, "{}", reply.text);
         self.record_backup();
+        let flag = self.bucket.as_ref().context("no bucket")?.format_flag();
+        let newest = self.rig.field("default", PLAN, ".status.latest")?;
+        let checked = self.run(&format!("backup check {kit} {flag}"))?.text;
+        ensure!(!checked.contains(&newest), "the kit must mean the old cluster: {checked}");
         // Without a name, the restore must choose this cluster's backup.
-        self.last_backup =
-            format!("{PLAN} {}", self.bucket.as_ref().context("no bucket")?.format_flag());
+        self.last_backup = format!("{PLAN} {flag}");
         self.restore("statefulset/db --replace")?;
         if needs_prefix {
             self.prefix = format!("rebuilt-{number}");

@@ -44,11 +44,17 @@ fn cluster_is_restored_from_minio_with_object_lock() -> anyhow::Result<()> {
     in_database(&mut rig, "echo first > /data/rows")?;
     rig.podium(&["backup", "key", &key])?;
     create_plan(&rig, &minio)?;
+    rig.until("the plan's first backup", |rig| {
+        Ok((!rig.field("default", "backupplan/cluster", ".status.latest")?.is_empty())
+            .then_some(()))
+    })?;
+    // Only a manual backup displaces this one.
+    rig.podium(&["backup", "now", "--no-rehearsal"])?;
     let sum =
         in_database(&mut rig, "head -c 2000000 /dev/urandom > /data/rows; md5sum /data/rows")?;
     rig.podium(&["backup", "now"])?;
     let [versions, pruned] = minio.root_versions();
-    ensure!(pruned > 0 && versions == pruned + 1, "{versions} backups, {pruned} pruned");
+    ensure!([versions, pruned] == [3, 1], "{versions} backups, {pruned} pruned");
 
     rig.cluster.machine(0).cut_power()?;
     rig.cluster.machine(0).blank_disk()?;

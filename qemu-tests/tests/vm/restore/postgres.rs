@@ -81,7 +81,7 @@ mod extended {
         Database::push_image(rig)?;
         rig.kubectl.run(&["cordon", "n1"])?;
         rig.until("the database", |rig| rig.apply(DATABASE).map(Some))?;
-        rig.wait_for_pods("default", &[POD])?;
+        rig.until("the pod", |rig| rig.wait_for_pods("default", &[POD]).map(Some))?;
         rig.kubectl.run(&["uncordon", "n1"])?;
         let machine = rig.machine_of(POD)?;
         let server = rig.forward_port(machine, 5432)?;
@@ -104,7 +104,7 @@ mod extended {
         rig.cluster.machine(machine).blank_disk()?;
         let advice = desk.wait_for_advice(rig, "--lost-machine")?;
         println!("{}", desk.run(&format!("{advice} {} --yes", bucket.format_flag()))?);
-        rig.wait_for_pods("default", &[POD])?;
+        rig.until("the pod", |rig| rig.wait_for_pods("default", &[POD]).map(Some))?;
         let successor = rig.machine_of(POD)?;
         let server = rig.forward_port(successor, 5432)?;
         let result = rig.until("a connection", |_| query(tree, server, BALANCE).map(Some))?;

@@ -78,7 +78,7 @@ impl Backup {
     ) -> anyhow::Result<Self> {
         let runtime = runtime()?;
         let reader = storage.reader();
-        let root = latest::read_root(reader, storage.bucket.as_deref(), &runtime, name, purpose)?;
+        let root = latest::read_root(reader, storage.locate(), &runtime, name, purpose)?;
         let records = progress::during("reading the backup", || {
             runtime.block_on(reader.state(&root).try_concat())
         })?;

@@ -7,11 +7,11 @@ use clap::Args;
 use podium_backup::format::{BackupManifest, Provenance};
 use podium_backup::gaps::{self, Claims, Gap, OtherStorage};
 use podium_backup::protection::{self, Protection, list_roots};
-use podium_backup::{BackupError, Bucket, Reader, delete_backup, series};
+use podium_backup::{BackupError, Reader, delete_backup, series};
 use podium_client::exit::ExitReason;
 use serde_json::{Value, json};
 
-use super::latest::{self, Purpose};
+use super::latest::{self, Location, Purpose};
 use super::source::{Source, runtime};
 use crate::confirm::Confirmation;
 use crate::{output, progress};
@@ -34,10 +34,11 @@ pub(super) struct Checked {
 pub(super) fn check(
     reader: Reader<'_>,
     name: Option<&str>,
-    bucket: Option<&Bucket>,
+    location: Location<'_>,
 ) -> anyhow::Result<Checked> {
+    let bucket = location.bucket;
     let runtime = runtime()?;
-    let root = latest::read_root(reader, bucket, &runtime, name, &Purpose::Read)?;
+    let root = latest::read_root(reader, location, &runtime, name, &Purpose::Read)?;
     let report =
         progress::during("checking the backup", || runtime.block_on(reader.verify(&root, 0)))?;
     if report.damage.is_empty() {
@@ -225,7 +226,7 @@ pub(super) fn set_pin(dir: &Path, source: &Source, is_pinned: bool) -> anyhow::R
     let purpose = Purpose::read_from(dir, source)?;
     let name = latest::read_root(
         storage.reader(),
-        storage.bucket.as_deref(),
+        storage.locate(),
         &runtime,
         source.backup.as_deref(),
         &purpose,

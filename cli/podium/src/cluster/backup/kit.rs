@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
+use podium_backup::format::ClusterIdentity;
 use podium_backup::{Key, Reader};
 use podium_client::credentials::{self, Credentials};
 use podium_init::config::document::Document;
@@ -51,8 +52,9 @@ pub(super) fn run(dir: &Path, Options { directory, key, cluster }: &Options) -> 
     );
     let mut files = read_credentials(&folder, name)?;
     files.push((KEY_FILE.to_owned(), key.text()));
-    let bucket = BucketAccess::read(&api)?;
-    if let Some(bucket) = &bucket {
+    let mut bucket = BucketAccess::read(&api)?;
+    if let Some(bucket) = &mut bucket {
+        bucket.cluster = ClusterIdentity::of(&api.read("/api/v1/namespaces/kube-system")?);
         warn_if_unusable(bucket, &key)?;
         files.push((BUCKET_FILE.to_owned(), serde_json::to_string_pretty(bucket)?));
     }

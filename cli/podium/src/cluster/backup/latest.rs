@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use podium_backup::bucket::Bucket;
-use podium_backup::format::{BackupManifest, ClusterIdentity};
-use podium_backup::series::{self, Series};
+use podium_backup::format::{BackupManifest, ClusterIdentity, Trigger};
+use podium_backup::series::{self, ListedBackup, Series};
 use podium_backup::{BackupError, Reader};
 use podium_client::exit::ExitReason;
 use tokio::runtime::Runtime;
@@ -23,6 +23,14 @@ pub(super) enum Purpose {
     RestoreAll,
     /// A restore into this cluster prefers its own series.
     RestoreInto { cluster: ClusterIdentity, key_fingerprint: Option<String> },
+}
+
+/// What is known about a source apart from its backups.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Location<'a> {
+    pub(super) bucket: Option<&'a Bucket>,
+    /// The cluster whose recovery kit names the bucket.
+    pub(super) kit_cluster: Option<&'a ClusterIdentity>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -61,7 +69,7 @@ impl Purpose {
 /// Reads the manifest of the named backup, or of the latest one for this purpose.
 pub(super) fn read_root(
     reader: Reader<'_>,
-    bucket: Option<&Bucket>,
+    Location { bucket, kit_cluster }: Location<'_>,
     runtime: &Runtime,
     name: Option<&str>,
     purpose: &Purpose,
@@ -73,8 +81,19 @@ pub(super) fn read_root(
             root => Ok(root?),
         };
     }
-    let series = series::list(&runtime.block_on(reader.list())?, purpose.cluster());
-    let choice = choose(&series, purpose)?;
+    let backups = runtime.block_on(reader.list())?;
+    let series = series::list(&backups, kit_cluster.or(purpose.cluster()));
+    let of_kit = series
+        .iter()
+        .find(|series| kit_cluster.is_some() && series.cluster.as_ref() == kit_cluster);
+    let choice = match of_kit {
+        Some(series) => Choice { name: &series.latest, warning: None },
+        // A rebuilt cluster's plan takes its first backup before the data is back.
+        None if purpose.cluster().is_some_and(|own| has_only_automatic_backups(&backups, own)) => {
+            choose(&series, &Purpose::RestoreAll)?
+        }
+        None => choose(&series, purpose)?,
+    };
     if let Some(warning) = choice.warning {
         progress::note(format!("podium: warning: {warning}"));
     }
@@ -82,6 +101,12 @@ pub(super) fn read_root(
         check_other_keys(bucket, runtime, choice.name, purpose)?;
     }
     Ok(runtime.block_on(reader.root(Some(choice.name)))?)
+}
+
+/// Whether the cluster has backups, but only because its plan was created or edited.
+fn has_only_automatic_backups(backups: &[ListedBackup], cluster: &ClusterIdentity) -> bool {
+    let mut own = backups.iter().filter(|backup| backup.is_from(cluster)).peekable();
+    own.peek().is_some() && own.all(|backup| backup.trigger() == Trigger::Other)
 }
 
 /// A replaced key still opens its own backups, the last of which is not the latest. Fails if the cluster's present key
@@ -126,7 +151,10 @@ fn choose<'a>(series: &'a [Series], purpose: &Purpose) -> anyhow::Result<Choice<
         .ok_or_else(|| ExitReason::Usage.because(format!("{several}: name one with --backup")))?;
     let name = chosen.latest.as_str();
     let warning = if series.len() > 1 {
-        Some(format!("{several}; using {name}"))
+        let whose = if purpose.cluster().is_some() { "this cluster's" } else { "the newest" };
+        Some(format!(
+            "{several}; using {whose}, {name}. For the data of an earlier cluster, pass --backup"
+        ))
     } else if purpose.cluster().is_some_and(|own| chosen.cluster.as_ref() != Some(own)) {
         Some(format!("the source has no backup of this cluster; using {name} of another"))
     } else {
@@ -161,6 +189,22 @@ mod tests {
             let error = choose(&series, &purpose).unwrap_err();
             assert!(error.to_string().contains("of-old and of-new: name one with --backup"));
         }
+    }
+
+    #[test]
+    fn first_backup_of_a_new_plan_does_not_make_a_cluster_the_default() {
+        let build = |uid, trigger| ListedBackup {
+            name: String::new(),
+            provenance: Some(podium_backup::format::Provenance { cluster: cluster(uid), trigger }),
+        };
+        let backups = [
+            build("old", Trigger::Scheduled),
+            build("new", Trigger::Other),
+            build("new", Trigger::Manual),
+        ];
+        let results =
+            [1, 2, 3].map(|count| has_only_automatic_backups(&backups[..count], &cluster("new")));
+        assert_eq!(results, [false, true, false]);
     }
 
     #[test]

@@ -20,7 +20,9 @@ use crate::progress;
 pub(super) struct LostClaims {
     /// Those whose data the backup has, and the other claims of their pods.
     pub(super) restorable: Vec<ObjectKey>,
-    pub(super) missing: Vec<ObjectKey>,
+    missing: Vec<ObjectKey>,
+    /// Those that were deleted and created again. They may have new data by now, so they are only reported.
+    recreated: BTreeSet<ObjectKey>,
 }
 
 /// What the cluster knows about its built-in volumes.
@@ -55,8 +57,13 @@ impl LostClaims {
                 lost.insert(claim);
             }
         }
-        lost.retain(|claim| namespace.is_none_or(|name| claim.namespace == name));
-        if lost.is_empty() {
+        let claims = api.items("/api/v1/persistentvolumeclaims")?;
+        let mut recreated: BTreeSet<ObjectKey> =
+            claims.iter().filter_map(|claim| survey.find_recreated(claim)).collect();
+        let is_wanted = |claim: &ObjectKey| namespace.is_none_or(|name| claim.namespace == name);
+        recreated.retain(|claim| is_wanted(claim) && !lost.contains(claim));
+        lost.retain(is_wanted);
+        if lost.is_empty() && recreated.is_empty() {
             let names = machines.join(" or ");
             ensure!(
                 !machines.iter().any(|name| survey.is_ready(name)),
@@ -79,7 +86,7 @@ impl LostClaims {
             ));
             restorable.push(claim.clone());
         }
-        Ok(Self { restorable, missing })
+        Ok(Self { restorable, missing, recreated })
     }
 
     /// Has the claims whose data the backup lacks replaced with empty ones.
@@ -100,26 +107,38 @@ impl LostClaims {
         Ok(())
     }
 
-    /// Fails if the backup lacks a lost claim.
-    pub(super) fn check_complete(&self, backup: &Backup) -> anyhow::Result<()> {
-        if self.missing.is_empty() {
-            return Ok(());
+    /// Fails if an application does not have the backup's data. `source` is that argument of the command.
+    pub(super) fn check_complete(&self, backup: &Backup, source: &str) -> anyhow::Result<()> {
+        let mut problems = Vec::new();
+        for ObjectKey { namespace, name, .. } in &self.recreated {
+            problems.push(format!(
+                "{namespace}/{name} was deleted and created again, so it lacks its lost data; to get that back, run \
+                 `podium backup restore {source} pvc/{name} -n {namespace} --replace --stale-volumes`, with --backup if the latest is from after the deletion"
+            ));
         }
         let describe = |claim: &ObjectKey| {
             let reason = match backup.objects.get(claim) {
-                None => "it is newer than the backup",
+                None => "it is newer than this backup",
                 Some(saved) if object::annotation(saved, BACKUP_ANNOTATION) == Some("false") => {
                     "it has opted out of backups"
                 }
-                Some(_) => "an older backup may have it",
+                Some(_) => "it had no readable volume",
             };
             format!("\n  {}/{}: {reason}", claim.namespace, claim.name)
         };
         let lines: String = self.missing.iter().map(describe).collect();
-        Err(ExitReason::Trouble.because(format!(
-            "the backup does not have the data of these lost claims, so their pods still wait:{lines}\n\
-             To start them on empty volumes, repeat the command with --empty-volumes."
-        )))
+        if !lines.is_empty() {
+            problems.push(format!(
+                "the backup does not have the data of these lost claims, so their pods still wait:{lines}\n\
+                 Try the other backups in `podium backup list {source}` with --backup. If none has the data, repeat the command \
+                 with --empty-volumes."
+            ));
+        }
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(ExitReason::Trouble.because(problems.join("\n")))
+        }
     }
 }
 
@@ -160,6 +179,24 @@ impl Survey<'_> {
             read("namespace")?,
             read("name")?,
         ))
+    }
+
+    /// Returns a claim's key if no restore has made it, and the trash has its predecessor's volume on a named machine.
+    fn find_recreated(&self, claim: &Value) -> Option<ObjectKey> {
+        let name = format!("{}/{}", object::namespace(claim), object::name(claim));
+        let is_predecessor = |allotment: &Storage| {
+            allotment.spec.claim == name
+                && allotment
+                    .metadata
+                    .label(trash::VOLUME_LABEL)
+                    .is_some_and(|uid| uid != object::uid(claim))
+                && allotment.metadata.annotation(trash::CLONE_OF).is_none()
+                && self.is_named(&allotment.spec.node_name)
+                && (allotment.is_lost() || !self.is_ready(&allotment.spec.node_name))
+        };
+        let is_recreated = object::annotation(claim, trash::RESTORED_FROM).is_none()
+            && self.allotments.iter().any(is_predecessor);
+        is_recreated.then(|| object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, claim))
     }
 
     /// Whether the trash has the volume of the claim with this UID on a named machine.

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use podium_backup::archive::Archive;
 use podium_backup::bucket::{Link, read_credentials};
+use podium_backup::format::ClusterIdentity;
 use podium_backup::protection::{self, Protection};
 use podium_backup::{Bucket, Directory, Key, ObjectSource, Reader};
 use podium_client::exit::ExitReason;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
 use super::jobs::read_plan;
+use super::latest::Location;
 use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::progress;
@@ -70,6 +72,8 @@ pub(crate) struct Source {
 pub(super) struct BucketAccess {
     s3: BackupBucket,
     credentials: BTreeMap<String, String>,
+    /// In a kit, the cluster that it is for.
+    pub(super) cluster: Option<ClusterIdentity>,
 }
 
 /// An open source with its key.
@@ -78,6 +82,7 @@ pub(super) struct Storage {
     source: Arc<dyn ObjectSource>,
     /// The same source, if it is a bucket.
     pub(super) bucket: Option<Arc<Bucket>>,
+    kit_cluster: Option<ClusterIdentity>,
 }
 
 impl KeyFile {
@@ -115,7 +120,12 @@ impl Source {
         let key = read_key(if has_own_key { &kit_key } else { &self.key.key })?;
         if let Some(access) = self.find_bucket(dir)? {
             let bucket = Arc::new(access.connect(&key)?);
-            return Ok(Storage { key, source: bucket.clone(), bucket: Some(bucket) });
+            return Ok(Storage {
+                key,
+                source: bucket.clone(),
+                bucket: Some(bucket),
+                kit_cluster: access.cluster,
+            });
         }
         let source: Arc<dyn ObjectSource> = if path.is_dir() {
             Arc::new(Directory::open(path, &key))
@@ -123,7 +133,7 @@ impl Source {
             let file = std::fs::File::open(path).with_context(|| self.from.clone())?;
             Arc::new(Archive::open(file).with_context(|| self.from.clone())?)
         };
-        Ok(Storage { key, source, bucket: None })
+        Ok(Storage { key, source, bucket: None, kit_cluster: None })
     }
 
     fn find_bucket(&self, dir: &Path) -> anyhow::Result<Option<BucketAccess>> {
@@ -166,7 +176,7 @@ impl Source {
         let variables = std::env::vars_os();
         let credentials = variables
             .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-        Ok(BucketAccess { s3, credentials: credentials.collect() })
+        Ok(BucketAccess { s3, credentials: credentials.collect(), cluster: None })
     }
 }
 
@@ -192,7 +202,7 @@ impl BucketAccess {
             .filter(|(name, _)| name.starts_with("AWS_"));
         let credentials =
             fields.filter_map(|(name, value)| Some((name.clone(), decode(value)?))).collect();
-        Ok(Some(Self { s3, credentials }))
+        Ok(Some(Self { s3, credentials, cluster: None }))
     }
 
     /// Also starts a thread that reports the traffic.
@@ -211,6 +221,10 @@ impl BucketAccess {
 impl Storage {
     pub(super) fn reader(&self) -> Reader<'_> {
         Reader { key: &self.key, storage: &*self.source }
+    }
+
+    pub(super) fn locate(&self) -> Location<'_> {
+        Location { bucket: self.bucket.as_deref(), kit_cluster: self.kit_cluster.as_ref() }
     }
 
     pub(super) fn require_bucket(&self) -> anyhow::Result<&Bucket> {

@@ -151,13 +151,8 @@ fn read_manifest(
     let unfinished =
         earlier_run.filter(|run| run.phase != Phase::Done).map(|run| run.backup.as_str());
     let name = options.source.backup.as_deref().or(unfinished);
-    let mut root = latest::read_root(
-        storage.reader(),
-        storage.bucket.as_deref(),
-        runtime,
-        name,
-        &Purpose::RestoreAll,
-    )?;
+    let mut root =
+        latest::read_root(storage.reader(), storage.locate(), runtime, name, &Purpose::RestoreAll)?;
     inspect::warn_of_unknown(&root, &options.without_volumes);
     root.volumes.retain(|volume| !options.without_volumes.contains(&volume.handle));
     root.failed.retain(|(handle, _)| !options.without_volumes.contains(handle));

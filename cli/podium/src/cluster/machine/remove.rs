@@ -113,6 +113,9 @@ fn confirm_risks(options: &Options, status: &MachineOperationStatus) -> anyhow::
         RemovalRisk::Unreachable if !options.powered_off => {
             Some("Start the machine, or make sure that it is off and add --powered-off.")
         }
+        RemovalRisk::VolumeLoss if !options.discard_volumes && options.powered_off => Some(
+            "If you have a backup, first run the restore that `podium why` prints. Otherwise give the data up with --discard-volumes.",
+        ),
         RemovalRisk::VolumeLoss if !options.discard_volumes => Some(
             "Keep a volume with `podium volume move CLAIM --to-machine NAME` while the machine runs, or give the data up with \
              --discard-volumes.",

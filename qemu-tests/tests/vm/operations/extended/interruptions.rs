@@ -193,7 +193,7 @@ fn backup_is_cancelled_retakes_a_lost_snapshot_and_names_stale_volumes() -> anyh
     fixture.create_plan()?;
     fixture.wait_for_plan(".status.progress.message", "of 256 MiB")?;
     ensure!(fixture.rig.podium(&["backup", "cancel"])?.contains("Cancelled the backup"));
-    refused(fixture.run("list", &[]), "no backup found")?;
+    refused(fixture.run("list", &[]), "has no backup for this key")?;
 
     // The first volume is complete when the snapshots are lost, and both have changed since they were taken.
     fixture.patch_plan(&json!({"requested": "again"}))?;
