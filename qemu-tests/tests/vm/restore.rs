@@ -158,6 +158,7 @@ mod native {
         desk.run("backup prune")?;
         ensure!(list_backups(&desk, &source)?.iter().any(|backup| backup["name"] == complete));
 
+        desk.run("backup now --no-rehearsal")?;
         desk.run("backup key new.key --replace")?;
         desk.run("backup now --no-rehearsal")?;
         refused(
@@ -165,7 +166,7 @@ mod native {
             "pass its file with --key",
         )?;
         ensure!(
-            desk.run(&format!("backup contents {source}"))?
+            desk.run(&format!("backup check {source}"))?
                 .contains("the bucket has the later backup")
         );
         fs::rename(desk.path("new.key"), desk.path("backup.key"))?;
@@ -190,7 +191,7 @@ mod native {
         let advice = desk.wait_for_advice(rig, "--lost-machine")?;
         // This backup has only the data that it has carried over.
         refused(desk.run("backup now --no-rehearsal"), "not BackedUp")?;
-        // Somebody deletes a stuck claim, and GitOps creates it again.
+        // A user deletes a stuck claim, and GitOps creates it again.
         rig.kubectl.run(&["delete", "pvc/notes"])?;
         rig.apply(&notes)?;
         let command = format!("{advice} {} --yes", bucket.format_flag());

@@ -161,4 +161,20 @@ fn each_unscheduled_pod_is_told_the_node_of_its_own_volume() {
             troubles.iter().find(|trouble| trouble.name == format!("pod.{name}")).expect(name);
         says(trouble, Reason::NoNodeMatches, &format!("node-{name}"), "Add that node");
     }
+
+    let volumes =
+        ["x", "y"].map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+    let pod = json!({
+        "spec": {"containers": [{"name": "main"}], "volumes": volumes},
+        "status": {"phase": "Pending", "conditions": [condition("PodScheduled", "False", message)]},
+    });
+    fixture.put(resources::PODS, "shop/both", pod);
+    fixture.node("node-x", &json!({}), &[condition("Ready", "True", "")]);
+    for (ready, cause, next) in [
+        ("Unknown", "node-y, which is unreachable", "--lost-machine node-y"),
+        ("True", "on different nodes", "volume move y -n shop --to-machine node-x"),
+    ] {
+        fixture.node("node-y", &json!({}), &[condition("Ready", ready, "")]);
+        says(&fixture.at("pod.both"), Reason::NoNodeMatches, cause, next);
+    }
 }
