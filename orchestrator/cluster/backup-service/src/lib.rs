@@ -47,10 +47,13 @@ use podium_backup::format::ClusterIdentity;
 use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse};
 use podium_control_plane::RaftStore;
 use podium_peer::frame;
-use podium_store::View;
+use podium_store::{StoreHandle as _, View};
+use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::{self, BackupPlan};
-use podium_types::{GroupResource, ObjectKey, Step, namespace};
+use podium_types::{GroupResource, ObjectKey, Step, namespace, object};
 use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::time::Instant;
 
 pub use api_handler::BackupHandler;
 pub use metrics::write as write_metrics;
@@ -63,6 +66,8 @@ pub use worker_copy::WorkerCopyStore;
 const KEY: &str = "/podium/backup-key";
 /// Timeout for one frame, long enough to read 1 MiB from a slow disk.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(15);
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The backup service of a voter (control-plane machine).
 pub struct Backups {
@@ -116,7 +121,24 @@ impl Backups {
         Ok((session, response))
     }
 
+    /// Waits briefly for a machine that is Ready, because its daemon restarts when it becomes a learner or a voter.
     async fn connect(&self, machine: &str) -> anyhow::Result<Session> {
+        let started = Instant::now();
+        let key = ObjectKey::new(resources::NODES, "", machine);
+        loop {
+            let result = self.connect_once(machine).await;
+            let node: Value = read_object(&self.store.local(), &key).unwrap_or_default();
+            let is_ready =
+                |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
+            let may_return = object::list_at(&node, &["status", "conditions"]).iter().any(is_ready);
+            if result.is_ok() || !may_return || started.elapsed() > RESTART_TIMEOUT {
+                return result;
+            }
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
+        }
+    }
+
+    async fn connect_once(&self, machine: &str) -> anyhow::Result<Session> {
         let opened = tokio::time::timeout(FRAME_TIMEOUT, self.machines.backups(machine)).await;
         let connection = opened
             .map_err(|_| Unavailable(format!("timed out connecting to {machine}")))?
