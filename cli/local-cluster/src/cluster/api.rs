@@ -81,6 +81,27 @@ impl Cluster {
         Ok(missing)
     }
 
+    /// Whether the second of two machines has yet to become the learner, for which its daemon restarts.
+    pub fn awaits_learner(&mut self) -> anyhow::Result<bool> {
+        if self.on().len() != 2 {
+            return Ok(false);
+        }
+        let machines = self.api()?.get("/apis/podium.dev/v1/machines")?.json()?;
+        let is_candidate = |machine: &Value| {
+            let status = &machine["status"];
+            let mut settings = status["sharedSettings"].as_array().into_iter().flatten();
+            let is_eligible = matches!(
+                machine["spec"]["voting"].as_str(),
+                Some("Preferred" | "Allowed" | "Reserve")
+            );
+            is_eligible
+                && status["voter"] != true
+                && status["learner"] != true
+                && !settings.any(|it| it == "cluster.voters=1")
+        };
+        Ok(machines["items"].as_array().into_iter().flatten().any(is_candidate))
+    }
+
     /// Returns the indices of the running machines.
     pub fn on(&mut self) -> Vec<u16> {
         let machines = self.machines().iter_mut().zip(0..);

@@ -179,11 +179,15 @@ impl Supervisor {
         self.rig.cluster.shut_down(SHUT_DOWN_LIMIT)
     }
 
-    /// Waits for the console readiness reports, which trail the API slightly.
+    /// Waits for the console readiness reports, which trail the API slightly, and for a learner's restart, which would
+    /// break the first commands.
     fn wait_for_reports(&mut self, client: &mut Connection) -> anyhow::Result<()> {
         let are_all_ready = || {
             self.forward_progress(client)?;
-            Ok(self.rig.boots().all(BootProgress::is_ready).then_some(()))
+            let has_reports = self.rig.boots().all(BootProgress::is_ready);
+            let is_settled =
+                has_reports && self.rig.cluster.awaits_learner().is_ok_and(|waits| !waits);
+            Ok(is_settled.then_some(()))
         };
         progress::until(REPORT_LIMIT, Duration::from_millis(50), are_all_ready).map(drop)
     }
