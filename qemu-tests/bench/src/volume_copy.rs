@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
-use podium_local_cluster::debian;
+use podium_local_cluster::{ClusterOptions, debian};
 use podium_qemu_tests::scenario::Rig;
 use podium_qemu_tests::scenario::volumes::{claim, pod};
 
@@ -39,7 +39,10 @@ const DIRECTIONS: [(&str, [&str; 2]); 2] = [
 const DIGEST: &str = "tar -c --numeric-owner --sort=name -C $DIRECTORY . | cksum";
 
 pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
-    let mut rig = Rig::boot(&bench.native_options("volume-cp", 1)?)?;
+    let mut rig = Rig::boot(&ClusterOptions {
+        disk_mebibytes: 20 << 10,
+        ..bench.native_options("volume-cp", 1)?
+    })?;
     let manifests = ["own", "peer"].map(build_volume).concat() + &pod("tar", &["peer"], "");
     rig.until("the claims", |rig| rig.apply(&manifests).map(Some))?;
     rig.wait_for_pods("default", &["tar"])?;
