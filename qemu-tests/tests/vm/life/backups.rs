@@ -92,10 +92,11 @@ impl Owner {
         for machine in std::mem::take(&mut self.machines) {
             self.rig.cluster.machine(machine).cut_power()?;
         }
-        self.install(
-            0,
-            Document::from_yaml(&fs::read_to_string(self.file(&kit).join("machine.yaml"))?)?,
-        )?;
+        let read = |path| anyhow::Ok(Document::from_yaml(&fs::read_to_string(path)?)?);
+        let mut config = read(self.file(&kit).join("machine.yaml"))?;
+        // The kit has copied the rig's config, which stands in the place of the owner's.
+        config.cluster.firewall = read(self.file("first.yaml"))?.cluster.firewall;
+        self.install(0, config)?;
         self.rig.cluster.forget_authority();
         self.rig.wait_ready()?;
         self.last_backup = self.last_backup.replace(PLAN, &kit);
