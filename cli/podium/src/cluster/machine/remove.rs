@@ -59,8 +59,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
          rejoin only with an erased disk"
     ));
     options.confirmation.require(&format!("Remove {name}?"))?;
-    let (mut operation, mut status) = attempt(&api, options, &[])?;
-    let mut accepted = Vec::new();
+    // A machine that has just died still counts as Ready, so the operation would not ask.
+    let mut accepted = Vec::from_iter(options.powered_off.then_some(RemovalRisk::Unreachable));
+    let (mut operation, mut status) = attempt(&api, options, &accepted)?;
     // A risk can also arise during the drain.
     while status.unaccepted_risks.iter().any(|risk| !accepted.contains(risk)) {
         operation.delete();
