@@ -164,6 +164,11 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("dm-round-robin", LoadStage::OnDemand, "requested by dm-multipath"),
     wanted("dm-switch", LoadStage::OnDemand, "error filter of volume replicas"),
     wanted("dm-snapshot", LoadStage::OnDemand, "copy-on-write snapshots of volumes"),
+    wanted(
+        "dm-zero",
+        LoadStage::OnDemand,
+        "saves a flush per commit on volumes of the class local",
+    ),
     wanted("nvme-tcp", LoadStage::OnDemand, "NVMe/TCP initiator for remote volume replicas"),
     wanted("nvmet-tcp", LoadStage::OnDemand, "NVMe/TCP target for volume replicas"),
     wanted("nfsv4", LoadStage::OnDemand, "requested by mount: NFS 4.0 to 4.2"),

@@ -103,6 +103,7 @@ fn list_differences(old: &MachineConfig, new: &MachineConfig) -> Vec<&'static st
         system_reserved: "machine.systemReserved",
         devices: "machine.devices",
         witness: "machine.witness",
+        rebuild_mib_per_second: "machine.rebuildMiBPerSecond",
         console_keyboard: "machine.console.keyboard";
         network
     });

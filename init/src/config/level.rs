@@ -109,6 +109,7 @@ fn of_machine(machine: &Machine) -> u32 {
         devices,
         console,
         witness,
+        rebuild_mib_per_second,
     } = machine;
     highest([
         of_each(install, of_install),
@@ -124,7 +125,7 @@ fn of_machine(machine: &Machine) -> u32 {
         of_each(system_reserved, |SystemReserved { cpu_millicores: _, memory_mib: _ }| 8),
         of_each(devices, of_device_resource),
         of_each(console, |Console { keyboard: _ }| 10),
-        since(10, witness.is_some()),
+        since(10, witness.is_some() || rebuild_mib_per_second.is_some()),
     ])
 }
 

@@ -50,6 +50,8 @@ pub struct Machine {
     pub console_keyboard: Option<bool>,
     /// Whether the machine only votes, and has no pods or volumes.
     pub witness: bool,
+    /// Limit on the rebuilds of replicated volumes that this machine sends. `None` selects the default.
+    pub rebuild_mib_per_second: Option<u32>,
 }
 
 /// Resources that pods cannot request. `None` selects the default.

@@ -80,7 +80,8 @@ fn unknown_key_error_has_path_and_line() {
         replaced("  hostname: one\n", "  hostnam: one\n"),
         [
             "machine.hostnam (line 9): unknown key; known here: hostname, install, state, disks, network, time, sysctls, modules, \
-          certificates, proxy, labels, taints, maxPods, podPidsLimit, systemReserved, devices, console, witness"
+          certificates, proxy, labels, taints, maxPods, podPidsLimit, systemReserved, devices, console, witness, \
+          rebuildMiBPerSecond"
         ]
     );
 }

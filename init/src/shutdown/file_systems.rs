@@ -5,10 +5,12 @@
 //! timeout.
 
 use std::fs;
+use std::path::Path;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use podium_init::config::Storage;
 use podium_init::replicated_volumes::ARRAY;
 use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 
@@ -40,10 +42,10 @@ pub(super) fn close() {
     }
     with_timeout(super::replicated_volumes::take_down);
     for Mount { target, .. } in local {
-        if unmount(&target, UnmountFlags::empty()).is_ok() {
-            continue;
+        // A volume's file is open through a detached mount, which would keep its disk active after the unmount.
+        if is_disk(&target) {
+            super::replicated_volumes::remove_unused_devices();
         }
-        super::replicated_volumes::remove_unused_devices();
         if unmount(&target, UnmountFlags::empty()).is_ok() {
             continue;
         }
@@ -57,6 +59,11 @@ pub(super) fn close() {
     }
     // sync also covers detached file systems, which may still be waiting for their servers.
     with_timeout(sync);
+}
+
+/// Whether a mount point is that of STATE or of a data disk.
+fn is_disk(target: &str) -> bool {
+    target == MOUNT_POINT || Path::new(target).parent() == Some(Path::new(Storage::FOLDER))
 }
 
 /// Flushes all file systems, unless that would include those of a native machine's host.

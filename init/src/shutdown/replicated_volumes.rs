@@ -5,16 +5,16 @@ use std::path::Path;
 
 use podium_init::device_mapper::{DeviceMapper, ORIGIN, SNAPSHOT, list_devices};
 use podium_init::replicated_volumes::{
-    EXPORT_PREFIX, GATE, TARGET, close_export, named, stop_unused_arrays,
+    EXPORT_PREFIX, GATE, LINEAR, TARGET, close_export, named, stop_unused_arrays,
 };
 
 /// Releases all held I/O. Writes that a replica has missed are acknowledged from now on, so all processes must already
 /// have been killed.
 pub(super) fn release_gates() {
     let Ok(mapper) = DeviceMapper::open() else { return };
-    for origin in list_devices(ORIGIN) {
-        // The node may have been killed while it took a snapshot.
-        let _ = mapper.resume(&origin);
+    for device in [ORIGIN, LINEAR].into_iter().flat_map(list_devices) {
+        // The node may have been killed during a snapshot or a rebuild.
+        let _ = mapper.resume(&device);
     }
     for gate in list_devices(GATE) {
         // An abandoned device rejects the message, but holds no I/O either.

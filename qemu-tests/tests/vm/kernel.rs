@@ -80,7 +80,8 @@ mod extended {
 }
 
 fn run_mirror_tests(seeds: &str, arguments: &str) -> anyhow::Result<()> {
-    let modules = "loop raid1 dm_multipath dm_round_robin dm_switch dm_snapshot nvme_tcp nvmet_tcp";
+    let modules =
+        "loop raid1 dm_multipath dm_round_robin dm_switch dm_snapshot dm_zero nvme_tcp nvmet_tcp";
     run("PODIUM_MIRROR_TESTS", modules, &format!("PODIUM_MIRROR_SEEDS={seeds}"), arguments)
 }
 

@@ -25,6 +25,8 @@ use crate::sparse_copy::{self, Extent};
 pub use transfer::{Checkpoint, Part};
 
 const MIB: u64 = 1 << 20;
+/// The default limit on rebuilds. A machine receives at most two, which leave over a quarter of a gigabit link to Raft.
+const REBUILD_MIB_PER_SECOND: u64 = 40;
 /// The name of the volume directory on disks other than the STATE partition.
 const FOLDER: &str = "podium-volumes";
 
@@ -84,6 +86,8 @@ pub struct Disks {
     /// Set if the kernel has the device mapper.
     pub(crate) copy_on_write: Option<ModuleLoader>,
     takes_volumes: bool,
+    /// The limit on all rebuilds, resyncs and comparisons that this machine runs as a primary.
+    pub(crate) rebuild_bytes_per_second: u64,
     pub(crate) repairs: Mutex<Repairs>,
     begun: Mutex<copy::BegunSnapshots>,
     /// By disk name, so that a disk that hangs does not block the others.
@@ -99,6 +103,7 @@ impl Disks {
             locks: VolumeLocks::new(),
             copy_on_write: None,
             takes_volumes: true,
+            rebuild_bytes_per_second: REBUILD_MIB_PER_SECOND * MIB,
             repairs: Mutex::default(),
             begun: Mutex::default(),
             allocation_locks: Mutex::default(),
@@ -109,6 +114,12 @@ impl Disks {
     #[must_use]
     pub fn with_copy_on_write(self, load_modules: ModuleLoader) -> Self {
         Self { copy_on_write: Some(load_modules), ..self }
+    }
+
+    /// Sets the limit that the rebuilds, resyncs and comparisons of replicated volumes share.
+    #[must_use]
+    pub fn with_rebuild_rate(self, mib_per_second: u32) -> Self {
+        Self { rebuild_bytes_per_second: u64::from(mib_per_second).saturating_mul(MIB), ..self }
     }
 
     /// Refuses all new files, and reports no space for them.

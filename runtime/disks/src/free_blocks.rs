@@ -4,59 +4,24 @@
 //! templates, and the checksums of the superblock, the group descriptor and the bitmap all match. In any other case it
 //! counts as used.
 
+use crate::ext4_metadata::{
+    BLOCK_BYTES, FileSystem, GROUP_BLOCKS, ReadBlock, checksum, read_number,
+};
 use crate::sparse_copy::Extent;
 
-const BLOCK_BYTES: usize = 4096;
-const GROUP_BLOCKS: usize = 8 * BLOCK_BYTES;
-const DESCRIPTOR_BYTES: usize = 64;
-const DESCRIPTORS_PER_BLOCK: usize = BLOCK_BYTES / DESCRIPTOR_BYTES;
-/// `filetype`, `meta_bg`, `extent`, `64bit`, `flex_bg` and `metadata_csum_seed`; not `needs_recovery`.
-const INCOMPATIBLE_FEATURES: u32 = 0x22d2;
-const SPARSE_SUPER: u32 = 0x1;
-const BIGALLOC: u32 = 0x200;
-const METADATA_CSUM: u32 = 0x400;
-const ERROR_STATE: u32 = 2;
 const BLOCK_UNINIT: u32 = 2;
 
-/// Reads the block with this number. It returns `None` for an error or a block outside the image.
-pub(crate) type ReadBlock<'a> = &'a mut dyn FnMut(u64) -> Option<Vec<u8>>;
-
 pub(crate) struct FreeBlocks {
-    checksum_seed: u32,
-    groups: u64,
+    file_system: FileSystem,
     /// The last group that was read, and its bitmap.
     cached: Option<(usize, Vec<u8>)>,
 }
 
 impl FreeBlocks {
-    /// Reads the ext4 superblock. Returns `None` unless the file system is free of errors and has the expected layout,
-    /// so that its block bitmaps can be trusted.
+    /// Reads the ext4 superblock. Returns `None` unless the block bitmaps can be trusted.
     pub(crate) fn open(read_block: ReadBlock<'_>) -> Option<Self> {
-        let block = read_block(0)?;
-        let superblock = block.get(1024..2048)?;
-        let field = |offset, bytes| read_number(superblock, offset, bytes);
-        // Pairs of a field and its expected value.
-        let checks = [
-            (field(0x38, 2), 0xef53),                              // s_magic
-            (field(0x3fc, 4), checksum(!0, &superblock[..0x3fc])), // s_checksum
-            (field(0x3a, 2) & ERROR_STATE, 0),                     // s_state
-            (field(0x18, 4), 2),                                   // s_log_block_size: 4 KiB
-            (field(0x20, 4), GROUP_BLOCKS as u32),                 // s_blocks_per_group
-            (field(0x60, 4), INCOMPATIBLE_FEATURES),               // s_feature_incompat
-            (
-                field(0x64, 4) & (SPARSE_SUPER | BIGALLOC | METADATA_CSUM), // s_feature_ro_compat
-                SPARSE_SUPER | METADATA_CSUM,
-            ),
-            (field(0xfe, 2), DESCRIPTOR_BYTES as u32), // s_desc_size
-        ];
-        // s_blocks_count_hi and s_blocks_count_lo.
-        let blocks = u64::from(field(0x150, 4)) << 32 | u64::from(field(0x4, 4));
-        let free_blocks = Self {
-            checksum_seed: field(0x270, 4),
-            groups: blocks.div_ceil(GROUP_BLOCKS as u64),
-            cached: None,
-        };
-        checks.iter().all(|(found, expected)| found == expected).then_some(free_blocks)
+        let file_system = FileSystem::read(read_block)?;
+        file_system.is_clean.then_some(Self { file_system, cached: None })
     }
 
     /// Returns one bit for each block of an aligned extent of 1 MiB, set if the block is used.
@@ -76,22 +41,10 @@ impl FreeBlocks {
     /// Reads the block bitmap of an ext4 block group. Returns `None` if it is uninitialized, or if it or the group's
     /// descriptor fails a consistency check.
     fn read_bitmap(&self, group: usize, read_block: ReadBlock<'_>) -> Option<Vec<u8>> {
-        if group as u64 >= self.groups {
-            return None;
-        }
-        // The descriptors start their meta group. Of the groups that have a superblock, only group 0 starts one.
-        let first_group = group - group % DESCRIPTORS_PER_BLOCK;
-        let mut descriptors = read_block((first_group * GROUP_BLOCKS).max(1) as u64)?;
-        let descriptor = descriptors.chunks_exact_mut(DESCRIPTOR_BYTES).nth(group - first_group)?;
-        // bg_checksum covers the descriptor with that field zeroed.
-        let stored = read_number(descriptor, 0x1e, 2);
-        descriptor[0x1e..0x20].fill(0);
-        let computed =
-            checksum(checksum(self.checksum_seed, &(group as u32).to_le_bytes()), descriptor)
-                & 0xffff;
-        let field = |offset, bytes| read_number(descriptor, offset, bytes);
+        let descriptor = self.file_system.read_descriptor(group, read_block)?;
+        let field = |offset, bytes| read_number(&descriptor, offset, bytes);
         let flags = field(0x12, 2);
-        if stored != computed || flags & BLOCK_UNINIT != 0 {
+        if flags & BLOCK_UNINIT != 0 {
             return None;
         }
         // Each of these fields is stored as a high and a low half.
@@ -99,7 +52,7 @@ impl FreeBlocks {
         let bitmap_checksum = field(0x38, 2) << 16 | field(0x18, 2);
         let free_count = field(0x2c, 2) << 16 | field(0xc, 2);
         let bitmap = read_block(bitmap_block)?;
-        let has_checksum = checksum(self.checksum_seed, &bitmap) == bitmap_checksum;
+        let has_checksum = checksum(self.file_system.checksum_seed, &bitmap) == bitmap_checksum;
         let has_count = bitmap.iter().map(|byte| byte.count_zeros()).sum::<u32>() == free_count;
         (has_checksum && has_count).then_some(bitmap)
     }
@@ -112,15 +65,6 @@ pub(crate) fn clear_free(data: &mut [u8], bits: &[u8]) {
             block.fill(0);
         }
     }
-}
-
-fn read_number(data: &[u8], offset: usize, bytes: usize) -> u32 {
-    data[offset..offset + bytes].iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
-}
-
-/// The kernel's CRC-32C, which does not invert its input and output.
-fn checksum(seed: u32, data: &[u8]) -> u32 {
-    !crc32c::crc32c_append(!seed, data)
 }
 
 #[cfg(test)]
@@ -147,6 +91,7 @@ mod tests {
             "mke2fs",
             &[
                 "-qFb4096",
+                "-I256",
                 "-Onone,sparse_super,filetype,extent,flex_bg,metadata_csum,metadata_csum_seed,64bit,meta_bg",
             ],
         );

@@ -23,9 +23,11 @@
 mod capture;
 mod disk;
 mod error;
+mod ext4_metadata;
 mod files;
 mod free_blocks;
 mod image;
+mod journal;
 mod locks;
 mod loop_device;
 mod mapper;
@@ -37,6 +39,7 @@ pub mod replicated;
 mod snapshot;
 mod sparse_copy;
 mod staging;
+mod timestamps;
 
 pub use error::DiskError;
 pub use files::inventory::ListedVolume;

@@ -77,8 +77,12 @@ impl LoopDevice {
     pub(crate) fn of(file: &Path) -> Result<Option<Self>, DiskError> {
         let real_path = fs::canonicalize(file).map_err(failed("find", file))?;
         let metadata = fs::metadata(&real_path).map_err(failed("stat", file))?;
-        let is_backed_by_file =
-            |name: &str| Path::new(&read_attribute(name, "backing_file")) == real_path;
+        // The path of a file that was opened through a detached mount is relative to that mount.
+        let detached_path = Path::new("/").join(real_path.file_name().unwrap_or_default());
+        let is_backed_by_file = |name: &str| {
+            let backing_file = PathBuf::from(read_attribute(name, "backing_file"));
+            backing_file == real_path || backing_file == detached_path
+        };
         for entry in fs::read_dir(DEVICES).map_err(failed("read", Path::new(DEVICES)))?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
             if name.starts_with("loop") && is_backed_by_file(&name) {
@@ -95,15 +99,14 @@ impl LoopDevice {
         Ok(None)
     }
 
-    /// Attaches a file that has no loop device.
+    /// Attaches a file that has no loop device. `path` is for error messages.
     pub(crate) fn attach(
+        file: &File,
         path: &Path,
         block_bytes: u32,
         lifetime: DeviceLifetime,
     ) -> Result<Self, DiskError> {
-        let file = File::options().read(true).write(true).open(path);
-        let file = file.map_err(failed("open", path))?;
-        Self::configure(&file, path, block_bytes, lifetime, DIRECT_IO)
+        Self::configure(file, path, block_bytes, lifetime, DIRECT_IO)
     }
 
     /// Attaches an open file while the device is used. It uses direct I/O only if the file does. `path` is for error

@@ -40,17 +40,18 @@ impl MappedDevice {
         Ok(device)
     }
 
-    /// Activates a table of one target, unless the device runs with one of that type and size. Returns the device
+    /// Activates a table, unless the device runs with a first target of the same type and size. Returns the device
     /// number.
-    pub(crate) fn activate_if_changed(&self, target: Target) -> Result<u64, DiskError> {
-        let current = self.status()?.filter(|status| {
-            !status.suspended
-                && status.target.kind == target.kind
-                && status.target.sectors == target.sectors
-        });
+    pub(crate) fn activate_if_changed(&self, table: &[Target]) -> Result<u64, DiskError> {
+        let is_same = |current: &Target| {
+            table
+                .first()
+                .is_some_and(|new| new.kind == current.kind && new.sectors == current.sectors)
+        };
+        let current = self.status()?.filter(|status| !status.suspended && is_same(&status.target));
         match current {
             Some(status) => Ok(status.device),
-            None => self.activate(&[target]),
+            None => self.activate(table),
         }
     }
 
@@ -76,11 +77,11 @@ impl MappedDevice {
         })
     }
 
-    /// Finds the device below one that maps a single device.
-    pub(crate) fn find_lower_device(&self) -> Result<Option<PathBuf>, DiskError> {
-        let Some(status) = self.status()? else { return Ok(None) };
-        let lower = named(&sysfs_directory(status.device).join("slaves"), "").pop();
-        Ok(lower.map(|name| Path::new("/dev").join(name)))
+    /// Lists the devices directly below this one whose names start with `prefix`.
+    pub(crate) fn list_lower_devices(&self, prefix: &str) -> Result<Vec<PathBuf>, DiskError> {
+        let Some(status) = self.status()? else { return Ok(Vec::new()) };
+        let names = named(&sysfs_directory(status.device).join("slaves"), prefix);
+        Ok(names.into_iter().map(|name| Path::new("/dev").join(name)).collect())
     }
 
     fn call<T>(

@@ -4,6 +4,10 @@
 //!
 //! While a file has an origin, every write to the file goes through it. Users keep the origin open, and the last one
 //! removes it.
+//!
+//! The device mapper splits ext4's commit block into a flush and a write, and leaves the write's `REQ_FUA` flag on the
+//! flush for the last device of the table. A loop device would flush twice for it. The table of a local file system
+//! volume therefore ends in one unused block of a device that has no cache to flush, the *flush sink*.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,15 +17,18 @@ use podium_init::device_mapper::{ORIGIN, SNAPSHOT, Target, list_devices};
 use podium_init::ext4::BLOCK_BYTES;
 use sha2::{Digest as _, Sha256};
 
-use crate::disk::{Purpose, VolumeFile, create_directory};
+use crate::disk::{FileKind, Purpose, VolumeFile, create_directory};
 use crate::error::{DiskError, failed, ignore_not_found};
 use crate::files::Disks;
 use crate::locks::{VolumeGuard, VolumeLocks};
 use crate::loop_device::{DeviceLifetime, LoopDevice};
 use crate::mapper::{self, MappedDevice, SECTOR_BYTES};
+use crate::{journal, timestamps};
 
 /// The kernel modules for copy-on-write snapshots.
-pub const SNAPSHOT_MODULES: [&str; 2] = ["loop", "dm_snapshot"];
+pub const SNAPSHOT_MODULES: [&str; 3] = ["loop", "dm_snapshot", "dm_zero"];
+/// The name of the dm-zero device that all origins share.
+const FLUSH_SINK: &str = "podium-flush-sink";
 
 /// Loads [`SNAPSHOT_MODULES`] unless they are loaded.
 pub type ModuleLoader = fn() -> io::Result<()>;
@@ -68,16 +75,38 @@ impl Disks {
             None if is_raw => DeviceLifetime::UntilDetached,
             None | Some(_) => DeviceLifetime::WhileUsed,
         };
+        let is_local_file_system = file.kind == FileKind { block: false, purpose: Purpose::Volume };
         let loop_device = match LoopDevice::of(&file.path)? {
             Some(device) => device.follow_size().map(|()| device)?,
-            None => LoopDevice::attach(&file.path, sector_bytes as u32, lifetime)?,
+            None => {
+                if is_local_file_system && let Err(error) = journal::write_unwritten_blocks(file) {
+                    tracing::warn!(volume = name, ?error, "cannot initialize the journal's blocks");
+                }
+                let backing_file = self.open_backing_file(name, &file.path)?;
+                LoopDevice::attach(&backing_file, &file.path, sector_bytes as u32, lifetime)?
+            }
         };
         let path = match &origin {
-            Some(origin) => origin.map(&loop_device.path())?,
+            Some(origin) => origin.map_with(&loop_device.path(), is_local_file_system)?,
             None => loop_device.refuse_discards().map(|()| loop_device.path())?,
         };
         let opened = File::open(&path).map_err(failed("open", &path))?;
         Ok(VolumeDevice { path, loop_device, _file: opened })
+    }
+
+    /// Opens a file for its loop device. A machine without the device mapper shares its kernel, and remounts nothing.
+    fn open_backing_file(&self, name: &str, path: &Path) -> Result<File, DiskError> {
+        if self.copy_on_write.is_some() {
+            match timestamps::open_without_time_updates(path, &self.runtime_file(name, "mount")) {
+                Ok(file) => return Ok(file),
+                Err(error) => tracing::warn!(
+                    volume = name,
+                    ?error,
+                    "each synced write to the volume will also commit the disk's journal"
+                ),
+            }
+        }
+        File::options().read(true).write(true).open(path).map_err(failed("open", path))
     }
 
     /// Removes a file's origin, and with it the loop device, if nothing uses it.
@@ -128,21 +157,33 @@ impl Origin {
         if !self.pin.exists() {
             self.device.remove_if_unused()?;
         }
-        if let Some(lower) = self.device.find_lower_device()? {
-            self.map(&lower)?;
+        if let Some(loop_device) = self.find_loop_device()? {
+            self.map(&loop_device)?;
         }
         Ok(())
+    }
+
+    pub(crate) fn has_snapshots(&self) -> bool {
+        !list_devices(&self.snapshot_prefix).is_empty()
     }
 
     /// Brings the table up to date with the loop device's size and the snapshots, and returns the origin's path. Needs
     /// [`Self::lock`].
     pub(crate) fn map(&self, loop_device: &Path) -> Result<PathBuf, DiskError> {
-        if self.device.find_lower_device()?.is_some_and(|lower| lower != loop_device) {
+        let has_flush_sink = self.device.list_lower_devices("dm-")?.pop().is_some();
+        self.map_with(loop_device, has_flush_sink)
+    }
+
+    fn map_with(&self, loop_device: &Path, has_flush_sink: bool) -> Result<PathBuf, DiskError> {
+        if self.find_loop_device()?.is_some_and(|lower| lower != loop_device) {
             // It belongs to a lost file of the same name.
             self.device.remove()?;
         }
-        let target = self.build_target(loop_device)?;
-        let number = self.device.activate_if_changed(target)?;
+        let mut table = vec![self.build_target(loop_device)?];
+        if has_flush_sink {
+            table.push(mapper::linear(create_flush_sink()?, 0, BLOCK_BYTES));
+        }
+        let number = self.device.activate_if_changed(&table)?;
         // A discard would deallocate reserved blocks. On the loop device, this limit would also disable Write Zeroes,
         // until a reboot.
         let limit = mapper::sysfs_directory(number).join("queue/discard_max_bytes");
@@ -150,12 +191,23 @@ impl Origin {
         Ok(mapper::device_path(number))
     }
 
+    fn find_loop_device(&self) -> Result<Option<PathBuf>, DiskError> {
+        Ok(self.device.list_lower_devices("loop")?.pop())
+    }
+
     fn build_target(&self, loop_device: &Path) -> Result<Target, DiskError> {
         let number = mapper::read_number(loop_device)?;
         let bytes = mapper::read_size(loop_device)?;
-        if list_devices(&self.snapshot_prefix).is_empty() {
+        if !self.has_snapshots() {
             return Ok(mapper::linear(number, 0, bytes));
         }
         Ok(mapper::target("snapshot-origin", bytes, mapper::format_number(number)))
     }
+}
+
+/// Creates the flush sink unless it exists, and returns its device number.
+fn create_flush_sink() -> Result<u64, DiskError> {
+    let _guard = LOCKS.wait_for(FLUSH_SINK);
+    let table = [mapper::target("zero", BLOCK_BYTES, String::new())];
+    MappedDevice(FLUSH_SINK.to_owned()).activate_if_changed(&table)
 }

@@ -23,9 +23,11 @@
 //! - [`MirroredVolume::observe`], [`MirroredVolume::give_up`], [`MirroredVolume::heal`] and [`MirroredVolume::abandon`]
 //!   never block on an I/O hold. Other calls may.
 
+mod bitmap_cleaning;
 mod comparison;
 mod error_filter;
 mod expansion;
+mod free_space;
 mod generation;
 mod initial_sync;
 mod inspection;
@@ -35,6 +37,7 @@ mod linear_device;
 mod nvme_initiator;
 mod nvme_target;
 mod raid;
+mod rate_limit;
 mod rollback;
 mod runtime_state;
 mod superblock;
@@ -109,7 +112,8 @@ pub enum Resync {
     /// Copy only the chunks that are dirty on either side. The replica must have been in sync, and its RAID slot must
     /// have stayed empty since. One that turns out to have been rolled back gets [`Resync::Whole`].
     Partial,
-    /// Copy all used blocks, through calls to [`MirroredVolume::seed`]. The rest of the replica is zeroed.
+    /// Copy all used blocks, through calls to [`MirroredVolume::seed`]. The rest of the replica is zeroed, as are the
+    /// blocks of deleted files on all replicas.
     Whole,
 }
 
@@ -352,6 +356,7 @@ impl MirroredVolume<'_> {
             // Write the generation record, which detects rolled-back replicas, before md copies the dirty chunks.
             self.share_generation(member_id, &hold)?;
             let is_remote = *location != ReplicaLocation::Own;
+            array.set_resync_rate(self.share_of_rate())?;
             array.add(&hold, geometry, is_remote)
         });
         joined.inspect_err(|_| drop(self.give_up(member_id)))

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use podium_init::device_mapper::{ORIGIN, SNAPSHOT, list_devices};
 use podium_init::ext4::BLOCK_BYTES;
+use podium_init::replicated_volumes::LINEAR;
 
 use crate::disk::Disk;
 use crate::error::{DiskError, failed};
@@ -194,9 +195,9 @@ fn read_used_bytes(device: &MappedDevice) -> Result<Option<u64>, DiskError> {
 /// before [`thaw_all`](crate::thaw_all). Tries all volumes and returns the first error.
 pub fn remove_stale_snapshots() -> Result<(), DiskError> {
     let mut result = Ok(());
-    for origin in list_devices(ORIGIN).into_iter().map(MappedDevice) {
-        if matches!(origin.status(), Ok(Some(status)) if status.suspended) {
-            result = result.and(origin.resume());
+    for device in [ORIGIN, LINEAR].into_iter().flat_map(list_devices).map(MappedDevice) {
+        if matches!(device.status(), Ok(Some(status)) if status.suspended) {
+            result = result.and(device.resume());
         }
     }
     let stale: Vec<_> =

@@ -6,6 +6,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -18,9 +19,9 @@ use crate::disk::{FileKind, Purpose, VolumeFile, is_mounted};
 use crate::error::{DiskError, failed, ignore_not_found};
 use crate::files::Disks;
 use crate::loop_device::{DeviceLifetime, LoopDevice};
-use crate::mount;
 use crate::origin::VolumeDevice;
 use crate::replicated::is_replicated_device;
+use crate::{journal, mount};
 
 const MOUNTS: &str = "open";
 const FROZEN: &str = "frozen";
@@ -82,18 +83,23 @@ impl Disks {
         device: &Path,
         bytes: u64,
         options: &[String],
-        before_repair: impl FnOnce() -> Result<(), DiskError>,
+        before_repair: impl Fn() -> Result<(), DiskError>,
     ) -> Result<PathBuf, DiskError> {
         let folder = self.mount_point(name);
+        let is_writable = !mount::each_option(options).any(|option| option == "ro");
         if !is_mounted(&folder) {
             let options = [&[OPTIONS.to_owned()], options].concat();
-            let mounted = self.mount_repairing(name, device, &options, before_repair)?;
+            let mount = || self.mount_repairing(name, device, &options, &before_repair);
+            let mut mounted = mount()?;
+            if is_writable {
+                mounted = fit_journal(name, device, mounted, mount)?;
+            }
             let parent = self.layout.state.join(MOUNTS);
             let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&parent);
             created.map_err(failed("create", &parent))?;
             mount::attach(&mounted, &folder)?;
         }
-        if !mount::each_option(options).any(|option| option == "ro") {
+        if is_writable {
             match self.fit_mounted(name, device, bytes) {
                 // The host withholds CAP_SYS_RESOURCE, as `podium up` has reported. The file system keeps its
                 // template's size.
@@ -208,6 +214,22 @@ impl Disks {
         }
     }
 
+    /// Runs `work` while the file system is frozen, and leaves an earlier freeze in place.
+    pub(crate) fn with_freeze<T>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> Result<T, DiskError>,
+    ) -> Result<T, DiskError> {
+        if self.mount_point(name).with_extension(FROZEN).exists() {
+            return work();
+        }
+        // Writing the dirty pages first shortens the freeze.
+        self.sync_file_system(name)?;
+        let result = self.freeze(name).and_then(|()| work());
+        self.thaw(name)?;
+        result
+    }
+
     pub(crate) fn thaw(&self, name: &str) -> Result<(), DiskError> {
         let marker = self.mount_point(name).with_extension(FROZEN);
         if marker.exists() { thaw(&marker) } else { Ok(()) }
@@ -258,6 +280,27 @@ fn thaw(marker: &Path) -> Result<(), DiskError> {
         ext4::thaw(&open(&folder)?).map_err(failed("thaw", &folder))?;
     }
     fs::remove_file(marker).map_err(failed("remove", marker))
+}
+
+/// Enlarges the journal of a file system that has outgrown it, which needs a second mount. Returns the mount to use.
+fn fit_journal(
+    name: &str,
+    device: &Path,
+    mounted: OwnedFd,
+    mount_again: impl FnOnce() -> Result<OwnedFd, DiskError>,
+) -> Result<OwnedFd, DiskError> {
+    journal::remove_spare_file(&mounted);
+    let Some(bytes) = journal::find_larger_size(device) else { return Ok(mounted) };
+    if let Err(error) = journal::enlarge(mounted, device, bytes) {
+        tracing::warn!(
+            volume = name,
+            ?error,
+            "cannot enlarge the journal; the next mount tries again"
+        );
+    }
+    let mounted = mount_again()?;
+    journal::remove_spare_file(&mounted);
+    Ok(mounted)
 }
 
 /// Gives a file system that was created from a template or another volume a UUID derived from its name.

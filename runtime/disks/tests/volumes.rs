@@ -532,3 +532,58 @@ fn reserved_growth_takes_space_without_changing_the_size() {
     assert_eq!(machine.disks.grow("a", 100 * MIB).unwrap(), 100 * MIB);
     machine.disks.make(&order("b", 80)).unwrap();
 }
+
+/// Runs a program of e2fsprogs on a file, and returns its output.
+fn run_e2fsprogs(program: &str, arguments: &[&str], file: &Path) -> String {
+    let mut command = Command::new(format!("/usr/sbin/{program}"));
+    let output = command.args(arguments).arg(file).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn read_journal_size(file: &Path) -> String {
+    let listing = run_e2fsprogs("dumpe2fs", &["-h"], file);
+    let line = listing.lines().find(|line| line.starts_with("Total journal size:")).unwrap();
+    line.rsplit(' ').next().unwrap().to_owned()
+}
+
+#[test]
+fn journal_grows_at_the_first_mount_after_an_expansion() {
+    let machine = Machine::new();
+    let (folder, file) = (machine.mounted(&order("a", 16)), machine.file("a.ext4"));
+    write_synced(&folder.join("word"), b"kept").unwrap();
+    machine.disks.close("a").unwrap();
+    // The file stays sparse, because the disk is small.
+    File::options().write(true).open(&file).unwrap().set_len(2048 * MIB).unwrap();
+    run_e2fsprogs("resize2fs", &["-f"], &file);
+    machine.disks.mount("a", &["ro".to_owned()]).unwrap();
+    machine.disks.close("a").unwrap();
+    assert_eq!(read_journal_size(&file), "4096k");
+
+    machine.disks.mount("a", &[]).unwrap();
+    let names: Vec<_> =
+        fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    assert_eq!(names, ["word"]);
+    assert_eq!(fs::read(folder.join("word")).unwrap(), b"kept");
+    write_synced(&folder.join("later"), b"written").unwrap();
+    machine.disks.close("a").unwrap();
+    assert_eq!(read_journal_size(&file), "64M");
+    assert_sound(&file);
+    // e2fsck would report a copy of the journal's inode that it has to update.
+    let checked = Command::new("/usr/sbin/e2fsck").arg("-fy").arg(&file).output().unwrap();
+    assert!(!String::from_utf8_lossy(&checked.stdout).contains("journal"), "{checked:?}");
+}
+
+#[test]
+fn first_mount_writes_the_journals_blocks_and_little_else() {
+    let machine = Machine::new();
+    machine.mounted(&order("a", 16));
+    machine.disks.close("a").unwrap();
+    let image = machine.disks.capture(&["a"]).unwrap().remove(0);
+    assert!(image.into_chunks(4096).count() < 256, "a snapshot has the zeroes");
+    let file = File::open(machine.file("a.ext4")).unwrap();
+    let is_written = |block: &u64| {
+        rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(block * 4096)) == Ok(block * 4096)
+    };
+    assert!((1024..1280).contains(&(0..4096).filter(is_written).count()));
+}

@@ -65,6 +65,9 @@ pub struct Machine {
     /// Only vote: run no pods and hold no volumes. It cannot change later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub witness: Option<bool>,
+    /// Limit on the MiB per second that this machine sends to rebuild replicated volumes. Defaults to 40.
+    #[serde(default, rename = "rebuildMiBPerSecond", skip_serializing_if = "Option::is_none")]
+    pub rebuild_mib_per_second: Option<u32>,
 }
 
 /// Settings of the screen and the serial console.

@@ -191,6 +191,7 @@ fn capacity_settings_need_level_8() {
         assert_eq!(config(&format!("machine: {{{rest}}}")).level, 8, "{rest}");
     }
     assert_refused("machine: {maxPods: 251}", "machine.maxPods");
+    assert_refused("machine: {rebuildMiBPerSecond: 0}", "machine.rebuildMiBPerSecond");
     assert_refused("machine: {podPidsLimit: 0}", "machine.podPidsLimit");
     assert_refused("machine: {systemReserved: {memoryMiB: 1}}", "machine.systemReserved.memoryMiB");
 }

@@ -51,6 +51,7 @@ impl Validator<'_> {
             // A node's pod range is a /24.
             ("maxPods", machine.max_pods, [1, 250]),
             ("podPidsLimit", machine.pod_pids_limit, [16, 1 << 22]),
+            ("rebuildMiBPerSecond", machine.rebuild_mib_per_second, [1, 100_000]),
             ("systemReserved.cpuMillicores", cpu_millicores, [0, 1_000_000]),
             ("systemReserved.memoryMiB", memory_mib, [96, 1 << 20]),
         ] {
@@ -76,6 +77,7 @@ impl Validator<'_> {
             devices: self.check_devices(&format!("{at}.devices"), machine.devices),
             console_keyboard: machine.console.and_then(|console| console.keyboard),
             witness: machine.witness.unwrap_or_default(),
+            rebuild_mib_per_second: machine.rebuild_mib_per_second,
         }
     }
 

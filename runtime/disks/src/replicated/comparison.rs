@@ -30,6 +30,7 @@ impl MirroredVolume<'_> {
             return Ok(false);
         }
         array.write("sync_min", &(offset.min(array.bytes()) / SECTOR_BYTES).to_string())?;
+        array.set_resync_rate(self.share_of_rate())?;
         array.write("sync_action", "check")?;
         self.runtime_state.set(Flag::Comparing)?;
         Ok(true)

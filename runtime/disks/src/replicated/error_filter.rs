@@ -83,7 +83,10 @@ impl ErrorFilter {
 
     /// Finds the replica's device. Its name is not reused while the filter exists.
     pub(super) fn find_replica(&self) -> Result<PathBuf, DiskError> {
-        self.header.find_lower_device()?.ok_or_else(|| DiskError::Closed(self.header.0.clone()))
+        self.header
+            .list_lower_devices("")?
+            .pop()
+            .ok_or_else(|| DiskError::Closed(self.header.0.clone()))
     }
 
     pub(super) fn remove(&self) -> Result<(), DiskError> {

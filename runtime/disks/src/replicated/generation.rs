@@ -67,6 +67,15 @@ impl GenerationRecord {
         self.replicas.insert(replica, GenerationRange { lowest: generation, highest: generation });
     }
 
+    /// Makes all known replicas except these count as older, unless they are newer. Returns whether that is a change.
+    pub(super) fn invalidate_others(&mut self, members: &[u32]) -> bool {
+        let before = self.replicas.clone();
+        for (_, range) in self.replicas.iter_mut().filter(|(id, _)| !members.contains(id)) {
+            range.lowest = range.highest.saturating_add(1);
+        }
+        self.replicas != before
+    }
+
     pub(super) fn compare(&self, replica: u32, stored: Option<&Self>) -> ReplicaAge {
         let range = self.replicas.get(&replica).copied().unwrap_or_default();
         let generation = stored.map_or(0, |stored| stored.generation);
@@ -146,6 +155,21 @@ mod tests {
         assert_eq!(primary.compare(2, Some(&other)), ReplicaAge::Older);
         primary.invalidate(2);
         assert_eq!(advance(&mut primary, &[1]).compare(2, None), ReplicaAge::Older);
+    }
+
+    #[test]
+    fn invalidated_absent_replica_is_older_but_a_newer_one_stays_newer() {
+        let mut primary = GenerationRecord::new(7);
+        let absent = advance(&mut primary, &[1, 2, 3]);
+        let mut newer = absent.clone();
+        for _ in 0..3 {
+            advance(&mut newer, &[2]);
+        }
+        let present = [(); 9].map(|()| advance(&mut primary, &[1, 3]));
+        assert!(primary.invalidate_others(&[1, 3]) && !primary.invalidate_others(&[1, 3]));
+        assert_eq!(primary.compare(2, Some(&absent)), ReplicaAge::Older);
+        assert_eq!(primary.compare(2, Some(&newer)), ReplicaAge::Newer);
+        assert_eq!(primary.compare(3, present.last()), ReplicaAge::Expected);
     }
 
     #[test]

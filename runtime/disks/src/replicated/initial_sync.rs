@@ -7,10 +7,13 @@
 //!
 //! Data is read from the array. The extent map of the local replica shows which ranges need not be read, but only while
 //! that replica is in sync. Unused ranges are cleared with Write Zeroes commands, which carry no data and keep the
-//! replica's space reserved.
+//! replica's space reserved. The blocks of [deleted files](super::free_space) become unused before the copy reaches
+//! them.
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, seek};
@@ -24,7 +27,26 @@ use crate::sparse_copy::{self, BUFFER_BYTES, Buffer, Extent, open_direct};
 
 /// The most bytes that one NVMe Write Zeroes command can cover with any sector size, because its sector count has 16
 /// bits.
-const ZEROING_BYTES: u64 = 32 << 20;
+pub(super) const ZEROING_BYTES: u64 = 32 << 20;
+
+/// The limits of one step of seeding.
+#[derive(Clone, Copy)]
+struct Pace {
+    deadline: Option<Instant>,
+    bytes_per_second: u64,
+}
+
+impl Pace {
+    fn is_over(self) -> bool {
+        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
+    }
+
+    /// Sleeps until the rate allows the `bytes` that were copied since `started_at`.
+    fn wait(self, started_at: Instant, bytes: u64) {
+        let allowed_after = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64);
+        thread::sleep(allowed_after.saturating_sub(started_at.elapsed()));
+    }
+}
 
 impl MirroredVolume<'_> {
     /// Copies the volume's initial data to a new member (seeding) for about the time `budget`, and adds the member to
@@ -55,8 +77,17 @@ impl MirroredVolume<'_> {
         let geometry = self.geometry(array);
         let local = self.local_replica();
         let target = self.open_replica(member_id)?;
-        let copied = copy_used(array, &target, local.as_ref(), from, budget);
-        let reached = copied.map_err(failed("seed a replica of", &array.device()))?;
+        let deadline = Instant::now().checked_add(budget);
+        let mut reached = from;
+        loop {
+            let end = self.zero_ahead(array, member_id, local.as_ref(), reached)?;
+            let pace = Pace { deadline, bytes_per_second: self.share_of_rate() };
+            let copied = copy_used(array, &target, local.as_ref(), reached..end, pace);
+            reached = copied.map_err(failed("seed a replica of", &array.device()))?;
+            if reached >= geometry.bytes || pace.is_over() {
+                break;
+            }
+        }
         if local.is_some() && self.local_replica().is_none() {
             // Its disk failed during this step, so the step is repeated without its extent map.
             return Ok(());
@@ -71,8 +102,25 @@ impl MirroredVolume<'_> {
         let Ok(_generation) = self.lock_generation() else { return Ok(()) };
         self.share_generation(member_id, hold)?;
         let is_remote = self.runtime_state.offer(member_id).is_some();
+        array.set_resync_rate(self.share_of_rate())?;
         array.add(hold, geometry, is_remote)?;
         self.runtime_state.end_seeding(member_id)
+    }
+
+    /// Zeroes the next free blocks if the copy has reached them. Returns the offset up to which it may continue.
+    fn zero_ahead(
+        &self,
+        array: &RaidArray,
+        member_id: u32,
+        local: Option<&File>,
+        copied_bytes: u64,
+    ) -> Result<u64, DiskError> {
+        let mut zeroed_bytes = self.runtime_state.zeroed(member_id).unwrap_or(0);
+        if zeroed_bytes <= copied_bytes {
+            zeroed_bytes = self.zero_free_blocks(array, local, copied_bytes);
+            self.runtime_state.set_zeroed(member_id, zeroed_bytes)?;
+        }
+        Ok(zeroed_bytes.min(array.bytes()))
     }
 
     /// Clears the replica's old dirty bits, which describe contents that are about to be replaced.
@@ -113,18 +161,16 @@ fn clear_excess(replica: &File, volume_bytes: u64) -> io::Result<()> {
         .try_for_each(|offset| zero(replica, offset, ZEROING_BYTES.min(end.saturating_sub(offset))))
 }
 
-/// Copies the array's data to the replica `target`, starting at `offset`, until `budget` has passed. Returns the offset
-/// reached. Ranges that are holes in the `local` replica's file are zeroed without being read.
+/// Copies a range of the array's data to the replica `target`, until the deadline. Returns the offset reached. Ranges
+/// that are holes in the `local` replica's file are zeroed without being read.
 fn copy_used(
     array: &RaidArray,
     target: &File,
     local: Option<&File>,
-    mut offset: u64,
-    budget: Duration,
+    Range { start: mut offset, end }: Range<u64>,
+    pace: Pace,
 ) -> io::Result<u64> {
     let source = open_direct(&array.device(), OFlags::RDONLY)?;
-    let started_at = Instant::now();
-    let end = array.bytes();
     let mut buffer = Buffer::new();
     let mut unused_until = offset;
     while offset < end {
@@ -136,6 +182,7 @@ fn copy_used(
             zero(target, HEADER_BYTES.saturating_add(offset), bytes)?;
             offset = offset.saturating_add(bytes);
         } else {
+            let started_at = Instant::now();
             let bytes = BUFFER_BYTES.min(end.saturating_sub(offset));
             // Unlike a replica, the array has no header.
             let data = buffer.read(&source, 0, Extent { offset, bytes })?;
@@ -144,9 +191,10 @@ fn copy_used(
                 zero(target, HEADER_BYTES.saturating_add(offset), bytes)?;
             }
             data.write_to(target, HEADER_BYTES)?;
+            pace.wait(started_at, bytes);
             offset = offset.saturating_add(bytes);
         }
-        if started_at.elapsed() >= budget {
+        if pace.is_over() {
             break;
         }
     }
@@ -154,7 +202,7 @@ fn copy_used(
 }
 
 /// Returns the start of the first buffer-sized range at or after `offset` that may contain data.
-fn next_data(replica: &File, offset: u64) -> u64 {
+pub(super) fn next_data(replica: &File, offset: u64) -> u64 {
     match seek(replica, SeekFrom::Data(HEADER_BYTES.saturating_add(offset))) {
         Ok(found) => {
             (found.saturating_sub(HEADER_BYTES) / BUFFER_BYTES).saturating_mul(BUFFER_BYTES)
@@ -164,6 +212,6 @@ fn next_data(replica: &File, offset: u64) -> u64 {
     }
 }
 
-fn zero(device: &File, offset: u64, bytes: u64) -> io::Result<()> {
+pub(super) fn zero(device: &File, offset: u64, bytes: u64) -> io::Result<()> {
     Ok(fallocate(device, FallocateFlags::ZERO_RANGE | FallocateFlags::KEEP_SIZE, offset, bytes)?)
 }

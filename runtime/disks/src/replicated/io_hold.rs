@@ -50,9 +50,7 @@ impl HoldStatus {
 
     /// The number of completed writes, or 0 if the device is gone.
     pub(super) fn count_writes(&self) -> u64 {
-        let statistics = sysfs::read(&mapper::sysfs_directory(self.device).join("stat"));
-        // The statistics are missing only if the device is gone, and then it gets no more writes.
-        statistics.split_whitespace().nth(4).and_then(|count| count.parse().ok()).unwrap_or(0)
+        sysfs::count_writes(&mapper::sysfs_directory(self.device))
     }
 
     /// Reads [`RaidMember::completions`](super::RaidMember::completions) from the device's I/O statistics.

@@ -45,6 +45,16 @@ impl LinearDevice {
         Ok(())
     }
 
+    /// Runs `work` while no request passes the device. Requests are queued meanwhile.
+    pub(super) fn while_suspended<T>(
+        &self,
+        work: impl FnOnce() -> Result<T, DiskError>,
+    ) -> Result<T, DiskError> {
+        let result = self.device.suspend().and_then(|()| work());
+        self.device.resume()?;
+        result
+    }
+
     /// Fails while the device is in use.
     pub(super) fn remove(&self) -> Result<(), DiskError> {
         self.device.remove()?;
@@ -70,7 +80,7 @@ impl LinearDevice {
     fn map(&self, array: &RaidArray) -> Result<u64, DiskError> {
         let lower = array.device();
         let target = mapper::linear(mapper::read_number(&lower)?, 0, mapper::read_size(&lower)?);
-        self.device.activate_if_changed(target)
+        self.device.activate_if_changed(&[target])
     }
 
     fn remove_file(&self) -> Result<(), DiskError> {

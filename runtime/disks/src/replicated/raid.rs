@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use podium_init::replicated_volumes::{ARRAY, named};
 
+use super::bitmap_cleaning::BUSY_CLEANING_SECONDS;
 use super::io_hold::HoldStatus;
 use super::ioctl;
 use super::superblock::{self, ArrayGeometry, MEMBERS_MAX};
@@ -17,9 +18,9 @@ use super::sysfs::{self, retry_on};
 use crate::error::{DiskError, failed};
 
 const NEW_ARRAY: &str = "/sys/module/md_mod/parameters/new_array";
-/// The minimum resync rate while pods use the volume; an idle volume resyncs at full speed. md's default of 1 MB/s
-/// would leave 100 GiB degraded for a day.
-const RESYNC_KIB_PER_SECOND: &str = "16384";
+/// The resync rate below which md does not yield to the volume's pods. md's default of 1 MB/s would leave 100 GiB
+/// degraded for a day.
+const RESYNC_KIB_PER_SECOND_MIN: u64 = 16 << 10;
 /// The number of chunk ranges that fit into one sysfs write.
 const RANGES_AT_ONCE: usize = 128;
 
@@ -109,7 +110,30 @@ impl RaidArray {
         self.write("../queue/discard_max_bytes", "0")?;
         // The clean flag is never read, and maintaining it costs two flushes per idle period.
         self.write("safe_mode_delay", "0")?;
-        self.write("sync_speed_min", RESYNC_KIB_PER_SECOND)
+        self.set_cleaning_period(BUSY_CLEANING_SECONDS)
+    }
+
+    /// Sets the period at which md clears dirty bits, and wakes its thread. This does not take md's lock.
+    pub(super) fn set_cleaning_period(&self, seconds: u32) -> Result<(), DiskError> {
+        self.write("bitmap/time_base", &seconds.to_string())
+    }
+
+    /// Limits resyncs and checks. This does not take md's lock.
+    pub(super) fn set_resync_rate(&self, bytes_per_second: u64) -> Result<(), DiskError> {
+        // Zero would select md's default.
+        let kib_per_second = (bytes_per_second >> 10).max(1);
+        self.write("sync_speed_min", &kib_per_second.min(RESYNC_KIB_PER_SECOND_MIN).to_string())?;
+        self.write("sync_speed_max", &kib_per_second.to_string())
+    }
+
+    /// Whether a resync or a check is running.
+    pub(super) fn is_copying(&self) -> bool {
+        ["recover", "resync", "check"].contains(&self.read("sync_action").as_str())
+    }
+
+    /// The number of writes that the array has completed, without those of resyncs and of the bitmap.
+    pub(super) fn count_writes(&self) -> u64 {
+        sysfs::count_writes(&self.attribute_path(".."))
     }
 
     /// Adds a replica, to which md copies the chunks that are dirty on either side. One with dirty bits cannot be added

@@ -111,6 +111,17 @@ impl MirroredVolume<'_> {
         }
     }
 
+    /// Makes the replicas other than these get a full copy when they return.
+    pub(super) fn invalidate_absent_replicas(&self, present: &[u32]) -> Result<(), DiskError> {
+        let _generation = self.lock_generation()?;
+        let mut record = self.load_record()?;
+        if !record.invalidate_others(present) {
+            return Ok(());
+        }
+        self.save_record(&record)?;
+        self.write_generation(&self.list_members()?, OnMemberFailure::Fail)
+    }
+
     /// Checks a member before it is reconnected. A snapshot with memory keeps the machine's boot ID.
     pub(super) fn check_generation(&self, replica: u32, device: &Path) -> Result<(), DiskError> {
         let file = open_direct(device, OFlags::RDONLY).map_err(failed("open", device))?;

@@ -14,6 +14,7 @@ use crate::error::{DiskError, failed, ignore_not_found};
 const BLOCK: &str = "block";
 const JOINING: &str = "joining";
 const SEEDED: &str = "seeded";
+const ZEROED: &str = "zeroed";
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Flag {
@@ -114,9 +115,20 @@ impl RuntimeState {
         self.put(&format!("{member_id}.{SEEDED}"), bytes.to_string())
     }
 
+    /// The offset up to which [free blocks](super::free_space) were zeroed for a member's initial copy.
+    pub(super) fn zeroed(&self, member_id: u32) -> Option<u64> {
+        fs::read_to_string(self.0.join(format!("{member_id}.{ZEROED}"))).ok()?.parse().ok()
+    }
+
+    pub(super) fn set_zeroed(&self, member_id: u32, bytes: u64) -> Result<(), DiskError> {
+        self.put(&format!("{member_id}.{ZEROED}"), bytes.to_string())
+    }
+
     pub(super) fn end_seeding(&self, member_id: u32) -> Result<(), DiskError> {
-        let path = self.0.join(format!("{member_id}.{SEEDED}"));
-        ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
+        [ZEROED, SEEDED].into_iter().try_for_each(|entry| {
+            let path = self.0.join(format!("{member_id}.{entry}"));
+            ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
+        })
     }
 
     pub(super) fn set(&self, flag: Flag) -> Result<(), DiskError> {

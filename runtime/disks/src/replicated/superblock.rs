@@ -13,8 +13,8 @@ pub(crate) const HEADER_BYTES: u64 = 1 << 20;
 /// The number of volume bytes that one bit of the write-intent bitmap covers. The first write to a clean chunk waits
 /// until its bit is set, and a resync copies whole chunks. The header has bits for 127 TiB.
 const CHUNK_BYTES: u32 = 16 << 20;
-/// The period at which md clears bitmap bits. A chunk becomes clean after two to three periods without a write.
-const CLEANING_SECONDS: u32 = 5;
+/// The period at which md clears the dirty bits of an idle volume.
+pub(super) const CLEANING_SECONDS: u32 = 5;
 /// The maximum number of RAID members, including dropped ones that have not been removed.
 pub(super) const MEMBERS_MAX: u32 = 16;
 

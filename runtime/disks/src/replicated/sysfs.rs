@@ -40,3 +40,10 @@ pub(crate) fn retry_on<T>(
         }
     }
 }
+
+/// The number of completed writes of the block device with this directory. It is 0 if the device is gone, which then
+/// gets no more writes.
+pub(crate) fn count_writes(device: &Path) -> u64 {
+    let statistics = read(&device.join("stat"));
+    statistics.split_whitespace().nth(4).and_then(|count| count.parse().ok()).unwrap_or(0)
+}

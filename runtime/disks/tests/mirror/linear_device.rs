@@ -5,55 +5,11 @@ use std::io::Write as _;
 use podium_init::device_mapper::list_devices;
 use podium_init::replicated_volumes::{ARRAY, GATE, LINEAR, named, stop_unused_arrays};
 
+use super::trace::{Request, trace_requests};
 use super::*;
 
 const COMMITS: usize = 8;
 const HEADER_SECTORS: u64 = MIB / 512;
-
-/// An event of the tracepoint `block_bio_queue`.
-#[derive(Debug)]
-struct Request {
-    /// `MAJOR:MINOR`.
-    device: String,
-    /// The flags as blktrace prints them. A leading `F` asks for a flush before the request.
-    flags: String,
-    sector: u64,
-    sectors: u64,
-}
-
-impl Request {
-    fn parse(line: &str) -> Option<Self> {
-        let words: Vec<&str> = line.split_once("block_bio_queue: ")?.1.split(' ').collect();
-        Some(Self {
-            device: words[0].replace(',', ":"),
-            flags: words[1].to_owned(),
-            sector: words[2].parse().unwrap(),
-            sectors: words[4].parse().unwrap(),
-        })
-    }
-
-    fn is_flush(&self) -> bool {
-        self.flags.starts_with('F') && self.sectors == 0
-    }
-
-    fn is_write_after_flush(&self) -> bool {
-        self.flags.starts_with("FW") && self.sectors > 0
-    }
-}
-
-/// Returns the requests that all block devices get during `work`.
-fn trace_requests(work: impl FnOnce()) -> Vec<Request> {
-    let folder = tempfile::tempdir().unwrap();
-    mount("tracefs", folder.path(), "tracefs", MountFlags::empty(), None).unwrap();
-    let switch = folder.path().join("events/block/block_bio_queue/enable");
-    fs::write(folder.path().join("trace"), "").unwrap();
-    fs::write(&switch, "1").unwrap();
-    work();
-    fs::write(&switch, "0").unwrap();
-    let trace = fs::read_to_string(folder.path().join("trace")).unwrap();
-    unmount(folder.path(), UnmountFlags::empty()).unwrap();
-    trace.lines().filter_map(Request::parse).collect()
-}
 
 fn read_attribute(directory: &Path, name: &str) -> String {
     fs::read_to_string(directory.join(name)).unwrap().trim().to_owned()

@@ -2,13 +2,16 @@
 //!
 //! The simulated machines share one kernel. Each has its own disk and loopback address.
 
+mod cost;
 mod disk_faults;
 mod linear_device;
 mod maintenance;
+mod rebuild;
 mod repair;
 mod rollback;
 mod sequences;
 mod snapshots;
+mod trace;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,8 +27,10 @@ use podium_disks::replicated::{MirroredVolume, RaidMemberState, ReplicaLocation,
 use podium_disks::{DiskError, Disks, FileSpec, Layout, VolumeImage};
 use podium_init::device_mapper::{DeviceMapper, Target};
 use podium_init::ext4::{self, TEMPLATES, VOLUMES};
+use podium_init::replicated_volumes::ARRAY;
 use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use sha2::{Digest as _, Sha256};
 
 const MIB: u64 = 1 << 20;
 const DISK_BYTES: u64 = 256 * MIB;
@@ -44,6 +49,7 @@ struct Machine {
     /// The machine's number, which is also its RAID member number.
     number: u32,
     volume: String,
+    layout: Layout,
     disks: Disks,
     disk: (String, Target),
     folder: tempfile::TempDir,
@@ -85,7 +91,8 @@ impl Machine {
         Self {
             number,
             volume: volume.to_owned(),
-            disks: Disks::new(layout).with_copy_on_write(|| Ok(())),
+            disks: Disks::new(layout.clone()).with_copy_on_write(|| Ok(())),
+            layout,
             disk: (name, target),
             folder,
         }
@@ -169,10 +176,16 @@ impl Machine {
         file.write_all_at(&[byte; 4096], MIB + at).and_then(|()| file.sync_all()).expect("written");
     }
 
-    /// Waits until md has cleared all dirty bits.
-    fn rest(&self) {
+    /// The dirty bits of the first eight chunks, as they are on this machine's disk.
+    fn dirty_bits(&self) -> u8 {
+        first_byte(&self.file(), 8192 + 256)
+    }
+
+    /// Lets md clear all dirty bits, and waits until the replica of `other` shows that.
+    fn rest(&self, other: &Machine) {
         let end = Instant::now() + LIMIT;
-        while first_byte(&self.file(), 8192 + 256) != 0 {
+        while other.dirty_bits() != 0 {
+            self.mirror().clean_bitmap(Duration::ZERO).unwrap();
             assert!(Instant::now() < end, "chunks stay dirty");
             thread::sleep(Duration::from_millis(200));
         }
@@ -192,8 +205,8 @@ impl Machine {
 
     /// The path of one of the array's attributes.
     fn md_attribute(&self, name: &str) -> PathBuf {
-        let device = fs::metadata(self.mirror().device().unwrap()).unwrap().rdev();
-        list_lower_devices(&sysfs_directory(device))[0].join("md").join(name)
+        let id = hex::encode(&Sha256::digest(&self.volume)[..10]);
+        format!("/sys/block/{ARRAY}{id}/md/{name}").into()
     }
 
     /// Expands the volume as its primary, once the members show the size of their files.
@@ -333,7 +346,7 @@ fn fenced_primary_resyncs_only_chunks_dirty_on_either_side() {
     let [a, b] = machines(true);
     a.open(&[&b]);
     a.write(CHUNKS[0], 1);
-    b.rest();
+    a.rest(&b);
     b.mirror().fence().expect("fenced");
     let held = a.begin_to_write(CHUNKS[1], 9);
     a.sees(&b, RaidMemberState::Held);

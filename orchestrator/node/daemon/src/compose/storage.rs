@@ -19,7 +19,10 @@ use super::NodeContext;
 /// Creates the handle for this machine's disks without accessing them.
 pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
     let given = config.machine.disks.iter().filter(|disk| disk.volumes);
-    let disks = build_disks(given.map(|disk| disk.name.clone()).collect());
+    let mut disks = build_disks(given.map(|disk| disk.name.clone()).collect());
+    if let Some(mib_per_second) = config.machine.rebuild_mib_per_second {
+        disks = disks.with_rebuild_rate(mib_per_second);
+    }
     Arc::new(if config.machine.witness { disks.without_volumes() } else { disks })
 }
 

@@ -10,6 +10,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use podium_agent::DriverError;
+use podium_disks::DiskError;
 use podium_replicated_volumes::{
     ClusterView, DiskOperation, IoHoldOperation, MountRequest, ObservedVolume, Plan, Record,
     StoreCall, VolumeReconciler,
@@ -35,8 +36,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Retry delay after reading the kernel state fails, which can happen during teardown.
 const OBSERVE_RETRY: Duration = Duration::from_millis(200);
 
-/// A rollback is recognized if it loses writes that are older than this. md keeps a dirty bit for at least 10 s.
-const GENERATION_INTERVAL: Duration = Duration::from_secs(3);
+/// The interval of an open volume's upkeep. A rollback is recognized if it loses writes that are older than this, and
+/// md keeps a dirty bit for at least 5 s.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(3);
+/// A volume without a write for this long has its dirty bits cleared quickly.
+const IDLE_TIME: Duration = Duration::from_secs(30);
 
 /// A message to a volume's task.
 pub enum TaskMessage {
@@ -57,7 +61,7 @@ enum Completion {
     Call(CallOutcome),
     Work(DiskOperation, Result<Option<PathBuf>, DriverError>),
     IoHold(IoHoldOperation, Result<(), DriverError>),
-    Generation(Result<(), DriverError>),
+    Upkeep(Result<(), DriverError>),
 }
 
 /// The result of a store call.
@@ -80,8 +84,8 @@ pub(super) struct Task {
     mounted: PathBuf,
     /// The last logged failure, kept to suppress duplicates during retries.
     failure: String,
-    /// When the generation was last advanced; `None` while that is in progress.
-    generation_at: Option<Instant>,
+    /// When the last upkeep ended; `None` while one is in progress.
+    upkeep_at: Option<Instant>,
 }
 
 impl Task {
@@ -95,7 +99,7 @@ impl Task {
             caller: None,
             mounted: PathBuf::new(),
             failure: String::new(),
-            generation_at: Some(Instant::now()),
+            upkeep_at: Some(Instant::now()),
         }
     }
 
@@ -154,24 +158,29 @@ impl Task {
         let plan = self.plan(&observed);
         history_file.save(self.reconciler.history().cloned()).await;
         if observed.open_volume.is_some() {
-            self.advance_generation();
+            self.start_upkeep();
         }
         self.start_operations(plan)
     }
 
-    fn advance_generation(&mut self) {
-        if self.generation_at.take_if(|time| time.elapsed() >= GENERATION_INTERVAL).is_none() {
+    /// Updates the rate limit, advances the generation and lets md clear dirty bits, if that is due.
+    fn start_upkeep(&mut self) {
+        if self.upkeep_at.take_if(|time| time.elapsed() >= UPKEEP_INTERVAL).is_none() {
             return;
         }
         let disks = Arc::clone(&self.shared.disks);
         let handle = Arc::clone(&self.handle);
-        let advance = move || {
-            disks
-                .mirror(&handle)
-                .and_then(|volume| volume.advance_generation())
-                .map_err(driver_error)
+        let upkeep = move || {
+            let volume = disks.mirror(&handle).map_err(driver_error)?;
+            volume.limit_resync_rate().map_err(driver_error)?;
+            volume.advance_generation().map_err(driver_error)?;
+            match volume.clean_bitmap(IDLE_TIME) {
+                // The volume was closed meanwhile.
+                Err(DiskError::Closed(_)) => Ok(()),
+                cleaned => cleaned.map_err(driver_error),
+            }
         };
-        self.in_flight.push(run_on_thread(advance).map(Completion::Generation).boxed());
+        self.in_flight.push(run_on_thread(upkeep).map(Completion::Upkeep).boxed());
     }
 
     fn plan(&mut self, observed: &ObservedVolume) -> Plan {
@@ -238,10 +247,10 @@ impl Task {
             Completion::Work(DiskOperation::Seed(_), Ok(_)) => {
                 self.reconciler.disk_operation_completed(Ok(()), now);
             }
-            Completion::Generation(outcome) => {
-                self.generation_at = Some(Instant::now());
+            Completion::Upkeep(outcome) => {
+                self.upkeep_at = Some(Instant::now());
                 if let Err(error) = outcome {
-                    self.warn_once(format!("cannot advance the replicas' generation: {error}"));
+                    self.warn_once(format!("cannot update the replicas' headers: {error}"));
                 }
             }
             Completion::Work(operation, outcome) => {
