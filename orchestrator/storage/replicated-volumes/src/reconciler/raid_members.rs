@@ -262,7 +262,7 @@ impl ReconcilePass<'_> {
 
     /// Rejoins a replica that is neither in sync nor a RAID member, in two passes: first commits that it is joining
     /// ("invites" it), then adds it to the array. A replica that is recorded as joining without such an invitation is
-    /// marked stale again.
+    /// marked stale again. It is recorded as mixed before it is added, but not while it waits for another replica.
     fn rejoin(&mut self, id: CopyId, open: &OpenVolume) {
         if self.is_being_joined(id)
             || self.reconciler.in_flight.io_hold == Some(IoHoldOperation::DropMember(id))
@@ -281,30 +281,39 @@ impl ReconcilePass<'_> {
         // Requires a slot for each replica, and none left over from a removed one.
         let has_slot = open.raid_slots == self.width(open)
             && open.raid_members.keys().all(|member_id| self.is_in_sync_or_joining(*member_id));
+        let needs_full_resync = !reported.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
+        let may_join = needs_full_resync
+            || !self.has_resyncing_member(open)
+            || planted_bugs::active(Bug::JoinDuringResync);
+        let is_next = may_join && (needs_full_resync || !self.is_another_about_to_join(id, open));
         let peer = self.reconciler.session.peers.entry(id).or_default();
         if !reported.lag.joining {
             peer.is_invited = peer.update_backoff(self.now.monotonic) && can_join;
             if peer.is_invited {
                 let lag = &mut self.next_status.copy_mut(id).lag;
                 lag.joining = true;
-                lag.mixed = true;
+                lag.mixed |= is_next;
             }
         } else if !peer.is_invited || !can_join {
             self.mark_stale(id);
-        } else if has_slot {
-            let needs_full_resync =
-                !reported.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
-            if needs_full_resync
-                || !self.has_resyncing_member(open)
-                || planted_bugs::active(Bug::JoinDuringResync)
-            {
-                self.operations.disk.push(DiskOperation::Join {
-                    leg: id,
-                    offer,
-                    whole: needs_full_resync,
-                });
-            }
+        } else if !reported.lag.mixed {
+            self.next_status.copy_mut(id).lag.mixed = is_next;
+        } else if has_slot && may_join {
+            let join = DiskOperation::Join { leg: id, offer, whole: needs_full_resync };
+            self.operations.disk.push(join);
         }
+    }
+
+    /// Whether another returning replica is added to the array first.
+    fn is_another_about_to_join(&self, id: CopyId, open: &OpenVolume) -> bool {
+        self.volume.spec.members().any(|other| {
+            let status = self.next_status.copy(other.id);
+            other.id != id
+                && status.was_in_sync
+                && status.lag.joining
+                && status.lag.mixed
+                && !open.raid_members.contains_key(&other.id)
+        })
     }
 
     /// Whether the array may have a member with old data, from which md would read once a rejoining replica's dirty

@@ -1,7 +1,7 @@
 //! Single-fault scenarios for replicated volumes, with their outcomes and durations at default timings.
 
 use podium_types::kinds::podium::replicated_volume::{
-    AcceptedLoss, ReplicatedVolumeSpec, ReplicatedVolumeStatus, SnapshotPhase, transition,
+    AcceptedLoss, CopyLag, ReplicatedVolumeSpec, ReplicatedVolumeStatus, SnapshotPhase, transition,
 };
 
 use crate::faults::Fault;
@@ -68,6 +68,27 @@ fn hung_replica_stalls_writes_for_two_seconds() {
         flushes_within(world, 5_000);
         within(world, 25_000, Simulation::is_whole);
         assert_eq!((count(world, "pods killed"), count(world, "whole resyncs")), (0, 0));
+    });
+}
+
+#[test]
+fn replica_is_mixed_only_once_its_resync_can_start() {
+    story(3, |world| {
+        world.harm(1, Fault::PowerCut, 10_000);
+        world.harm(2, Fault::PowerCut, 10_000);
+        let count_lags = |world: &Simulation, holds: fn(&CopyLag) -> bool| {
+            world.store.volume().status.copies.iter().filter(|copy| holds(&copy.lag)).count()
+        };
+        within(world, 9_000, |world| world.store.volume().status.in_sync.len() == 1);
+        within(world, 60_000, |world| {
+            assert!(count_lags(world, |lag| lag.mixed && lag.joining) <= 1);
+            let members = world.machines[0].array.iter().flat_map(|array| array.legs.keys());
+            for id in members.filter(|id| !world.store.volume().status.in_sync.contains(id)) {
+                let lag = &world.store.volume().status.copy(*id).lag;
+                assert!(lag.mixed || !lag.joining, "replica {id} resyncs and is not mixed");
+            }
+            world.is_whole()
+        });
     });
 }
 
