@@ -11,6 +11,7 @@ use podium_local_cluster::cluster::GATEWAY;
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::{ClusterOptions, debian};
 use podium_qemu_tests::postgres::{CLAIM, Database};
+use podium_qemu_tests::scenario::volumes::{claim, pod, select_machine};
 use podium_qemu_tests::scenario::{Rig, blank, native_options, podium, refused};
 use podium_qemu_tests::service_probe::ServiceProbe;
 use serde_json::json;
@@ -145,6 +146,22 @@ mod native {
             assert!(!has_setting(rig, 1, "patched")?);
             assert_eq!(rig.list("/apis/podium.dev/v1/machineconfigpatches")?.len(), 1);
             refused(patch_all(rig, "cluster:\n  firewall:\n"), "has no value").map(drop)
+        }
+
+        #[test]
+        fn snapshot_does_not_prevent_a_drained_shutdown() -> anyhow::Result<()> {
+            let rig = &mut Rig::boot(&native_options("shutdown-snapshot", 1)?.with_workers(1))?;
+            rig.apply(
+                &(claim("data", "local", "16Mi", "") + &pod("user", &["data"], &select_machine(1))),
+            )?;
+            rig.wait_for_pods("default", &["user"])?;
+            rig.take_volume_snapshot("nightly", "data")?;
+            rig.kubectl.run(&["delete", "pod/user", "pvc/data"])?;
+            rig.until("the volume to be in the trash", |rig| {
+                Ok(rig.list("/api/v1/persistentvolumes")?.is_empty().then_some(()))
+            })?;
+            rig.podium(&["machine", "shutdown", "n2", "--drain", "--yes"])?;
+            rig.until("the power-off", |rig| Ok((!rig.cluster.machine(1).is_on()).then_some(())))
         }
 
         #[test]

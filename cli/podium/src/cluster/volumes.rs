@@ -348,4 +348,13 @@ mod tests {
         assert_eq!(told["volumes"][0]["state"], "Closed");
         assert_eq!(told["machines"]["n2"]["closes"], json!(["shop/log"]));
     }
+
+    #[test]
+    fn volume_in_the_trash_is_not_reported() {
+        let mut state = state(&["n1", "n2"]);
+        let labels = [(trash::VOLUME_LABEL.to_owned(), "true".to_owned())];
+        state.volumes[0].metadata.labels = Some(labels.into());
+        let report = format_report(&state.build_report(), now());
+        assert!(report.contains("shop/db") && !report.contains("shop/log"), "{report}");
+    }
 }
