@@ -1,4 +1,4 @@
-//! fio on both built-in volume classes in QEMU, with and without a snapshot, beside the guest's disk and a plain loop device.
+//! fio and pgbench on both built-in volume classes in QEMU, beside a hostPath on the same disk and the rate of the network.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -6,54 +6,49 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::debian;
 use podium_local_cluster::registry::content;
-use podium_qemu_tests::scenario::volumes::{StalledBackup, claim, tune_for_storage};
-use podium_qemu_tests::scenario::{Rig, client_on};
+use podium_qemu_tests::postgres::{Database, Pgbench};
+use podium_qemu_tests::scenario::Rig;
+use podium_qemu_tests::scenario::volumes::{Background, StalledBackup, claim, tune_for_storage};
 use serde_json::Value;
 
 use super::Bench;
-use super::statistics::{Table, median, spread};
+use super::statistics::{Table, spread};
 
 /// Many short rounds, so that a change of the host's load affects all targets alike.
 const ROUNDS: usize = 9;
 /// Each of these rounds needs a new backup, because only the first write to a chunk is copied.
 const SNAPSHOT_ROUNDS: usize = 3;
-/// The directories under test.
-const TARGETS: [&str; 4] = ["disk", "loop", "local", "replicated"];
-/// A pod on each machine.
+/// The directories under test. The first is the peer of the others.
+const TARGETS: [&str; 3] = ["hostpath", "local", "replicated"];
+/// A pod on each machine, in the host's network.
 const PODS: [&str; 2] = ["fio", "secondary"];
+/// The port of the database on each target.
+const DATABASE_PORTS: [u16; 3] = [5432, 5433, 5434];
+const PGBENCH: &str = "pgbench, transactions per second";
 
-/// The label, the section of fio's report, and the options of each workload. The two that write use separate parts of the file.
-const WORKLOADS: [(&str, &str, &str); 3] = [
+const OVERWRITE: &str = "--direct=1 --rw=randwrite --bs=4k --fdatasync=1 --offset=64m --size=32m";
+const APPEND: &str =
+    "--rw=write --bs=4k --fsync=1 --size=32m --fallocate=none --create_on_open=1 --unlink=1";
+/// The label, the file, the section of fio's report, and the options of each workload. Those that share a file write to separate parts.
+const WORKLOADS: [(&str, &str, &str, &str); 4] = [
+    ("4 KiB synced overwrites per second", "file", "write", OVERWRITE),
+    ("4 KiB synced appends per second", "log", "write", APPEND),
     (
-        "4 KiB synced writes per second",
+        "sequential writes, MiB/s",
+        "file",
         "write",
-        "--rw=randwrite --bs=4k --fdatasync=1 --offset=64m --size=32m",
+        "--direct=1 --rw=write --bs=1m --size=64m --end_fsync=1",
     ),
-    ("sequential writes, MiB/s", "write", "--rw=write --bs=1m --size=64m --end_fsync=1"),
-    ("sequential reads, MiB/s", "read", "--rw=read --bs=1m --size=64m"),
+    ("sequential reads, MiB/s", "file", "read", "--direct=1 --rw=read --bs=1m --size=64m"),
 ];
 
-/// fio, losetup and their libraries.
+/// fio and its libraries.
 const PACKAGES: &str = "fio libacl1 libaio1 libargon2-1 libblkid1 libboost-iostreams1.74.0 libboost-thread1.74.0 libbz2-1.0 libc6 \
     libcom-err2 libcryptsetup12 libdaxctl1 libdevmapper1.02.1 libffi8 libfmt9 libgcc-s1 libgfapi0 libgfrpc0 libgfxdr0 libglusterfs0 \
     libgmp10 libgnutls30 libgssapi-krb5-2 libhogweed6 libibverbs1 libicu72 libidn2-0 libjson-c5 libk5crypto3 libkeyutils1 libkmod2 \
     libkrb5-3 libkrb5support0 liblzma5 libnbd0 libndctl6 libnettle8 libnl-3-200 libnl-route-3-200 libnuma1 libp11-kit0 libpcre2-8-0 \
-    libpmem1 libpmemblk1 librados2 librbd1 librdmacm1 libselinux1 libsmartcols1 libssl3 libstdc++6 libtasn1-6 libtirpc3 libudev1 \
-    libunistring2 libuuid1 libxml2 libzstd1 mount zlib1g";
-
-/// Script that mounts a copy of the local volume on `/loop`, with the same loop device settings but without device-mapper.
-const MOUNT_LOOP: &str = r#"
-mknod /dev/volume b $(awk '$5 == "/local" {print $3}' /proc/self/mountinfo | tr : ' ')
-fsfreeze --freeze /local
-dd if=/dev/volume of=/disk/loop.img bs=4M iflag=direct oflag=direct conv=fsync
-fsfreeze --unfreeze /local
-device=$(/sbin/losetup --find)
-test -e $device || mknod $device b $(tr : ' ' </sys/block/${device#/dev/}/dev)
-/sbin/losetup --direct-io=on --sector-size 4096 $device /disk/loop.img
-grep -qx 1 /sys/block/${device#/dev/}/loop/dio
-mkdir /loop
-mount -t ext4 -o noinit_itable $device /loop
-"#;
+    libpmem1 libpmemblk1 librados2 librbd1 librdmacm1 libselinux1 libssl3 libstdc++6 libtasn1-6 libtirpc3 libudev1 \
+    libunistring2 libuuid1 libxml2 libzstd1 zlib1g";
 
 /// The operations per second in each round, by workload label and target.
 type Rates = BTreeMap<(&'static str, &'static str), Vec<f64>>;
@@ -68,47 +63,105 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     for round in 0..ROUNDS {
         run_round(rig, round, "--time_based", &mut rates)?;
     }
-    let table = format_table("Without a snapshot", &rates) + &measure_layer(rig)?;
-    eprintln!("{table}");
+    let costs = measure_costs(rig)?;
+    let network = measure_network(rig)?;
     let snapshot_rates = measure_with_snapshots(bench, rig)?;
-    Ok(table + &format_table("With a snapshot of both volumes", &snapshot_rates))
+    measure_databases(rig, &mut rates)?;
+    let with_snapshots = format_table("With a snapshot of both volumes", &snapshot_rates);
+    Ok(format_table("Without a snapshot", &rates) + &network + &costs + &with_snapshots)
 }
 
-/// Compares `local` with `loop`. Rates vary too much to show a few percent, so one job alternates between them after every operation.
-fn measure_layer(rig: &Rig) -> anyhow::Result<String> {
-    let columns = ["min / **median** / max", "loop, µs", "local, µs", "local ÷ loop"];
-    let mut table = Table::new("Median latency with and without device-mapper", &columns);
-    for (label, options) in [
-        ("4 KiB synced write", "--rw=randwrite --bs=4k --sync=dsync"),
-        ("1 MiB write", "--rw=write --bs=1m"),
-        ("1 MiB read", "--rw=read --bs=1m"),
-    ] {
-        let [mut loop_medians, mut local_medians, mut ratios] = [const { Vec::new() }; 3];
-        for round in 0..ROUNDS {
-            let files = ["/loop/file:/local/file", "/local/file:/loop/file"][round % 2];
-            let script = format!(
-                "cd /dev/shm; sync; fio --thread --direct=1 --runtime=2 --name=layer --filename={files} {options} \
-                 --file_service_type=roundrobin --write_lat_log=layer >report; cut -d, -f2 layer_lat.1.log"
+/// Counts what the machines' disks receive for each synced write, including the idle cluster's own writes.
+fn measure_costs(rig: &Rig) -> anyhow::Result<String> {
+    const OPERATIONS: u32 = 2000;
+    let read_counters = |pod| -> anyhow::Result<[f64; 2]> {
+        let script = "awk '$3 == \"vda\" {print $19, $10 / 2}' OFMT=%.0f /proc/diskstats";
+        let counters = rig.strict_shell("default", pod, script)?;
+        let (flushes, kib) = counters.split_once(' ').context("two counters")?;
+        Ok([flushes.parse()?, kib.parse()?])
+    };
+    let columns = ["flushes; KiB", "hostpath", "local", "primary", "secondary"];
+    let mut table = Table::new("At the machine's disk, per operation", &columns);
+    for (label, file, options) in [("overwrite", "file", OVERWRITE), ("append", "log", APPEND)] {
+        let mut cells = vec![format!("4 KiB synced {label}")];
+        for target in TARGETS {
+            let pods = if target == "replicated" { &PODS[..] } else { &PODS[..1] };
+            rig.strict_shell("default", "fio", "sync")?;
+            let before =
+                pods.iter().map(|pod| read_counters(pod)).collect::<anyhow::Result<Vec<_>>>()?;
+            let job = format!(
+                "fio --thread --name=cost --filename=/{target}/{file} {options} --number_ios={OPERATIONS}"
             );
-            let mut latencies = [Vec::new(), Vec::new()];
-            for (index, nanoseconds) in
-                rig.strict_shell("default", "fio", &script)?.lines().enumerate()
-            {
-                latencies[(round + index) % 2].push(nanoseconds.trim().parse::<f64>()? / 1e3);
+            rig.strict_shell("default", "fio", &job)?;
+            for (pod, before) in pods.iter().zip(before) {
+                let after = read_counters(pod)?;
+                let [flushes, kib] =
+                    [0, 1].map(|index| (after[index] - before[index]) / f64::from(OPERATIONS));
+                cells.push(format!("{flushes:.2}; {kib:.1}"));
             }
-            let [loop_median, local_median] = latencies.map(|values| median(&values));
-            loop_medians.push(loop_median);
-            local_medians.push(local_median);
-            ratios.push(local_median / loop_median);
         }
-        table.row(&[
-            label.to_owned(),
-            spread(&loop_medians, 0),
-            spread(&local_medians, 0),
-            spread(&ratios, 2),
-        ]);
+        table.row(&cells);
     }
     Ok(table.finish())
+}
+
+/// Measures plain TCP from the primary's machine to the secondary's.
+fn measure_network(rig: &mut Rig) -> anyhow::Result<String> {
+    let address = rig.field("default", "pod/secondary", ".status.hostIP")?;
+    let mut table = Table::new("The network", &["min / **median** / max", "TCP"]);
+    for (label, options) in [
+        ("4 KiB round trips per second", "--bs=4k --size=4m --pingpong=1 --nodelay=1"),
+        ("one stream, MiB/s", "--bs=1m --size=64m"),
+    ] {
+        let job = format!(
+            "fio --output-format=json --thread --name=tcp --ioengine=net --port=8765 {options}"
+        );
+        let mut rates = Vec::new();
+        for _ in 0..SNAPSHOT_ROUNDS {
+            let listen = format!("{job} --listen --rw=read >/dev/null");
+            let mut server = Background(
+                rig.kubectl.command(&["exec", "secondary", "--", "sh", "-c", &listen]).spawn()?,
+            );
+            rig.until("the listener", |rig| {
+                rig.strict_shell("default", "secondary", "netstat -ltn | grep :8765").map(Some)
+            })?;
+            let output = rig.strict_shell(
+                "default",
+                "fio",
+                &format!("{job} --hostname={address} --rw=write"),
+            )?;
+            rates.push(read_rate(&output, 0, "write")?);
+            server.0.wait()?;
+        }
+        table.row(&[label.to_owned(), spread(&rates, 0)]);
+    }
+    Ok(table.finish())
+}
+
+/// Runs pgbench from the host against a PostgreSQL server on each target.
+fn measure_databases(rig: &mut Rig, rates: &mut Rates) -> anyhow::Result<()> {
+    Database::push_image(rig)?;
+    let mut servers = Vec::new();
+    for (target, port) in TARGETS.into_iter().zip(DATABASE_PORTS) {
+        rig.strict_shell("default", "fio", &format!("chmod 777 /{target}"))?;
+        let volume = match target {
+            "hostpath" => "hostPath: {path: /var/lib/bench}".to_owned(),
+            claim => format!("persistentVolumeClaim: {{claimName: {claim}}}"),
+        };
+        let manifest = include_str!("volumes_database.yaml").replace("TARGET", target);
+        rig.apply(&manifest.replace("PORT", &port.to_string()).replace("VOLUME", &volume))?;
+        rig.wait_for_pods("default", &[target])?;
+        let server = rig.forward_port(0, port)?;
+        rig.until("the database", |rig| Pgbench::initialize(rig, server).map(Some))?;
+        servers.push((target, server));
+    }
+    for _ in 0..ROUNDS {
+        for (target, server) in &servers {
+            rates.entry((PGBENCH, target)).or_default().push(Pgbench::measure(rig, *server, 3)?);
+        }
+        servers.reverse();
+    }
+    verify_replicas(rig)
 }
 
 fn measure_with_snapshots(bench: &Bench, rig: &mut Rig) -> anyhow::Result<Rates> {
@@ -137,17 +190,15 @@ fn prepare_targets(rig: &mut Rig) -> anyhow::Result<()> {
     let tree = debian::unpack(&cache, "fio", &packages)?;
     let mut image = content::busybox_and_libraries(&cache, &tree)?;
     image.name = "library/fio";
-    for path in ["usr/bin/fio", "sbin/losetup", "usr/lib/x86_64-linux-gnu/ceph"] {
+    for path in ["usr/bin/fio", "usr/lib/x86_64-linux-gnu/ceph"] {
         image = image.with(path, &tree.join(path))?;
     }
     rig.cluster.registry().context("the rig has no registry")?.push(&image)?;
     for class in ["local", "replicated"] {
-        rig.apply(&claim(class, class, "256Mi", ""))?;
+        rig.apply(&claim(class, class, "512Mi", ""))?;
     }
     rig.apply(include_str!("volumes.yaml"))?;
-    rig.apply(&client_on("secondary", "n2"))?;
     rig.wait_for_pods("default", &PODS)?;
-    rig.strict_shell("default", "fio", MOUNT_LOOP)?;
     let jobs = TARGETS
         .map(|target| format!("--name={target} --stonewall --filename=/{target}/file"))
         .join(" ");
@@ -165,18 +216,21 @@ fn run_round(rig: &Rig, round: usize, flags: &str, rates: &mut Rates) -> anyhow:
     }
     let jobs = WORKLOADS.iter().flat_map(|workload| targets.map(|target| (*workload, target)));
     let mut command =
-        format!("fio --output-format=json --thread --direct=1 --disk_util=0 --runtime=1 {flags}");
-    for ((_, _, options), target) in jobs.clone() {
-        command += &format!(" --name={target} --stonewall --filename=/{target}/file {options}");
+        format!("fio --output-format=json --thread --disk_util=0 --runtime=1 {flags}");
+    for ((_, file, _, options), target) in jobs.clone() {
+        command += &format!(" --name={target} --stonewall --filename=/{target}/{file} {options}");
     }
     let output = rig.strict_shell("default", "fio", &command)?;
-    let report: Value = serde_json::from_str(&output).context(output)?;
-    for (index, ((label, section, _), target)) in jobs.enumerate() {
-        let rate =
-            report["jobs"][index][section]["iops"].as_f64().context("fio reports no rate")?;
-        rates.entry((label, target)).or_default().push(rate);
+    for (index, ((label, _, section, _), target)) in jobs.enumerate() {
+        rates.entry((label, target)).or_default().push(read_rate(&output, index, section)?);
     }
     verify_replicas(rig)
+}
+
+/// Reads the operations per second of one job from fio's report.
+fn read_rate(output: &str, job: usize, section: &str) -> anyhow::Result<f64> {
+    let report: Value = serde_json::from_str(output).with_context(|| output.to_owned())?;
+    report["jobs"][job][section]["iops"].as_f64().context("fio reports no rate")
 }
 
 /// A volume that has lost a replica would be faster.
@@ -187,14 +241,17 @@ fn verify_replicas(rig: &Rig) -> anyhow::Result<()> {
 }
 
 fn format_table(title: &str, rates: &Rates) -> String {
-    let columns = [&["min / **median** / max"], &TARGETS[..], &["local ÷ loop"]].concat();
+    let columns =
+        ["min / **median** / max", "hostpath", "local ÷ hostpath", "replicated ÷ hostpath"];
     let mut table = Table::new(title, &columns);
-    for (label, ..) in WORKLOADS {
-        let mut cells = vec![label.to_owned()];
-        cells.extend(TARGETS.map(|target| spread(&rates[&(label, target)], 0)));
-        let pairs = rates[&(label, "local")].iter().zip(&rates[&(label, "loop")]);
-        let ratios: Vec<f64> = pairs.map(|(local, peer)| local / peer).collect();
-        cells.push(spread(&ratios, 2));
+    for label in WORKLOADS.map(|(label, ..)| label).into_iter().chain([PGBENCH]) {
+        let Some(peer_rates) = rates.get(&(label, TARGETS[0])) else { continue };
+        let mut cells = vec![label.to_owned(), spread(peer_rates, 0)];
+        for target in &TARGETS[1..] {
+            let pairs = rates[&(label, *target)].iter().zip(peer_rates);
+            let ratios: Vec<f64> = pairs.map(|(rate, peer_rate)| rate / peer_rate).collect();
+            cells.push(spread(&ratios, 2));
+        }
         table.row(&cells);
     }
     table.finish()

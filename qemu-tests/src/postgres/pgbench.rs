@@ -47,6 +47,25 @@ pub struct Pgbench {
 }
 
 impl Pgbench {
+    /// Creates pgbench's standard tables at its smallest scale.
+    pub fn initialize(rig: &Rig, server: SocketAddr) -> anyhow::Result<()> {
+        let tree = image::unpack(&rig.cluster.layout().cache())?;
+        let mut initialize = prepare_client(&tree, "pgbench", server)?;
+        initialize.args(["--initialize", "--init-steps=dtGvp"]);
+        debian::run(initialize)?;
+        Connection::open(server)?.sign_in()?.query("checkpoint").map(drop)
+    }
+
+    /// Runs pgbench's standard transaction with one client, and returns the transactions per second.
+    pub fn measure(rig: &Rig, server: SocketAddr, seconds: u32) -> anyhow::Result<f64> {
+        let tree = image::unpack(&rig.cluster.layout().cache())?;
+        let mut load = prepare_client(&tree, "pgbench", server)?;
+        load.args(["--no-vacuum", "--protocol=prepared", &format!("--time={seconds}")]);
+        let report = String::from_utf8(debian::run(load)?)?;
+        let rate = report.lines().find_map(|line| line.strip_prefix("tps = ")?.split(' ').next());
+        Ok(rate.with_context(|| report.clone())?.parse()?)
+    }
+
     /// Creates the tables and starts the load.
     pub fn start(rig: &mut Rig, database: &Database) -> anyhow::Result<Self> {
         let tree = image::unpack(&rig.cluster.layout().cache())?;
