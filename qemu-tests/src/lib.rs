@@ -8,6 +8,7 @@ pub mod growth;
 pub mod image_recipe;
 pub mod linearizability;
 pub mod postgres;
+pub mod power_cuts;
 pub mod register_clients;
 pub mod releases;
 pub mod scenario;

@@ -2,10 +2,15 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::debian::run;
 use podium_local_cluster::disk::{copy_part, partition};
+use podium_store::disk::os::OsDisk;
+use podium_store::{
+    Config, Encryption, MemberId, NoTransport, Store, StoreHandle as _, TokioRuntime,
+};
 
 /// STATE's partition number, after the boot partition.
 const NUMBER: u64 = 2;
@@ -42,6 +47,21 @@ impl StatePartition {
         ensure!(copy.is_dir(), "STATE has no {folder}");
         Ok(copy)
     }
+}
+
+/// Opens the store of a single voter in a copy of `lib/podium`, and returns the values of its records as text.
+pub fn read_store(folder: &Path) -> anyhow::Result<Vec<String>> {
+    let member = std::fs::read_to_string(folder.join("identity/member"))?;
+    let member = MemberId(u64::from_str_radix(member.trim(), 16)?);
+    let encryption = Some(Encryption { random: Encryption::system_random, begins_seconds: None });
+    let config = Config { encryption, ..Config::new(member) };
+    let disk = Arc::new(OsDisk::open(folder.join("raft"))?);
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        let store = Store::<TokioRuntime>::open(config, disk, Arc::new(NoTransport)).await?;
+        let view = store.read().await?;
+        store.shutdown().await;
+        Ok(view.range("").map(|record| String::from_utf8_lossy(&record.value).into()).collect())
+    })
 }
 
 /// Fills STATE with a file that no pod owns, so that eviction cannot free it. Reserved blocks stay free. The machine must have shut down

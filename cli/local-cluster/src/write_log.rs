@@ -38,7 +38,9 @@ impl Entry {
         self.flags & FORCED != 0
     }
 
-    fn is_flush(&self) -> bool {
+    /// Returns whether the entry makes all earlier writes durable.
+    #[must_use]
+    pub fn is_flush(&self) -> bool {
         self.flags & FLUSH != 0
     }
 }
@@ -99,6 +101,13 @@ impl WriteLog {
     pub fn has_unflushed(&self) -> bool {
         let last = &self.entries[self.unflushed(self.entries.len())];
         last.iter().any(|entry| entry.sectors > 0 && !entry.is_forced())
+    }
+
+    /// Reads the data that an entry wrote.
+    pub fn read(&self, entry: &Entry) -> anyhow::Result<Vec<u8>> {
+        let mut data = vec![0; usize::try_from(entry.sectors * SECTOR_BYTES)?];
+        self.file.read_exact_at(&mut data, entry.offset)?;
+        Ok(data)
     }
 
     /// Replays the first `sectors` sectors of an entry onto `disk`.

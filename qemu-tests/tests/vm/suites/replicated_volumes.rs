@@ -5,6 +5,7 @@
 mod benchmarks;
 mod drbd;
 mod lifecycle;
+mod resync;
 mod stress;
 
 use podium_qemu_tests::scenario::volumes::{claim, pod};

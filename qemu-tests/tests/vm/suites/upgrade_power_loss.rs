@@ -14,7 +14,6 @@ mod recording;
 
 use std::fmt::Write as _;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
@@ -22,11 +21,7 @@ use podium_image::disk::read_esp;
 use podium_init::flight_recorder;
 use podium_local_cluster::Cluster;
 use podium_qemu_tests::scenario::BOOT_LIMIT;
-use podium_qemu_tests::state_partition::StatePartition;
-use podium_store::disk::os::OsDisk;
-use podium_store::{
-    Config, Encryption, MemberId, NoTransport, Store, StoreHandle as _, TokioRuntime,
-};
+use podium_qemu_tests::state_partition::{StatePartition, read_store};
 use ring::digest::{SHA256, digest};
 
 use recording::Recording;
@@ -61,7 +56,7 @@ fn machine_boots_after_each_cut() -> anyhow::Result<()> {
 
 fn try_case(recording: &mut Recording, case: u64) -> anyhow::Result<()> {
     let cut = recording.cut(case)?;
-    let disk = recording.disk_after(cut)?;
+    let disk = recording.disk_after(&cut)?;
     let room = recording.room()?;
     let state = state_of(&disk, room.path()).with_context(|| format!("{cut:?}"))?;
     drop(room);
@@ -92,7 +87,8 @@ fn state_of(disk: &Path, room: &Path) -> anyhow::Result<String> {
     let state = StatePartition::copy(disk, room.join("state"))?;
     state.check()?;
     let folder = state.extract("lib/podium", room)?;
-    ensure!(holds_the_word(&folder)?, "the store has lost the object");
+    let values = read_store(&folder)?;
+    ensure!(values.iter().any(|value| value.contains(WORD)), "the store has lost the object");
     let mut text = String::new();
     for (name, bytes) in read_esp(disk)? {
         let digits = |bytes: &[u8]| {
@@ -108,19 +104,4 @@ fn state_of(disk: &Path, room: &Path) -> anyhow::Result<String> {
     let order = std::fs::read(folder.join("os/tried")).unwrap_or_default();
     writeln!(text, "  {} {end}; tried {order:?}", last.about.version)?;
     Ok(text)
-}
-
-/// Checks that a copy of the store opens and contains the marker.
-fn holds_the_word(folder: &Path) -> anyhow::Result<bool> {
-    let member = std::fs::read_to_string(folder.join("identity/member"))?;
-    let member = MemberId(u64::from_str_radix(member.trim(), 16)?);
-    let encryption = Some(Encryption { random: Encryption::system_random, begins_seconds: None });
-    let config = Config { encryption, ..Config::new(member) };
-    let disk = Arc::new(OsDisk::open(folder.join("raft"))?);
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let store = Store::<TokioRuntime>::open(config, disk, Arc::new(NoTransport)).await?;
-        let view = store.read().await?;
-        store.shutdown().await;
-        Ok(view.range("").any(|record| String::from_utf8_lossy(&record.value).contains(WORD)))
-    })
 }

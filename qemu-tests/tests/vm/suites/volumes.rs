@@ -2,3 +2,4 @@
 
 mod csi;
 mod local;
+mod power_loss;

@@ -2,17 +2,16 @@
 //! recreated when the image changes.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::boot::{Firmware, OsImage};
-use podium_local_cluster::disk::copy_sparse;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::vm::UEFI_VARIABLES;
 use podium_local_cluster::write_cache::Rng;
-use podium_local_cluster::write_log::WriteLog;
 use podium_local_cluster::{Cluster, ClusterOptions};
+use podium_qemu_tests::power_cuts::{PowerCut, Replay};
 use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, image, project};
 use podium_qemu_tests::versions::NextVersion;
 use serde::{Deserialize, Serialize};
@@ -26,9 +25,7 @@ const NAME: &str = "upgrade-cuts";
 pub(crate) struct Recording {
     folder: PathBuf,
     about: RecordingInfo,
-    log: WriteLog,
-    /// Number of log entries already applied to the scratch disk.
-    written: usize,
+    replay: Replay,
 }
 
 /// Metadata stored with the disk and the log.
@@ -40,15 +37,6 @@ struct RecordingInfo {
     from: usize,
     /// The states already booted, with their case number and booted version.
     booted: BTreeMap<String, (u64, String)>,
-}
-
-/// One possible disk state after power loss.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PowerCut {
-    /// Number of log entries before the cut.
-    pub(crate) point: usize,
-    /// An unflushed write that is lost although later writes persist.
-    pub(crate) lost: Option<usize>,
 }
 
 impl Recording {
@@ -65,43 +53,32 @@ impl Recording {
                 make(digest)?
             }
         };
-        let log = WriteLog::open(&folder.join("log"))?;
-        let recording = Self { folder, about, log, written: usize::MAX };
+        let replay =
+            Replay::open(folder.join("disk.raw"), &folder.join("log"), folder.join("scratch.raw"))?;
+        let recording = Self { folder, about, replay };
         println!("{} writes and flushes from the order to the blessing", recording.points());
         Ok(recording)
     }
 
     fn points(&self) -> usize {
-        self.log.entries().len() - self.about.from
+        self.replay.log().entries().len() - self.about.from
     }
 
     /// Maps a case to a cut. Each point has two cases: all writes persist, or one unflushed write is lost.
     pub(crate) fn cut(&self, case: u64) -> anyhow::Result<PowerCut> {
         let point = self.about.from + 1 + usize::try_from(case / 2)? % self.points();
-        let entries = self.log.entries();
-        let may_be_lost = |at: &usize| entries[*at].sectors > 0 && !entries[*at].is_forced();
-        let candidates: Vec<usize> =
-            self.log.unflushed(point).filter(may_be_lost).filter(|_| case % 2 == 1).collect();
-        let count = candidates.len() as u64;
-        let chosen = (count > 0).then(|| Rng::new(case).below(count));
-        let lost = chosen.and_then(|at| candidates.get(usize::try_from(at).ok()?)).copied();
-        Ok(PowerCut { point, lost })
+        let writes = self.replay.list_volatile_writes(point);
+        if case.is_multiple_of(2) || writes.is_empty() {
+            return Ok(PowerCut { point, lost: Vec::new() });
+        }
+        let chosen = usize::try_from(Rng::new(case).below(writes.len() as u64))?;
+        Ok(PowerCut { point, lost: vec![writes[chosen]] })
     }
 
     /// Builds the disk as it would be after the cut.
-    pub(crate) fn disk_after(&mut self, cut: PowerCut) -> anyhow::Result<PathBuf> {
-        let (scratch, disk) = (self.folder.join("scratch.raw"), self.folder.join("cut.raw"));
-        let later = self.log.unflushed(cut.point);
-        if self.written > later.start {
-            copy_sparse(&self.folder.join("disk.raw"), &scratch)?;
-            self.written = 0;
-        }
-        let file = File::options().write(true).open(&scratch)?;
-        self.log.repeat_all(self.written..later.start, &file)?;
-        self.written = later.start;
-        copy_sparse(&scratch, &disk)?;
-        let file = File::options().write(true).open(&disk)?;
-        self.log.repeat_all(later.filter(|entry| Some(*entry) != cut.lost), &file)?;
+    pub(crate) fn disk_after(&mut self, cut: &PowerCut) -> anyhow::Result<PathBuf> {
+        let disk = self.folder.join("cut.raw");
+        self.replay.build_disk(cut, &disk)?;
         Ok(disk)
     }
 
