@@ -62,8 +62,8 @@ RUN_PACKAGES = $(QEMU_PACKAGES_$(HOST_ARCH)) e2fsprogs skopeo
 METAL_PACKAGES = openssl qemu-utils sbsigntool swtpm xorriso
 # Dashboard tests. Node.js installed from another source includes its own npm.
 BROWSER_PACKAGES = chromium fonts-inter $(if $(shell command -v npm),,npm)
-# A third-party BGP router and NFS server, for interoperability tests.
-PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs
+# A third-party BGP router, NFS server and database, for interoperability tests.
+PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs sqlite3
 # The libvirt guide.
 LIBVIRT_PACKAGES = dnsmasq-base iptables libvirt-clients libvirt-daemon-system sudo virtinst
 RELEASE_PACKAGES = qemu-utils xorriso

@@ -106,7 +106,10 @@ fn record(rig: &mut Rig) -> anyhow::Result<Vec<Phase>> {
                 BOTH.iter().try_for_each(|claim| rig.take_volume_snapshot(claim, claim))
             })
         })?,
-        record_phase(rig, "expansion", &BOTH, 2, |rig| while_committing(rig, expand))?,
+        Phase {
+            damage: Damage::StaleDescriptors,
+            ..record_phase(rig, "expansion", &BOTH, 2, |rig| while_committing(rig, expand))?
+        },
     ];
     rig.kubectl.run(&["delete", "pod", "db"])?;
     rig.until("the volumes to be unmounted", |rig| {

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::Mutex;
 
 use anyhow::{Context as _, ensure};
+use podium_init::ext4;
 use podium_local_cluster::debian::run;
 use podium_local_cluster::disk::partition;
 use podium_qemu_tests::state_partition::read_store;
@@ -18,12 +19,15 @@ const VOLUMES: &str = "lib/podium/volumes";
 /// The size of a replica's header.
 const HEADER_BYTES: u64 = 1 << 20;
 
-/// What e2fsck may find in a volume.
+/// What a power loss may do to a volume's file system.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Damage {
     None,
     /// Blocks that are marked as used and belong to no file, as after an interrupted change of the journal.
     LeakedBlocks,
+    /// A superblock with the new size, and group descriptors that are still in the journal. The kernel checks them before
+    /// it replays the journal, and refuses the mount. A node then runs the safe repair by itself, as this check does.
+    StaleDescriptors,
 }
 
 /// A directory in memory for one disk at a time.
@@ -53,7 +57,8 @@ impl Workspace {
 
     pub(super) fn mount_state(&self) -> anyhow::Result<State> {
         let offset = partition(&self.disk(), STATE_PARTITION)?.start;
-        let mount = Mount::new(&self.disk(), offset, self.path().join("state")).context("STATE")?;
+        let mount = Mount::new(&self.disk(), offset, self.path().join("state"), Damage::None)
+            .context("STATE")?;
         Ok(State { mount, volume_mount_point: self.path().join("volume") })
     }
 }
@@ -102,7 +107,7 @@ impl State {
         acknowledged: u64,
         damage: Damage,
     ) -> anyhow::Result<()> {
-        let volume = Mount::new(file, offset, self.volume_mount_point.clone())?;
+        let volume = Mount::new(file, offset, self.volume_mount_point.clone(), damage)?;
         let mut query = Command::new("sqlite3");
         query.arg(volume.0.join("db"));
         query.arg(format!(
@@ -136,10 +141,17 @@ fn has_only_leaks(report: &str) -> bool {
 }
 
 impl Mount {
-    fn new(file: &Path, offset: u64, folder: PathBuf) -> anyhow::Result<Self> {
+    fn new(file: &Path, offset: u64, folder: PathBuf, damage: Damage) -> anyhow::Result<Self> {
         fs::create_dir_all(&folder)?;
         let device = attach_loop_device(file, offset)?;
-        let mounted = mount(&device, &folder, "ext4", MountFlags::empty(), Some(c"noinit_itable"));
+        let try_mount =
+            || mount(&device, &folder, "ext4", MountFlags::empty(), Some(c"noinit_itable"));
+        let mounted = match try_mount() {
+            Err(refusal) if damage == Damage::StaleDescriptors => {
+                repair(Path::new(&device), &refusal.into(), &folder).and_then(|()| Ok(try_mount()?))
+            }
+            mounted => mounted.map_err(anyhow::Error::from),
+        };
         // A device that is in use is detached at its last close.
         let mut detach = Command::new(LOSETUP);
         detach.args(["--detach", &device]);
@@ -147,6 +159,14 @@ impl Mount {
         mounted.context("the kernel refuses the mount")?;
         Ok(Self(folder))
     }
+}
+
+/// Runs the repair that a node runs without being asked.
+fn repair(device: &Path, refusal: &std::io::Error, folder: &Path) -> anyhow::Result<()> {
+    ensure!(ext4::is_damage(refusal), "{refusal}");
+    ext4::check_journal(device, refusal)?;
+    let undo_directory = tempfile::tempdir_in(folder.with_file_name(""))?;
+    Ok(ext4::repair(device, ext4::Repair::Safe, &undo_directory.path().join("undo"))?)
 }
 
 /// `mount -o loop` could reuse a device that still has an earlier state.
