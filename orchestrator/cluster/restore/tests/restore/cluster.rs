@@ -73,7 +73,7 @@ pub(crate) struct Cluster {
     leader: RefCell<(Driver, Watch, TrashTimers)>,
     /// The content of each volume, by handle.
     pub(crate) disks: RefCell<BTreeMap<String, u64>>,
-    /// The contents that each pod found when it started.
+    /// The contents that each pod found when it started, in the order of its claims' names.
     pub(crate) starts: RefCell<Vec<Vec<u64>>>,
     /// The number of the machine that runs.
     machine: Cell<u32>,
@@ -320,12 +320,10 @@ impl Cluster {
                         ))))?)
                         .copied()
                 };
-                let Some(contents) = pod
-                    .spec
-                    .claims
-                    .iter()
-                    .map(|claim| read(&claim.name))
-                    .collect::<Option<Vec<u64>>>()
+                let mut names: Vec<&str> =
+                    pod.spec.claims.iter().map(|claim| &*claim.name).collect();
+                names.sort_unstable();
+                let Some(contents) = names.into_iter().map(read).collect::<Option<Vec<u64>>>()
                 else {
                     continue;
                 };

@@ -133,9 +133,10 @@ impl Model {
         let requested = self.list_requested(&command);
         let expected: Vec<u64> =
             CLAIMS.iter().filter_map(|claim| requested[*claim].as_u64()).collect();
+        let found = self.cluster.starts.borrow()[starts..].to_vec();
         assert!(
-            self.cluster.starts.borrow()[starts..].iter().all(|found| *found == expected),
-            "rule 1: other data"
+            found.iter().all(|contents| *contents == expected),
+            "rule 1: pods started on {found:?} instead of {expected:?}"
         );
     }
 
