@@ -178,6 +178,7 @@ impl DnsResolver {
         let mut reply = Reply { is_authoritative: true, ..Reply::default() };
         let mut name = query.query.name.clone();
         while let Answer::Alias(target) = answer {
+            let target = &*target;
             let next = match wire::name(target) {
                 Some(next) if reply.answers.len() < ALIASES_MAX => next,
                 Some(_) | None => {

@@ -72,7 +72,7 @@ pub(crate) enum Answer<'a> {
     Addresses(Cow<'a, [IpAddr]>),
     Records(Vec<RecordData>),
     /// A CNAME whose target must be looked up next.
-    Alias(&'a str),
+    Alias(std::borrow::Cow<'a, str>),
     /// The name exists but has no records of the queried type.
     NoData,
     /// The name does not exist.

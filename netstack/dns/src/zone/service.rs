@@ -146,7 +146,7 @@ impl Entry {
             Self::Alias(target) if kind == QueryType::Alias => {
                 Answer::Records(vec![RecordData::Alias(target.clone())])
             }
-            Self::Alias(target) => Answer::Alias(target),
+            Self::Alias(target) => Answer::Alias(target.into()),
             Self::Hosts(hosts) => hosts.lookup(prefix, base, kind),
         }
     }

@@ -151,7 +151,7 @@ fn external_name_is_a_cname_for_every_query_type() {
     let zone =
         zone(&[Service { kind: ServiceKind::External("Example.org.".to_owned()), ..redis() }]);
     for kind in [QueryType::V4, QueryType::V6, SRV] {
-        assert_eq!(zone.lookup(REDIS, kind), Answer::Alias("example.org"));
+        assert_eq!(zone.lookup(REDIS, kind), Answer::Alias("example.org".into()));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Custom names in cluster DNS, from the Corefile fragments that k3s reads: `hosts`, `rewrite name` and `forward`.
+//! Custom names in cluster DNS, from the Corefile fragments that k3s reads: `hosts`, `rewrite name`, `template` and `forward`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -15,10 +15,44 @@ const IGNORED: [&str; 9] =
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct CustomDns {
     pub hosts: BTreeMap<String, Vec<IpAddr>>,
+    /// A target that starts with `*.` keeps the labels that the name's `*` stands for.
     pub aliases: BTreeMap<String, String>,
+    /// The servers that replace those of the machine.
+    pub upstreams: Vec<SocketAddr>,
     pub stubs: BTreeMap<String, Vec<SocketAddr>>,
     /// The lines that have no effect.
     pub warnings: Vec<String>,
+}
+
+/// A `template` block that is being read.
+#[derive(Default)]
+struct Template {
+    /// The names of its `match` statements. Without any, it answers for its zones.
+    names: Vec<String>,
+    addresses: Vec<IpAddr>,
+    alias: Option<String>,
+    /// Whether a statement is not supported. The block then has no effect, because it might answer too many names.
+    is_unsupported: bool,
+}
+
+impl Template {
+    fn add_statement(&mut self, words: &[&str]) -> Option<()> {
+        match words {
+            [word, ..] if IGNORED.contains(word) => {}
+            ["match", pattern] => self.names.push(parse_pattern(pattern.trim_matches('"'))?),
+            ["answer", "\"{{", ".name", "}}", .., kind, data]
+            | ["answer", "\"{{.name}}", .., kind, data] => {
+                let data = data.trim_end_matches('"');
+                match *kind {
+                    "a" | "aaaa" => self.addresses.push(data.parse().ok()?),
+                    "cname" => self.alias = Some(parse_name(data)?),
+                    _ => return None,
+                }
+            }
+            _ => return None,
+        }
+        Some(())
+    }
 }
 
 impl CustomDns {
@@ -45,6 +79,7 @@ impl CustomDns {
         // The arguments of the blocks that are open, outermost first.
         let mut blocks: Vec<Vec<&str>> =
             if is_in_root_block { vec![vec!["."]] } else { Vec::new() };
+        let mut template = Template::default();
         for (index, line) in text.lines().enumerate() {
             let words: Vec<&str> =
                 line.split('#').next().unwrap_or_default().split_whitespace().collect();
@@ -55,10 +90,16 @@ impl CustomDns {
                     .unwrap_or(statement);
                 let opens_block = statement.ends_with(&["{"]);
                 let is_header = blocks.is_empty() && opens_block;
-                if !arguments.is_empty()
-                    && !is_header
-                    && self.add_statement(&blocks, arguments).is_none()
-                {
+                let is_in_template =
+                    blocks.get(1).is_some_and(|block| block.first() == Some(&"template"));
+                let added = match arguments {
+                    [] => Some(()),
+                    _ if is_header => Some(()),
+                    _ if is_in_template => template.add_statement(arguments),
+                    _ => self.add_statement(&blocks, arguments),
+                };
+                if added.is_none() {
+                    template.is_unsupported |= is_in_template;
                     self.warnings.push(format!(
                         "data[{key}], line {}: `{:.80}` is not supported and has no effect",
                         index + 1,
@@ -68,8 +109,41 @@ impl CustomDns {
                 if opens_block {
                     blocks.push(arguments.to_vec());
                 } else if statement.ends_with(&["}"]) {
+                    if is_in_template {
+                        self.add_template(&blocks, std::mem::take(&mut template));
+                    }
                     blocks.pop();
                 }
+            }
+        }
+    }
+
+    /// Applies the block `template CLASS TYPE ZONE...`, which is the second of `blocks`.
+    fn add_template(&mut self, blocks: &[Vec<&str>], template: Template) {
+        let Template { mut names, addresses, alias, is_unsupported } = template;
+        let [server_zones, arguments, ..] = blocks else { return };
+        if is_unsupported {
+            return;
+        }
+        if names.is_empty() {
+            let own_zones = arguments.get(3..).filter(|zones| !zones.is_empty());
+            let zones = own_zones
+                .unwrap_or(server_zones)
+                .iter()
+                .filter_map(|zone| parse_name(zone.trim_end_matches(":53")));
+            names = zones.flat_map(|zone| [format!("*.{zone}"), zone]).collect();
+        }
+        if names.is_empty() {
+            self.warnings.push(format!(
+                "`{:.80}` has no effect: it needs a zone or a match",
+                arguments.join(" ")
+            ));
+        }
+        for name in names {
+            if let Some(alias) = &alias {
+                self.aliases.entry(name).or_insert_with(|| alias.clone());
+            } else if !addresses.is_empty() {
+                self.hosts.entry(name).or_default().extend(&addresses);
             }
         }
     }
@@ -80,7 +154,7 @@ impl CustomDns {
         let directive = blocks.get(1).and_then(|block| block.first().copied());
         match (directive, words) {
             (_, [word, ..]) if IGNORED.contains(word) => {}
-            (None, ["hosts"] | ["rewrite"] | ["rewrite", "stop"])
+            (None, ["hosts"] | ["rewrite"] | ["rewrite", "stop"] | ["template", _, _, ..])
             | (Some("cache"), _)
             | (Some("rewrite"), ["answer", ..]) => {}
             (Some("hosts"), [address, names @ ..]) if !names.is_empty() => {
@@ -105,8 +179,12 @@ impl CustomDns {
                 let servers: Vec<SocketAddr> =
                     servers.iter().map(parse_server).collect::<Option<_>>()?;
                 let zones = if *from == "." { blocks.first()? } else { std::slice::from_ref(from) };
-                for zone in zones {
-                    self.stubs.insert(parse_name(zone.trim_end_matches(":53"))?, servers.clone());
+                for zone in zones.iter().map(|zone| zone.trim_end_matches(":53")) {
+                    if zone == "." {
+                        self.upstreams.clone_from(&servers);
+                    } else {
+                        self.stubs.insert(parse_name(zone)?, servers.clone());
+                    }
                 }
             }
             _ => return None,
@@ -115,20 +193,34 @@ impl CustomDns {
     }
 }
 
-/// Parses the arguments of `rewrite name` into a name and its target. The only supported regex matches all subdomains
-/// of a domain.
+/// Parses the arguments of `rewrite name` into a name and its target.
 fn parse_rewrite(rule: &[&str]) -> Option<(String, String)> {
+    let parse_target = |target: &str| parse_name(target).filter(|target| !target.starts_with('*'));
+    let to_wildcard = |suffix: &str| parse_name(&format!("*.{}", suffix.trim_start_matches('.')));
     match rule.strip_suffix(&["answer", "auto"]).unwrap_or(rule) {
-        [name, target] | ["exact", name, target] => parse_name(name).zip(parse_name(target)),
-        ["regex", pattern, target] => {
-            let pattern =
-                pattern.trim_start_matches('^').trim_end_matches(['$', '?']).replace(r"\.", ".");
-            let domain = ["(.*).", "(.+).", ".*.", ".+."]
-                .iter()
-                .find_map(|start| pattern.strip_prefix(start))?;
-            parse_name(&format!("*.{domain}")).zip(parse_name(target))
-        }
+        [name, target] | ["exact", name, target] => parse_name(name).zip(parse_target(target)),
+        ["suffix", suffix, target] => to_wildcard(suffix).zip(to_wildcard(target)),
+        ["regex", pattern, target] => match target.strip_prefix("{1}.") {
+            Some(domain) => {
+                parse_pattern(pattern).filter(|name| name.starts_with('*')).zip(to_wildcard(domain))
+            }
+            None => parse_pattern(pattern).zip(parse_target(target)),
+        },
         _ => None,
+    }
+}
+
+/// Parses a regular expression for one name, or for all subdomains of a domain.
+fn parse_pattern(pattern: &str) -> Option<String> {
+    let text = pattern
+        .trim_start_matches('^')
+        .trim_end_matches(['$', '?'])
+        .replace(r"\.", ".")
+        .replace("[.]", ".");
+    let domain = ["(.*).", "(.+).", ".*.", ".+."].iter().find_map(|start| text.strip_prefix(start));
+    match domain {
+        Some(domain) => parse_name(&format!("*.{domain}")),
+        None => parse_name(&text).filter(|_| pattern.starts_with('^')),
     }
 }
 
@@ -145,6 +237,38 @@ fn parse_name(text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn templates_suffixes_and_upstreams_are_read() {
+        let text = r#"forward . 192.0.2.53
+            rewrite name suffix .old.test .new.test
+            rewrite name regex (.*)\.a\.test {1}.b.test
+            template IN A lan.test {
+              answer "{{ .Name }} 60 IN A 192.0.2.7"
+            }
+            template IN ANY {
+              match "^(.*)\.c\.test\.$"
+              answer "{{ .Name }} 60 IN CNAME proxy.test."
+              fallthrough
+            }
+            template IN A narrow.test {
+              answer "{{ .Name }} 60 IN A 192.0.2.8"
+              match ^ip-[0-9]+
+            }"#;
+        let custom = CustomDns::parse(&serde_json::json!({"data": {"a.override": text}}));
+        assert_eq!(
+            format!("{:?} {:?}", custom.hosts, custom.upstreams),
+            r#"{"*.lan.test": [192.0.2.7], "lan.test": [192.0.2.7]} [192.0.2.53:53]"#
+        );
+        assert_eq!(
+            format!("{:?}", custom.aliases),
+            r#"{"*.a.test": "*.b.test", "*.c.test": "proxy.test", "*.old.test": "*.new.test"}"#
+        );
+        assert!(
+            matches!(custom.warnings.as_slice(), [only] if only.contains("line 14")),
+            "{custom:?}"
+        );
+    }
 
     #[test]
     fn fragments_are_read_and_unsupported_lines_are_named() {

@@ -143,8 +143,9 @@ fn build_upstreams_update(
     stubs: &BTreeMap<Id, Vec<SocketAddr>>,
     custom: &CustomDns,
 ) -> Update {
+    let machine = machine.iter().map(|server| SocketAddr::new(*server, PORT)).collect();
     Update::Upstreams(Upstreams {
-        machine: machine.iter().map(|server| SocketAddr::new(*server, PORT)).collect(),
+        machine: if custom.upstreams.is_empty() { machine } else { custom.upstreams.clone() },
         stubs: custom
             .stubs
             .clone()
