@@ -244,6 +244,36 @@ fn cilium_annotation_chooses_the_address() {
 }
 
 #[test]
+fn kube_vip_annotation_chooses_the_address_and_cilium_key_shares_one() {
+    let mut cluster = cluster();
+    let shared =
+        json!({"lbipam.cilium.io/ips": "192.0.2.201", "lbipam.cilium.io/sharing-key": "dns"});
+    for (name, annotations, port, expected) in [
+        ("a", json!({"kube-vip.io/loadbalancerIPs": "192.0.2.202"}), 80, "192.0.2.202"),
+        ("b", json!({"kube-vip.io/loadbalancerIPs": "0.0.0.0"}), 80, "192.0.2.200"),
+        ("c", shared.clone(), 53, "192.0.2.201"),
+        ("d", shared, 80, "192.0.2.201"),
+    ] {
+        let service = with_port(&mut cluster, name, &annotations, port);
+        assert_eq!(has(&cluster, &service), expected, "{name}");
+    }
+}
+
+#[test]
+fn requested_address_is_not_given_to_a_service_that_was_created_first() {
+    let mut cluster = cluster();
+    for (name, address) in [("a", None), ("b", None), ("z", Some("192.0.2.200"))] {
+        let spec = json!({"type": "LoadBalancer", "loadBalancerIP": address});
+        cluster.make_with(objects::service(name, name), spec);
+    }
+    cluster.settle();
+    let mut addresses = ["z", "a", "b"].map(|name| has(&cluster, &service_key("default", name)));
+    addresses[1..].sort();
+    assert_eq!(addresses, ["192.0.2.200", "192.0.2.201", "192.0.2.202"]);
+    assert_at_rest(&cluster);
+}
+
+#[test]
 fn metallb_annotations_choose_and_share_an_address_that_outlives_its_holder() {
     let mut cluster = cluster();
     let unknown_pool =

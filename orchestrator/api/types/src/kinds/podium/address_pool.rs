@@ -32,6 +32,25 @@ pub const CLASS: &str = "podium.dev/pool";
 pub const WANTED_POOL: &str = "podium.dev/address-pool";
 /// The annotation with which a Service requests addresses: comma-separated, one per IP family.
 pub const WANTED_ADDRESSES: &str = "podium.dev/addresses";
+/// The Service annotations that request a pool, in their order of precedence.
+pub const POOL_ANNOTATIONS: [&str; 3] =
+    [WANTED_POOL, "metallb.io/address-pool", "metallb.universe.tf/address-pool"];
+/// The Service annotations that request addresses, in their order of precedence.
+pub const ADDRESS_ANNOTATIONS: [&str; 6] = [
+    WANTED_ADDRESSES,
+    "metallb.io/loadBalancerIPs",
+    "metallb.universe.tf/loadBalancerIPs",
+    "lbipam.cilium.io/ips",
+    "io.cilium/lb-ipam-ips",
+    "kube-vip.io/loadbalancerIPs",
+];
+/// The Service annotations whose value must be equal for Services to share an address.
+pub const SHARING_ANNOTATIONS: [&str; 4] = [
+    "metallb.io/allow-shared-ip",
+    "metallb.universe.tf/allow-shared-ip",
+    "lbipam.cilium.io/sharing-key",
+    "io.cilium/lb-ipam-sharing-key",
+];
 /// The Service condition that is `False` while the Service waits for a pool address.
 pub const ADDRESS_ASSIGNED: &str = "podium.dev/AddressGiven";
 

@@ -10,9 +10,9 @@ use podium_types::kinds::podium::address_pool::{AddressPool, AddressRange};
 use podium_types::kinds::podium::announcement::Announcement;
 use podium_types::trash::PREVIOUS_ADDRESSES;
 
-use super::request::{AddressRequest, Family};
+use super::request::{AddressRequest, Family, list_requested_addresses};
 use super::sharing::{can_share, is_sharing};
-use super::{key_of, pool_of, status_addresses};
+use super::{is_load_balancer, key_of, pool_of, status_addresses};
 use crate::cache::Cache;
 
 /// An address allocation failure.
@@ -86,8 +86,8 @@ fn check_requested_address(
     Err(AllocationFailure { reason: NOT_AVAILABLE, message })
 }
 
-/// Finds the best address in `ranges` that is free for the Service at `key`. Addresses that other restored Services had
-/// are used last.
+/// Finds the best address in `ranges` that is free for the Service at `key`. Addresses that other Services had are used last,
+/// and those that they request not at all.
 fn find_free_address(cache: &Cache, key: &ObjectKey, ranges: &[AddressRange]) -> Option<IpAddr> {
     // Prefer an address already in the status, as after migrating from another load balancer: clients know it.
     let service = cache.get::<Service>(key);
@@ -105,7 +105,8 @@ fn find_free_address(cache: &Cache, key: &ObjectKey, ranges: &[AddressRange]) ->
         .chain(previous)
         .filter(|address| ranges.iter().any(|range| range.contains(*address)));
 
-    let taken = collect_taken_addresses(cache, key);
+    let mut taken = collect_taken_addresses(cache, key);
+    taken.extend(list_reserved_addresses(cache, key));
     let held_before_restore: BTreeSet<IpAddr> =
         cache.all::<Service>().flat_map(|(_, service)| list_previous_addresses(service)).collect();
     let list_pool_addresses = || ranges.iter().flat_map(|range| range.addresses());
@@ -113,6 +114,30 @@ fn find_free_address(cache: &Cache, key: &ObjectKey, ranges: &[AddressRange]) ->
         .chain(list_pool_addresses().filter(|address| !held_before_restore.contains(address)))
         .chain(list_pool_addresses());
     candidates.find(|address| !taken.contains(address))
+}
+
+/// Lists the addresses that other Services request and may have. One that the Service at `key` publishes stays its own.
+fn list_reserved_addresses(cache: &Cache, key: &ObjectKey) -> Vec<IpAddr> {
+    let requester = cache.get::<Service>(key);
+    let mut reserved = Vec::new();
+    for (other_key, other) in cache.all::<Service>().filter(|(_, other)| is_load_balancer(other)) {
+        let is_partner = requester.is_some_and(|service| can_share(service, other));
+        if **other_key == *key || is_partner || list_requested_addresses(other).next().is_none() {
+            continue;
+        }
+        let request = cache
+            .object(other_key)
+            .and_then(|object| AddressRequest::from_service(cache, object, other));
+        let Some(request) = request else { continue };
+        let addresses = request.families.iter().filter_map(|family| request.address(*family));
+        reserved.extend(addresses.filter(|address| {
+            pool_of(cache, *address).is_some_and(|(_, pool)| request.is_selected_by(pool))
+        }));
+    }
+    let published: Vec<IpAddr> =
+        requester.into_iter().flat_map(|service| status_addresses(service)).flatten().collect();
+    reserved.retain(|address| !published.contains(address));
+    reserved
 }
 
 /// Returns the addresses that a restored Service had, at most one for each IP family.

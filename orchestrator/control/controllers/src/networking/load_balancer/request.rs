@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use podium_types::k8s::api::core::v1::Service;
 use podium_types::kinds::podium::address_pool::{
-    AddressPool, CLASS, WANTED_ADDRESSES, WANTED_POOL,
+    ADDRESS_ANNOTATIONS, AddressPool, CLASS, POOL_ANNOTATIONS, WANTED_ADDRESSES, WANTED_POOL,
 };
 
 use super::{is_load_balancer, pool_of};
@@ -12,8 +12,6 @@ use crate::cache::Cache;
 use crate::object::Object;
 use crate::selector::{Labels, selects};
 use podium_types::ObjectKey;
-
-const CILIUM_ADDRESSES: [&str; 2] = ["lbipam.cilium.io/ips", "io.cilium/lb-ipam-ips"];
 
 /// An IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +51,7 @@ pub(super) struct AddressRequest<'a> {
 }
 
 impl<'a> AddressRequest<'a> {
-    /// Reads a Service's address request from its spec and from Podium's, MetalLB's or Cilium's annotations. Returns
+    /// Reads a Service's address request from its spec and from the annotations of Podium or another load balancer. Returns
     /// `None` unless the Service is a LoadBalancer with no class or Podium's class.
     pub(super) fn from_service(
         cache: &'a Cache,
@@ -70,14 +68,10 @@ impl<'a> AddressRequest<'a> {
         }
         let annotation =
             |name: &str| service.metadata.annotations.as_ref()?.get(name).map(String::as_str);
-        let pool = annotation(WANTED_POOL);
-        let addresses = annotation(WANTED_ADDRESSES);
-        // MetalLB itself may be running, so its annotations do not make a request explicit.
-        let is_explicit = class.is_some() || pool.is_some() || addresses.is_some();
-        let pool = pool.or_else(|| find_metallb_annotation(service, "address-pool"));
-        let addresses = addresses.or_else(|| find_metallb_annotation(service, "loadBalancerIPs"));
-        let addresses = addresses.or_else(|| CILIUM_ADDRESSES.into_iter().find_map(annotation));
-        let address_list = addresses.or(spec.load_balancer_ip.as_deref()).unwrap_or_default();
+        // Another load balancer may be running, so its annotations do not make a request explicit.
+        let is_explicit = class.is_some()
+            || [WANTED_POOL, WANTED_ADDRESSES].into_iter().any(|name| annotation(name).is_some());
+        let pool = annotation(WANTED_POOL).or_else(|| find_annotation(service, &POOL_ANNOTATIONS));
         let family = |name: &String| if name == "IPv6" { Family::IPv6 } else { Family::IPv4 };
         let mut families: Vec<Family> = spec.ip_families.iter().flatten().map(family).collect();
         if families.is_empty() {
@@ -89,11 +83,7 @@ impl<'a> AddressRequest<'a> {
             needs_all_families: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
             pool,
             is_explicit,
-            requested_addresses: address_list
-                .split(',')
-                .map(str::trim)
-                .filter(|entry| !entry.is_empty())
-                .collect(),
+            requested_addresses: list_requested_addresses(service).collect(),
             labels: &object.metadata.labels,
             namespace_labels: namespace.map(|namespace| &*namespace.metadata.labels),
         })
@@ -167,10 +157,21 @@ impl<'a> AddressRequest<'a> {
     }
 }
 
-pub(super) fn find_metallb_annotation<'a>(service: &'a Service, name: &str) -> Option<&'a str> {
+/// Returns the value of the first of these annotations that a Service has, unless it is empty.
+pub(super) fn find_annotation<'a>(service: &'a Service, names: &[&str]) -> Option<&'a str> {
     let annotations = service.metadata.annotations.as_ref()?;
-    let value = ["metallb.io", "metallb.universe.tf"]
+    names
         .iter()
-        .find_map(|prefix| annotations.get(&format!("{prefix}/{name}")))?;
-    Some(value.trim()).filter(|value| !value.is_empty())
+        .filter_map(|name| annotations.get(*name))
+        .map(|value| value.trim())
+        .find(|value| !value.is_empty())
+}
+
+/// Lists the addresses that a Service requests, unparsed. For kube-vip, `0.0.0.0` requests none in particular.
+pub(super) fn list_requested_addresses(service: &Service) -> impl Iterator<Item = &str> {
+    let in_spec = || service.spec.as_ref()?.load_balancer_ip.as_deref();
+    let list = find_annotation(service, &ADDRESS_ANNOTATIONS).or_else(in_spec).unwrap_or_default();
+    let is_any = list == "0.0.0.0"
+        && find_annotation(service, &["kube-vip.io/loadbalancerIPs"]) == Some(list);
+    list.split(',').map(str::trim).filter(move |entry| !entry.is_empty() && !is_any)
 }

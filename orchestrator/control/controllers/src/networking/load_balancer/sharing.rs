@@ -1,17 +1,17 @@
-//! Addresses that serve several Services on different ports: those shared by MetalLB's `allow-shared-ip`, and the
+//! Addresses that serve several Services on different ports: those shared by MetalLB's `allow-shared-ip` or Cilium's `sharing-key`, and the
 //! nodes' own.
 
 use std::net::IpAddr;
 
-use podium_types::gateway::class::{CREATED_FOR, CREATED_FOR_CLASS};
+use podium_types::gateway::class::{CREATED_FOR, CREATED_FOR_CLASS, MANAGED};
 use podium_types::k8s::api::core::v1::{Node, Service};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use podium_types::kinds::podium::address_pool::AddressPool;
+use podium_types::kinds::podium::address_pool::{AddressPool, SHARING_ANNOTATIONS};
 use podium_types::{ObjectKey, namespace, ports};
 
 use super::announcers::{EXCLUDED, endpoints, is_local};
 use super::pools::{AllocationFailure, NOT_AVAILABLE};
-use super::request::{Family, find_metallb_annotation};
+use super::request::{Family, find_annotation};
 use super::status_addresses;
 use crate::cache::Cache;
 use crate::machines::node_lifecycle::taint;
@@ -30,7 +30,7 @@ pub(super) fn is_sharing(service: &Service) -> bool {
 }
 
 pub(super) fn find_sharing_key(service: &Service) -> Option<&str> {
-    find_metallb_annotation(service, "allow-shared-ip")
+    find_annotation(service, &SHARING_ANNOTATIONS)
 }
 
 /// Whether two Services may share an address: they have the same sharing key and no common port. One node announces the
@@ -80,11 +80,15 @@ pub(super) fn choose_node_addresses(
     families: &[Family],
 ) -> Result<Vec<IpAddr>, AllocationFailure> {
     let refuse = |message: String| Err(AllocationFailure { reason: NOT_AVAILABLE, message });
-    let owner =
-        service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CREATED_FOR));
+    let owner = find_annotation(service, &[CREATED_FOR]);
     if owner.is_some_and(|owner| owner.starts_with(CREATED_FOR_CLASS)) {
         return refuse(
             "an IngressClass with its own address cannot use those of the nodes".to_owned(),
+        );
+    }
+    if owner.is_some() && find_annotation(service, &[MANAGED]).is_some() {
+        return refuse(
+            "a Gateway that requests its own address cannot use those of the nodes".to_owned(),
         );
     }
     let may_replace_gateway = key.namespace == namespace::SYSTEM
