@@ -158,13 +158,15 @@ impl Contents {
 fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
     match allow {
         AllowRule::Peers(Peers::Group(group), _) => Some((group_name(*group), Set::Addresses)),
-        AllowRule::Peers(Peers::Ranges(ranges), _) => {
+        AllowRule::Peers(Peers::Ranges(ranges), _) | AllowRule::RangesWithoutNodes(ranges, _) => {
             Some((names.ranges_name(ranges), Set::Ranges(Arc::clone(ranges))))
         }
         AllowRule::Listeners(group) => Some((group_name(*group), Set::Listeners)),
         AllowRule::Peers(Peers::Any, _)
         | AllowRule::Dns(_)
         | AllowRule::LocalDns(..)
+        | AllowRule::MachinePort(_)
+        | AllowRule::NodePodPort(_)
         | AllowRule::Api => None,
     }
 }
@@ -306,17 +308,31 @@ impl TableDiff<'_> {
         } else {
             decide_local_dns(&mut chain, allowed);
         }
+        // The rules without the nodes' pod addresses are sorted last.
+        let mut excludes_nodes = false;
         for allow in allowed.iter() {
             let set = set_of(allow, self.names).map(|(name, _)| name);
+            if matches!(allow, AllowRule::RangesWithoutNodes(..)) && !excludes_nodes {
+                decide_nodes(&mut chain, self.networks, None, DropReason::Egress.verdict());
+                excludes_nodes = true;
+            }
             match allow {
-                AllowRule::Peers(_, ports) => chain.then(Verdict::Return, |rule| {
-                    if let Some(ports) = ports {
-                        rule.served_at(*ports);
-                    }
-                    if let Some(set) = &set {
-                        rule.address_in_set(peer, set);
-                    }
+                AllowRule::MachinePort(ports) => chain.then(Verdict::Return, |rule| {
+                    rule.served_at(*ports).address_in_set(peer, NODES);
                 }),
+                AllowRule::NodePodPort(ports) => {
+                    decide_nodes(&mut chain, self.networks, Some(*ports), Verdict::Return);
+                }
+                AllowRule::Peers(_, ports) | AllowRule::RangesWithoutNodes(_, ports) => {
+                    chain.then(Verdict::Return, |rule| {
+                        if let Some(ports) = ports {
+                            rule.served_at(*ports);
+                        }
+                        if let Some(set) = &set {
+                            rule.address_in_set(peer, set);
+                        }
+                    });
+                }
                 AllowRule::Listeners(group) => chain.then(Verdict::Return, |rule| {
                     rule.served_by(&group_name(*group));
                 }),
@@ -339,13 +355,25 @@ impl TableDiff<'_> {
 /// Writes the egress verdict for the API at the nodes' own pod addresses, which an address range for pods must not
 /// open.
 fn decide_api(chain: &mut Chain<'_>, networks: &NetworkRanges, is_allowed: bool) {
-    let Some(node_pods) = of_family(&networks.node_pods, chain.family).next() else { return };
     let verdict = if is_allowed { Verdict::Return } else { DropReason::Egress.verdict() };
     let port = Ports { protocol: Protocol::Tcp, first: networks.api_port, last: networks.api_port };
+    decide_nodes(chain, networks, Some(port), verdict);
+}
+
+/// Writes the egress verdict for some or all ports of the nodes' own pod addresses.
+fn decide_nodes(
+    chain: &mut Chain<'_>,
+    networks: &NetworkRanges,
+    ports: Option<Ports>,
+    verdict: Verdict<'_>,
+) {
+    let Some(node_pods) = of_family(&networks.node_pods, chain.family).next() else { return };
     for range in of_family(&networks.cluster_pods, chain.family) {
         chain.then(verdict, |rule| {
-            rule.served_at(port)
-                .address_in_range(AddressField::Server, range)
+            if let Some(ports) = ports {
+                rule.served_at(ports);
+            }
+            rule.address_in_range(AddressField::Server, range)
                 .is_node_address(AddressField::Server, node_pods);
         });
     }

@@ -73,6 +73,12 @@ pub enum AllowRule {
     /// Connections to the API at any node's own pod address, where the `kubernetes` Service leads. No other egress rule
     /// matches these.
     Api,
+    /// Connections to this port of any machine's address.
+    MachinePort(Ports),
+    /// Connections to this port of any node's own pod address.
+    NodePodPort(Ports),
+    /// Like [`Self::Peers`] with ranges, but without the nodes' own pod addresses.
+    RangesWithoutNodes(Arc<[(IpAddr, IpAddr)]>, Option<Ports>),
 }
 
 /// The remote addresses that a rule matches.

@@ -11,7 +11,7 @@ use podium_network_policy::{
     ConnectionEnd, Direction, Identity, Peer, Policy, PolicyDecision, Protocol, Rule, evaluate,
     labels_of,
 };
-use podium_types::kind::resources::{NAMESPACES, NETWORK_POLICIES, PODS, SERVICES};
+use podium_types::kind::resources::{NAMESPACES, NETWORK_POLICIES, NODES, PODS, SERVICES};
 use podium_types::namespace::SYSTEM;
 use podium_types::object;
 use serde_json::Value;
@@ -183,7 +183,10 @@ pub(crate) fn check_service(
         ));
     }
     if may_have_client(view, &rules) {
-        return None;
+        return check_masquerading(view, service, pod, &rules).map(|because| {
+            let next = "Set the Service's externalTrafficPolicy to Local, which keeps the addresses of clients";
+            Finding::new(Reason::TrafficDenied, format!("NetworkPolicy {policy_names} {because}"), next).with_severity(Severity::Waiting)
+        });
     }
     let because = format!(
         "NetworkPolicy {policy_names} allows connections only from selectors that match no pod"
@@ -191,6 +194,42 @@ pub(crate) fn check_service(
     let next = "Check the labels in `from`. A podSelector alone means this namespace; one entry with both \
         selectors requires both";
     Some(Finding::new(Reason::TrafficDenied, because, next).with_severity(Severity::Waiting))
+}
+
+/// Describes an `ipBlock` for outside clients that sees only a node's address, because that node forwards their
+/// connections to the pod.
+fn check_masquerading(
+    view: &NamespaceView<'_>,
+    service: &Service,
+    pod: &Pod,
+    rules: &[&Rule],
+) -> Option<&'static str> {
+    let is_published = matches!(service.spec.kind.as_str(), "LoadBalancer" | "NodePort");
+    let has_blocks = rules.iter().any(|rule| rule.peers.is_some() && admits_addresses(rule));
+    let is_open = rules.iter().any(|rule| rule.peers.is_none());
+    if !is_published || service.spec.external_traffic_policy == "Local" || !has_blocks || is_open {
+        return None;
+    }
+    let other_node =
+        view.cache.objects(&NODES, None).find(|node| object::name(node) != pod.spec.node_name)?;
+    let pod_range: podium_types::cidr::AllocatableCidr =
+        object::str_at(&other_node, &["spec", "podCIDR"])?.parse().ok()?;
+    Some(if rules.iter().any(|rule| rule.has_peer(pod_range.first(), None)) {
+        "admits every client that connects through another node, because its ipBlock has that node's address"
+    } else {
+        "drops the clients that connect through another node, because its ipBlock sees only that node's address"
+    })
+}
+
+/// Whether a policy restricts a pod's traffic.
+pub(crate) fn is_isolated(view: &NamespaceView<'_>, pod: &Pod) -> bool {
+    let identity = Identity::from_pod(&pod.json);
+    let selects = |policy: &Policy| {
+        [Direction::Ingress, Direction::Egress]
+            .into_iter()
+            .any(|direction| policy.rules_for(&identity, direction).is_some())
+    };
+    read_policies(view).iter().any(selects)
 }
 
 /// Reports a backend to which the gateway cannot connect. `port` is the number of the Service's port.

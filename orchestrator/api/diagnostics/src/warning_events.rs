@@ -94,7 +94,11 @@ fn is_unexplained(view: &NamespaceView<'_>, event: &Event) -> bool {
         pod.find_ready_time().is_some_and(|since| read_last_time(event) > Some(since));
     pod.uid() == subject.uid
         && pod.deletion_timestamp().is_none()
-        && (event.reason == CONNECTION_DROPPED || is_after_ready)
+        && if event.reason == CONNECTION_DROPPED {
+            crate::network_policy::is_isolated(view, &pod)
+        } else {
+            is_after_ready
+        }
 }
 
 /// Converts a Warning Event into a hint about its object.

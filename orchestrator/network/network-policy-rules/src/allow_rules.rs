@@ -7,7 +7,7 @@ use std::sync::Arc;
 use podium_dataplane::Family;
 use podium_dataplane::network_policy::{AllowList, AllowRule, Group, Member, Peers, Ports};
 use podium_network_policy::allow_list::{self, Budget, Entry, Omission, PeerSet};
-use podium_network_policy::{Direction, Identity, Protocol, Rule};
+use podium_network_policy::{Direction, GatewayPort, Identity, Protocol, Rule};
 
 use crate::pod_groups::{Groups, dataplane_protocol};
 use crate::{Cluster, Node};
@@ -49,10 +49,14 @@ impl<'a> RuleBuilder<'a> {
         }
         let mut rules: BTreeSet<AllowRule> = list.entries.iter().map(convert).collect();
         if direction == Direction::Egress {
-            // There are at most three of these, so the limits do not apply.
-            for rule in policies.filter_map(|policy| policy.rules_for(pod, direction)).flatten() {
+            let egress: Vec<&Rule> =
+                policies.filter_map(|policy| policy.rules_for(pod, direction)).flatten().collect();
+            rules = self.exclude_nodes(rules, &egress);
+            // Their number does not grow with the policies, so the limits do not apply.
+            for rule in &egress {
                 rules.extend(self.dns_rules(rule).chain(self.api_rule(rule)));
             }
+            rules.extend(self.gateway_rules(&egress));
         } else {
             rules.extend(self.local_dns_rules(&rules));
         }
@@ -93,6 +97,47 @@ impl<'a> RuleBuilder<'a> {
                 .then(|| AllowRule::Dns(dataplane_protocol(protocol)))
         };
         [Protocol::Udp, Protocol::Tcp].map(allows).into_iter().flatten()
+    }
+
+    /// Takes the nodes' pod addresses out of the address ranges that exclude the machines.
+    fn exclude_nodes(&self, rules: BTreeSet<AllowRule>, egress: &[&Rule]) -> BTreeSet<AllowRule> {
+        let machines = Vec::from_iter(self.cluster.machines.iter().copied());
+        let excluding = egress.iter().filter(|rule| {
+            self.node.addresses.iter().any(|address| rule.excludes_nodes(*address, &machines))
+        });
+        let excluding: BTreeSet<_> = excluding.map(|rule| rule.list_ranges()).collect();
+        let restrict = |rule| match rule {
+            AllowRule::Peers(Peers::Ranges(ranges), ports) if excluding.contains(&*ranges) => {
+                AllowRule::RangesWithoutNodes(ranges, ports)
+            }
+            other => other,
+        };
+        rules.into_iter().map(restrict).collect()
+    }
+
+    /// Allows the ports of the gateway that a rule allows. The gateway has no address of its own that a group could hold.
+    fn gateway_rules(&self, egress: &[&Rule]) -> Vec<AllowRule> {
+        let Some(labels) = self.cluster.namespaces.get(Identity::gateway().namespace.as_str())
+        else {
+            return Vec::new();
+        };
+        let shared = GatewayPort::list_shared();
+        let own = self.cluster.gateway_ports.values().flat_map(|ports| ports.iter());
+        let allowed = shared
+            .iter()
+            .chain(own)
+            .filter(|port| egress.iter().any(|rule| rule.allows_gateway(port, labels)));
+        let convert = |port: &GatewayPort| {
+            let number = port.target.unwrap_or(port.number);
+            let ports =
+                Ports { protocol: dataplane_protocol(port.protocol), first: number, last: number };
+            if port.target.is_some() {
+                AllowRule::NodePodPort(ports)
+            } else {
+                AllowRule::MachinePort(ports)
+            }
+        };
+        allowed.map(convert).collect()
     }
 
     /// Allows the API if the rule allows a published endpoint of the `kubernetes` Service. That Service is routed to

@@ -25,7 +25,7 @@ use podium_dataplane::link_name;
 use podium_dataplane::network_policy::{Member, PodRules, Rules};
 use podium_network_policy::allow_list::Omission;
 use podium_network_policy::pod_roster::PodRoster;
-use podium_network_policy::{Direction, Identity, Labels, METADATA_LABEL, Policy};
+use podium_network_policy::{Direction, GatewayPort, Identity, Labels, METADATA_LABEL, Policy};
 
 use allow_rules::RuleBuilder;
 use pod_groups::Groups;
@@ -51,6 +51,8 @@ pub struct Cluster<'a> {
     /// The endpoints of the Service `kubernetes`.
     pub api: &'a [IpAddr],
     pub api_port: u16,
+    /// The ports of the Gateways and classes that have their own address, by Service.
+    pub gateway_ports: &'a ByName<Vec<GatewayPort>>,
 }
 
 /// The local node.

@@ -108,7 +108,7 @@ impl Groups {
     }
 
     /// Adds a node's gateway proxy to the matching groups, as a traffic source only. It uses its node's addresses, so
-    /// allowing it as a destination would allow the whole node.
+    /// allowing it as a destination would allow the whole node. Its ports have rules of their own.
     pub(crate) fn add_gateway(
         &self,
         members: &mut BTreeSet<Member>,

@@ -11,12 +11,14 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 pub mod allow_list;
+mod gateway;
 mod identity;
 mod ip_blocks;
 pub mod pod_roster;
 mod policy;
 mod verdict;
 
+pub use gateway::GatewayPort;
 pub use identity::{Identity, Labels, NamedPort, Protocol, labels_of};
 pub use policy::{Direction, IpBlock, Peer, Policy, Port, Rule, Selection};
 pub use verdict::{ConnectionEnd, PolicyDecision, Verdict, evaluate};

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::Value;
 
-use crate::{Direction, Identity, Labels, Policy, Protocol, Rule, labels_of};
+use crate::{Direction, GatewayPort, Identity, Labels, Policy, Protocol, Rule, labels_of};
 
 /// One end of a connection. For a Service, use the endpoint's own address and port.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -16,6 +16,15 @@ pub struct ConnectionEnd {
     is_subject: bool,
     /// The cluster DNS address, if this end is that server.
     dns_address: Option<IpAddr>,
+    gateway: Option<GatewayEnd>,
+}
+
+/// The gateway as a server, at a node's address in the pod network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct GatewayEnd {
+    port: GatewayPort,
+    system_labels: Labels,
+    machines: Vec<IpAddr>,
 }
 
 impl ConnectionEnd {
@@ -50,7 +59,19 @@ impl ConnectionEnd {
     /// An address that is not a pod. Traffic to a pod from its own node is never subject to policy.
     #[must_use]
     pub fn address(address: IpAddr) -> Self {
-        Self { address, pod: None, is_subject: false, dns_address: None }
+        Self { address, pod: None, is_subject: false, dns_address: None, gateway: None }
+    }
+
+    /// An endpoint of a Gateway or class with its own address. `namespace` is `kube-system`.
+    #[must_use]
+    pub fn gateway(
+        namespace: &Value,
+        address: IpAddr,
+        port: GatewayPort,
+        machines: Vec<IpAddr>,
+    ) -> Self {
+        let gateway = Some(GatewayEnd { port, system_labels: labels_of(namespace), machines });
+        Self { gateway, ..Self::address(address) }
     }
 
     fn identity(&self) -> Option<&Identity> {
@@ -58,6 +79,13 @@ impl ConnectionEnd {
     }
 
     fn is_peer_of(&self, rule: &Rule) -> bool {
+        if self
+            .gateway
+            .as_ref()
+            .is_some_and(|gateway| rule.excludes_nodes(self.address, &gateway.machines))
+        {
+            return false;
+        }
         let pod = self.pod.as_ref().map(|(identity, labels)| (identity, labels));
         rule.has_peer(self.address, pod)
             || self.dns_address.is_some_and(|service| rule.has_dns_address(service, self.address))
@@ -129,7 +157,16 @@ fn decide(
     let mut isolating = Vec::new();
     for policy in policies {
         let Some(rules) = policy.rules_for(pod, direction) else { continue };
-        if rules.iter().any(|rule| other.is_peer_of(rule) && matches_port(rule)) {
+        let allows_gateway = |rule: &Rule| {
+            other
+                .gateway
+                .as_ref()
+                .is_some_and(|gateway| rule.allows_gateway(&gateway.port, &gateway.system_labels))
+        };
+        if rules
+            .iter()
+            .any(|rule| (other.is_peer_of(rule) && matches_port(rule)) || allows_gateway(rule))
+        {
             return PolicyDecision::Allowed(policy.name.clone());
         }
         isolating.push(policy.name.clone());

@@ -108,6 +108,9 @@ async fn run(
     let mut rosters = follow(resources::POD_ROSTERS);
     let mut namespaces = follow(resources::NAMESPACES);
     let mut machines = follow(resources::MACHINES);
+    let system_services =
+        ObjectKey::prefix(&resources::SERVICES, Some(podium_types::namespace::SYSTEM));
+    let mut services = Informer::new(Arc::clone(&store), system_services);
     let mut pods = follow(resources::PODS);
     // Wait for the initial sync, so that a worker's empty cache is not mistaken for a cluster without policies.
     policies.next().await;
@@ -143,6 +146,7 @@ async fn run(
             tokio::select! { event = pods.next() => if !reconciler.policy_cache.is_relevant(&event) { continue },
                 _ = policies.next() => {}
                 _ = rosters.next() => {}
+                _ = services.next() => {}
                 _ = namespaces.next() => {}
                 _ = machines.next() => {}
                 Ok(()) = links.changed() => {}

@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use podium_network_policy::allow_list::{LIMIT_REMEDY, Omission};
 use podium_network_policy::{
-    ConnectionEnd, Direction, Policy, PolicyDecision, Protocol, Verdict, evaluate,
+    ConnectionEnd, Direction, GatewayPort, Policy, PolicyDecision, Protocol, Verdict, evaluate,
 };
 use podium_types::backends::{self, Backend, NodeTopology, SelectionReason, ZONE_LABEL};
 use podium_types::k8s::api::core::v1::ServicePort;
@@ -201,9 +201,25 @@ impl<'a> PathTrace<'a> {
         let from = self.to_connection_end(client, source_address);
         let to = match server.pod {
             Some(pod) => self.to_connection_end(pod, server.address.ip()),
-            None => ConnectionEnd::address(server.address.ip()),
+            None => self.to_server_without_pod(server.address),
         };
         evaluate(policies, &from, &to, source.protocol, server.address.port())
+    }
+
+    fn to_server_without_pod(&self, address: SocketAddr) -> ConnectionEnd {
+        let service = &self.objects.service;
+        let mut gateway_ports = GatewayPort::list_own(&service.json).into_iter();
+        let Some(port) = gateway_ports.find(|port| port.target == Some(address.port())) else {
+            return ConnectionEnd::address(address.ip());
+        };
+        let entries = self
+            .objects
+            .nodes
+            .iter()
+            .flat_map(|node| object::list_at(&node.json, &["status", "addresses"]));
+        let machines =
+            entries.filter_map(|entry| entry["address"].as_str()?.parse().ok()).collect();
+        ConnectionEnd::gateway(&self.namespace(service.namespace()), address.ip(), port, machines)
     }
 
     fn to_connection_end(&self, pod: &Pod, address: IpAddr) -> ConnectionEnd {

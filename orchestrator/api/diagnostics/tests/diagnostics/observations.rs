@@ -212,6 +212,9 @@ fn dropped_connections_are_shown_with_the_workload() {
         "type": "Warning", "reason": CONNECTION_DROPPED, "message": "TCP port 8080", "involvedObject": subject, "lastTimestamp": ago(20),
     });
     cluster.put(resources::EVENTS, "shop/a.1", event);
+    assert_eq!(cluster.listed(), [], "no policy selects the pod any more");
+    let policy = json!({"spec": {"podSelector": {}, "policyTypes": ["Ingress"]}});
+    cluster.put(resources::NETWORK_POLICIES, "shop/deny", policy);
     assert_eq!(
         cluster.listed(),
         [("pod.a:drops".to_owned(), Severity::Waiting, Reason::TrafficDenied)]
@@ -222,6 +225,30 @@ fn dropped_connections_are_shown_with_the_workload() {
         "port 8080",
         "network drops",
     );
+}
+
+#[test]
+fn ip_block_behind_a_masquerading_node_is_reported() {
+    let mut cluster = Fixture::with(listening("8080/TCP"));
+    serve(&mut cluster, &[8080], &["a"]);
+    for (node, range) in [("n1", "10.244.1.0/24"), ("n2", "10.244.2.0/24"), ("n3", "10.244.3.0/24")]
+    {
+        cluster.node(node, &json!({"podCIDR": range}), &[]);
+    }
+    let mut diagnose = |block: &str, traffic_policy: &str| {
+        let ports = json!([{"name": "p1", "port": 1, "targetPort": 8080}]);
+        let spec = json!({"type": "NodePort", "externalTrafficPolicy": traffic_policy, "selector": {"app": "web"}, "ports": ports});
+        cluster.put(resources::SERVICES, "shop/web", json!({"spec": spec}));
+        let rules = json!([{"from": [{"ipBlock": {"cidr": block}}]}]);
+        let policy =
+            json!({"spec": {"podSelector": {}, "policyTypes": ["Ingress"], "ingress": rules}});
+        cluster.put(resources::NETWORK_POLICIES, "shop/office", policy);
+        cluster.at("service.web")
+    };
+    let next = "externalTrafficPolicy to Local";
+    says(&diagnose("192.0.2.0/24", "Cluster"), Reason::TrafficDenied, "drops the clients", next);
+    says(&diagnose("10.0.0.0/8", "Cluster"), Reason::TrafficDenied, "admits every client", next);
+    assert_eq!(diagnose("192.0.2.0/24", "Local").reason, Reason::Fine);
 }
 
 #[test]

@@ -140,6 +140,7 @@ pub(crate) struct Lan {
     pub(crate) external_host: Namespace,
     pub(crate) namespaces: ByName<Labels>,
     pub(crate) policies: Vec<Value>,
+    pub(crate) gateway_ports: ByName<Vec<podium_network_policy::GatewayPort>>,
     rosters: ByName<PodRoster>,
 }
 
@@ -173,6 +174,7 @@ impl Lan {
             external_host,
             namespaces,
             policies: Vec::new(),
+            gateway_ports: ByName::new(),
             rosters: ByName::new(),
         };
         for number in 0..6 {
@@ -265,6 +267,7 @@ impl Lan {
             rosters: &self.rosters,
             machines: &machines,
             api: &api,
+            gateway_ports: &self.gateway_ports,
             api_port: API_PORT,
         };
         [0, 1].map(|number| {

@@ -288,3 +288,45 @@ fn dns_queries_to_pods_count_as_those_of_a_kube_dns_pod() {
         assert_eq!(arrives_from_user(&lan, DNS_USER, 0, 53), arrived, "{value}");
     }
 }
+
+#[test]
+fn egress_rules_select_the_gateway_and_exclude_the_nodes_with_the_machines() {
+    const TARGET: u16 = 61_443;
+    let mut lan = Lan::new();
+    let service = json!({
+        "metadata": {"namespace": "kube-system", "annotations": {"gateway.podium.dev/created-for": "Gateway/a/b"}},
+        "spec": {"ports": [{"port": 443, "protocol": "TCP", "targetPort": TARGET}]},
+        "status": {"loadBalancer": {"ingress": [{"ip": "10.77.0.200"}]}},
+    });
+    lan.gateway_ports
+        .insert("own".into(), podium_network_policy::GatewayPort::list_own(&service).into());
+    let gateway = json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app.kubernetes.io/name": "podium-gateway"}}});
+    let block = |cidr: &str, except: &[&str]| json!({"ipBlock": {"cidr": cidr, "except": except}});
+    let outside = block("0.0.0.0/0", &["10.77.0.0/24"]);
+    // The own address, port 443 of a machine, another port of a node's pod address, and one of a machine.
+    for (rule, expected) in [
+        (json!({"to": [gateway]}), [true, true, false, false]),
+        (json!({"to": [gateway], "ports": [{"port": 80}]}), [false; 4]),
+        (json!({"to": [{"namespaceSelector": {}}]}), [true, true, false, false]),
+        (json!({"to": [{"podSelector": {}}]}), [false; 4]),
+        (json!({"ports": [{"port": 443}]}), [true, true, false, false]),
+        (json!({"to": [block("10.77.0.200/32", &[])]}), [true, false, false, false]),
+        (json!({"to": [outside]}), [false; 4]),
+        (json!({"to": [outside, block("10.244.0.0/16", &[])]}), [true, false, true, false]),
+        (json!({"to": [block("0.0.0.0/0", &["198.51.100.0/24"])]}), [true; 4]),
+    ] {
+        lan.enforce(&egress(&json!([rule])));
+        for (number, node) in (0..).zip(&lan.nodes) {
+            let (in_pod_network, machine) = ([10, 244, number, 1], crate::lan::machine(number));
+            let servers =
+                [(in_pod_network, TARGET), (machine, 443), (in_pod_network, 9100), (machine, 9100)];
+            let found = servers.map(|server| {
+                connects(&lan, &lan.pods[0].namespace, &node.namespace, server.into())
+            });
+            assert_eq!(found, expected, "node {number}, {rule}");
+        }
+    }
+    lan.enforce(&egress(&json!([{"to": [outside]}])));
+    let [client, server] = [&lan.pods[0], &lan.pods[3]];
+    assert!(lan.passes(&client.namespace, &server.namespace, server.addresses[0], 80));
+}

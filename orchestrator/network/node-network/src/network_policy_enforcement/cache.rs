@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use podium_dataplane::link_name;
 use podium_network_policy::pod_roster::PodRoster;
-use podium_network_policy::{Identity, Labels, Policy, labels_of};
+use podium_network_policy::{GatewayPort, Identity, Labels, Policy, labels_of};
 use podium_network_policy_rules::{ByName, Cluster, Pod};
 use podium_node_common::quarantine;
 use podium_store::{Record, Revision, View};
@@ -24,6 +24,7 @@ pub(super) struct PolicyCache {
     policies: PrefixCache<Policy>,
     namespaces: PrefixCache<Labels>,
     rosters: PrefixCache<PodRoster>,
+    gateway_ports: PrefixCache<Vec<GatewayPort>>,
     /// The addresses that pods have given up on other nodes, according to their PodRosters.
     released: BTreeSet<IpAddr>,
     machines: PrefixCache<MachineAddresses>,
@@ -61,6 +62,10 @@ impl PolicyCache {
         self.policies.refresh(view, &policies, |stored| Some(policy(json(stored)?)));
         let namespaces = ObjectKey::prefix(&resources::NAMESPACES, Some(""));
         self.namespaces.refresh(view, &namespaces, |stored| Some(labels_of(&json(stored)?)));
+        let services =
+            ObjectKey::prefix(&resources::SERVICES, Some(podium_types::namespace::SYSTEM));
+        self.gateway_ports
+            .refresh(view, &services, |stored| Some(GatewayPort::list_own(&json(stored)?)));
         self.refresh_rosters(view, &inputs.name);
         self.refresh_machines(view, &inputs.addresses);
         self.refresh_pods(view, &inputs.name, &inputs.links);
@@ -126,6 +131,7 @@ impl PolicyCache {
             machines: &self.addresses,
             api: &self.api_endpoints,
             api_port,
+            gateway_ports: &self.gateway_ports.objects,
         }
     }
 
