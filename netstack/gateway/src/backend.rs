@@ -264,6 +264,9 @@ impl Endpoint {
     async fn new_http1(&self, traffic: Traffic) -> Option<http1::SendRequest<Body>> {
         let mut builder = http1::Builder::new();
         builder.max_buf_size(BUFFER_BYTES);
+        // A proxy must repair these in a response (RFC 9112, 5.1 and 5.2).
+        builder.allow_spaces_after_header_name_in_responses(true);
+        builder.allow_obsolete_multiline_headers_in_responses(true);
         let (sender, connection) =
             builder.handshake(self.socket(b"http/1.1", traffic).await?).await.ok()?;
         podium_tasks::spawn(connection.with_upgrades());

@@ -11,9 +11,10 @@ use podium_std_ext::MutexExt as _;
 use tokio::time::{Instant, Sleep};
 
 use crate::backend::PooledConnection;
+use crate::compression::Compressor;
 use crate::connection::InFlightRequest;
 
-type Error = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// A request or response body.
 #[derive(Debug)]
@@ -24,6 +25,7 @@ pub(crate) enum Body {
     Streaming(Incoming),
     /// A streaming request body whose size and progress are tracked.
     Tracked(Box<Incoming>, Arc<Mutex<Upload>>),
+    Compressed(Box<Compressor>),
 }
 
 #[derive(Debug)]
@@ -45,7 +47,7 @@ impl Body {
     pub(crate) fn copy(&self) -> Option<Self> {
         match self {
             Self::Buffered(bytes) => Some(Self::Buffered(bytes.clone())),
-            Self::Streaming(_) | Self::Tracked(..) => None,
+            Self::Streaming(_) | Self::Tracked(..) | Self::Compressed(_) => None,
         }
     }
 
@@ -61,6 +63,18 @@ impl Body {
             *self = Self::Buffered(buffered.into());
         }
         Ok(())
+    }
+
+    /// Reads the whole body. Returns `None` if it breaks off or exceeds `bytes_max`.
+    pub(crate) async fn read_at_most(&mut self, bytes_max: usize) -> Option<Bytes> {
+        let mut buffered = Vec::new();
+        while let Some(frame) = poll_fn(|context| Pin::new(&mut *self).poll_frame(context)).await {
+            buffered.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
+            if buffered.len() > bytes_max {
+                return None;
+            }
+        }
+        Some(buffered.into())
     }
 }
 
@@ -78,6 +92,7 @@ impl hyper::body::Body for Body {
             Self::Streaming(incoming) => {
                 Pin::new(incoming).poll_frame(context).map_err(Error::from)
             }
+            Self::Compressed(compressor) => compressor.poll_frame(context),
             Self::Tracked(incoming, upload) => {
                 let poll = Pin::new(incoming).poll_frame(context).map_err(Error::from);
                 let mut upload = upload.lock_unpoisoned();
@@ -102,6 +117,7 @@ impl hyper::body::Body for Body {
             Self::Buffered(bytes) => bytes.is_empty(),
             Self::Streaming(incoming) => incoming.is_end_stream(),
             Self::Tracked(incoming, _) => incoming.is_end_stream(),
+            Self::Compressed(compressor) => compressor.is_finished(),
         }
     }
 
@@ -110,6 +126,7 @@ impl hyper::body::Body for Body {
             Self::Buffered(bytes) => SizeHint::with_exact(bytes.len() as u64),
             Self::Streaming(incoming) => incoming.size_hint(),
             Self::Tracked(incoming, _) => incoming.size_hint(),
+            Self::Compressed(_) => SizeHint::default(),
         }
     }
 }

@@ -115,9 +115,9 @@ impl Drop for InFlightRequest {
 
 /// Serves a connection until either side closes it or it times out. Connection errors are not logged.
 pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAddr, port: u16) {
-    // The port of an IngressClass with its own address is served only on the listed local addresses.
-    if let Some(allowed) = shared.routing().private_ports.get(&port)
-        && !stream.local_addr().is_ok_and(|local| allowed.contains(&local.ip().to_canonical()))
+    let is_private = shared.routing().private_ports.contains_key(&port);
+    if is_private
+        && !stream.local_addr().is_ok_and(|local| shared.routing().serves_address(port, local.ip()))
     {
         return;
     }
@@ -236,8 +236,7 @@ async fn pass_through(
     mut stream: MonitoredSocket,
 ) -> io::Result<()> {
     let mut entry = AccessLogEntry::begin(client.address, request_line);
-    let is_admitted =
-        action.policy.as_ref().is_none_or(|policy| policy.admits_tunnel(client.address));
+    let is_admitted = action.admits_tunnel(client.address);
     let connected = match action.next_pool() {
         Some(pool) if is_admitted => pool.connect().await.ok(),
         Some(_) | None => None,

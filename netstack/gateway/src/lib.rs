@@ -22,6 +22,7 @@ mod backend;
 mod backend_tls;
 mod body;
 mod client_certificate;
+mod compression;
 mod connection;
 pub mod control;
 mod idle_timeout;

@@ -13,6 +13,8 @@ use crate::template::Template;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     pub is_https_only: bool,
+    /// Indexes into the table's `access_policies`. A request must pass all of them, and the rules of this policy.
+    pub access_policies: Vec<usize>,
     pub client_certificate: Option<ClientCertificate>,
     pub denied_sources: Vec<IpNet>,
     pub allowed_sources: Option<Vec<IpNet>>,
@@ -41,6 +43,8 @@ pub struct Policy {
     pub response_headers: ResponseHeaders,
     /// In lower case. `*TEXT*` matches a part of the header.
     pub denied_user_agents: Vec<String>,
+    /// Whether responses are compressed. `None` leaves that to the listener.
+    pub compresses: Option<bool>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +64,7 @@ impl Policy {
             || self.forward_auth.is_some()
     }
 
+    /// Whether it has access rules of its own, apart from `access_policies`.
     #[must_use]
     pub fn restricts_access(&self) -> bool {
         self.authenticates() || self.allowed_sources.is_some() || !self.denied_sources.is_empty()
@@ -130,16 +135,33 @@ pub struct BasicAuth {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForwardAuth {
     pub backend: Backend,
-    pub method: String,
+    pub protocol: AuthProtocol,
+    /// `None` for the method of the client's request.
+    pub method: Option<String>,
     pub path: Template,
+    /// The lower-case names of the client's headers that are sent, or `None` for all.
+    pub client_headers: Option<Vec<String>>,
     /// Sent in addition to the client's headers.
     pub request_headers: Vec<(String, Template)>,
-    /// The lower-case names of the headers that are copied from the response to the request.
+    /// The lower-case names of the headers that are copied from the response to the request. A final `*` matches any rest.
     pub response_headers: Vec<String>,
+    /// Whether all other headers are copied too, except those that describe the response itself.
+    pub copies_all_headers: bool,
     /// Where a 401 response redirects the client.
     pub sign_in: Option<Template>,
     /// Whether error responses carry the server's cookies too.
     pub always_sets_cookies: bool,
+}
+
+/// How the response of an authentication server is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AuthProtocol {
+    /// As by nginx's `auth_request`: the client gets only the status 401 or 403 of a denial.
+    AuthRequest,
+    /// As by Traefik and Caddy: the client gets the server's redirect, or its page for the status 401 or 403.
+    ForwardAuth,
+    /// As by Envoy: like [`Self::ForwardAuth`], but only the status 200 admits the request.
+    ExtAuthz,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 mod authentication;
 mod cors;
 mod filters;
+mod forward_auth;
 mod head;
 mod lookup;
 mod policy;
@@ -95,6 +96,9 @@ pub(crate) async fn answer(
             endpoint: None,
         };
         deadline = action.spec.timeout.map(|limit| Box::pin(tokio::time::sleep(limit)));
+        if let Some(limit) = action.spec.timeout {
+            client.activity.allow_silence(limit);
+        }
         if let Some(policy) = &action.policy {
             let request = Request::from_parts(head, body);
             let mut applied =
@@ -251,6 +255,7 @@ impl MatchedRequest<'_> {
         let protocol =
             upgrade.as_ref().and_then(|_| response.headers().get(http::header::UPGRADE).cloned());
         head::drop_hop_by_hop(response.headers_mut());
+        head::merge_content_lengths(response.headers_mut());
         *response.version_mut() = Version::HTTP_11;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let upgrade = upgrade.ok_or(StatusCode::BAD_GATEWAY)?;

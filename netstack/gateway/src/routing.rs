@@ -21,6 +21,7 @@ use rustls::sign::CertifiedKey;
 use crate::backend::Pool;
 use crate::backend_tls::Connector;
 use crate::path::decoded;
+use crate::policy::Policy;
 use crate::request::CompiledPolicy;
 use crate::table::{
     self, Backend, Certificate, Condition, Filter, StringMatch, Table, Target, TlsMode,
@@ -71,6 +72,7 @@ impl Routing {
             private_ports,
             rules,
             actions,
+            access_policies,
             certificates,
             backend_tls,
             acme_hosts,
@@ -80,7 +82,7 @@ impl Routing {
             contested_paths,
         } = table;
         let mut next = Self::default();
-        next.add_actions(actions, backend_tls, self);
+        next.add_actions(actions, access_policies, backend_tls, self);
         next.add_expressions(&rules, self);
         next.add_keys(&certificates, self);
         for virtual_host in ports.values().flat_map(|port| port.sites.values()) {
@@ -124,14 +126,22 @@ impl Routing {
     fn add_actions(
         &mut self,
         actions: Vec<table::Action>,
+        access_policies: Vec<Policy>,
         backend_tls: Vec<table::BackendTls>,
         previous: &Self,
     ) {
         let connectors: Vec<_> =
             backend_tls.into_iter().map(Connector::new).map(Arc::new).collect();
+        let shared_policies: Vec<_> = access_policies
+            .into_iter()
+            .map(|policy| Arc::new(CompiledPolicy::new(policy, &[])))
+            .collect();
         for mut spec in actions {
+            let policy = spec.policy.take();
+            let policy =
+                policy.map(|policy| Box::new(CompiledPolicy::new(*policy, &shared_policies)));
             let mut pools = BTreeMap::new();
-            for Backend { name, tls, .. } in backends(&spec) {
+            for Backend { name, tls, .. } in backends(&spec, policy.as_deref()) {
                 let tls = tls.map(|index| &connectors[index]);
                 let reused = previous.pools.get(name).filter(|pool| pool.uses(tls)).cloned();
                 let pool = self
@@ -141,9 +151,8 @@ impl Routing {
                 pools.insert(name.clone(), Arc::clone(pool));
             }
             let route = spec.route.as_str().into();
-            let policy = spec.policy.take().map(|policy| Box::new(CompiledPolicy::new(*policy)));
             self.uses_client_certificates |=
-                policy.as_ref().is_some_and(|policy| policy.spec.client_certificate.is_some());
+                policy.as_ref().is_some_and(|policy| policy.checks_client_certificate());
             self.actions.push(Arc::new(Action {
                 route,
                 spec,
@@ -182,6 +191,12 @@ impl Routing {
         (is_base64url && !token.is_empty()).then(|| format!("{token}.{thumbprint}"))
     }
 
+    /// Whether a local port serves what arrives at this local address.
+    pub(crate) fn serves_address(&self, port: u16, address: IpAddr) -> bool {
+        let allowed = self.private_ports.get(&port);
+        allowed.is_none_or(|allowed| allowed.contains(&address.to_canonical()))
+    }
+
     /// The names of all routes.
     pub(crate) fn routes(&self) -> impl Iterator<Item = &str> {
         self.actions.iter().map(|action| &*action.route)
@@ -217,7 +232,7 @@ impl Routing {
             .iter()
             .filter_map(|rule| self.actions.get(self.rules.get(*rule)?.action)?.policy.as_ref());
         if self.uses_client_certificates
-            && policies.any(|policy| policy.spec.client_certificate.is_some())
+            && policies.any(|policy| policy.checks_client_certificate())
         {
             return tls::request_client_certificate(config);
         }
@@ -236,16 +251,30 @@ impl Routing {
         host: &str,
         head: &Parts,
     ) -> Option<(Arc<Action>, usize)> {
-        let mut rules = virtual_host.rules.iter().filter_map(|index| self.rules.get(*index));
+        let rules = virtual_host.rules.iter().filter_map(|index| self.rules.get(*index));
         let text = OnceCell::new();
-        let rule = rules.find(|rule| {
+        let matching = rules.filter(|rule| {
             rule.conditions.iter().all(|condition| self.is_met(condition, host, head, &text))
-        })?;
-        let prefix = rule.conditions.iter().find_map(|condition| match condition {
-            Condition::Prefix(prefix) => decoded::match_start(head.uri.path(), prefix, u8::eq),
-            _ => None,
         });
-        Some((Arc::clone(self.actions.get(rule.action)?), prefix.unwrap_or_default()))
+        let mut blocker = None;
+        for rule in matching {
+            let action = self.actions.get(rule.action)?;
+            if action.spec.is_blocker {
+                blocker = blocker.or(Some(action));
+                continue;
+            }
+            if let Some(blocker) = blocker
+                && action.forwards()
+            {
+                return Some((Arc::clone(blocker), 0));
+            }
+            let prefix = rule.conditions.iter().find_map(|condition| match condition {
+                Condition::Prefix(prefix) => decoded::match_start(head.uri.path(), prefix, u8::eq),
+                _ => None,
+            });
+            return Some((Arc::clone(action), prefix.unwrap_or_default()));
+        }
+        None
     }
 
     /// Whether a request meets one condition of a rule. `decoded_text` caches the percent-decoded path across calls.
@@ -299,10 +328,34 @@ impl Routing {
 }
 
 impl Action {
-    /// Whether the action has an access rule, or is closed.
-    pub(crate) fn restricts_access(&self) -> bool {
-        self.policy.as_ref().is_some_and(|policy| policy.spec.restricts_access())
-            || self.spec.targets.iter().any(|target| target.backend.is_none())
+    /// Whether a request can reach a backend.
+    fn forwards(&self) -> bool {
+        let is_redirect = |filter: &Filter| matches!(filter, Filter::Redirect(_));
+        self.iter_backends().any(Option::is_some) && !self.spec.filters.iter().any(is_redirect)
+    }
+
+    fn iter_backends(&self) -> impl Iterator<Item = &Option<Backend>> {
+        self.spec.targets.iter().map(|target| &target.backend)
+    }
+
+    /// Whether a request would evade this action if `chosen` served it. A rule also protects a path by redirecting it,
+    /// or by sending it to another backend, such as a login proxy.
+    pub(crate) fn is_evaded_by(&self, chosen: &Self) -> bool {
+        if !self.forwards() || !self.iter_backends().eq(chosen.iter_backends()) {
+            return chosen.forwards();
+        }
+        let Some(policy) = &self.policy else { return false };
+        let is_shared = |index: &usize| {
+            chosen.policy.as_ref().is_some_and(|other| other.spec.access_policies.contains(index))
+        };
+        // The paths of an Ingress have the same rules.
+        (policy.spec.restricts_access() && self.route != chosen.route)
+            || !policy.spec.access_policies.iter().all(is_shared)
+    }
+
+    /// Whether a connection or datagram may pass although the gateway cannot read its requests.
+    pub(crate) fn admits_tunnel(&self, address: IpAddr) -> bool {
+        self.policy.as_ref().is_none_or(|policy| policy.admits_tunnel(address))
     }
 
     /// Returns the next sample for weighted backend selection. The samples form a golden-ratio sequence, which is
@@ -345,15 +398,19 @@ pub(crate) fn below(bound: u32, sample: u32) -> u32 {
     (u64::from(bound).saturating_mul(u64::from(sample)) >> 32) as u32
 }
 
-fn backends(action: &table::Action) -> impl Iterator<Item = &Backend> {
+fn backends<'a>(
+    action: &'a table::Action,
+    policy: Option<&'a CompiledPolicy>,
+) -> impl Iterator<Item = &'a Backend> {
     let filters =
         action.filters.iter().chain(action.targets.iter().flat_map(|target| &target.filters));
     let mirrors = filters.filter_map(|filter| match filter {
         Filter::Mirror(backend, ..) => Some(backend),
         _ => None,
     });
+    let policies = policy.into_iter().flat_map(CompiledPolicy::iter_access_rules);
     let authentication =
-        action.policy.iter().filter_map(|policy| Some(&policy.forward_auth.as_ref()?.backend));
+        policies.filter_map(|policy| Some(&policy.spec.forward_auth.as_ref()?.backend));
     action
         .targets
         .iter()

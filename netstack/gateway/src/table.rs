@@ -39,6 +39,8 @@ pub struct Table {
     pub private_ports: BTreeMap<u16, BTreeSet<IpAddr>>,
     pub rules: Vec<Rule>,
     pub actions: Vec<Action>,
+    /// The access rules that actions share. Only the fields that restrict access are used.
+    pub access_policies: Vec<Policy>,
     pub certificates: Vec<Certificate>,
     pub backend_tls: Vec<BackendTls>,
     /// The hosts whose HTTP-01 challenges the gateway answers, each with the thumbprint of the ACME account key.
@@ -150,6 +152,9 @@ pub struct Action {
     /// The time limit until the response is complete.
     pub timeout: Option<Duration>,
     pub policy: Option<Box<Policy>>,
+    /// Whether it answers only the requests that a later rule would forward. It stands for an access rule that applies
+    /// to the same host and path on another port.
+    pub is_blocker: bool,
 }
 
 /// A weighted backend of an action.

@@ -52,6 +52,11 @@ pub(crate) async fn serve(shared: Arc<Shared>, listener: Listener, port: u16) {
         };
         let Ok((length, flow)) = received else { continue };
         let Some(action) = shared.routing().udp_ports.get(&port).cloned() else { continue };
+        if !shared.routing().serves_address(port, flow.local)
+            || !action.admits_tunnel(flow.client.ip().to_canonical())
+        {
+            continue;
+        }
         if !sessions.get(&flow).is_some_and(|session| action.has_endpoint(session.endpoint)) {
             let Some(session) = open(&shared, &action, flow, port) else { continue };
             sessions.insert(flow, Arc::clone(&session));

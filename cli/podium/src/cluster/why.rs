@@ -41,7 +41,8 @@ const CANDIDATE_KINDS: [&str; 12] = [
     "node",
 ];
 /// kubectl's short names, and names that are not a kind plus `s`.
-const KIND_ALIASES: [(&str, &str); 20] = [
+const KIND_ALIASES: [(&str, &str); 21] = [
+    ("accesspolicies", "accesspolicy"),
     ("cj", "cronjob"),
     ("claim", "persistentvolumeclaim"),
     ("deploy", "deployment"),

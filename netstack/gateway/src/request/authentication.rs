@@ -1,30 +1,23 @@
-//! Authentication by client certificate, by password and by another server. Every failure denies the request.
+//! Authentication by client certificate and by password. Every failure denies the request.
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::header::{AUTHORIZATION, CONTENT_LENGTH, SET_COOKIE, WWW_AUTHENTICATE};
+use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode};
-use hyper::body::Body as _;
+use http::{HeaderMap, StatusCode};
 use podium_std_ext::MutexExt as _;
 use ring::digest::{SHA256, digest};
 
-use super::policy::{BROKEN, Reply, expand_headers};
+use super::policy::{BROKEN, Reply};
 use super::{CompiledPolicy, head};
-use crate::body::Body;
-use crate::connection::{BUFFER_BYTES, Client};
-use crate::policy::{BasicAuth, ClientCertificate, ForwardAuth, Requirement};
-use crate::routing::Action;
+use crate::connection::Client;
+use crate::policy::{BasicAuth, ClientCertificate, Requirement};
 use crate::template::Variables;
 use crate::{passwords, path, table};
 
-/// The header that marks a request to an authentication server, which may be behind the gateway too.
-pub(super) const SUBREQUEST: &str = "x-podium-authentication";
-const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 const CREDENTIAL_BYTES_MAX: usize = 1024;
 const REMEMBERED_MAX: usize = 4096;
 
@@ -151,6 +144,7 @@ impl CompiledPolicy {
         Err(Reply {
             status: StatusCode::UNAUTHORIZED,
             headers: vec![(WWW_AUTHENTICATE, challenge.try_into().map_err(|_| BROKEN)?)],
+            body: None,
         })
     }
 
@@ -187,77 +181,5 @@ impl CompiledPolicy {
             verified.insert(key);
         }
         is_correct
-    }
-}
-
-impl ForwardAuth {
-    /// Asks the external authentication server whether to allow the request. On approval, copies the server's
-    /// configured response headers into `head` and returns the cookies that it sets. The error is the reply for the
-    /// client: a redirect to the sign-in page, the server's 401 or 403, or 500.
-    pub(super) async fn check(
-        &self,
-        action: &Action,
-        head: &mut Parts,
-        variables: &Variables<'_>,
-    ) -> Result<Vec<(HeaderName, HeaderValue)>, Reply> {
-        let request = Request::builder()
-            .method(self.method.as_str())
-            .uri(self.path.expand(head, variables))
-            .version(head.version);
-        let mut request = request.body(Body::EMPTY).map_err(|_| BROKEN)?;
-        *request.headers_mut() = head.headers.clone();
-        request.headers_mut().remove(CONTENT_LENGTH);
-        head::set_all(
-            request.headers_mut(),
-            expand_headers(&self.request_headers, head, variables)?,
-        );
-        request.headers_mut().insert(SUBREQUEST, HeaderValue::from_static("true"));
-        head::address(&mut request, false)?;
-        let response = tokio::time::timeout(SERVER_TIMEOUT, self.send(action, request))
-            .await
-            .ok()
-            .flatten()
-            .ok_or(BROKEN)?;
-        let copy = |name: HeaderName| -> Vec<_> {
-            response
-                .headers
-                .get_all(&name)
-                .iter()
-                .map(|value| (name.clone(), value.clone()))
-                .collect()
-        };
-        let mut reply = match (response.status, &self.sign_in) {
-            (status, _) if status.is_success() => {
-                for name in &self.response_headers {
-                    head::remove_all_spellings(&mut head.headers, name);
-                    head.headers.extend(copy(name.parse().map_err(|_| BROKEN)?));
-                }
-                return Ok(copy(SET_COOKIE));
-            }
-            (StatusCode::UNAUTHORIZED, Some(page)) => {
-                Reply::redirect(StatusCode::FOUND, page.expand_header(head, variables)?)
-            }
-            (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
-                Reply { status, headers: copy(WWW_AUTHENTICATE) }
-            }
-            _ => return Err(BROKEN.into()),
-        };
-        if reply.status.is_redirection() || self.always_sets_cookies {
-            reply.headers.extend(copy(SET_COOKIE));
-        }
-        Err(reply)
-    }
-
-    async fn send(&self, action: &Action, request: Request<Body>) -> Option<http::response::Parts> {
-        let received = action.pool(&self.backend)?.send(request, None).await.ok()?;
-        let (response, mut body) = received.response.map(Body::from_incoming).into_parts();
-        let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= BUFFER_BYTES as u64);
-        if is_small
-            && body.buffer(BUFFER_BYTES as u64).await.is_ok()
-            && let Some(lease) = received.lease
-        {
-            lease.release();
-        }
-        Some(response)
     }
 }

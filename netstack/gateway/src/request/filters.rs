@@ -21,7 +21,15 @@ pub(super) fn apply_to_request(
     let mut rewritten = None;
     for filter in filters.into_iter().flatten() {
         match filter {
-            Filter::Request(edits) => edit(edits, &mut head.headers),
+            Filter::Request(edits) => {
+                // CGI servers treat underscores as hyphens.
+                for change in edits {
+                    if let HeaderEdit::Set(name, _) | HeaderEdit::Remove(name) = change {
+                        head::remove_all_spellings(&mut head.headers, name);
+                    }
+                }
+                edit(edits, &mut head.headers);
+            }
             Filter::Rewrite(rewrite) => {
                 if let Some(host) = &rewrite.host {
                     head.headers.insert(HOST, host.parse().map_err(|_| BROKEN)?);

@@ -214,6 +214,19 @@ pub(super) fn remove_all_spellings(headers: &mut HeaderMap, name: &str) {
     }
 }
 
+/// Keeps one of a response's repeated lengths (RFC 9110, 8.6). The parser has rejected those that differ.
+pub(super) fn merge_content_lengths(headers: &mut HeaderMap) {
+    let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
+    let Some(first) = lengths.next() else { return };
+    if lengths.next().is_none() && !first.as_bytes().contains(&b',') {
+        return;
+    }
+    let length = first.as_bytes().split(|byte| *byte == b',').next().unwrap_or_default();
+    if let Ok(length) = HeaderValue::from_bytes(length.trim_ascii()) {
+        headers.insert(CONTENT_LENGTH, length);
+    }
+}
+
 /// Replaces headers in all their spellings. An empty value only removes.
 pub(super) fn set_all(headers: &mut HeaderMap, changes: Vec<(HeaderName, HeaderValue)>) {
     for (name, value) in changes {

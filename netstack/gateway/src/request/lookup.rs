@@ -10,7 +10,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use http::request::Parts;
 
-use super::authentication::SUBREQUEST;
+use super::forward_auth::SUBREQUEST;
 use super::head::with_path;
 use crate::connection::Client;
 use crate::path;
@@ -19,7 +19,7 @@ use crate::table::{ClaimedPath, TlsMode};
 
 /// Returns the request's action and the length of the matched prefix, and sets the path in `head` to the one to
 /// forward. Backends disagree about `//`, `%2F`, `\` and `;`, so a path is rejected if another reading of it leads to a
-/// different route that restricts access.
+/// rule with another backend or with further access rules.
 pub(super) fn find(
     client: &Client,
     host: &str,
@@ -53,7 +53,7 @@ pub(super) fn find(
     };
     let (action, prefix_bytes) = find_for(&normalized).ok_or(StatusCode::NOT_FOUND)?;
     let mut others = readings.iter().filter_map(|reading| find_for(reading));
-    if others.any(|(other, _)| other.restricts_access() && other.route != action.route) {
+    if others.any(|(other, _)| other.is_evaded_by(&action)) {
         return Err(StatusCode::BAD_REQUEST);
     }
     // Keep empty segments as they were sent, provided that the path then matches the same rule.

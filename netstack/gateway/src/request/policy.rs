@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use bytes::Bytes;
 use http::header::{AUTHORIZATION, LOCATION, SET_COOKIE, VARY};
 use http::request::Parts;
 use http::uri::PathAndQuery;
@@ -14,12 +15,13 @@ use regex_automata::Span;
 use regex_automata::meta::Regex;
 use tokio::time::{Instant, timeout};
 
-use super::authentication::SUBREQUEST;
+use super::forward_auth::SUBREQUEST;
 use super::head::{self, Origin};
 use super::{MatchedRequest, Outcome, error_response};
 use crate::backend::PooledConnection;
 use crate::body::{Body, Upload};
 use crate::client_certificate::Verifier;
+use crate::compression::{self, Encoding};
 use crate::connection::InFlightRequest;
 use crate::path::decoded;
 use crate::policy::{Limits, Policy, ResponseHeaders, contains};
@@ -34,6 +36,8 @@ pub(super) const BROKEN: StatusCode = StatusCode::INTERNAL_SERVER_ERROR;
 #[derive(Default)]
 pub(crate) struct CompiledPolicy {
     pub(crate) spec: Policy,
+    /// The policies that `spec.access_policies` refers to.
+    shared: Vec<Arc<Self>>,
     path_regex: OnceLock<Option<Regex>>,
     pub(super) canary_regex: OnceLock<Option<Regex>>,
     pub(super) subject_regex: OnceLock<Option<Regex>>,
@@ -45,24 +49,26 @@ pub(crate) struct CompiledPolicy {
 pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
+    /// `None` for the gateway's own text.
+    pub(super) body: Option<Bytes>,
 }
 
 impl From<StatusCode> for Reply {
     fn from(status: StatusCode) -> Self {
-        Self { status, headers: Vec::new() }
+        Self { status, headers: Vec::new(), body: None }
     }
 }
 
 impl Reply {
     pub(super) fn redirect(status: StatusCode, location: HeaderValue) -> Self {
-        Self { status, headers: vec![(LOCATION, location)] }
+        Self { status, headers: vec![(LOCATION, location)], body: None }
     }
 
     fn into_response(self) -> Response<Body> {
-        let mut response = if self.status.as_u16() < 400 {
-            Response::new(Body::EMPTY)
-        } else {
-            error_response(self.status, false)
+        let mut response = match self.body {
+            Some(body) => Response::new(Body::Buffered(body)),
+            None if self.status.as_u16() < 400 => Response::new(Body::EMPTY),
+            None => error_response(self.status, false),
         };
         *response.status_mut() = self.status;
         response.headers_mut().extend(self.headers);
@@ -71,15 +77,33 @@ impl Reply {
 }
 
 impl CompiledPolicy {
-    pub(crate) fn new(spec: Policy) -> Self {
-        Self { spec, ..Self::default() }
+    /// `access_policies` are those of the table.
+    pub(crate) fn new(mut spec: Policy, access_policies: &[Arc<Self>]) -> Self {
+        let indexes = spec.access_policies.iter();
+        let shared: Option<Vec<_>> =
+            indexes.map(|index| access_policies.get(*index).cloned()).collect();
+        if shared.is_none() {
+            spec = Policy { allowed_sources: Some(Vec::new()), ..Policy::default() };
+        }
+        Self { spec, shared: shared.unwrap_or_default(), ..Self::default() }
+    }
+
+    /// The policies whose access rules a request must pass, in order.
+    pub(crate) fn iter_access_rules(&self) -> impl Iterator<Item = &Self> {
+        self.shared.iter().map(Arc::as_ref).chain([self])
+    }
+
+    pub(crate) fn checks_client_certificate(&self) -> bool {
+        self.iter_access_rules().any(|policy| policy.spec.client_certificate.is_some())
     }
 
     /// Whether a connection may pass although the gateway cannot read its requests.
     pub(crate) fn admits_tunnel(&self, address: IpAddr) -> bool {
-        !self.spec.authenticates()
-            && !contains(&self.spec.denied_sources, address)
-            && !self.is_off_allowlist(address)
+        self.iter_access_rules().all(|policy| {
+            !policy.spec.authenticates()
+                && !contains(&policy.spec.denied_sources, address)
+                && !policy.is_off_allowlist(address)
+        })
     }
 
     fn denies_user_agent(&self, head: &Parts) -> bool {
@@ -130,6 +154,8 @@ impl CompiledPolicy {
         let set = expand_headers(set, &head, &variables)?;
         let mut added = expand_headers(added, &head, &variables)?;
         let added_on_success = expand_headers(added_on_success, &head, &variables)?;
+        let compresses = self.spec.compresses == Some(true);
+        let encoding = if compresses { Encoding::choose(&head) } else { None };
         let served = self.serve(matched, head, body, &variables, in_flight).await;
         let (mut response, lease) = served.unwrap_or_else(|reply| (reply.into_response(), None));
         if let Some(headers) = cors_headers {
@@ -142,6 +168,9 @@ impl CompiledPolicy {
         }
         for (name, value) in added.into_iter().filter(|(_, value)| !value.is_empty()) {
             response.headers_mut().append(name, value);
+        }
+        if compresses {
+            compression::apply(&mut response, encoding);
         }
         Ok((response, lease))
     }
@@ -158,7 +187,10 @@ impl CompiledPolicy {
         in_flight: &mut InFlightRequest,
     ) -> Result<(Response<Body>, Option<PooledConnection>), Reply> {
         let policy = &self.spec;
-        self.check_connection(&matched, &mut head, variables)?;
+        self.require_https(&head, variables)?;
+        for rules in self.iter_access_rules() {
+            rules.check_connection(&matched, &mut head, variables)?;
+        }
         self.answer_directly(&head, variables)?;
         if policy.body_bytes_max.is_some_and(|limit| body.size_hint().lower() > limit) {
             return Err(StatusCode::PAYLOAD_TOO_LARGE.into());
@@ -178,7 +210,14 @@ impl CompiledPolicy {
             }
             in_flight.permit = Some(permit.ok_or(StatusCode::SERVICE_UNAVAILABLE)?);
         }
-        let cookies = self.authenticate(&matched, &mut head, variables).await?;
+        let mut cookies = Vec::new();
+        for rules in &self.shared {
+            cookies.extend(rules.authenticate(&matched, &mut head, variables).await?);
+        }
+        cookies.extend(self.authenticate(&matched, &mut head, variables).await?);
+        if self.iter_access_rules().any(|rules| rules.spec.basic_auth.is_some()) {
+            head.headers.remove(AUTHORIZATION);
+        }
 
         (matched.target, matched.endpoint) = self.select(matched.action, &head, variables);
         let preferred = matched.endpoint;
@@ -230,8 +269,20 @@ impl CompiledPolicy {
         )
     }
 
-    /// Enforces HTTPS, the client certificate and the source address lists. With `satisfy: any`, a client that is not
-    /// on the allowlist may still authenticate later.
+    fn require_https(&self, head: &Parts, variables: &Variables<'_>) -> Result<(), Reply> {
+        if !self.spec.is_https_only || variables.is_secure {
+            return Ok(());
+        }
+        if variables.host.is_empty() {
+            return Err(StatusCode::BAD_REQUEST.into());
+        }
+        let location = format!("https://{}{}", variables.host, head.uri);
+        let location = location.try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
+        Err(Reply::redirect(StatusCode::PERMANENT_REDIRECT, location))
+    }
+
+    /// Enforces the client certificate and the source address lists. With `satisfy: any`, a client that is not on the
+    /// allowlist may still authenticate later.
     fn check_connection(
         &self,
         matched: &MatchedRequest<'_>,
@@ -239,14 +290,6 @@ impl CompiledPolicy {
         variables: &Variables<'_>,
     ) -> Result<(), Reply> {
         let policy = &self.spec;
-        if policy.is_https_only && !variables.is_secure {
-            if variables.host.is_empty() {
-                return Err(StatusCode::BAD_REQUEST.into());
-            }
-            let location = format!("https://{}{}", variables.host, head.uri);
-            let location = location.try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
-            return Err(Reply::redirect(StatusCode::PERMANENT_REDIRECT, location));
-        }
         if let Some(rule) = &policy.client_certificate {
             self.check_certificate(rule, matched.client, head, variables)?;
         }
@@ -298,15 +341,9 @@ impl CompiledPolicy {
         let mut cookies = Vec::new();
         match &policy.forward_auth {
             // The server is skipped, so the client must not supply the identity headers that it would set.
-            Some(server) if is_satisfied => server
-                .response_headers
-                .iter()
-                .for_each(|name| head::remove_all_spellings(&mut head.headers, name)),
+            Some(server) if is_satisfied => server.remove_identity(&mut head.headers),
             Some(server) => cookies = server.check(matched.action, head, variables).await?,
             None => {}
-        }
-        if policy.basic_auth.is_some() {
-            head.headers.remove(AUTHORIZATION);
         }
         Ok(cookies)
     }

@@ -19,7 +19,7 @@ use tokio::net::UdpSocket;
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Flow {
     pub(super) client: SocketAddr,
-    local: IpAddr,
+    pub(super) local: IpAddr,
 }
 
 pub(crate) struct Listener(UdpSocket);

@@ -1,4 +1,4 @@
-//! Diagnosis of Ingresses, Gateways and Gateway API routes.
+//! Diagnosis of Ingresses, Gateways, Gateway API routes and their AccessPolicies.
 //!
 //! Gateways and routes report problems in their conditions. An Ingress has none, so its class, Secrets and backends are
 //! checked here.
@@ -11,7 +11,7 @@ use podium_types::GroupResource;
 use podium_types::gateway::{
     self, GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, TCP_ROUTES, TLS_ROUTES, UDP_ROUTES,
 };
-use podium_types::kind::resources::{INGRESS_CLASSES, INGRESSES, SECRETS};
+use podium_types::kind::resources::{ACCESS_POLICIES, INGRESS_CLASSES, INGRESSES, SECRETS};
 use podium_types::kinds::networking::{ingress, ingress_class};
 use podium_types::problem::IngressProblem;
 use serde_json::Value;
@@ -22,7 +22,7 @@ use crate::objects::network::{
     BackendRef, GatewayListener, IngressBackend, IngressClass, PortRef, RoutingObject,
 };
 use crate::objects::{Conditions, decode};
-use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
+use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, quote_condition};
 use crate::{LISTED_MAX, Reason, service};
 use crate::{certificate, network_policy};
 
@@ -33,7 +33,8 @@ const GRACE_SECONDS: i64 = 5;
 type Check = fn(&NamespaceView<'_>, &RoutingObject) -> Option<Finding>;
 type Kind = (&'static str, GroupResource, Check);
 
-static KINDS: [Kind; 7] = [
+static KINDS: [Kind; 8] = [
+    ("AccessPolicy", ACCESS_POLICIES, check_policy),
     ("Ingress", INGRESSES, check_ingress),
     ("Gateway", GATEWAYS, check_gateway),
     ("HTTPRoute", HTTP_ROUTES, check_route),
@@ -172,6 +173,8 @@ fn diagnose(
     let finding = if is_new { finding.with_severity(Severity::Waiting) } else { finding };
     let effect = if is_about_certificate(&finding) {
         "needs a new certificate"
+    } else if kind == "AccessPolicy" {
+        "does not work as it is written"
     } else {
         "cannot serve all its traffic"
     };
@@ -402,6 +405,10 @@ fn check_listener_host(view: &NamespaceView<'_>, listener: &GatewayListener) -> 
     certificate::check_host(view, &names, host)
 }
 
+fn check_policy(_: &NamespaceView<'_>, policy: &RoutingObject) -> Option<Finding> {
+    check_conditions(&policy.status.conditions)
+}
+
 fn check_route(view: &NamespaceView<'_>, route: &RoutingObject) -> Option<Finding> {
     let parents = &route.status.parents;
     if parents.is_empty() {
@@ -427,7 +434,8 @@ fn check_conditions(conditions: &Conditions) -> Option<Finding> {
         let failed =
             conditions.iter().find(|condition| condition.kind == kind && !condition.is_true())?;
         let reason = quote(&failed.reason);
-        let because = format!("condition {kind} is not met ({reason}): {}", quote(&failed.message));
+        let because =
+            format!("condition {kind} is not met ({reason}): {}", quote_condition(&failed.message));
         let next =
             "Correct the object or what it refers to; `kubectl describe` shows all conditions";
         Some(Finding::new(Reason::NotAccepted, because, next))

@@ -267,7 +267,7 @@ impl DiagnosisContext<'_> {
             "pod" => pod::diagnose_one(view, name).into_iter().collect(),
             "service" => service::list_troubles(view, name),
             "ingress" | "gateway" | "httproute" | "grpcroute" | "tlsroute" | "tcproute"
-            | "udproute" => ingress::diagnose_one(view, kind, name),
+            | "udproute" | "accesspolicy" => ingress::diagnose_one(view, kind, name),
             _ => workload::diagnose_one(view, kind, name),
         })
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use podium_types::LabelSelector;
+use podium_types::gateway::class::UNUSED_SINCE;
 use podium_types::kind::resources;
 use podium_types::namespace::{DEFAULT, SYSTEM};
 use podium_types::object;
@@ -259,6 +260,10 @@ fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
     let created = service.creation_timestamp();
     let severity = view.cache.severity_after_grace(PODS_GRACE_SECONDS, created);
     let Some(selector) = service.selector() else {
+        if service.annotation(UNUSED_SINCE).is_some() {
+            return subject
+                .report_healthy("only remembers the address of a deleted Gateway or class");
+        }
         // Patroni, for example, keeps its state in the Endpoints of such a Service.
         if service.spec.ports.is_empty() && service.is_headless() {
             return subject.report_healthy("is headless, and has neither a selector nor ports");

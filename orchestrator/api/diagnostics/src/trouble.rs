@@ -10,6 +10,7 @@ use crate::Reason;
 
 /// Maximum characters quoted from another component's message.
 const QUOTED_CHARS_MAX: usize = 400;
+const CONDITION_CHARS_MAX: usize = 800;
 /// Maximum characters in a sentence, including any names in it.
 const SENTENCE_CHARS_MAX: usize = 900;
 
@@ -293,6 +294,11 @@ fn is_consequence(trouble: &Trouble) -> bool {
 /// Shortens another component's message to one line for use in a sentence.
 pub(crate) fn quote(input: &str) -> String {
     to_single_line(input, QUOTED_CHARS_MAX)
+}
+
+/// Shortens the message of a route's or Gateway's condition, which may end with a command.
+pub(crate) fn quote_condition(input: &str) -> String {
+    to_single_line(input, CONDITION_CHARS_MAX)
 }
 
 /// Strips shell metacharacters from an untrusted name, because users copy the suggested commands.

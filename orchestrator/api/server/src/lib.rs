@@ -24,6 +24,7 @@ pub mod client;
 mod crd_conversion;
 mod decode_cache;
 mod environment;
+mod gateway_view;
 pub mod host_traits;
 pub mod http;
 pub mod key_rotation;

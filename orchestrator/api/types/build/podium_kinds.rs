@@ -1,6 +1,7 @@
 //! OpenAPI schemas of the podium.dev and metrics kinds, in the format that k8s-openapi uses for the other kinds.
 
 mod access;
+mod access_policy;
 mod allotment;
 mod backup_plan;
 mod join_token;
@@ -57,6 +58,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
     let schemas = schemas
         .into_iter()
         .chain(access::definitions())
+        .chain(access_policy::definitions())
         .chain(allotment::definitions())
         .chain(backup_plan::definitions())
         .chain(load_balancer::definitions())

@@ -3,9 +3,12 @@
 //!
 //! The Gateway API kinds are CRDs bundled with the image. `podium_gateway_routes` translates them into routing.
 
+pub mod address;
 pub mod annotations;
 pub mod class;
 mod class_defaults;
+pub mod foreign_policy;
+pub mod rollback;
 pub mod snippet;
 
 use std::borrow::Cow;
@@ -17,6 +20,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::kinds::networking::{ingress, ingress_class};
+use crate::kinds::podium::access_policy;
 use crate::kinds::resources;
 use crate::object::{self, list_at, str_at};
 use crate::{GroupResource, ObjectKey};
@@ -34,6 +38,15 @@ pub const UDP_ROUTES: GroupResource = GroupResource::new(GROUP, "udproutes");
 pub const BACKEND_TLS_POLICIES: GroupResource = GroupResource::new(GROUP, "backendtlspolicies");
 pub const REFERENCE_GRANTS: GroupResource = GroupResource::new(GROUP, "referencegrants");
 
+/// The kinds of routes, with their resources.
+pub const ROUTES: [(&str, GroupResource); 5] = [
+    ("HTTPRoute", HTTP_ROUTES),
+    ("GRPCRoute", GRPC_ROUTES),
+    ("TLSRoute", TLS_ROUTES),
+    ("TCPRoute", TCP_ROUTES),
+    ("UDPRoute", UDP_ROUTES),
+];
+
 /// The controller name in the classes that Podium serves.
 pub const CONTROLLER: &str = "podium.dev/gateway";
 /// The name of the built-in IngressClass and GatewayClass.
@@ -44,6 +57,15 @@ pub const SECRET_TYPE: &str = "kubernetes.io/tls";
 pub const CA_KEY: &str = "ca.crt";
 /// The ConfigMap in `kube-system` with the gateway's settings.
 pub const SETTINGS: &str = "gateway-settings";
+/// The ConfigMap in `kube-system` in which the leader records what other nodes cannot derive from their objects.
+pub const STATE: &str = "gateway-state";
+/// Annotation of a route, Gateway, Ingress or class: whether responses are compressed.
+pub const COMPRESSION: &str = "gateway.podium.dev/compression";
+/// Annotation of a Gateway or its class: whether its HTTP listeners redirect their routes to HTTPS.
+pub const HTTPS_ONLY: &str = "gateway.podium.dev/https-only";
+/// Annotation of an Ingress, Gateway or route: the other namespaces that may serve its hosts, separated by commas, or
+/// `*`.
+pub const SHARED_WITH: &str = "gateway.podium.dev/shared-with";
 /// The Secret in `kube-system` for Ingress hosts without a certificate of their own.
 pub const DEFAULT_CERTIFICATE: &str = "gateway-default-certificate";
 /// Annotation with a JSON map from each hostname added after the object's creation to the time it was added. Only the
@@ -53,9 +75,9 @@ pub const HOSTS_SINCE: &str = "gateway.podium.dev/hosts-since";
 /// The resources that specify hostnames.
 pub const WITH_HOSTS: [GroupResource; 5] =
     [resources::INGRESSES, GATEWAYS, HTTP_ROUTES, GRPC_ROUTES, TLS_ROUTES];
-/// The resources that reference certificates in Secrets or ConfigMaps.
-pub const WITH_CERTIFICATES: [GroupResource; 3] =
-    [resources::INGRESSES, GATEWAYS, BACKEND_TLS_POLICIES];
+/// The resources that reference certificates or password hashes in Secrets or ConfigMaps.
+pub const WITH_CERTIFICATES: [GroupResource; 4] =
+    [resources::INGRESSES, GATEWAYS, BACKEND_TLS_POLICIES, resources::ACCESS_POLICIES];
 /// The resources that determine which Ingresses and Gateways Podium serves and what they may reference. A
 /// [`GatewayScope`] is built from them.
 pub const CHARTERING: [GroupResource; 3] =
@@ -173,6 +195,10 @@ impl GatewayScope {
                 .filter_map(|reference| ca_config_map(reference, namespace))
                 .collect();
         }
+        if *resource == resources::ACCESS_POLICIES {
+            let names = access_policy::list_secrets(object);
+            return names.map(|name| ObjectKey::new(resources::SECRETS, namespace, name)).collect();
+        }
         if !self.serves(resource, object) {
             return Vec::new();
         }
@@ -239,7 +265,7 @@ pub fn is_header_map(config_map: &Value) -> bool {
 pub fn is_gateway_secret(secret: &Value) -> bool {
     let is_needed = |(key, value): (&String, &Value)| {
         ["auth", CA_KEY, "ca.crl", "tls.crt", "tls.key"].contains(&key.as_str())
-            || is_password_hash(value)
+            || has_only_password_hashes(value)
     };
     let data = &secret["data"];
     let is_key_pair = !data["tls.key"].is_null() && data[CA_KEY].is_null();
@@ -248,12 +274,63 @@ pub fn is_gateway_secret(secret: &Value) -> bool {
             && data.as_object().is_some_and(|data| !data.is_empty() && data.iter().all(is_needed)))
 }
 
-/// Whether a Secret's value is an htpasswd hash. Invalid base64 is none, so its Secret is not sent to nodes.
-fn is_password_hash(value: &Value) -> bool {
+/// Whether a Secret's value is an htpasswd hash, or a file of them. Invalid base64 is neither, so its Secret is not
+/// sent to nodes.
+fn has_only_password_hashes(value: &Value) -> bool {
     let Ok(bytes) = STANDARD.decode(value.as_str().unwrap_or_default()) else { return false };
-    ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}"]
-        .iter()
-        .any(|scheme| bytes.starts_with(scheme.as_bytes()))
+    let text = String::from_utf8_lossy(&bytes);
+    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
+    let mut entries = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
+    let has_hash =
+        |line: &str| line.split_once(':').is_some_and(|(_, hash)| is_password_hash(hash));
+    is_password_hash(&text) || (entries.peek().is_some() && entries.all(has_hash))
+}
+
+/// Whether a text starts like a hash of `htpasswd`.
+#[must_use]
+pub fn is_password_hash(text: &str) -> bool {
+    ["$apr1$", "$1$", "$2a$", "$2b$", "$2y$", "{SHA}"].iter().any(|scheme| text.starts_with(scheme))
+}
+
+/// Returns the resource that a CustomResourceDefinition with this name defines.
+#[must_use]
+pub fn parse_definition_name(name: &str) -> Option<GroupResource> {
+    let (resource, group) = name.split_once('.')?;
+    Some(GroupResource::named(group, resource))
+}
+
+/// Returns the keys of the Gateways that a route names.
+pub fn list_parents(route: &Value) -> impl Iterator<Item = ObjectKey> {
+    let parents = list_at(route, &["spec", "parentRefs"]).iter();
+    parents.filter_map(|parent| to_gateway_key(parent, object::namespace(route)))
+}
+
+/// Resolves a parent reference of a route in `namespace`, if it refers to a Gateway.
+#[must_use]
+pub fn to_gateway_key(parent: &Value, namespace: &str) -> Option<ObjectKey> {
+    let is_gateway = parent["kind"].as_str().is_none_or(|kind| kind == "Gateway")
+        && parent["group"].as_str().is_none_or(|group| group == GROUP);
+    let namespace = parent["namespace"].as_str().unwrap_or(namespace);
+    is_gateway.then(|| ObjectKey::new(GATEWAYS, namespace, object::text(parent, "name")))
+}
+
+/// Returns the key of a Gateway's class. It does not depend on the rest of the spec, which may be invalid.
+#[must_use]
+pub fn to_class_key(gateway: &Value) -> ObjectKey {
+    ObjectKey::new(GATEWAY_CLASSES, "", object::text(&gateway["spec"], "gatewayClassName"))
+}
+
+/// Returns the value of [`COMPRESSION`], if an object has it.
+#[must_use]
+pub fn read_compression(object: &Value) -> Option<bool> {
+    read_switch(object, COMPRESSION)
+}
+
+/// Returns the value of an annotation that turns a feature on or off, if an object has it.
+#[must_use]
+pub fn read_switch(object: &Value, name: &str) -> Option<bool> {
+    let value = object::annotation(object, name)?.trim();
+    Some(!value.is_empty() && !annotations::is_false(value))
 }
 
 /// Resolves a reference from an object in `namespace`, if it refers to `kind` (`Secret` or `Service`).

@@ -126,6 +126,7 @@ kinds! {
         POD_METRICS = pod_metrics;
     }
     podium with os {
+        ACCESS_POLICIES = access_policy;
         ADDRESS_POOLS = address_pool;
         ANNOUNCEMENTS = announcement;
         ALLOTMENTS = allotment;

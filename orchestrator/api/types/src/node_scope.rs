@@ -16,7 +16,7 @@ use crate::object::str_at;
 use crate::{GroupResource, ObjectKey};
 
 /// Resources of which every node receives all objects.
-pub const CLUSTER_WIDE: [GroupResource; 27] = [
+pub const CLUSTER_WIDE: [GroupResource; 28] = [
     resources::NAMESPACES,
     resources::NODES,
     resources::MACHINES,
@@ -35,6 +35,7 @@ pub const CLUSTER_WIDE: [GroupResource; 27] = [
     resources::RUNTIME_CLASSES,
     resources::INGRESS_CLASSES,
     resources::INGRESSES,
+    resources::ACCESS_POLICIES,
     crate::gateway::GATEWAY_CLASSES,
     crate::gateway::GATEWAYS,
     crate::gateway::HTTP_ROUTES,

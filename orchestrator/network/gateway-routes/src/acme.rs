@@ -173,12 +173,16 @@ impl Requests {
     fn add(&mut self, requester: Requester<'_>, owners: &HostOwners, table: &mut Table) {
         let Requester { object, reference, hosts, challenge_port } = requester;
         let namespace = object::namespace(object);
+        let is_gateway = reference.key.resource == GATEWAYS;
         let thumbprint =
             object::annotation(object, THUMBPRINT).filter(|value| value.len() == THUMBPRINT_BYTES);
         let mut problem =
             hosts.is_empty().then(|| "ACME needs a host with TLS termination".to_owned());
         for TlsHost { host, secret } in hosts {
-            if !owners.is_granted(namespace, host) {
+            // The host of a Gateway's route may belong to the route's namespace alone.
+            if !owners.is_granted(namespace, host)
+                || (is_gateway && owners.is_taken(host) && !owners.is_user(namespace, host))
+            {
                 continue;
             }
             let Some(secret) =
@@ -296,7 +300,17 @@ fn list_gateway_hosts(gateway: &Gateway) -> Vec<TlsHost<'_>> {
                 "Secret",
                 namespace,
             );
-            tls_hosts.push(TlsHost { host: &listener.host, secret });
+            // A listener without a hostname needs a certificate for those of its routes.
+            let route_hosts = listener
+                .route_hosts
+                .iter()
+                .filter(|host| listener.host.is_empty() && !host.is_empty());
+            let mut hosts: Vec<&String> = route_hosts.collect();
+            if hosts.is_empty() {
+                hosts.push(&listener.host);
+            }
+            tls_hosts
+                .extend(hosts.into_iter().map(|host| TlsHost { host, secret: secret.clone() }));
         }
     }
     tls_hosts

@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::builder::{RouteProblem, TableBuilder, read_data};
 use crate::decode::decode_field;
-use crate::{Cluster, quota};
+use crate::{Cluster, ServicePort, quota};
 
 /// All BackendTLSPolicies, oldest first.
 #[derive(Debug, Default)]
@@ -112,12 +112,23 @@ impl TableBuilder<'_> {
                 selected = selected.or_else(|| policy.settings.clone());
             }
         }
-        let Some(selected) = selected else { return Some(backend) };
+        let Some(selected) = selected else { return self.apply_app_protocol(backend, &port) };
         // Ingresses, TLSRoutes and TCPRoutes may use the same port without the policy.
         let name = format!("{}+TLS", backend.name);
         let tls = Some(selected.ok()?);
         self.backends.insert(name.clone(), port);
         Some(Backend { name, tls, ..backend })
+    }
+
+    /// Adds TLS without verification to a backend whose port has the `appProtocol` https.
+    fn apply_app_protocol(&mut self, backend: Backend, port: &ServicePort) -> Option<Backend> {
+        if !self.service(&port.service)?.expects_tls(&port.port) {
+            return Some(backend);
+        }
+        let ObjectKey { namespace, name, .. } = &port.service;
+        let server_name = format!("{name}.{namespace}.svc");
+        let tls = BackendTls { server_name, skips_verification: true, ..BackendTls::default() };
+        self.add_tls(&backend, namespace, "appProtocol", tls).ok()
     }
 }
 

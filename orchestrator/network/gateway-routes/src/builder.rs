@@ -14,11 +14,13 @@ use podium_types::object::{self, str_at};
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::Value;
 
+use crate::access::AccessRules;
 use crate::backend_tls::Policies;
 use crate::decode::decode_built_in;
 use crate::host_ownership::HostClaim;
 use crate::quota::{self, TableQuota};
-use crate::virtual_hosts::{Entry, Listener};
+use crate::state::State;
+use crate::virtual_hosts::{ClosedPath, Entry, Listener};
 use crate::{Cluster, ExternalBackends, ServicePort, Settings};
 
 /// A Gateway API condition reason and a human-readable message.
@@ -88,6 +90,14 @@ impl ServiceSummary {
         Self { uid: object::uid(service).to_owned(), external_name, ports, traefik }
     }
 
+    /// Whether the port with this name has the `appProtocol` of HTTP over TLS.
+    pub(crate) fn expects_tls(&self, port_name: &str) -> bool {
+        let port =
+            self.ports.iter().find(|port| port.name.as_deref().unwrap_or_default() == port_name);
+        let protocol = port.and_then(|port| port.app_protocol.as_deref()).unwrap_or_default();
+        ["https", "kubernetes.io/wss"].iter().any(|name| protocol.eq_ignore_ascii_case(name))
+    }
+
     pub(crate) fn traefik_annotation(&self, name: &str) -> Option<&str> {
         self.traefik.get(name).map(String::as_str)
     }
@@ -153,10 +163,18 @@ pub(crate) struct TableBuilder<'a> {
     pub(crate) custom_dns: Option<CustomDns>,
     pub(crate) listeners: Vec<Listener>,
     pub(crate) entries: Vec<Entry>,
+    pub(crate) closed_paths: Vec<ClosedPath>,
+    /// Why a route does not get some of its requests, by its name in the route table.
+    pub(crate) shadowed_routes: BTreeMap<String, RouteProblem>,
     pub(crate) host_claims: Vec<HostClaim>,
     /// The claims of objects that are not served, but would be after a change that keeps their age.
     pub(crate) dormant_claims: Vec<HostClaim>,
     pub(crate) policies: Policies,
+    pub(crate) access: AccessRules,
+    /// What the leader has recorded.
+    pub(crate) state: State,
+    /// The Service of each local port that is not served on the node addresses.
+    pub(crate) port_services: BTreeMap<u16, String>,
     pub(crate) checked: CertificateCache,
     /// How many regular expressions each namespace has used.
     pub(crate) expressions: BTreeMap<String, usize>,
@@ -194,9 +212,14 @@ impl<'a> TableBuilder<'a> {
             backends: BTreeMap::new(),
             listeners: Vec::new(),
             entries: Vec::new(),
+            closed_paths: Vec::new(),
+            shadowed_routes: BTreeMap::new(),
             host_claims: Vec::new(),
             dormant_claims: Vec::new(),
             policies: Policies::read(cluster),
+            access: AccessRules::read(cluster),
+            state: State::read(cluster),
+            port_services: BTreeMap::new(),
             checked: CertificateCache::default(),
             expressions: BTreeMap::new(),
             checked_before: checked,

@@ -1,22 +1,21 @@
-//! IngressClasses that have their own address, and are not served on the node addresses.
-//!
-//! A class has a Service and two ports, like a [dedicated](crate::dedicated) Gateway. Its endpoints are the nodes'
-//! addresses on the pod network, which outside hosts cannot reach. The gateway refuses connections to these ports on
-//! any other address.
+//! The address settings of classes, and the IngressClasses that are not served on the node addresses. Such a class has
+//! a [Service](crate::dedicated) with two ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use podium_types::gateway::address::LOAD_BALANCER_PREFIXES;
 use podium_types::gateway::annotations::{Effect, NGINX, RESPONSE_HEADERS, effects};
 use podium_types::gateway::class::{
-    self, ADDRESS_POOL, ADDRESS_SETTINGS, ADDRESSES, CREATED_FOR, DEFAULT_CERTIFICATE,
-    DENIED_USER_AGENTS, SOURCE_RANGES,
+    self, ADDRESS_POOL, ADDRESS_SETTINGS, ADDRESSES, DEFAULT_CERTIFICATE, DENIED_USER_AGENTS,
+    SOURCE_RANGES,
 };
+use podium_types::gateway::{COMPRESSION, HTTPS_ONLY};
 use podium_types::{Step, object};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use crate::addresses;
 use crate::builder::{RouteProblem, TableBuilder};
-use crate::dedicated::{self, Dedicated};
+use crate::dedicated::request::{ServiceRequest, parse_service_type};
+use crate::dedicated::{Dedicated, Services};
 use crate::gateway::{INGRESS_PORTS, TransportPort};
 use crate::settings::{parse_ranges, split_list};
 
@@ -41,11 +40,25 @@ pub struct InvalidClass {
 
 /// Checks Podium's annotations of an IngressClass. A misspelled one would publish the class on the node addresses.
 pub fn validate_class(class: &Value) -> Result<(), InvalidClass> {
-    let supported =
-        [&ADDRESS_SETTINGS[..], &[DEFAULT_CERTIFICATE, DENIED_USER_AGENTS, RESPONSE_HEADERS]]
-            .concat();
+    validate(class, &[DEFAULT_CERTIFICATE, DENIED_USER_AGENTS, RESPONSE_HEADERS], true)
+}
+
+/// Like [`validate_class`], for a GatewayClass.
+pub fn validate_gateway_class(class: &Value) -> Result<(), InvalidClass> {
+    validate(class, &[HTTPS_ONLY], false)
+}
+
+/// `has_defaults` is whether the annotations of ingress-nginx apply to the objects of the class.
+fn validate(
+    class: &Value,
+    other_settings: &[&str],
+    has_defaults: bool,
+) -> Result<(), InvalidClass> {
+    let supported = [&ADDRESS_SETTINGS[..], &[COMPRESSION], other_settings].concat();
     let restricting: BTreeSet<&str> = effects(class)
-        .filter(|(_, effect)| matches!(effect, Effect::ClosesPaths | Effect::ClosesHosts))
+        .filter(|(_, effect)| {
+            matches!(effect, Effect::ClosesPaths | Effect::ClosesHosts | Effect::Enforced)
+        })
         .map(|(name, _)| name)
         .collect();
     for (name, value) in object::annotations(class) {
@@ -57,11 +70,9 @@ pub fn validate_class(class: &Value) -> Result<(), InvalidClass> {
             _ if ADDRESS_SETTINGS.contains(&name) && split_list(value).next().is_none() => {
                 Some("it is empty".to_owned())
             }
-            class::SERVICE_TYPE => {
-                dedicated::service_type(class).err().map(|problem| problem.message)
-            }
+            class::SERVICE_TYPE => parse_service_type(value).err().map(|problem| problem.message),
             ADDRESSES | SOURCE_RANGES => parse_ranges(value).err().map(|error| error.to_string()),
-            _ if restricting.contains(name) && !lower_case.starts_with(NGINX) => {
+            _ if restricting.contains(name) && !(has_defaults && lower_case.starts_with(NGINX)) => {
                 Some("it may restrict access, and the gateway does not apply it".to_owned())
             }
             _ => None,
@@ -76,39 +87,26 @@ pub fn validate_class(class: &Value) -> Result<(), InvalidClass> {
 /// Whether a lower-case annotation name belongs to Podium or to another load balancer, or looks like a misspelled
 /// address setting.
 fn resembles_setting(name: &str) -> bool {
-    const RESERVED_PREFIXES: [&str; 7] = [
-        "gateway.podium.dev/",
-        "podium.dev/addr",
-        "podium.dev/service",
-        "metallb.",
-        "lbipam.",
-        "io.cilium/",
-        "kube-vip.",
-    ];
-    const KEYWORDS: [&str; 5] = ["adr", "addr", "pool", "range", "type"];
-    let is_reserved = RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-    let has_keyword =
-        name.contains("podium") && KEYWORDS.iter().any(|keyword| name.contains(keyword));
+    let mut prefixes = LOAD_BALANCER_PREFIXES.iter().chain(&["gateway.podium.dev/", "io.cilium/"]);
     let has_same_suffix = ADDRESS_SETTINGS
         .iter()
         .any(|setting| setting.rsplit('/').next() == name.rsplit('/').next());
-    is_reserved || has_keyword || has_same_suffix
+    prefixes.any(|prefix| name.starts_with(prefix))
+        || resembles_own_setting(name)
+        || has_same_suffix
 }
 
-/// Reads the Services of the classes, and adds their ports to the table and to `used`.
-pub(crate) fn read_all(builder: &mut TableBuilder<'_>, used: &mut BTreeSet<u16>) -> ClassAddresses {
+/// Whether a lower-case annotation name looks like one of Podium's address settings.
+pub(crate) fn resembles_own_setting(name: &str) -> bool {
+    const KEYWORDS: [&str; 6] = ["adr", "addr", "pool", "range", "service", "type"];
+    name.contains("podium") && KEYWORDS.iter().any(|keyword| name.contains(keyword))
+}
+
+/// Reads the Services of the classes, and adds their ports to the table.
+pub(crate) fn read_all(builder: &mut TableBuilder<'_>, services: &mut Services) -> ClassAddresses {
     let mut classes = ClassAddresses::new();
     for class in builder.scope.iter_classes().filter(|class| class::has_own_address(class)) {
-        // A class with an invalid type is not served: see `find_ports`.
-        let service_type =
-            dedicated::service_type(class).unwrap_or_default().unwrap_or("LoadBalancer");
-        let dedicated =
-            Dedicated::read(builder.cluster, class::to_service_key(class), service_type, used);
-        let endpoints = addresses::read_endpoints(builder.cluster, &dedicated.key.name);
-        for (port, node_port) in &dedicated.node_ports {
-            builder.table.public_ports.insert(*node_port, port.number);
-            builder.table.private_ports.insert(*node_port, endpoints.clone());
-        }
+        let dedicated = services.read_for_class(builder, class);
         classes.insert(
             object::name(class).to_owned(),
             ClassAddress { class: class.clone(), dedicated },
@@ -150,21 +148,8 @@ impl ClassAddress {
     /// invalid. Newly allocated ports are added to `used`.
     pub(crate) fn write_service(&self, used: &mut BTreeSet<u16>) -> Option<Step> {
         validate_class(&self.class).ok()?;
-        let read = |name| object::annotation(&self.class, name).map(str::trim);
-        let mut service = json!({"metadata": {"annotations": {
-            CREATED_FOR: format!("{}{}", class::CREATED_FOR_CLASS, object::name(&self.class)), ADDRESS_POOL: read(ADDRESS_POOL), ADDRESSES: read(ADDRESSES),
-        }}});
-        let is_balanced = self.dedicated.service_type == "LoadBalancer";
-        let ranges = match read(SOURCE_RANGES) {
-            Some(ranges) if is_balanced => Some(parse_ranges(ranges).ok()?),
-            _ => None,
-        };
-        // A node port would be reachable on the node addresses.
-        service["spec"] = json!({"allocateLoadBalancerNodePorts": is_balanced.then_some(false), "loadBalancerSourceRanges": ranges});
-        if read(ADDRESSES).is_some_and(|addresses| addresses.contains(':')) {
-            service["spec"]["ipFamilyPolicy"] = json!("PreferDualStack");
-        }
+        let request = ServiceRequest::for_class(&self.class).ok()?;
         let ports = INGRESS_PORTS.map(|(port, _)| TransportPort::tcp(port));
-        self.dedicated.write(service, &ports.into(), used)
+        self.dedicated.write(&request, &ports.into(), used)
     }
 }

@@ -6,15 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use podium_gateway::table::TlsMode;
-use podium_types::gateway::{GATEWAY_CLASSES, GATEWAYS, GROUP, target};
+use podium_types::gateway::{GATEWAYS, GROUP, target, to_class_key};
 use podium_types::{LabelSelector, ObjectKey, object};
 use serde_json::Value;
 
 use self::spec::{AllowedNamespaces, ClassSpec, GatewaySpec, ListenerSpec, RouteKind};
 use crate::Cluster;
 use crate::builder::{RouteProblem, TableBuilder};
+use crate::class_address::validate_gateway_class;
 use crate::decode::decode_field;
-use crate::dedicated::{self, Dedicated};
+use crate::dedicated::request::ServiceRequest;
+use crate::dedicated::{Dedicated, Services};
 use crate::host_ownership::HostClaim;
 use crate::virtual_hosts::{self, Owner};
 
@@ -25,6 +27,9 @@ pub(crate) const INGRESS_PORTS: [(u16, PortProtocol); 2] =
 const RESERVED_PORTS: [RangeInclusive<u16>; 3] = [0..=0, 53..=53, 30_000..=32_767];
 /// The same for the UDP ports of network boot.
 const RESERVED_UDP_PORTS: [u16; 3] = [67, 69, 4011];
+
+const PARAMETERS_REMEDY: &str = "remove it, and state the Service's type, address and source ranges with the annotations \
+    gateway.podium.dev/service-type, podium.dev/addresses and gateway.podium.dev/source-ranges";
 
 /// The protocol that the proxy expects on a port.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,6 +86,8 @@ pub(crate) struct Gateway {
     pub(crate) listeners: Vec<Listener>,
     /// The Gateway's own Service, if it does not share the node addresses.
     pub(crate) dedicated: Option<Dedicated>,
+    /// What that Service must look like. `None` if the Gateway is rejected.
+    pub(crate) request: Option<ServiceRequest>,
 }
 
 /// One of `spec.listeners`.
@@ -101,6 +108,10 @@ pub(crate) struct Listener {
     /// The port on the nodes, if the listener is served.
     pub(crate) node_port: Option<u16>,
     pub(crate) attached: usize,
+    /// The hostnames of the attached routes.
+    pub(crate) route_hosts: BTreeSet<String>,
+    /// Whether it rejects all requests, because an access rule cannot be applied. `unresolved` says why.
+    pub(crate) is_closed: bool,
 }
 
 impl Gateway {
@@ -153,69 +164,76 @@ pub(crate) fn class_rejection(class: &Value) -> Option<RouteProblem> {
     if spec.parameters_ref.is_some() {
         return Some(RouteProblem::new(
             "InvalidParameters",
-            "spec.parametersRef of a GatewayClass is not supported",
+            format!(
+                "spec.parametersRef of a GatewayClass is not supported; {PARAMETERS_REMEDY} on the class"
+            ),
         ));
     }
-    dedicated::service_type(class).err()
+    let validated = validate_gateway_class(class);
+    validated.err().map(|error| RouteProblem::new("InvalidParameters", error.to_string()))
 }
 
-/// Returns the key of a Gateway's class. It does not depend on the rest of the spec, which may be invalid.
-pub(crate) fn to_class_key(gateway: &Value) -> ObjectKey {
-    let name = object::str_at(gateway, &["spec", "gatewayClassName"]).unwrap_or_default();
-    ObjectKey::new(GATEWAY_CLASSES, "", name)
-}
-
-/// Reads all Gateways handled by Podium, oldest first. The oldest Gateway wins a protocol conflict on a port. `used`
-/// has the ports of IngressClasses.
-pub(crate) fn read_all(builder: &mut TableBuilder<'_>, mut used: BTreeSet<u16>) -> Vec<Gateway> {
-    let mut ports =
-        UsedPorts::from(INGRESS_PORTS.map(|(port, protocol)| (TransportPort::tcp(port), protocol)));
-    ports.extend(used.iter().map(|port| (TransportPort::tcp(*port), PortProtocol::Tcp)));
+/// Reads all Gateways handled by Podium, oldest first. The oldest Gateway wins a protocol conflict on a port.
+pub(crate) fn read_all(builder: &mut TableBuilder<'_>, services: &mut Services) -> Vec<Gateway> {
     let mut objects = builder.list_oldest_first(&GATEWAYS);
     objects.retain(|gateway| builder.scope.serves(&GATEWAYS, gateway));
-    let services = dedicated::read_all(builder.cluster, &objects, &mut used);
-    for (port, node_port) in services.iter().flatten().flat_map(|service| &service.node_ports) {
-        if port.is_udp {
-            ports.insert(TransportPort { number: *node_port, is_udp: true }, PortProtocol::Udp);
-        } else {
-            ports.insert(TransportPort::tcp(*node_port), PortProtocol::Tcp);
-            builder.table.public_ports.insert(*node_port, port.number);
-        }
+    let gateways: Vec<Gateway> =
+        objects.into_iter().map(|object| decode(builder, object, services)).collect();
+    let mut ports =
+        UsedPorts::from(INGRESS_PORTS.map(|(port, protocol)| (TransportPort::tcp(port), protocol)));
+    for number in builder.port_services.keys().copied() {
+        ports.insert(TransportPort::tcp(number), PortProtocol::Tcp);
+        ports.insert(TransportPort { number, is_udp: true }, PortProtocol::Udp);
     }
-    let gateways = objects.into_iter().zip(services);
-    gateways.map(|(object, service)| read(builder, object, service, &mut ports)).collect()
+    gateways.into_iter().map(|gateway| add_listeners(builder, gateway, &mut ports)).collect()
 }
 
-/// Validates a Gateway, and adds its accepted listeners to the table, claiming their hostnames for its namespace. With
-/// a `dedicated` Service, a listener is bound to the node port behind that Service. Otherwise it reserves its own port
-/// number in `ports`.
-fn read(
-    builder: &mut TableBuilder<'_>,
-    object: Value,
-    dedicated: Option<Dedicated>,
-    ports: &mut UsedPorts,
-) -> Gateway {
-    let (spec, rejection) = match decode_field::<GatewaySpec>(&object, &["spec"]) {
-        Ok(spec) => {
-            let rejection = find_unsupported(&spec)
-                .or_else(|| class_rejection(&builder.cluster.get(&to_class_key(&object))?));
-            (spec, rejection)
-        }
+/// Validates a Gateway apart from its listeners, and finds its Service if it has an address of its own.
+fn decode(builder: &mut TableBuilder<'_>, object: Value, services: &mut Services) -> Gateway {
+    let class = builder.cluster.get(&to_class_key(&object)).unwrap_or_default();
+    let (spec, request) = check(&object, &class);
+    let dedicated = ServiceRequest::is_needed(&object, &class)
+        .then(|| services.read_for_gateway(builder, &object));
+    let (request, rejection) = match request {
+        Ok(request) => (Some(request), None),
+        Err(problem) => (None, Some(problem)),
+    };
+    Gateway { object, spec, rejection, listeners: Vec::new(), dedicated, request }
+}
+
+/// Returns a Gateway's spec, and the request for its Service or the reason to reject it.
+pub(crate) fn check(
+    object: &Value,
+    class: &Value,
+) -> (GatewaySpec, Result<ServiceRequest, RouteProblem>) {
+    let spec = match decode_field::<GatewaySpec>(object, &["spec"]) {
+        Ok(spec) => spec,
         Err(problem) => {
-            (GatewaySpec::default(), Some(RouteProblem::new("Invalid", problem.message)))
+            return (GatewaySpec::default(), Err(RouteProblem::new("Invalid", problem.message)));
         }
     };
-    let mut gateway = Gateway { object, spec, rejection, listeners: Vec::new(), dedicated };
+    let request = match find_unsupported(&spec).or_else(|| class_rejection(class)) {
+        Some(problem) => Err(problem),
+        None => ServiceRequest::for_gateway(object, &spec.addresses, class),
+    };
+    (spec, request)
+}
+
+/// Adds a Gateway's accepted listeners to the table, claiming their hostnames for its namespace. With a Service of its
+/// own, a listener is bound to the node port behind that Service. Otherwise it reserves its port number in `ports`.
+fn add_listeners(
+    builder: &mut TableBuilder<'_>,
+    mut gateway: Gateway,
+    ports: &mut UsedPorts,
+) -> Gateway {
     let object = &gateway.object;
     let owner = gateway.owner();
     let specs = &gateway.spec.listeners;
     for spec in specs {
         let mut listener = read_listener(spec);
         let protocol = PortProtocol::from_listener(spec);
-        let tls_mode = read_tls_mode(builder, spec, &owner.namespace);
-        if let Err(problem) = &tls_mode {
-            listener.unresolved = Some(problem.clone());
-        }
+        let (tls_mode, unresolved) = read_tls_mode(builder, spec, &owner.namespace);
+        listener.unresolved = unresolved.or(listener.unresolved);
         listener.rejection = listener.rejection.or_else(|| find_conflict(spec, specs));
         if listener.rejection.is_none() && gateway.rejection.is_none() {
             let node_port = match &gateway.dedicated {
@@ -225,8 +243,8 @@ fn read(
             };
             match node_port {
                 Ok(node_port) => {
-                    builder.host_claims.push(HostClaim::new(object, object, &listener.host));
-                    if tls_mode.is_ok() {
+                    builder.host_claims.push(HostClaim::new(object, &listener.host));
+                    if tls_mode.is_some() {
                         listener.node_port = node_port;
                     }
                 }
@@ -234,7 +252,7 @@ fn read(
             }
         }
         if let Some(port) = listener.node_port
-            && let Ok(tls_mode) = tls_mode
+            && let Some(tls_mode) = tls_mode
             && protocol.has_hostnames()
         {
             builder.listeners.push(virtual_hosts::Listener {
@@ -252,13 +270,12 @@ fn read(
 
 /// Returns the reason to reject a Gateway that uses a feature that Podium lacks.
 fn find_unsupported(spec: &GatewaySpec) -> Option<RouteProblem> {
-    if !spec.addresses.is_empty() {
-        return Some(RouteProblem::new("UnsupportedAddress", "spec.addresses is not supported"));
-    }
     if !spec.infrastructure.parameters_ref.is_empty() {
         return Some(RouteProblem::new(
             "InvalidParameters",
-            "spec.infrastructure.parametersRef is not supported",
+            format!(
+                "spec.infrastructure.parametersRef is not supported; {PARAMETERS_REMEDY} in spec.infrastructure"
+            ),
         ));
     }
     if !spec.tls.backend.is_empty() {
@@ -371,35 +388,41 @@ fn find_conflict(spec: &ListenerSpec, listeners: &[ListenerSpec]) -> Option<Rout
     })
 }
 
+/// Returns a listener's TLS mode, and the first certificate that cannot be used. It has no mode if none can.
 fn read_tls_mode(
     builder: &mut TableBuilder<'_>,
     spec: &ListenerSpec,
     namespace: &str,
-) -> Result<TlsMode, RouteProblem> {
+) -> (Option<TlsMode>, Option<RouteProblem>) {
     const INVALID: &str = "InvalidCertificateRef";
     match spec.protocol.as_str() {
         "HTTPS" => {}
-        "TLS" => return Ok(TlsMode::Pass),
-        _ => return Ok(TlsMode::Plain),
+        "TLS" => return (Some(TlsMode::Pass), None),
+        _ => return (Some(TlsMode::Plain), None),
     }
     let mut certificates = Vec::new();
+    let mut problem = None;
     for reference in spec.certificate_refs() {
-        let key = target(reference, "Secret", namespace);
-        let key = key.ok_or_else(|| {
-            RouteProblem::new(INVALID, "tls.certificateRefs may only refer to Secrets")
-        })?;
-        if !builder.scope.allows("Gateway", namespace, &key) {
-            return Err(not_granted(&key));
+        let index = match target(reference, "Secret", namespace) {
+            None => {
+                Err(RouteProblem::new(INVALID, "tls.certificateRefs may only refer to Secrets"))
+            }
+            Some(key) if !builder.scope.allows("Gateway", namespace, &key) => {
+                Err(not_granted(&key))
+            }
+            Some(key) => builder.certificate(&key).map_err(RouteProblem::from),
+        };
+        match index {
+            Ok(index) => certificates.push(index),
+            Err(unresolved) => problem = problem.or(Some(unresolved)),
         }
-        certificates.push(builder.certificate(&key)?);
     }
     if certificates.is_empty() {
-        return Err(RouteProblem::new(
-            INVALID,
-            "tls.certificateRefs must contain at least one certificate",
-        ));
+        let missing =
+            RouteProblem::new(INVALID, "tls.certificateRefs must contain at least one certificate");
+        return (None, problem.or(Some(missing)));
     }
-    Ok(TlsMode::Terminate(certificates))
+    (Some(TlsMode::Terminate(certificates)), problem)
 }
 
 /// The error for a missing ReferenceGrant. It does not reveal whether the referenced object exists.

@@ -26,6 +26,7 @@ use serde_json::Value;
 
 use self::annotations::Annotations;
 use self::spec::{DecodedIngress, IngressSpec, IngressTls};
+use crate::access::Protection;
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::class_address::{ClassAddress, ClassAddresses};
 use crate::gateway::INGRESS_PORTS;
@@ -56,6 +57,8 @@ struct Source<'a> {
     spec: &'a IngressSpec,
     annotations: Annotations<'a>,
     effects: Vec<Effect>,
+    /// Its AccessPolicies.
+    protection: Protection,
     class_address: Option<&'a ClassAddress>,
     /// The ports on the nodes, or 0 while its class has none.
     plain_port: u16,
@@ -92,8 +95,8 @@ pub(crate) fn read_all(
         .zip(&served)
         .map(|(object, ingress)| Source::read(builder, object, &ingress.spec, classes))
         .collect();
-    let owners =
-        HostOwners::resolve(take(&mut builder.host_claims), take(&mut builder.dormant_claims));
+    let (claims, dormant) = (take(&mut builder.host_claims), take(&mut builder.dormant_claims));
+    let owners = HostOwners::resolve(claims, dormant, &builder.state.host_owners);
     builder.table.contested_paths = hosts::list_contested_paths(&sources, &others, &owners);
     // Ingresses with the same HTTP port share an address. Port 0 means that the class has no ports yet.
     let mut by_port = BTreeMap::<u16, Vec<&Source<'_>>>::new();
@@ -157,10 +160,14 @@ impl<'a> Source<'a> {
             Some(RouteProblem::new(reason, effect.warning(name)?))
         });
         let is_charged = charge.is_ok();
+        let protection = builder.find_protections("Ingress", object, &[]).select("");
+        let policy_problem = protection.closed_by.clone();
+        let policy_effect = (!protection.is_empty()).then_some(Effect::Enforced);
         let mut source = Self {
             object,
             spec,
-            effects: effects(object).map(|(_, effect)| effect).collect(),
+            effects: effects(object).map(|(_, effect)| effect).chain(policy_effect).collect(),
+            protection,
             class_address,
             plain_port,
             secure_port,
@@ -178,6 +185,7 @@ impl<'a> Source<'a> {
             problems: RefCell::new(
                 warnings
                     .chain(charge.err())
+                    .chain(policy_problem)
                     .chain(class_address.and_then(ClassAddress::find_problem))
                     .collect(),
             ),
@@ -186,7 +194,7 @@ impl<'a> Source<'a> {
             source.claimed_hosts =
                 spec.tls.iter().flat_map(IngressTls::list_hosts).chain(spec.list_hosts()).collect();
         }
-        let claim = HostClaim::factory(object, object);
+        let claim = HostClaim::factory(object);
         builder.host_claims.extend(source.claimed_hosts.iter().map(|host| claim(host)));
         builder.dormant_claims.extend(
             podium_types::gateway::hosts(object)

@@ -13,6 +13,7 @@
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+mod access;
 pub mod acme;
 mod addresses;
 mod backend_tls;
@@ -21,29 +22,32 @@ mod class_address;
 mod decode;
 mod dedicated;
 mod endpoints;
-mod frontend_tls;
 mod gateway;
 mod host_ownership;
 mod ingress;
+mod listener_rules;
 mod named_backends;
 mod quota;
 mod route;
 mod settings;
+mod state;
 mod status;
 mod virtual_hosts;
+mod warnings;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use podium_gateway::table::Table;
 use podium_types::gateway::GatewayScope;
+use podium_types::gateway::foreign_policy::ForeignPolicy;
 use podium_types::{EventRecord, GroupResource, ObjectKey, Step};
 use serde_json::Value;
 
 pub use builder::CertificateCache;
-pub use class_address::{InvalidClass, validate_class};
+pub use class_address::{InvalidClass, validate_class, validate_gateway_class};
 pub use endpoints::ServicePort;
-pub use host_ownership::list_host_conflicts;
 pub use settings::{InvalidRange, Settings, SettingsError};
+pub use warnings::{Search, Write};
 
 /// The host and port of each backend that the node must resolve, by backend name.
 pub type ExternalBackends = BTreeMap<String, (String, u16)>;
@@ -54,6 +58,9 @@ pub trait Cluster {
     fn list(&self, resource: &GroupResource, namespace: Option<&str>) -> Vec<Value>;
 
     fn get(&self, key: &ObjectKey) -> Option<Value>;
+
+    /// The resources that CustomResourceDefinitions define. A worker has none.
+    fn list_custom_resources(&self) -> Vec<GroupResource>;
 
     /// The EndpointSlices of a Service.
     fn slices(&self, service: &ObjectKey) -> Vec<Value>;
@@ -79,9 +86,15 @@ pub struct Translation {
 pub struct RouteStatuses {
     gateways: Vec<gateway::Gateway>,
     routes: Vec<route::Route>,
+    /// Why a route does not get some of its requests, by its name in the route table.
+    shadowed_routes: BTreeMap<String, builder::RouteProblem>,
     ingresses: Vec<ingress::Ingress>,
     classes: class_address::ClassAddresses,
     policies: backend_tls::Policies,
+    access: access::AccessRules,
+    /// The policies of other controllers that may restrict access.
+    foreign_policies: Vec<ForeignPolicy>,
+    stored_state: state::State,
     acme: acme::Requests,
     hosts: host_ownership::HostOwners,
 }
@@ -103,14 +116,23 @@ pub struct Plan {
 pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Translation {
     let scope = GatewayScope::read(|resource| cluster.list(resource, None));
     let mut table_builder = builder::TableBuilder::new(cluster, &scope, std::mem::take(checked));
-    let mut used_ports = BTreeSet::new();
-    let classes = class_address::read_all(&mut table_builder, &mut used_ports);
-    let mut gateways = gateway::read_all(&mut table_builder, used_ports);
+    let mut services = dedicated::Services::default();
+    let classes = class_address::read_all(&mut table_builder, &mut services);
+    let mut gateways = gateway::read_all(&mut table_builder, &mut services);
+    let foreign_policies =
+        if gateways.is_empty() { Vec::new() } else { access::foreign::list_restricting(cluster) };
+    // A voter does not wait for the leader's record of a new policy.
+    let recorded = table_builder
+        .state
+        .foreign_policies
+        .iter()
+        .filter(|policy| !foreign_policies.contains(policy));
+    table_builder.access.add_foreign(recorded.chain(&foreign_policies).cloned());
     let routes = route::read_all(&mut table_builder, &mut gateways);
-    frontend_tls::apply(&mut table_builder, &mut gateways);
+    listener_rules::apply(&mut table_builder, &mut gateways);
     let (ingresses, hosts) = ingress::read_all(&mut table_builder, &classes);
-    table_builder.table.ports =
-        virtual_hosts::build_ports(table_builder.listeners, table_builder.entries, &hosts);
+    access::missing_targets::close_all(&mut table_builder);
+    table_builder.table.ports = virtual_hosts::build_ports(&mut table_builder, &hosts);
     let acme = acme::Requests::read(&gateways, &ingresses, &hosts, &mut table_builder.table);
     *checked = table_builder.checked;
     Translation {
@@ -121,9 +143,13 @@ pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Trans
         statuses: RouteStatuses {
             gateways,
             routes,
+            shadowed_routes: table_builder.shadowed_routes,
             ingresses,
             classes,
             policies: table_builder.policies,
+            access: table_builder.access,
+            foreign_policies,
+            stored_state: table_builder.state,
             acme,
             hosts,
         },

@@ -62,7 +62,9 @@ impl TableBuilder<'_> {
             .get_or_insert_with(|| CustomDns::parse(&self.cluster.get(&key).unwrap_or_default()));
         covering(host).find_map(|name| {
             let address = custom.hosts.get(&*name).and_then(|addresses| addresses.iter().min());
-            custom.aliases.get(&*name).cloned().or(address.map(ToString::to_string))
+            let labels = host.strip_suffix(name.trim_start_matches('*')).unwrap_or_default();
+            let alias = custom.aliases.get(&*name).map(|target| target.replacen('*', labels, 1));
+            alias.or(address.map(ToString::to_string))
         })
     }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use jiff::Timestamp;
 use podium_types::gateway::{BACKEND_TLS_POLICIES, CONTROLLER, GATEWAY_CLASSES, GATEWAYS, GROUP};
-use podium_types::kind::resources::INGRESSES;
+use podium_types::kind::resources::{ACCESS_POLICIES, INGRESSES};
 use podium_types::object::list_at;
 use podium_types::problem::IngressProblem;
 use podium_types::{EventRecord, GroupResource, Regarding, Severity, Step, object};
@@ -13,13 +13,15 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::backend_tls::Policy;
-use crate::builder::{RouteProblem, truncate_message};
+use crate::builder::{RouteProblem, route_name, truncate_message};
 use crate::decode::decode_field;
+use crate::dedicated::Dedicated;
 use crate::gateway::spec::ClassSpec;
 use crate::gateway::{Gateway, Listener, class_rejection};
 use crate::host_ownership::conflict_message;
 use crate::ingress::Ingress;
 use crate::route::{Parent, Route};
+use crate::state::State;
 use crate::virtual_hosts::Owner;
 use crate::{Cluster, Plan, RouteStatuses, addresses, dedicated};
 
@@ -37,6 +39,8 @@ const FEATURES: &str = "BackendTLSPolicy BackendTLSPolicySANValidation GRPCRoute
 const EVENTS_MAX: usize = 16;
 /// Maximum number of entries in a policy's status.
 const ANCESTORS_MAX: usize = 16;
+/// The reason of a Gateway that cannot have the address that it requests.
+const UNUSABLE: &str = "AddressNotUsable";
 
 struct Condition {
     /// The condition's `type`.
@@ -136,12 +140,16 @@ impl RouteStatuses {
         }
         let is_unused = self.gateways.is_empty() && self.ingresses.is_empty();
         let addresses = if is_unused { Vec::new() } else { addresses::plan(cluster, &mut steps) };
-        dedicated::plan(cluster, &self.gateways, &self.classes, &mut steps);
+        dedicated::plan(cluster, (&self.gateways, &self.classes), now, &mut steps);
+        let host_owners = self.hosts.list_records(&self.stored_state.host_owners, now);
+        let state = State { foreign_policies: self.foreign_policies.clone(), host_owners };
+        // It comes first, because it closes routes on the workers.
+        steps.splice(..0, state.write(cluster));
         for gateway in &self.gateways {
             steps.extend(write_status(
                 GATEWAYS,
                 &gateway.object,
-                self.gateway_status(gateway, &addresses, now),
+                self.gateway_status(cluster, gateway, &addresses, now),
             ));
         }
         for route in &self.routes {
@@ -156,6 +164,16 @@ impl RouteStatuses {
                 BACKEND_TLS_POLICIES,
                 &policy.object,
                 self.policy_status(policy, now),
+            ));
+        }
+        for policy in &self.access.policies {
+            let conditions = vec![Condition::true_unless("Accepted", policy.find_problem())];
+            let conditions =
+                serialize_conditions(conditions, &policy.object["status"], &policy.object, now);
+            steps.extend(write_status(
+                ACCESS_POLICIES,
+                &policy.object,
+                json!({"conditions": conditions, "protectedPaths": policy.protected_paths}),
             ));
         }
         for ingress in &self.ingresses {
@@ -190,12 +208,27 @@ impl RouteStatuses {
         listener.node_port.is_some() && self.listener_rejection(gateway, listener).is_none()
     }
 
-    fn gateway_status(&self, gateway: &Gateway, addresses: &[String], now: Timestamp) -> Value {
+    fn gateway_status(
+        &self,
+        cluster: &dyn Cluster,
+        gateway: &Gateway,
+        addresses: &[String],
+        now: Timestamp,
+    ) -> Value {
         let Gateway { object, listeners, .. } = gateway;
         let unserved = listeners.iter().filter(|listener| !self.is_served(gateway, listener));
         let unserved: Vec<&str> = unserved.map(|listener| listener.name.as_str()).collect();
         let unserved_message = format!("these listeners are not served: {}", unserved.join(", "));
-        let accepted = match &gateway.rejection {
+        let addresses =
+            gateway.dedicated.as_ref().map_or_else(|| addresses.to_vec(), Dedicated::addresses);
+        let no_address = addresses.is_empty().then(|| explain_missing_address(cluster, gateway));
+        // The API has a reason of its own only for an unusable entry of `spec.addresses`.
+        let unmet_request = no_address
+            .clone()
+            .filter(|problem| problem.reason == UNUSABLE && gateway.spec.addresses.is_empty());
+        let unmet_request =
+            unmet_request.map(|problem| RouteProblem::new("UnsupportedAddress", problem.message));
+        let accepted = match gateway.rejection.clone().or(unmet_request) {
             None if !unserved.is_empty() => {
                 let accepts_any = listeners
                     .iter()
@@ -206,20 +239,12 @@ impl RouteStatuses {
                     RouteProblem::new("ListenersNotValid", unserved_message.clone()),
                 )
             }
-            rejection => Condition::true_unless("Accepted", rejection.clone()),
-        };
-        let (addresses, no_address_message) = match &gateway.dedicated {
-            Some(service) => {
-                (service.addresses(), "the Gateway's Service in kube-system has no address")
-            }
-            None => (addresses.to_vec(), "no node is Ready"),
+            rejection => Condition::true_unless("Accepted", rejection),
         };
         let problem = if unserved.len() == listeners.len() {
             Some(RouteProblem::new("Invalid", unserved_message))
-        } else if addresses.is_empty() {
-            Some(RouteProblem::new("AddressNotAssigned", no_address_message))
         } else {
-            None
+            no_address
         };
         let programmed = Condition::true_unless("Programmed", problem);
         json!({
@@ -262,10 +287,12 @@ impl RouteStatuses {
 
     fn route_status(&self, route: &Route, now: Timestamp) -> Value {
         let before = list_at(&route.object, &["status", "parents"]);
+        let shadowed = self.shadowed_routes.get(&route_name(route.kind, &route.object));
         let entries = route.parents.iter().map(|parent| {
             let before = find_own_entry(before, "parentRef", &parent.reference);
-            let resolved = Condition::true_unless("ResolvedRefs", route.unresolved.clone());
-            let conditions = vec![self.acceptance(parent), resolved];
+            let unresolved = route.unresolved.clone().or_else(|| self.find_closed_listener(parent));
+            let unresolved = unresolved.or_else(|| shadowed.cloned());
+            let conditions = vec![self.acceptance(route, parent), Condition::true_unless("ResolvedRefs", unresolved)];
             let conditions = serialize_conditions(conditions, before, &route.object, now);
             json!({"controllerName": CONTROLLER, "parentRef": parent.reference, "conditions": conditions})
         });
@@ -294,19 +321,46 @@ impl RouteStatuses {
         json!({"ancestors": ancestors})
     }
 
-    /// Builds a route's `Accepted` condition for one parent. It is true if the Gateway's namespace may use at least one
-    /// of the attached hostnames. The message names the first that it may not.
-    fn acceptance(&self, parent: &Parent) -> Condition {
+    /// Reports a listener that rejects a route's requests. The Gateway's status has the details.
+    fn find_closed_listener(&self, parent: &Parent) -> Option<RouteProblem> {
+        let gateway = &self.gateways[parent.gateway];
+        let mut listeners =
+            parent.attached.iter().flatten().map(|(index, _)| &gateway.listeners[*index]);
+        let listener = listeners.find(|listener| listener.is_closed)?;
+        let Owner { namespace, name } = gateway.owner();
+        let message = format!(
+            "listener {} of the Gateway rejects all requests, because an access rule cannot be applied; \
+             `podium why -n {namespace} gateway/{name}` has the cause",
+            listener.name
+        );
+        Some(RouteProblem::new("ListenerClosed", message))
+    }
+
+    /// Builds a route's `Accepted` condition for one parent. It is true if the route may use at least one of the
+    /// attached hostnames. The message names the first that it may not.
+    fn acceptance(&self, route: &Route, parent: &Parent) -> Condition {
         let attached = match &parent.attached {
             Ok(attached) => attached,
             Err(problem) => return Condition::true_unless("Accepted", Some(problem.clone())),
         };
-        let namespace = object::namespace(&self.gateways[parent.gateway].object);
-        let is_granted = |host: &String| self.hosts.is_granted(namespace, host);
-        let mut hosts = attached.iter().map(|(_, host)| host);
-        let conflict =
-            hosts.clone().find(|host| !is_granted(host)).map(|host| conflict_message(host));
-        if hosts.any(is_granted) {
+        let gateway = &self.gateways[parent.gateway];
+        if let Some(problem) = &gateway.rejection {
+            let message = format!("the Gateway is not accepted: {problem}");
+            return Condition::new(
+                "Accepted",
+                false,
+                RouteProblem::new("NoMatchingParent", message),
+            );
+        }
+        let namespaces = [&route.object, &gateway.object].map(object::namespace);
+        let is_granted = |(listener, host): &&(usize, String)| {
+            self.hosts.is_granted_to_route(namespaces, &gateway.listeners[*listener].host, host)
+        };
+        let conflict = attached
+            .iter()
+            .find(|entry| !is_granted(entry))
+            .map(|(_, host)| conflict_message(host));
+        if attached.iter().any(|entry| is_granted(&entry)) {
             Condition::new(
                 "Accepted",
                 true,
@@ -331,6 +385,7 @@ impl RouteStatuses {
             .problems
             .iter()
             .take(EVENTS_MAX)
+            .chain(self.shadowed_routes.get(&route_name("Ingress", &ingress.object)))
             .cloned()
             .chain(lost.take(EVENTS_MAX))
             .map(|problem| warning(&regarding, problem))
@@ -348,6 +403,27 @@ impl RouteStatuses {
                 self.ingress_events(ingress).into_iter().filter_map(classify_event).min()
             })
             .collect()
+    }
+}
+
+fn explain_missing_address(cluster: &dyn Cluster, gateway: &Gateway) -> RouteProblem {
+    const PENDING: &str = "AddressNotAssigned";
+    let (Some(dedicated), Some(request)) = (&gateway.dedicated, &gateway.request) else {
+        return RouteProblem::new(PENDING, "no node is Ready");
+    };
+    let subject = format!(
+        "the Gateway has its own Service kube-system/{}, which has no address",
+        dedicated.key.name
+    );
+    match dedicated.find_allocation_failure(request, cluster) {
+        Some(cause) if !request.list_addresses().is_empty() => {
+            RouteProblem::new(UNUSABLE, format!("{subject}: {cause}"))
+        }
+        Some(cause) => RouteProblem::new(PENDING, format!("{subject}: {cause}")),
+        None => RouteProblem::new(
+            PENDING,
+            format!("{subject} yet; it needs an AddressPool or another load balancer"),
+        ),
     }
 }
 

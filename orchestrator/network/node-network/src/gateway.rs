@@ -7,7 +7,7 @@
 //! store ─► translation ─► certificate requests ─► ACME controller (leader only)
 //! ```
 //!
-//! While there is nothing to serve, only watches on six kinds run. Otherwise the entire store is watched, and
+//! While there is nothing to serve, only watches on a few kinds run. Otherwise the entire store is watched, and
 //! translation reruns when an object that it read changes. An EndpointSlice change updates only the affected backends.
 
 mod acme;

@@ -4,6 +4,7 @@ use podium_types::problem::{GATEWAY_RESPONSES, RouteResponses};
 
 use super::list_backends;
 use crate::namespace::NamespaceView;
+use crate::objects::Condition;
 use crate::objects::network::RoutingObject;
 use crate::objects::pod::Pod;
 use crate::trouble::{Finding, Severity, quote};
@@ -18,6 +19,14 @@ const REMEMBERED_SECONDS: i64 = 600;
 pub(super) fn check(view: &NamespaceView<'_>, route: &RoutingObject) -> Option<Finding> {
     let event = view.latest_event(&route.json, GATEWAY_RESPONSES)?;
     if !view.cache.is_within(REMEMBERED_SECONDS, event.last) {
+        return None;
+    }
+    // The gateway itself has answered for a route that was closed then.
+    let mut conditions = route.status.parents.iter().flat_map(|parent| parent.conditions.iter());
+    let is_reopened = |condition: &Condition| {
+        condition.is_true() && condition.last_transition_time.get() > event.last
+    };
+    if conditions.any(is_reopened) {
         return None;
     }
     let (severity, status) = match RouteResponses::find(&event.message)? {

@@ -1,18 +1,23 @@
 //! Admission plugin for Ingresses and Gateway API objects. Assigns the default IngressClass, like Kubernetes'
 //! DefaultIngressClass plugin, records on each object the time at which it first listed each hostname, and warns about
-//! unsupported annotations and host conflicts. Also checks the ConfigMaps that configure the gateway and DNS.
+//! what the gateway will refuse or ignore. Also checks the classes, and the ConfigMaps that configure the gateway and DNS.
 
 use futures::future::BoxFuture;
+use podium_gateway_routes::{Cluster as _, Write};
 use podium_types::custom_dns::{self, CustomDns};
 use podium_types::gateway::{
-    GATEWAYS, GatewayScope, REFERENCE_GRANTS, SETTINGS, WITH_HOSTS, annotations, note_hosts,
+    CONTROLLER, GATEWAY_CLASSES, GATEWAYS, SETTINGS, WITH_HOSTS, address, annotations, note_hosts,
+    to_class_key,
 };
 use podium_types::kind::resources;
 use podium_types::kinds::networking::{ingress, ingress_class};
+use podium_types::version_gate::{Requirement, Version};
 use podium_types::{GroupResource, ObjectKey, namespace, object};
 use serde_json::Value;
 
+use super::version_gate::VersionGate;
 use super::{AdmissionRequest, MutatingPlugin, Operation};
+use crate::gateway_view::GatewayView;
 use crate::status::Status;
 use crate::stored::parse;
 
@@ -35,13 +40,16 @@ impl MutatingPlugin for IngressAdmission {
                 note_hosts(object, review.old, review.now.wall);
             }
             if review.creates(&resources::INGRESSES) && ingress::class_of(object).is_none() {
-                let classes = read_all(&review, &resources::INGRESS_CLASSES);
+                let classes = GatewayView(review.state).list(&resources::INGRESS_CLASSES, None);
                 if let Some(class) = ingress_class::find_default(&classes) {
                     object["spec"]["ingressClassName"] = object::name(class).into();
                 }
             }
-            if writes && *review.resource.storage_resource() == resources::INGRESSES {
+            if writes && Write::is_checked(review.resource.storage_resource()) {
                 warn(&review, object);
+            }
+            if writes && [GATEWAYS, GATEWAY_CLASSES].contains(review.resource.storage_resource()) {
+                check_address_request(&review, object)?;
             }
             if writes && *review.resource.storage_resource() == resources::INGRESS_CLASSES {
                 check_class(&review, object)?;
@@ -57,50 +65,62 @@ impl MutatingPlugin for IngressAdmission {
     }
 }
 
-fn read_all(review: &AdmissionRequest<'_>, resource: &GroupResource) -> Vec<Value> {
-    let prefix = ObjectKey::prefix(resource, None);
-    review
-        .state
-        .range(&prefix)
-        .filter_map(|record| serde_json::from_slice(&record.value).ok())
-        .collect()
-}
-
-/// Warns about unsupported annotations and host conflicts of an Ingress that the built-in gateway serves.
-fn warn(review: &AdmissionRequest<'_>, ingress: &Value) {
-    let scope = GatewayScope::read(|resource| {
-        if *resource == REFERENCE_GRANTS { Vec::new() } else { read_all(review, resource) }
-    });
-    if !scope.serves(&resources::INGRESSES, ingress) {
-        return;
-    }
-    let mut ingress = scope.add_defaults(ingress).into_owned();
+/// Warns about what the built-in gateway will refuse, close or ignore.
+fn warn(review: &AdmissionRequest<'_>, object: &Value) {
+    let mut object = object.clone();
     let created = review.old.and_then(object::creation_timestamp).unwrap_or(review.now.wall);
-    object::set_metadata(&mut ingress, "creationTimestamp", Some(created.to_string().into()));
-    let conflicts = podium_gateway_routes::list_host_conflicts(&ingress, |host| {
-        find_objects_with_host(review, &scope, host)
-    });
-    for warning in annotations::list_warnings(&ingress).chain(conflicts) {
+    object::set_metadata(&mut object, "creationTimestamp", Some(created.to_string().into()));
+    let search = |resource: &GroupResource, text: &str| -> Vec<Value> {
+        let finder = memchr::memmem::Finder::new(text);
+        let prefix = ObjectKey::prefix(resource, None);
+        let records =
+            review.state.range(&prefix).filter(|record| finder.find(&record.value).is_some());
+        records.map(|record| parse(record)).collect()
+    };
+    let write =
+        Write { resource: review.resource.storage_resource(), object: &object, old: review.old };
+    for warning in write.list_warnings(&GatewayView(review.state), &search) {
         review.warnings.add(warning);
     }
 }
 
-/// Returns the served Ingresses and Gateways whose JSON contains the hostname.
-fn find_objects_with_host(
-    review: &AdmissionRequest<'_>,
-    scope: &GatewayScope,
-    host: &str,
-) -> Vec<Value> {
-    let finder = memchr::memmem::Finder::new(host);
-    let mut objects = Vec::new();
-    for resource in [resources::INGRESSES, GATEWAYS] {
-        let prefix = ObjectKey::prefix(&resource, None);
-        let records =
-            review.state.range(&prefix).filter(|record| finder.find(&record.value).is_some());
-        let candidates = records.map(|record| parse(record));
-        objects.extend(candidates.filter(|object| scope.serves(&resource, object)));
+/// Validates a GatewayClass, and rejects a new request for an address while a machine would ignore it.
+fn check_address_request(review: &AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
+    let is_class = *review.resource.storage_resource() == GATEWAY_CLASSES;
+    let has_request = |object: &Value| {
+        if is_class {
+            return object["spec"]["controllerName"] == CONTROLLER
+                && address::is_restricted_by_class(object);
+        }
+        let class = GatewayView(review.state).get(&to_class_key(object)).unwrap_or_default();
+        class["spec"]["controllerName"] == CONTROLLER && address::is_requested_by_gateway(object)
+    };
+    if is_class
+        && object["spec"]["controllerName"] == CONTROLLER
+        && !has_old_annotations(review, object)
+    {
+        podium_gateway_routes::validate_gateway_class(object)
+            .map_err(|error| Status::bad_request(error.to_string()))?;
     }
-    objects
+    if !has_request(object) || review.old.is_some_and(has_request) {
+        return Ok(());
+    }
+    let requirement = Requirement {
+        subject: "a Gateway's own address".to_owned(),
+        since: Version::PROTECTED_ROUTES,
+    };
+    match VersionGate::default().describe_unmet(review.state, &[requirement]) {
+        Some(message) => Err(super::version_gate::rejection(
+            &review.resource.names,
+            object::name(object),
+            &message,
+        )),
+        None => Ok(()),
+    }
+}
+
+fn has_old_annotations(review: &AdmissionRequest<'_>, object: &Value) -> bool {
+    review.old.is_some_and(|old| object::annotations(old).eq(object::annotations(object)))
 }
 
 /// Validates the gateway's ConfigMap, and warns about problems in the one that configures DNS.
@@ -123,9 +143,7 @@ fn check_settings(review: &AdmissionRequest<'_>, config_map: &Value) -> Result<(
 
 /// Validates the annotations of an IngressClass of the built-in gateway, which are defaults for its Ingresses.
 fn check_class(review: &AdmissionRequest<'_>, class: &Value) -> Result<(), Status> {
-    let is_unchanged =
-        review.old.is_some_and(|old| object::annotations(old).eq(object::annotations(class)));
-    if is_unchanged || class["spec"]["controller"] != podium_types::gateway::CONTROLLER {
+    if has_old_annotations(review, class) || class["spec"]["controller"] != CONTROLLER {
         return Ok(());
     }
     // The source ranges are a setting of the class itself, not a default for its Ingresses.

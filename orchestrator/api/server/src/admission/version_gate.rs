@@ -121,6 +121,6 @@ fn describe(requirement: &Requirement, machines: &[(String, MachineVersion)]) ->
     ))
 }
 
-fn rejection(resource: &GroupResource, name: &str, message: &str) -> Status {
+pub(super) fn rejection(resource: &GroupResource, name: &str, message: &str) -> Status {
     Status::forbidden(resource, name, &format!("{message}; upgrade or remove these machines first"))
 }

@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 
 use podium_store::{Record, View};
 use podium_types::gateway::{
-    CA_KEY, CHARTERING, DEFAULT_CERTIFICATE, GatewayScope, SETTINGS, WITH_CERTIFICATES,
+    CA_KEY, CHARTERING, DEFAULT_CERTIFICATE, GatewayScope, SETTINGS, STATE, WITH_CERTIFICATES,
     is_gateway_secret, is_header_map,
 };
 use podium_types::kind::resources::{CONFIG_MAPS, INGRESSES, SECRETS};
@@ -18,13 +18,16 @@ use podium_types::{GroupResource, ObjectKey, custom_dns, namespace};
 
 use crate::stored::parse;
 
-static ALWAYS_REFERENCED: LazyLock<[Arc<str>; 3]> = LazyLock::new(|| {
-    [(CONFIG_MAPS, SETTINGS), (CONFIG_MAPS, custom_dns::CONFIG_MAP), (SECRETS, DEFAULT_CERTIFICATE)]
-        .map(|(resource, name)| {
-            ObjectKey::new(resource, namespace::SYSTEM, name).storage_key().into()
-        })
+static ALWAYS_REFERENCED: LazyLock<[Arc<str>; 4]> = LazyLock::new(|| {
+    [
+        (CONFIG_MAPS, SETTINGS),
+        (CONFIG_MAPS, STATE),
+        (CONFIG_MAPS, custom_dns::CONFIG_MAP),
+        (SECRETS, DEFAULT_CERTIFICATE),
+    ]
+    .map(|(resource, name)| ObjectKey::new(resource, namespace::SYSTEM, name).storage_key().into())
 });
-static REFERRER_PREFIXES: LazyLock<[String; 3]> =
+static REFERRER_PREFIXES: LazyLock<[String; 4]> =
     LazyLock::new(|| WITH_CERTIFICATES.each_ref().map(prefix));
 static SCOPE_PREFIXES: LazyLock<[String; 3]> = LazyLock::new(|| CHARTERING.each_ref().map(prefix));
 

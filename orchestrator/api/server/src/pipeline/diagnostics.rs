@@ -31,6 +31,7 @@ use super::pod_rehearsal::PodRehearsal;
 use super::{ListOptions, Listing, Pipeline, ServedObject, Target};
 use crate::authentication::User;
 use crate::authorization::{Attributes, Decision, Subject};
+use crate::gateway_view::GatewayView;
 use crate::host_traits::Leaderless;
 use crate::registry::Resources;
 use crate::status::Status;
@@ -56,32 +57,6 @@ struct DiagnosisInputs {
     rehearsal: PodRehearsal,
     /// Whether the user may read the pod specs that a diagnosis can quote.
     may_read_pods: bool,
-}
-
-/// The store as the gateway reads it. Endpoints do not affect the route table.
-struct GatewayView<'a>(&'a View);
-
-impl podium_gateway_routes::Cluster for GatewayView<'_> {
-    fn list(&self, resource: &GroupResource, namespace: Option<&str>) -> Vec<Value> {
-        let prefix = ObjectKey::prefix(resource, namespace);
-        self.0.range(&prefix).map(|record| parse_with_version(record)).collect()
-    }
-
-    fn get(&self, key: &ObjectKey) -> Option<Value> {
-        Some(parse_with_version(self.0.get(&key.storage_key())?))
-    }
-
-    fn slices(&self, _: &ObjectKey) -> Vec<Value> {
-        Vec::new()
-    }
-}
-
-/// The planned status updates are conditional on the resourceVersion, which a stored object lacks.
-fn parse_with_version(record: &podium_store::Record) -> Value {
-    let mut object = crate::stored::parse(record);
-    let version = record.mod_revision.0.to_string();
-    object::set_metadata(&mut object, "resourceVersion", Some(version.into()));
-    object
 }
 
 impl ClusterState for DiagnosisInputs {

@@ -126,6 +126,9 @@ fn further_example(resource: &str) -> Value {
         "runtimeclasses" => json!({"handler": "runc"}),
         "servicecidrs" => json!({"spec": {"cidrs": ["203.0.113.0/24"]}}),
         "services" => json!({"spec": {"ports": [{"port": 80}]}}),
+        "accesspolicies" => {
+            json!({"spec": {"targetRefs": [{"kind": "HTTPRoute", "name": "web"}], "allowedSources": ["192.0.2.0/24"]}})
+        }
         "addresspools" => json!({"spec": {"addresses": ["192.0.2.0/24"]}}),
         "announcements" => json!({"spec": {"pool": "lan", "nodes": ["n1"]}}),
         "bgppeers" => {

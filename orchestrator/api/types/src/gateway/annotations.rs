@@ -148,7 +148,7 @@ fn is_global_auth(key: &str) -> bool {
     key.to_ascii_lowercase().strip_prefix(NGINX) == Some("enable-global-auth")
 }
 
-fn is_range(text: &str) -> bool {
+pub(crate) fn is_range(text: &str) -> bool {
     let (address, prefix) = text.split_once('/').unwrap_or((text, "0"));
     let Ok(address) = address.parse::<IpAddr>() else { return false };
     prefix.parse::<u8>().is_ok_and(|prefix| prefix <= if address.is_ipv4() { 32 } else { 128 })

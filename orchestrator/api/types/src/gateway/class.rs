@@ -1,4 +1,4 @@
-//! Podium's annotations of an IngressClass, which no Ingress can override.
+//! Podium's annotations of an IngressClass or a GatewayClass, which no Ingress or Gateway can override.
 
 use serde_json::Value;
 
@@ -22,6 +22,10 @@ pub const SELF_SIGNED: &str = "self-signed";
 pub const CREATED_FOR: &str = "gateway.podium.dev/created-for";
 /// The start of its value for an IngressClass.
 pub const CREATED_FOR_CLASS: &str = "IngressClass/";
+/// The annotation of such a Service that lists what its owner has requested besides the type, if anything.
+pub const MANAGED: &str = "gateway.podium.dev/managed";
+/// The annotation of a Service that only remembers the address of a deleted owner: the time of the deletion.
+pub const UNUSED_SINCE: &str = "gateway.podium.dev/unused-since";
 /// Each of these takes a class off the node addresses.
 pub const ADDRESS_SETTINGS: [&str; 4] = [SERVICE_TYPE, SOURCE_RANGES, ADDRESS_POOL, ADDRESSES];
 

@@ -67,7 +67,7 @@ pub fn parse(snippet: &str) -> Option<Vec<HeaderChange>> {
 }
 
 /// Options and wildcards are not names.
-pub(super) fn is_header_name(name: &str) -> bool {
+pub(crate) fn is_header_name(name: &str) -> bool {
     name.starts_with(|first: char| first.is_ascii_alphabetic())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }

@@ -26,6 +26,9 @@ impl Version {
     /// The first release whose machines take part in `podium volume move`.
     pub const VOLUME_MOVES: Self = Self([0, 5, 0]);
 
+    /// The first release that enforces the access rules of routes, and gives a Gateway the address that it requests.
+    pub const PROTECTED_ROUTES: Self = Self([0, 5, 0]);
+
     /// Whether a machine that reports this version takes copy-on-write snapshots. Test images, which report no release,
     /// do.
     #[must_use]

@@ -17,9 +17,18 @@ pub(crate) struct ClassSpec {
 #[serde(default)]
 pub(crate) struct GatewaySpec {
     pub(crate) listeners: Vec<ListenerSpec>,
-    pub(crate) addresses: Vec<IgnoredAny>,
+    pub(crate) addresses: Vec<AddressSpec>,
     pub(crate) infrastructure: Infrastructure,
     pub(crate) tls: GatewayTls,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct AddressSpec {
+    #[serde(rename = "type")]
+    pub(crate) type_: Option<String>,
+    /// Empty for any address.
+    pub(crate) value: String,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -1,14 +1,14 @@
 //! The access rules among ingress-nginx's annotations. Any error here closes the Ingress.
 
-use http::uri::Authority;
-use http::{HeaderName, Method};
+use http::Method;
 use podium_gateway::passwords::Users;
-use podium_gateway::policy::{BasicAuth, ClientCertificate, ForwardAuth, Policy, Requirement};
-use podium_gateway::table::{BackendTls, is_hop_by_hop};
+use podium_gateway::policy::{
+    AuthProtocol, BasicAuth, ClientCertificate, ForwardAuth, Policy, Requirement,
+};
 use podium_gateway::template::Template;
-use podium_types::gateway::CA_KEY;
 
 use super::annotations::{Annotations, reject};
+use crate::access::compile::{ServerUrl, add_return_url, parse_header_name, read_trust};
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::settings::{parse_ranges, split_list};
 
@@ -67,39 +67,21 @@ pub(super) fn read_forward_auth(
             "it must be an HTTP or HTTPS URL whose host is fixed, or is $host in a rule with an exact host",
         )
     };
-    let (scheme, rest) =
-        annotations.get("auth-url").and_then(|url| url.split_once("://")).ok_or_else(invalid)?;
-    let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let authority = Some(authority.replace("$host", host))
-        .filter(|authority| !authority.contains(['$', '*', '@']));
-    let authority: Authority =
-        authority.and_then(|authority| authority.parse().ok()).ok_or_else(invalid)?;
-    let default_port = match scheme.to_ascii_lowercase().as_str() {
-        "http" => 80,
-        "https" => 443,
-        _ => return Err(invalid()),
-    };
-    let mut backend = builder.named_backend(
-        annotations.namespace,
-        authority.host(),
-        authority.port_u16().unwrap_or(default_port),
-    )?;
-    if default_port == 443 {
-        let tls = BackendTls {
-            server_name: authority.host().to_owned(),
-            skips_verification: true,
-            ..BackendTls::default()
-        };
-        backend = builder.add_tls(&backend, annotations.namespace, authority.host(), tls)?;
-    }
+    let url = annotations.get("auth-url").and_then(|url| ServerUrl::parse(url, host));
+    let url = url.ok_or_else(invalid)?;
+    let backend = url.resolve(builder, annotations.namespace, true)?;
     let method =
         annotations.parse("auth-method", |text| text.to_ascii_uppercase().parse::<Method>())?;
     let parameter = annotations.get("auth-signin-redirect-param").unwrap_or("rd");
     Ok(Some(ForwardAuth {
         backend,
-        method: method.unwrap_or_default().to_string(),
-        path: Template::parse(&format!("/{path}")).map_err(|error| reject("auth-url", error))?,
-        request_headers: build_auth_headers(annotations, authority.host())?,
+        protocol: AuthProtocol::AuthRequest,
+        method: Some(method.unwrap_or_default().to_string()),
+        client_headers: None,
+        copies_all_headers: false,
+        path: Template::parse(&format!("/{}", url.path))
+            .map_err(|error| reject("auth-url", error))?,
+        request_headers: build_auth_headers(annotations, url.authority.host())?,
         response_headers: annotations
             .parse("auth-response-headers", |text| {
                 split_list(text).map(parse_header_name).collect()
@@ -139,24 +121,6 @@ fn build_auth_headers(
     request_headers.into_iter().map(parse_header).collect()
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("the header {0:?} cannot be copied")]
-struct UncopyableHeader(String);
-
-fn parse_header_name(text: &str) -> Result<String, UncopyableHeader> {
-    let name = text.parse::<HeaderName>().ok().map(|name| name.to_string());
-    name.filter(|name| !is_hop_by_hop(name) && name != "host" && name != "content-length")
-        .ok_or_else(|| UncopyableHeader(text.to_owned()))
-}
-
-fn add_return_url(url: &str, parameter: &str) -> String {
-    if url.split(['?', '&']).skip(1).any(|pair| pair.split('=').next() == Some(parameter)) {
-        return url.to_owned();
-    }
-    let separator = if url.contains('?') { '&' } else { '?' };
-    format!("{url}{separator}{parameter}=$scheme://$http_host$escaped_request_uri")
-}
-
 pub(super) fn read_client_certificate(
     builder: &mut TableBuilder<'_>,
     annotations: &Annotations<'_>,
@@ -172,12 +136,9 @@ pub(super) fn read_client_certificate(
             _ => Requirement::Valid,
         };
     let data = annotations.read_secret(builder, "auth-tls-secret")?;
-    let rule = ClientCertificate {
-        trust: [CA_KEY, "ca.crl"]
-            .iter()
-            .filter_map(|key| data.get(*key))
-            .flat_map(|pem| [pem, "\n"])
-            .collect(),
+    let trusting = read_trust(&data).map_err(|error| reject("auth-tls-secret", error))?;
+    Ok(Some(ClientCertificate {
+        trust: trusting.trust,
         requirement,
         intermediates_max: annotations.parse_number("auth-tls-verify-depth")?.unwrap_or(1) as usize,
         subject_pattern: annotations.parse("auth-tls-match-cn", |pattern| {
@@ -185,12 +146,5 @@ pub(super) fn read_client_certificate(
         })?,
         is_forwarded: annotations.is_on("auth-tls-pass-certificate-to-upstream"),
         error_page: annotations.parse_template("auth-tls-error-page")?,
-    };
-    if !rule.is_valid() || data.get("ca.crl").is_some_and(|list| !list.contains("BEGIN X509 CRL")) {
-        return Err(reject(
-            "auth-tls-secret",
-            "ca.crt must have a PEM certificate, and ca.crl, if present, a PEM revocation list",
-        ));
-    }
-    Ok(Some(rule))
+    }))
 }

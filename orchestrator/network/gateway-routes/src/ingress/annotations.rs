@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use podium_gateway::template::Template;
 use podium_types::gateway::annotations::{NGINX, is_false};
-use podium_types::gateway::is_gateway_secret;
 use podium_types::kind::resources::SECRETS;
 use podium_types::{GroupResource, ObjectKey, object};
 use serde_json::Value;
 
+use crate::access::compile::read_secret;
 use crate::builder::{RouteProblem, TableBuilder, truncate_message};
 
 pub(super) struct Annotations<'a> {
@@ -109,18 +107,6 @@ impl<'a> Annotations<'a> {
     ) -> Result<BTreeMap<String, String>, RouteProblem> {
         let key = self.resolve(builder, SECRETS, name)?;
         let reference = self.get(name).unwrap_or_default();
-        let secret = builder.cluster.get(&key).filter(is_gateway_secret);
-        let Some(secret) = secret else {
-            let reason = format!(
-                "Secret {reference} does not exist, or has more than the key `auth` (htpasswd), password hashes and certificates"
-            );
-            return Err(reject(name, reason));
-        };
-        let decode = |(key, value): (&String, &Value)| {
-            Some((key.clone(), String::from_utf8(STANDARD.decode(value.as_str()?).ok()?).ok()?))
-        };
-        let data: Option<_> =
-            secret["data"].as_object().into_iter().flatten().map(decode).collect();
-        data.ok_or_else(|| reject(name, format!("Secret {reference} has data that is not text")))
+        read_secret(builder, &key, reference).map_err(|error| reject(name, error))
     }
 }

@@ -86,7 +86,7 @@ pub(super) fn share(hosts: &mut Hosts<'_>, owners: &HostOwners) {
         let shared = by_host.entry(host).or_default();
         shared.closed_by = shared.closed_by.or(settings.closed_by);
         shared.uses_regex |= settings.uses_regex;
-        if owners.is_owner(namespace, host) {
+        if owners.is_owner(namespace, host) && shared.client_certificate.is_none() {
             shared.client_certificate.clone_from(&settings.client_certificate);
         }
     }

@@ -18,7 +18,7 @@ use crate::builder::{TableBuilder, route_name};
 use crate::host_ownership::HostOwners;
 use crate::quota;
 use crate::settings::split_list;
-use crate::virtual_hosts::{Entry, Rank};
+use crate::virtual_hosts::{Entry, Rank, Restriction};
 
 /// Selects the Ingresses whose class does not exist.
 pub(super) fn select<'a>(
@@ -128,7 +128,7 @@ fn close(
             return;
         }
         let (condition, mut specificity) = paths::match_closed(item, uses_regex);
-        specificity.is_restricted = true;
+        specificity.restriction = Restriction::Own;
         let action = builder.add_action(Action {
             route: route_name("Ingress", ingress),
             targets: vec![to_target(1, None)],
@@ -142,6 +142,7 @@ fn close(
         let ports = [first.plain_port, first.secure_port];
         builder.entries.extend(ports.map(|port| Entry {
             owner: first.owner(),
+            namespace: object::namespace(ingress).to_owned(),
             port,
             listener: None,
             host: host.to_owned(),

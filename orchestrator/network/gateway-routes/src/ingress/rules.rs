@@ -10,6 +10,7 @@ use podium_gateway::table::{
 use podium_gateway::template::Template;
 use podium_types::gateway::annotations::{self, Effect};
 use podium_types::gateway::class::DENIED_USER_AGENTS;
+use podium_types::gateway::read_compression;
 use podium_types::object;
 use serde_json::Value;
 
@@ -21,7 +22,7 @@ use super::{Source, access, backends, features, headers};
 use crate::builder::{RouteProblem, TableBuilder, route_name};
 use crate::quota;
 use crate::route::ExpressionError;
-use crate::virtual_hosts::{Entry, PathKind, Rank, Specificity};
+use crate::virtual_hosts::{Entry, PathKind, Rank, Restriction, Specificity};
 
 #[derive(Debug, thiserror::Error)]
 enum PathError {
@@ -60,7 +61,9 @@ pub(super) fn add_all<'a>(
     hosts: &'a Hosts<'a>,
 ) {
     let spec = source.spec;
-    let is_closed = source.has(Effect::ClosesPaths) || source.has(Effect::ClosesHosts);
+    let is_closed = source.has(Effect::ClosesPaths)
+        || source.has(Effect::ClosesHosts)
+        || source.protection.closed_by.is_some();
     let policy = if is_closed { None } else { source.report(read_policy(builder, source)) };
     let find_settings = |host: &'a str| &hosts[&(source.annotations.namespace, host)];
     for rule in &spec.rules {
@@ -118,6 +121,8 @@ fn read_policy(
     let secret_bytes = access::read_rules(builder, annotations, &mut policy)?;
     let (login_headers, header_bytes) = headers::read(builder, source, &mut policy)?;
     let class = builder.scope.find_class(source.object);
+    policy.access_policies = source.protection.policies.iter().copied().collect();
+    policy.compresses = [source.object].into_iter().chain(class).find_map(read_compression);
     let user_agents =
         class.and_then(|class| object::annotation(class, DENIED_USER_AGENTS)).unwrap_or_default();
     let patterns =
@@ -292,6 +297,11 @@ impl HostRules<'_, '_> {
                 format!("{name} differs from that of the primary Ingress"),
             ));
         }
+        let is_as_protected = canary.protection.closed_by.is_none()
+            && canary.protection.policies.is_subset(&self.source.protection.policies);
+        if !is_as_protected {
+            return Err(reject("canary", "an AccessPolicy must also target the primary Ingress"));
+        }
         let (settings, [primary_weight, weight]) =
             features::read_canary(self.builder, &canary.annotations)?;
         let backend = backends::resolve(self.builder, self.source, item, &mut Policy::default())?;
@@ -400,7 +410,9 @@ impl HostRules<'_, '_> {
 
     fn add_rule(&mut self, host: &str, (condition, mut specificity): Matcher, action: usize) {
         let source = self.source;
-        specificity.is_restricted = self.policy.is_none() || source.has(Effect::Enforced);
+        if self.policy.is_none() || source.has(Effect::Enforced) {
+            specificity.restriction = Restriction::Own;
+        }
         let mut conditions = vec![condition];
         // An Ingress wildcard matches exactly one DNS label.
         if host.starts_with('*') {
@@ -420,6 +432,7 @@ impl HostRules<'_, '_> {
         {
             self.builder.entries.push(Entry {
                 owner: source.owner(),
+                namespace: source.annotations.namespace.to_owned(),
                 port,
                 listener: None,
                 host: host.to_owned(),

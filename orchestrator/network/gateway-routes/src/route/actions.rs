@@ -10,7 +10,7 @@ use podium_gateway::policy::{Cors, CorsDialect, Policy};
 use podium_gateway::table::{
     Action, Backend, Filter, HeaderEdit, NewPath, Redirect, Target, UrlRewrite, is_hop_by_hop,
 };
-use podium_types::gateway::target;
+use podium_types::gateway::{read_compression, target};
 use podium_types::object;
 use serde_json::Value;
 
@@ -21,6 +21,9 @@ use super::spec::{
 use super::unsupported;
 use crate::builder::{PortReference, RouteProblem, TableBuilder, route_name};
 use crate::gateway::not_granted;
+
+/// The limit of a rule whose timeout is `0s`. Without any, a silent backend would meet the idle timeout.
+const NO_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Reads the rules of one route.
 pub(super) struct Reader<'a, 'b> {
@@ -67,15 +70,16 @@ impl Reader<'_, '_> {
             parse_timeout(&rule.timeouts.request)?,
             parse_timeout(&rule.timeouts.backend_request)?,
         ];
-        let timeout = limits.into_iter().filter(|limit| !limit.is_zero()).min();
+        let timeout = limits.into_iter().flatten().min();
         let cors_filter = rule.filters.iter().find(|filter| filter.type_ == "CORS");
         let cors = cors_filter.and_then(|filter| filter.cors.as_ref()).map(read_cors);
-        let policy = cors.map(|cors| Box::new(Policy { cors: Some(cors), ..Policy::default() }));
-        Ok(Action { route, filters, targets, timeout, policy })
+        let policy = Policy { cors, compresses: read_compression(self.route), ..Policy::default() };
+        let policy = (policy != Policy::default()).then(|| Box::new(policy));
+        Ok(Action { route, filters, targets, timeout, policy, is_blocker: false })
     }
 
     /// Returns `None` if the reference cannot be resolved, which is recorded, or if its BackendTLSPolicy is invalid.
-    fn resolve_backend(&mut self, reference: &BackendRef) -> Option<Backend> {
+    pub(super) fn resolve_backend(&mut self, reference: &BackendRef) -> Option<Backend> {
         let namespace = object::namespace(self.route);
         let resolved = match target(&reference.target, "Service", namespace) {
             None => Err(RouteProblem::new(
@@ -105,8 +109,8 @@ impl Reader<'_, '_> {
         }
     }
 
-    /// Translates the filters of a rule or a backend. Returns `None` if one is an ExtensionRef, since no extensions
-    /// exist.
+    /// Translates the filters of a rule or a backend. Returns `None` if one of a backend may restrict access, which
+    /// only those of a rule can.
     fn read_filters(
         &mut self,
         specs: &[FilterSpec],
@@ -150,8 +154,10 @@ impl Reader<'_, '_> {
                 "CORS" if scope == FilterScope::Rule => {
                     spec.cors.as_ref().ok_or_else(|| missing("cors"))?;
                 }
-                "ExtensionRef" => {
-                    let message = "ExtensionRef filters are not supported".to_owned();
+                _ if spec.may_restrict_access() && scope == FilterScope::Rule => {}
+                _ if spec.may_restrict_access() => {
+                    let message =
+                        format!("{kind} filters are supported only on a rule, not on a backend");
                     self.unresolved.get_or_insert(RouteProblem::new("InvalidKind", message));
                     return Ok(None);
                 }
@@ -174,14 +180,16 @@ impl Reader<'_, '_> {
     }
 }
 
-/// Parses a GEP-2257 duration such as `1h30m` or `500ms`. Zero means no timeout.
-fn parse_timeout(text: &str) -> Result<Duration, RouteProblem> {
+/// Parses a GEP-2257 duration such as `1h30m` or `500ms`.
+fn parse_timeout(text: &str) -> Result<Option<Duration>, RouteProblem> {
     if text.is_empty() {
-        return Ok(Duration::ZERO);
+        return Ok(None);
     }
     let parsed =
         text.parse::<jiff::SignedDuration>().ok().and_then(|signed| signed.try_into().ok());
-    parsed.ok_or_else(|| unsupported("timeouts", format!("{text:?} is not a valid duration")))
+    let limit: Duration = parsed
+        .ok_or_else(|| unsupported("timeouts", format!("{text:?} is not a valid duration")))?;
+    Ok(Some(if limit.is_zero() { NO_TIMEOUT } else { limit.min(NO_TIMEOUT) }))
 }
 
 fn read_header_edits(spec: &HeaderModifier) -> Result<Vec<HeaderEdit>, RouteProblem> {

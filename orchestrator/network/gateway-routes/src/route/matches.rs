@@ -12,6 +12,8 @@ use crate::builder::RouteProblem;
 use crate::virtual_hosts::{PathKind, Specificity};
 
 const EXPRESSION: &str = "RegularExpression";
+/// The usual expressions for all paths, which are no more specific than `/`.
+const MATCH_ALL: [&str; 4] = [".*", "/.*", "(.*)", "/(.*)"];
 /// Maximum length of a regular expression, equal to Gateway API's limit for paths. Three bytes of a pattern can expand
 /// to kilobytes before the compiled size is known.
 const PATTERN_BYTES_MAX: usize = 1024;
@@ -98,6 +100,9 @@ impl MatchBuilder<'_> {
         };
         self.specificity.path = kind;
         self.specificity.path_bytes = path::decoded::count_bytes(value.trim_end_matches('/'));
+        if kind == PathKind::Expression && MATCH_ALL.contains(&value.trim_matches(['^', '$'])) {
+            self.specificity.path_bytes = 0;
+        }
         self.conditions.push(condition);
         if let Some(MethodMatch::Http(method)) = &spec.method {
             // A match with a method precedes one without.

@@ -18,6 +18,7 @@ pub(crate) struct ParentRef {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct RuleSpec {
+    pub(crate) name: String,
     pub(crate) matches: Vec<MatchSpec>,
     pub(crate) filters: Vec<FilterSpec>,
     pub(crate) backend_refs: Vec<BackendRef>,
@@ -98,6 +99,45 @@ pub(crate) struct FilterSpec {
     pub(crate) request_redirect: Option<RedirectSpec>,
     pub(crate) request_mirror: Option<MirrorSpec>,
     pub(crate) cors: Option<CorsSpec>,
+    pub(crate) extension_ref: ExtensionRef,
+    pub(crate) external_auth: ExternalAuthSpec,
+}
+
+impl FilterSpec {
+    pub(crate) fn may_restrict_access(&self) -> bool {
+        matches!(self.type_.as_str(), "ExtensionRef" | "ExternalAuth")
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ExtensionRef {
+    pub(crate) kind: String,
+    pub(crate) name: String,
+}
+
+/// A filter of the experimental channel (GEP-1494).
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ExternalAuthSpec {
+    pub(crate) protocol: String,
+    pub(crate) backend_ref: BackendRef,
+    pub(crate) http: HttpAuthSpec,
+    pub(crate) forward_body: ForwardBody,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct HttpAuthSpec {
+    pub(crate) path: String,
+    pub(crate) allowed_headers: Vec<String>,
+    pub(crate) allowed_response_headers: Vec<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct ForwardBody {
+    pub(crate) max_size: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -1,6 +1,5 @@
 //! Access rules that involve several Ingresses, namespaces or a class.
 
-use podium_gateway_routes::list_host_conflicts;
 use serde_json::json;
 
 use crate::annotations::{put_secret, read_forwarded, serve};
@@ -82,10 +81,7 @@ async fn host_wide_rules_apply_among_the_namespaces_that_share_the_host() {
     let rig = &mut Fixture::new().await;
     let owner = ingress("a.org", "v1", "");
     let guest = with_paths("a.org", &[path("Prefix", "/blog", "web")], "");
-    let list_warnings = |rig: &Fixture| {
-        let read = |name| rig.objects.all[&key("Ingress", name)].clone();
-        list_host_conflicts(&read("other/guest"), |_| vec![read("owner")])
-    };
+    let list_warnings = |rig: &Fixture| rig.list_warnings("Ingress", "other/guest");
     rig.apply("Ingress", "owner", &owner);
     rig.apply(
         "Ingress",

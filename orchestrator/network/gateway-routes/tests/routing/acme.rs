@@ -85,3 +85,24 @@ async fn order_has_no_name_that_its_wildcard_covers() {
         ["*.a.test", "a.test", "y.x.a.test"]
     );
 }
+
+#[tokio::test]
+async fn listener_without_a_hostname_gets_a_certificate_for_those_of_its_routes() {
+    let mut rig = Fixture::new().await;
+    let listener =
+        "{name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: tls}]}}";
+    request(
+        &mut rig,
+        "Gateway",
+        "gate",
+        "a",
+        &format!("gatewayClassName: podium, listeners: [{listener}]"),
+    );
+    rig.route("HTTPRoute", "route", "", "hostnames: [a.test, b.test], rules: [{=> v1}]");
+    let plan =
+        plan_with(&mut rig, "directory: 'https://localhost/dir', acceptTermsOfService: 'true'");
+    assert_eq!(
+        Vec::from_iter(&plan.certificates[&key("Secret", "tls")].hosts),
+        ["a.test", "b.test"]
+    );
+}

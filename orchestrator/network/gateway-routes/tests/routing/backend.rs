@@ -1,5 +1,6 @@
 //! Test backend that returns its name and the request. It adds a trailer for gRPC, echoes WebSockets, and never
-//! responds to `/never`. `/verify` responds with the status in the header `verdict`.
+//! responds to `/never`. `/verify` responds with the status in the header `verdict`. A request header `reply-NAME`
+//! sets the response header `NAME`.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -69,7 +70,12 @@ async fn respond(
         response = response.status(StatusCode::SWITCHING_PROTOCOLS).header("upgrade", "websocket");
         return Ok(response.body(BoxBody::default()).expect("an answer"));
     }
-    if request.uri().path() == "/verify" {
+    for (name, value) in request.headers() {
+        if let Some(name) = name.as_str().strip_prefix("reply-") {
+            response = response.header(name, value);
+        }
+    }
+    if request.uri().path().starts_with("/verify") {
         let status =
             request.headers().get("verdict").map_or(&b"401"[..], |verdict| verdict.as_bytes());
         response = response.status(status).header("x-user", "verified");

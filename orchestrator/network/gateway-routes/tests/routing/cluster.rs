@@ -1,6 +1,6 @@
 //! In-memory object store for tests. It applies the writes that the gateway controller plans.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use podium_gateway_routes::Cluster;
 use podium_types::{GroupResource, ObjectKey, Step, object};
@@ -18,11 +18,13 @@ pub(crate) fn key(kind: &str, name: &str) -> ObjectKey {
         "Service" | "ConfigMap" | "Secret" | "Namespace" | "Node" => "",
         "EndpointSlice" => "discovery.k8s.io",
         "Ingress" | "IngressClass" => "networking.k8s.io",
+        "AccessPolicy" | "AddressPool" => "podium.dev",
+        "SecurityPolicy" | "BackendTrafficPolicy" => "gateway.envoyproxy.io",
         _ => podium_types::gateway::GROUP,
     };
     let plural = format!("{}{}", kind.to_lowercase(), if kind.ends_with('s') { "es" } else { "s" });
     let plural = plural.replace("policys", "policies");
-    let is_global = kind.ends_with("Class") || ["Namespace", "Node"].contains(&kind);
+    let is_global = kind.ends_with("Class") || ["Namespace", "Node", "AddressPool"].contains(&kind);
     let (namespace, name) =
         name.split_once('/').unwrap_or((if is_global { "" } else { "infra" }, name));
     ObjectKey::new(GroupResource::named(group, &plural), namespace, name)
@@ -54,11 +56,22 @@ impl Objects {
             }
             Step::Patch { key, patch, .. } => {
                 let present = self.all.get_mut(&key).expect("an object");
-                let fields = patch.as_object().cloned().into_iter().flatten();
-                object::ensure_map(present).extend(fields.filter(|(name, _)| name != "metadata"));
+                merge(present, patch);
             }
             Step::Delete { key, .. } => drop(self.all.remove(&key)),
             other => panic!("{other:?}"),
+        }
+    }
+}
+
+/// Applies a JSON merge patch.
+fn merge(present: &mut Value, patch: Value) {
+    let Value::Object(fields) = patch else { return *present = patch };
+    for (name, value) in fields {
+        if value.is_null() {
+            object::ensure_map(present).remove(&name);
+        } else {
+            merge(object::ensure_map(present).entry(name).or_insert(Value::Null), value);
         }
     }
 }
@@ -73,6 +86,11 @@ impl Cluster for Objects {
 
     fn get(&self, key: &ObjectKey) -> Option<Value> {
         self.all.get(key).cloned()
+    }
+
+    fn list_custom_resources(&self) -> Vec<GroupResource> {
+        let resources: BTreeSet<_> = self.all.keys().map(|key| key.resource.clone()).collect();
+        resources.into_iter().collect()
     }
 
     fn slices(&self, service: &ObjectKey) -> Vec<Value> {

@@ -16,9 +16,9 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use podium_gateway::{Options, Proxy};
-use podium_gateway_routes::{CertificateCache, Cluster as _, translate};
+use podium_gateway_routes::{CertificateCache, Cluster as _, Write, translate};
 use podium_types::EventRecord;
-use podium_types::kind::resources::SERVICES;
+use podium_types::kind::resources::{CONFIG_MAPS, ENDPOINT_SLICES, SERVICES};
 use podium_types::object::list_at;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -40,6 +40,8 @@ pub(crate) struct Fixture {
     /// The certificates that the client trusts.
     pub(crate) trusted: Vec<CertificateDer<'static>>,
     pub(crate) client_key: Option<rcgen::CertifiedKey<rcgen::KeyPair>>,
+    /// The leader's clock.
+    pub(crate) now: jiff::Timestamp,
     checked: CertificateCache,
 }
 
@@ -49,6 +51,7 @@ pub(crate) struct TestResponse {
     /// Headers and trailers.
     pub(crate) headers: HeaderMap,
     pub(crate) text: String,
+    pub(crate) body: Bytes,
 }
 
 pub(crate) enum Connection {
@@ -77,8 +80,17 @@ impl Fixture {
         change(&mut options);
         let (objects, notices, seen, trusted, checked) = Default::default();
         let proxy = Proxy::new(options);
-        let mut rig =
-            Self { objects, proxy, address, notices, seen, trusted, checked, client_key: None };
+        let mut rig = Self {
+            objects,
+            proxy,
+            address,
+            notices,
+            seen,
+            trusted,
+            checked,
+            client_key: None,
+            now: jiff::Timestamp::UNIX_EPOCH,
+        };
         rig.apply("GatewayClass", "podium", "{spec: {controllerName: podium.dev/gateway}}");
         let default =
             "metadata: {annotations: {ingressclass.kubernetes.io/is-default-class: 'true'}}";
@@ -191,10 +203,10 @@ impl Fixture {
         let backends = translation.backends.iter();
         let endpoints = backends.map(|(name, port)| (name.clone(), port.endpoints(&self.objects)));
         self.proxy.serve(translation.table.clone(), &endpoints.collect());
-        let plan = translation.statuses.plan(&self.objects, jiff::Timestamp::UNIX_EPOCH);
+        let plan = translation.statuses.plan(&self.objects, self.now);
         self.notices = plan.events;
         let list_generated = |objects: &Objects| {
-            [SERVICES, podium_types::kind::resources::ENDPOINT_SLICES]
+            [SERVICES, ENDPOINT_SLICES, CONFIG_MAPS]
                 .map(|resource| objects.list(&resource, Some("kube-system")))
         };
         let generated = list_generated(&self.objects);
@@ -203,8 +215,30 @@ impl Fixture {
             return self.settle();
         }
         let again = translate(&self.objects, &mut self.checked);
-        assert_eq!(again.statuses.plan(&self.objects, jiff::Timestamp::MAX).steps, []);
+        assert_eq!(
+            again.statuses.plan(&self.objects, self.now + jiff::SignedDuration::from_mins(1)).steps,
+            []
+        );
         assert_eq!(again.table, translation.table);
+    }
+
+    /// Returns the API server's warnings for a stored object.
+    pub(crate) fn list_warnings(&self, kind: &str, name: &str) -> Vec<String> {
+        let key = key(kind, name);
+        let write = Write { resource: &key.resource, object: &self.objects.all[&key], old: None };
+        write.list_warnings(&self.objects, &|resource, _| self.objects.list(resource, None))
+    }
+
+    /// Makes the proxy's address the endpoint of a Service in `kube-system`, as a node's address in the pod network is.
+    /// Returns the port on the nodes for each port of the Service.
+    pub(crate) fn expose(&mut self, service: &str) -> BTreeMap<u64, u64> {
+        let slice = json!({"endpoints": [{"addresses": [self.address]}]});
+        self.objects.put(key("EndpointSlice", &format!("kube-system/{service}-nodes-ipv4")), slice);
+        self.settle();
+        let service = &self.objects.all[&key("Service", &format!("kube-system/{service}"))];
+        let read =
+            |port: &Value| (port["port"].as_u64().unwrap(), port["targetPort"].as_u64().unwrap());
+        list_at(service, &["spec", "ports"]).iter().map(read).collect()
     }
 
     pub(crate) fn status(&self, kind: &str, name: &str) -> &Value {
@@ -225,6 +259,9 @@ impl Fixture {
         let url: Uri = url.parse().expect("a URL");
         let is_secure = url.scheme_str() == Some("https");
         let port = url.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
+        // A port that was closed and opened again is free only after its first listener's task has ended.
+        tokio::task::yield_now().await;
+        self.proxy.maintain();
         let stream = TcpStream::connect((self.address, port)).await?;
         stream.set_nodelay(true)?;
         let mut stream: Box<dyn Stream> = Box::new(stream);
@@ -332,11 +369,13 @@ impl Connection {
             let (mut head, body) = response.into_parts();
             let body = body.collect().await?;
             head.headers.extend(body.trailers().cloned().unwrap_or_default());
-            let text = String::from_utf8_lossy(&body.to_bytes()).into_owned();
+            let body = body.to_bytes();
+            let text = String::from_utf8_lossy(&body).into_owned();
             Ok::<_, hyper::Error>(TestResponse {
                 status: head.status.as_u16(),
                 headers: head.headers,
                 text,
+                body,
             })
         };
         with_timeout(answered).await.map_err(io::Error::other)

@@ -325,7 +325,7 @@ async fn unsupported_route_reports_a_condition() {
     assert_eq!(rig.route_conditions(KIND, "route"), "ResolvedRefs:InvalidKind");
     rig.expect("http://a/ -> 500").await;
     for rule in [
-        "filters: [{type: ExternalAuth, externalAuth: {}}]",
+        "filters: [{type: LaterFilter}]",
         "filters: [{type: URLRewrite}]",
         "filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [{name: Content-Length, value: '0'}]}}]",
         "matches: [{path: {type: RegularExpression, value: '('}}]",
@@ -347,4 +347,44 @@ async fn http_route_tolerates_nulls_and_is_rejected_for_wrong_types() {
         assert_eq!(rig.route_conditions(KIND, "route"), "Accepted:UnsupportedValue", "{spec}");
         assert!(rig.proxy.is_unused());
     }
+}
+
+#[tokio::test]
+async fn request_filter_removes_all_spellings_of_a_header() {
+    let mut rig = Fixture::with_gateway().await;
+    let modifier = "{remove: [X-Auth-User], set: [{name: X-Role, value: guest}]}";
+    rig.rules(&format!(
+        "{{=> v1, filters: [{{type: RequestHeaderModifier, requestHeaderModifier: {modifier}}}]}}"
+    ));
+    let text = rig.ask("http://a.org/ x_auth_user=forged x_role=forged").await.unwrap().text;
+    assert!(!text.contains("forged") && text.contains("x-role: guest"), "{text}");
+}
+
+#[tokio::test]
+async fn port_with_the_app_protocol_https_gets_tls() {
+    let mut rig = Fixture::with_gateway().await;
+    rig.service("v1", Some("any.test")).await;
+    rig.apply("Service", "v1", "{spec: {ports: [{name: web, port: 8080, appProtocol: https}]}}");
+    rig.rules("{=> v1}");
+    rig.expect("http://a.org/ -> v1").await;
+}
+
+#[tokio::test]
+async fn listener_is_served_while_one_of_its_certificates_is_usable() {
+    let mut rig = Fixture::new().await;
+    rig.secret("tls", "a.org");
+    rig.secret("mismatched", "a.org");
+    let other_key =
+        rig.objects.all[&crate::cluster::key("Secret", "tls")]["data"]["tls.key"].clone();
+    let mut mismatched = rig.objects.all[&crate::cluster::key("Secret", "mismatched")].clone();
+    mismatched["data"]["tls.key"] = other_key;
+    rig.objects.put(crate::cluster::key("Secret", "mismatched"), mismatched);
+    rig.gateway("gate", "{name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: absent}, {name: mismatched}, {name: tls}]}}");
+    rig.rules("{=> v1}");
+    rig.expect("https://a.org/ -> v1").await;
+    assert_eq!(rig.listener(0), "ResolvedRefs:InvalidCertificateRef");
+    assert_eq!(
+        rig.list_warnings("Gateway", "gate"),
+        ["invalid TLS Secret infra/mismatched: tls.key is not the key of tls.crt"]
+    );
 }

@@ -1,6 +1,7 @@
 //! Ingress and Gateway API integration tests. Objects are translated and served on loopback to check statuses and
 //! request routing.
 
+mod access_policies;
 mod access_rules;
 mod acme;
 mod annotations;
@@ -8,13 +9,17 @@ mod backend;
 mod backend_tls;
 mod borrowed_certificates;
 mod cluster;
+mod compression;
 mod dedicated;
 mod fixture;
+mod foreign_policies;
 mod gateways;
 mod grpc_routes;
 mod headers;
+mod host_protection;
 mod http_routes;
 mod ingresses;
+mod model;
 mod nginx;
 mod proxy;
 mod tcp_udp_routes;

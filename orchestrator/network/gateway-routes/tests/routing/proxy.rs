@@ -232,3 +232,60 @@ async fn endless_streams_cannot_starve_gateway() {
     let many = format!("http://a.org/{}", " a=b".repeat(300));
     assert_eq!(responder(connection.ask(&many, "").await), "431");
 }
+
+/// Points the Service `v1` at a server that reads a request, and sends `response` after `delay`.
+async fn answer_raw(rig: &mut Fixture, response: &'static str, delay: Duration) {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            if stream.read(&mut [0; 4096]).await.is_ok() {
+                tokio::time::sleep(delay).await;
+                let _ = stream.write_all(response.as_bytes()).await;
+            }
+        }
+    });
+    let slice = json!({"ports": [{"name": "web", "port": port}], "endpoints": [{"addresses": ["127.0.0.1"]}]});
+    rig.objects.put(key("EndpointSlice", "v1"), slice);
+    rig.settle();
+}
+
+#[tokio::test]
+async fn obsolete_syntax_in_a_response_is_repaired() {
+    let mut rig = served(Fixture::new().await).await;
+    for response in [
+        "HTTP/1.1 200 OK\r\nX-A: 1\r\n 2\r\nContent-Length: 2\r\n\r\nok",
+        "HTTP/1.1 200 OK\r\nX-A : 1 2\r\nContent-Length: 2\r\n\r\nok",
+        "HTTP/1.1 200 OK\r\nX-A: 1 2\r\nContent-Length: 2\r\nContent-Length: 2\r\n\r\nok",
+        "HTTP/1.1 200 OK\r\nX-A: 1 2\r\nContent-Length: 2, 2\r\n\r\nok",
+    ] {
+        answer_raw(&mut rig, response, Duration::ZERO).await;
+        let answer = rig.ask("http://a.org/").await.unwrap();
+        assert_eq!(
+            (answer.text.as_str(), answer.headers["x-a"].as_bytes()),
+            ("ok", &b"1 2"[..]),
+            "{response}"
+        );
+    }
+    answer_raw(
+        &mut rig,
+        "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nContent-Length: 3\r\n\r\nok!",
+        Duration::ZERO,
+    )
+    .await;
+    rig.expect("http://a.org/ -> 502").await;
+}
+
+#[tokio::test]
+async fn route_with_a_long_timeout_or_none_waits_beyond_the_idle_timeout() {
+    // A client then has 100 ms for its request, and the idle timeout is 3 s.
+    let mut rig = Fixture::with(|options| options.second = Duration::from_millis(10)).await;
+    rig.gateway("gate", "{name: http, port: 80, protocol: HTTP}");
+    answer_raw(&mut rig, "HTTP/1.1 204 No Content\r\n\r\n", Duration::from_secs(4)).await;
+    for timeout in ["30m", "0s"] {
+        rig.rules(&format!("{{=> v1, timeouts: {{request: {timeout}}}}}"));
+        let answer =
+            rest(send(&rig, "GET / HTTP/1.1\nhost: a.org\nconnection: close\n\n").await).await;
+        assert!(answer.starts_with("HTTP/1.1 204"), "{timeout}: {answer}");
+    }
+}

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use podium_gateway_routes::Cluster;
 use podium_store::{Record, View};
-use podium_types::kind::resources::{ENDPOINT_SLICES, SERVICES};
+use podium_types::gateway::parse_definition_name;
+use podium_types::kind::resources::{CUSTOM_RESOURCE_DEFINITIONS, ENDPOINT_SLICES, SERVICES};
 use podium_types::{GroupResource, ObjectKey, object};
 use podium_uplink::informer::InformerEvent;
 use serde::Deserialize;
@@ -70,6 +71,14 @@ impl Cluster for TrackingReader<'_> {
         let object = self.view.get(&key).and_then(parse);
         self.read.borrow_mut().keys.insert(key);
         object
+    }
+
+    fn list_custom_resources(&self) -> Vec<GroupResource> {
+        let prefix = ObjectKey::prefix(&CUSTOM_RESOURCE_DEFINITIONS, Some(""));
+        let names = self.view.range(&prefix).filter_map(|record| record.key.strip_prefix(&prefix));
+        let resources = names.filter_map(parse_definition_name).collect();
+        self.read.borrow_mut().prefixes.insert(prefix);
+        resources
     }
 
     fn slices(&self, service: &ObjectKey) -> Vec<Value> {

@@ -14,7 +14,8 @@ const SCHEMAS: [&str; 3] = [
 /// Lists the fields of Podium's own kinds too. Its own test compares it with their schemas.
 const FIELD_TABLE: &str = "types/src/version_gate/table.txt";
 /// The fields of documents whose schemas are not in the repository.
-const OTHER_FIELDS: [(&str, &str); 12] = [
+const OTHER_FIELDS: [(&str, &str); 13] = [
+    ("Envoy Gateway's policies", "clientValidation earlyRequestHeaders"),
     ("ACME settings", "acceptTermsOfService dnsPropagationSeconds"),
     ("Cloudflare's API", "errors result success"),
     (

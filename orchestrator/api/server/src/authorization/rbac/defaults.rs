@@ -418,6 +418,7 @@ fn edit_rules() -> Vec<Value> {
         allow(WRITE, "autoscaling", &["horizontalpodautoscalers"]),
         allow(WRITE, "batch", &["cronjobs", "jobs"]),
         allow(WRITE, "networking.k8s.io", &["ingresses", "networkpolicies"]),
+        allow(WRITE, "podium.dev", &["accesspolicies"]),
         // Gateways open ports on all nodes, so only cluster administrators grant access to them.
         allow(
             WRITE,
@@ -509,6 +510,7 @@ fn view_rules() -> Vec<Value> {
             ],
         ),
         allow(READ, "metrics.k8s.io", &["pods"]),
+        allow(READ, "podium.dev", &["accesspolicies"]),
         allow(READ, "networking.k8s.io", &["ingresses", "ingresses/status", "networkpolicies"]),
         allow(READ, "podium.dev", &["troubles"]),
         allow(READ, "snapshot.storage.k8s.io", &["volumesnapshots"]),

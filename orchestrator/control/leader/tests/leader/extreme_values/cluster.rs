@@ -169,6 +169,13 @@ impl podium_gateway_routes::Cluster for Snapshot {
         serde_json::from_slice(&self.0.get(&key.storage_key())?.value).ok()
     }
 
+    fn list_custom_resources(&self) -> Vec<GroupResource> {
+        let definitions =
+            self.list(&podium_types::kind::resources::CUSTOM_RESOURCE_DEFINITIONS, None);
+        let names = definitions.iter().map(podium_types::object::name);
+        names.filter_map(podium_types::gateway::parse_definition_name).collect()
+    }
+
     fn slices(&self, service: &ObjectKey) -> Vec<Value> {
         self.list(&ENDPOINT_SLICES, Some(&service.namespace))
     }

@@ -226,6 +226,10 @@ shipped-crds:
     kind: HTTPRoute
     metadata: {name: web}
     spec: {parentRefs: [{name: web}], rules: [{timeouts: {request: 10s, backendRequest: 5s}, backendRefs: [{name: web, port: 80}]}]}
+  - apiVersion: podium.dev/v1
+    kind: AccessPolicy
+    metadata: {name: web}
+    spec: {targetRefs: [{kind: HTTPRoute, name: web}], allowedSources: [192.0.2.0/24], forwardAuth: {url: "http://web/auth"}}
   - {apiVersion: gateway.networking.k8s.io/v1, kind: GRPCRoute, metadata: {name: web}, spec: {parentRefs: [{name: web}], rules: [{backendRefs: [{name: web, port: 80}]}]}}
   - {apiVersion: gateway.networking.k8s.io/v1, kind: TLSRoute, metadata: {name: web}, spec: {parentRefs: [{name: web}], hostnames: [web.example.com], rules: [{backendRefs: [{name: web, port: 80}]}]}}
   - apiVersion: snapshot.storage.k8s.io/v1

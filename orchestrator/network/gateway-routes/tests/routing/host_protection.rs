@@ -1,0 +1,249 @@
+//! The rules of a host's owner, across objects, ports and namespaces.
+
+use crate::access_policies::{DENY, protect};
+use crate::cluster::key;
+use crate::fixture::Fixture;
+use crate::foreign_policies::attach as attach_policy;
+use crate::ingresses::{annotated, ingress, path, with_paths};
+
+const ALL: &str = "allowedRoutes: {namespaces: {from: All}}";
+const ALLOWLIST: &str = "nginx.ingress.kubernetes.io/allowlist-source-range: 192.0.2.0/24";
+const REDIRECT: &str = "filters: [{type: RequestRedirect, requestRedirect: {scheme: https}}]";
+
+fn attach(rig: &mut Fixture, name: &str, parent: &str, spec: &str) {
+    let spec = spec.replace("=> ", "backendRefs: [{port: 8080, name: ").replace(';', "}]");
+    rig.apply("HTTPRoute", name, &format!("{{spec: {{parentRefs: [{{{parent}}}], {spec}}}}}"));
+}
+
+#[tokio::test]
+async fn ingress_protects_a_path_of_its_namespaces_route_on_every_port() {
+    for hostname in ["", "hostname: '*.org',", "hostname: a.org,"] {
+        let rig = &mut Fixture::new().await;
+        rig.secret("edge/tls", "a.org");
+        let tls = "tls: {certificateRefs: [{name: tls}]}";
+        let listeners = [
+            (80, "HTTP", ""),
+            (8080, "HTTP", ""),
+            (443, "HTTPS", tls),
+            (8443, "HTTPS", tls),
+        ]
+        .map(|(port, protocol, tls)| {
+            format!(
+                "{{name: p{port}, port: {port}, protocol: {protocol}, {hostname} {ALL}, {tls}}}"
+            )
+        });
+        rig.gateway("edge/main", &listeners.join(","));
+        attach(rig, "shop", "name: main, namespace: edge", "hostnames: [a.org], rules: [{=> v1;}]");
+        rig.apply(
+            "Ingress",
+            "admin",
+            &annotated(&with_paths("a.org", &[path("Prefix", "/admin", "v2")], ""), ALLOWLIST),
+        );
+        assert_eq!(rig.list_warnings("Ingress", "admin"), [""; 0]);
+        for (origin, refusal) in [
+            ("http://a.org", 403),
+            ("https://a.org", 403),
+            ("http://a.org:8080", 308),
+            ("https://a.org:8443", 403),
+        ] {
+            rig.expect(&format!(
+                "{origin}/ -> v1\n {origin}/admin/x -> {refusal}\n {origin}/admin%2Fx -> 400"
+            ))
+            .await;
+        }
+        rig.apply("Ingress", "other/late", &annotated(&ingress("a.org", "web", ""), ALLOWLIST));
+        assert_eq!(rig.list_warnings("Ingress", "other/late").len(), 1);
+        rig.expect("http://a.org/ -> v1\n http://a.org:8080/ -> v1").await;
+    }
+}
+
+#[tokio::test]
+async fn only_the_owners_rule_closes_a_path_on_another_port_and_redirects_stay() {
+    let rig = &mut Fixture::new().await;
+    rig.gateway("edge/main", &format!("{{name: one, port: 80, protocol: HTTP, {ALL}}}, {{name: two, port: 8080, protocol: HTTP, {ALL}}}"));
+    let [one, two] =
+        ["one", "two"].map(|name| format!("name: main, namespace: edge, sectionName: {name}"));
+    attach(rig, "site", &one, &rule("type: RegularExpression, value: '/.*'", "=> v1;"));
+    attach(rig, "admin", &two, &rule("value: /admin", "=> v2;"));
+    attach(rig, "other/blog", &two, &rule("value: /blog", "=> web;"));
+    protect(rig, "policy", "HTTPRoute/admin", DENY);
+    protect(rig, "other/policy", "HTTPRoute/blog", DENY);
+    rig.expect(
+        "http://a.org/admin -> 403\n http://a.org/blog -> v1\n http://a.org:8080/blog -> 403",
+    )
+    .await;
+    attach(rig, "site", &one, &rule("value: /", REDIRECT));
+    rig.expect("http://a.org/admin -> 302").await;
+}
+
+#[tokio::test]
+async fn application_with_its_own_gateway_can_use_the_shared_one_for_port_80() {
+    let rig = &mut Fixture::new().await;
+    rig.secret("tls", "a.org");
+    rig.gateway("edge/main", &format!("{{name: http, port: 80, protocol: HTTP, {ALL}}}"));
+    rig.gateway("gate", "{name: https, port: 443, protocol: HTTPS, hostname: a.org, tls: {certificateRefs: [{name: tls}]}}");
+    rig.rules("{=> v1}");
+    let main = "name: main, namespace: edge";
+    attach(rig, "edge/redirect", main, &format!("rules: [{{{REDIRECT}}}]"));
+    rig.expect("http://a.org/ -> 302\n https://a.org/ -> v1").await;
+    attach(
+        rig,
+        "challenge",
+        main,
+        "hostnames: [a.org], rules: [{matches: [{path: {value: /challenge}}], => v2;}]",
+    );
+    attach(
+        rig,
+        "other/named",
+        main,
+        "hostnames: [a.org], rules: [{matches: [{path: {value: /named}}], => web;}]",
+    );
+    attach(rig, "other/any", main, "rules: [{matches: [{path: {value: /any}}], => web;}]");
+    rig.expect("http://a.org/challenge -> v2\n http://a.org/named -> 302\n http://a.org/any -> 302\n http://b.org/any -> other/web").await;
+    assert_eq!(rig.route_conditions("HTTPRoute", "other/named"), "Accepted:HostnameConflict");
+}
+
+#[tokio::test]
+async fn owner_that_recreates_its_object_within_a_day_keeps_the_host() {
+    let rig = &mut Fixture::new().await;
+    let owner = annotated(&ingress("a.org", "v1", ""), "gateway.podium.dev/shared-with: other");
+    rig.apply("Ingress", "owner", &owner);
+    rig.apply("Ingress", "other/blog", &with_paths("a.org", &[path("Prefix", "/blog", "web")], ""));
+    for _ in 0..2 {
+        rig.delete("Ingress", "owner");
+        rig.apply("Ingress", "owner", &owner);
+        rig.expect("http://a.org/ -> v1\n http://a.org/blog -> other/web").await;
+        assert_eq!(rig.list_warnings("Ingress", "owner"), [""; 0]);
+    }
+    rig.delete("Ingress", "owner");
+    rig.now += jiff::SignedDuration::from_hours(25);
+    rig.settle();
+    rig.apply("Ingress", "owner", &owner);
+    rig.expect("http://a.org/ -> 404").await;
+}
+
+#[tokio::test]
+async fn encoded_slash_does_not_pass_a_redirect_or_a_login_proxy() {
+    let rig = &mut Fixture::with_gateway().await;
+    for rest in [REDIRECT, "=> v2"] {
+        rig.rules(&format!("{{=> v1}}, {{matches: [{{path: {{value: /admin}}}}], {rest}}}"));
+        rig.expect("http://a.org/admin%2Fusers -> 400\n http://a.org/%2Fadmin/users -> 400\n http://a.org/group%2Fproject -> v1").await;
+    }
+}
+
+fn rule(path: &str, rest: &str) -> String {
+    format!("hostnames: [a.org], rules: [{{matches: [{{path: {{{path}}}}}], {rest}}}]")
+}
+
+const MAIN: &str = "name: main, namespace: edge";
+
+async fn with_protected_admin() -> Fixture {
+    let mut rig = Fixture::new().await;
+    rig.gateway(
+        "edge/main",
+        &format!("{{name: http, port: 80, protocol: HTTP, hostname: '*.org', {ALL}}}"),
+    );
+    attach(&mut rig, "site", MAIN, &rule("value: /", "=> v1;"));
+    attach(&mut rig, "admin", MAIN, &rule("value: /admin", "=> v2;"));
+    protect(&mut rig, "policy", "HTTPRoute/admin", DENY);
+    rig
+}
+
+#[tokio::test]
+async fn route_of_another_namespace_neither_opens_nor_closes_the_owners_paths() {
+    let rig = &mut with_protected_admin().await;
+    for path in [
+        "value: /admin/users",
+        "type: Exact, value: /admin/users",
+        "type: RegularExpression, value: '.*/users'",
+    ] {
+        attach(rig, "other/guest", MAIN, &rule(path, "=> web;"));
+        rig.expect("http://a.org/admin/users -> 403").await;
+    }
+    attach(rig, "other/guest", MAIN, &rule("value: /administration", "=> web;"));
+    rig.expect("http://a.org/administration -> other/web").await;
+    assert_eq!(rig.route_conditions("HTTPRoute", "other/guest"), "fine");
+
+    attach(rig, "other/guest", MAIN, &rule("value: /admin/login", "=> web;"));
+    assert_eq!(rig.route_conditions("HTTPRoute", "other/guest"), "ResolvedRefs:HostnameConflict");
+    let owner = rig.objects.all.get_mut(&key("HTTPRoute", "admin")).unwrap();
+    owner["metadata"]["annotations"]["gateway.podium.dev/shared-with"] = "other".into();
+    rig.settle();
+    rig.expect("http://a.org/admin/login -> other/web\n http://a.org/admin -> 403").await;
+
+    attach(rig, "admin", MAIN, &rule("value: /admin", "=> v2;"));
+    protect(rig, "other/policy", "HTTPRoute/guest", DENY);
+    for path in ["value: /", "type: RegularExpression, value: '(?!a)'"] {
+        attach(rig, "other/guest", MAIN, &rule(path, "=> web;"));
+        rig.expect("http://a.org/ -> v1").await;
+    }
+}
+
+#[tokio::test]
+async fn protected_route_with_a_wrong_parent_closes_its_path() {
+    let rig = &mut with_protected_admin().await;
+    for parent in [
+        "name: main",
+        "name: mian, namespace: edge",
+        "name: main, namespace: edge, sectionName: https",
+    ] {
+        attach(rig, "admin", parent, &rule("value: /admin", "=> v2;"));
+        rig.expect("http://a.org/ -> v1\n http://a.org/admin/users -> 500\n http://a.org/admin%2Fusers -> 400").await;
+    }
+    // Another controller serves this one.
+    rig.apply("Gateway", "edge/theirs", "{spec: {gatewayClassName: theirs}}");
+    attach(rig, "admin", "name: theirs, namespace: edge", &rule("value: /admin", "=> v2;"));
+    rig.delete("AccessPolicy", "policy");
+    attach_policy(rig, "SecurityPolicy", "login", "targetRefs: [{kind: HTTPRoute, name: admin}]");
+    rig.expect("http://a.org/admin -> v1").await;
+}
+
+#[tokio::test]
+async fn path_of_a_renamed_route_stays_closed_until_its_policy_is_changed() {
+    let rig = &mut with_protected_admin().await;
+    rig.delete("HTTPRoute", "admin");
+    rig.expect("http://a.org/ -> v1\n http://a.org/admin -> 500").await;
+    attach(rig, "renamed", MAIN, &rule("value: /admin", "=> v2;"));
+    rig.expect("http://a.org/admin -> 500").await;
+    assert_eq!(rig.route_conditions("HTTPRoute", "renamed"), "ResolvedRefs:PolicyTargetNotFound");
+    assert!(rig.list_warnings("HTTPRoute", "renamed")[0].starts_with("a.org/admin is closed"));
+    assert!(
+        rig.list_warnings("AccessPolicy", "policy")[0]
+            .starts_with("HTTPRoute admin does not exist")
+    );
+    protect(rig, "policy", "HTTPRoute/renamed", "deniedSources: [192.0.2.1]");
+    rig.expect("http://a.org/admin -> v2").await;
+    assert_eq!(rig.list_warnings("AccessPolicy", "policy"), [""; 0]);
+
+    rig.apply("Ingress", "old", &ingress("b.test", "v3", ""));
+    protect(rig, "policy", "Ingress/old", DENY);
+    rig.apply("Ingress", "new", &ingress("b.test", "v3", ""));
+    rig.delete("Ingress", "old");
+    rig.expect("http://b.test/ -> 500").await;
+    rig.delete("AccessPolicy", "policy");
+    rig.expect("http://b.test/ -> v3").await;
+}
+
+#[tokio::test]
+async fn path_that_is_protected_on_a_private_gateway_is_not_served_by_a_wider_public_rule() {
+    let rig = &mut with_protected_admin().await;
+    let listeners = "listeners: [{name: http, port: 80, protocol: HTTP}]";
+    rig.apply(
+        "Gateway",
+        "lan",
+        &format!(
+            "{{spec: {{gatewayClassName: podium, addresses: [{{value: 192.0.2.7}}], {listeners}}}}}"
+        ),
+    );
+    let private = rig.expose("gateway-infra--lan")[&80];
+    attach(rig, "admin", "name: lan", &rule("value: /admin", "=> v2;"));
+    protect(rig, "policy", "HTTPRoute/admin", "allowedSources: [127.0.0.1]");
+    rig.expect(&format!(
+        "http://a.org:{private}/admin -> v2\n http://a.org/admin -> 403\n http://a.org/ -> v1"
+    ))
+    .await;
+    attach(rig, "public", MAIN, &rule("value: /admin", "=> v3;"));
+    rig.expect("http://a.org/admin -> v3").await;
+    attach(rig, "admin", "name: lan", &rule("value: /", "=> v2;"));
+    rig.expect("http://a.org/ -> v1").await;
+}
