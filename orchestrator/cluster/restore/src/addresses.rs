@@ -57,6 +57,16 @@ pub(crate) fn plan(item: &mut Item, observed: &Observation) {
     }
 }
 
+/// Records the addresses of a Gateway to restore, which its Service then prefers.
+pub(crate) fn plan_gateway(item: &mut Item) {
+    let entries = object::list_at(&item.original, &["status", "addresses"]).iter();
+    let previous_ips: Vec<&str> = entries.filter_map(|entry| entry["value"].as_str()).collect();
+    // More addresses than IP families are those of the nodes.
+    if matches!(previous_ips.len(), 1 | 2) {
+        object::set_annotation(&mut item.object, PREVIOUS_ADDRESSES, Some(&previous_ips.join(",")));
+    }
+}
+
 /// Describes what a restored Service has not got back.
 pub(crate) fn describe_changes(original: &Value, live: &Value) -> Vec<String> {
     let before = Allocations::read(original);

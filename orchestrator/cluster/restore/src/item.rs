@@ -107,7 +107,11 @@ impl Stage {
         let Some(built_in) = kinds::stored(resource) else { return Self::Custom };
         match &*resource.resource {
             "roles" | "serviceaccounts" => Self::Roles,
-            "configmaps" | "persistentvolumeclaims" | "secrets" | "networkpolicies" => Self::Data,
+            "accesspolicies"
+            | "configmaps"
+            | "networkpolicies"
+            | "persistentvolumeclaims"
+            | "secrets" => Self::Data,
             "controllerrevisions"
             | "cronjobs"
             | "daemonsets"

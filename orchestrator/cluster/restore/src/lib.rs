@@ -28,6 +28,7 @@ mod remove;
 mod rename;
 mod reserve;
 mod rewrite;
+mod route_policies;
 mod run;
 mod select;
 pub mod trash;

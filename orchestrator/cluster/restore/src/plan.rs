@@ -210,11 +210,12 @@ impl Planner<'_> {
         if self.options.replace && matches!(item.state, State::Exists { .. } | State::Terminating) {
             self.plan_replacement(item);
         }
-        if item.key.resource == resources::SERVICES
-            && item.is_pending()
-            && item.new_key() == item.key
-        {
-            addresses::plan(item, self.observed);
+        if item.is_pending() && item.new_key() == item.key {
+            if item.key.resource == resources::SERVICES {
+                addresses::plan(item, self.observed);
+            } else if item.key.resource == podium_types::gateway::GATEWAYS {
+                addresses::plan_gateway(item);
+            }
         }
         self.add_notes(item);
     }

@@ -11,7 +11,7 @@ use podium_types::{ObjectKey, kinds, object, trash};
 use serde_json::Value;
 
 use crate::views::{RoleRef, read_view, read_volume_name};
-use crate::{Objects, RestoreError, helm, workload};
+use crate::{Objects, RestoreError, helm, route_policies, workload};
 
 /// The saved objects of one restore.
 #[derive(Debug, Clone, Default)]
@@ -117,6 +117,9 @@ pub fn format_key(key: &ObjectKey) -> String {
 pub fn select(saved: &Objects, named: &[ObjectKey]) -> Selection {
     let mut selection = Selection::default();
     selection.add(saved, named);
+    for key in selection.list_route_policies(saved.keys()) {
+        selection.add_route_policy(saved, &key);
+    }
     for key in selection.list_needs(saved.keys()) {
         selection.add_dependency(saved, &key);
     }
@@ -208,6 +211,31 @@ impl Selection {
         }
     }
 
+    /// Lists the unselected policies among `available` that may protect a selected route, Gateway or Ingress.
+    pub(crate) fn list_route_policies<'a>(
+        &self,
+        available: impl Iterator<Item = &'a ObjectKey>,
+    ) -> BTreeSet<ObjectKey> {
+        let targets = self.objects.keys().filter(|key| route_policies::is_target(&key.resource));
+        let namespaces: BTreeSet<&String> = targets.map(|key| &key.namespace).collect();
+        let may_protect = |key: &&ObjectKey| {
+            namespaces.contains(&key.namespace)
+                && route_policies::is_policy(&key.resource)
+                && !self.objects.contains_key(key)
+        };
+        available.filter(may_protect).cloned().collect()
+    }
+
+    /// Adds a saved policy as a dependency, if it protects a selected object.
+    pub(crate) fn add_route_policy(&mut self, saved: &Objects, key: &ObjectKey) {
+        let Some(policy) = saved.get(key) else { return };
+        let mut targets =
+            self.objects.iter().filter(|(key, _)| route_policies::is_target(&key.resource));
+        if targets.any(|(_, target)| route_policies::protects(key, policy, target)) {
+            self.add_dependency(saved, key);
+        }
+    }
+
     /// Lists the unselected objects among `available` that the selected ones need, and the NetworkPolicies that may
     /// apply to them.
     pub(crate) fn list_needs<'a>(
@@ -221,6 +249,7 @@ impl Selection {
             needed.extend([ObjectKey::of_namespace(&key.namespace), definition_key(key)]);
             needed.extend(workload::list_inputs(object));
             needed.extend(workload::find_account(object));
+            needed.extend(route_policies::list_secrets(key, object));
         }
         let sets: Vec<&Value> =
             self.objects.values().filter(|object| object["kind"] == "StatefulSet").collect();

@@ -237,6 +237,16 @@ impl Deletions {
         deleted_at: Timestamp,
         selection: &mut Selection,
     ) -> Result<(), RestoreError> {
+        // A policy that was deleted later protected its target until the end. The newest version counts.
+        for key in selection.list_route_policies(usable.iter().flat_map(|entry| &entry.keys)) {
+            let newest = usable.iter().find(|entry| entry.keys.contains(&key));
+            if let Some(entry) =
+                newest.filter(|entry| deleted_at.duration_since(entry.time) <= RELATED_WITHIN)
+            {
+                self.read(cluster, vec![entry]).await?;
+                selection.add_route_policy(&self.objects[&entry.id], &key);
+            }
+        }
         let distance = |entry: &Entry| entry.time.duration_since(deleted_at).abs();
         for key in selection.list_needs(usable.iter().flat_map(|entry| &entry.keys)) {
             let rank = |entry: &&&Entry| (!self.objects.contains_key(&entry.id), distance(entry));
