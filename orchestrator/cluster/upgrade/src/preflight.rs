@@ -13,6 +13,7 @@ use podium_controllers::machines::cluster_upgrade::check_quorum_without;
 use podium_images::{Digest, Platform};
 use podium_init::os_image::{Manifest, OsImageId, OsVersion, signed_line};
 use podium_init::protocol::SlotsStatus;
+use podium_types::version_gate::Version;
 use podium_types::{OsImage, OsRefusal};
 use ring::signature::{ED25519, UnparsedPublicKey};
 
@@ -197,7 +198,24 @@ pub(crate) fn check_manifest(
     });
     let drivers = check_drivers(manifest, &machine.drivers);
     let space = bytes.and_then(|bytes| check_space(bytes, machine));
-    [version, architecture, bios, config, store, drivers, space].into_iter().flatten().collect()
+    let gateway = check_gateway(image_version, &machine.usage);
+    [version, architecture, bios, config, store, gateway, drivers, space]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Rejects a release whose gateway would serve a route without its protection.
+fn check_gateway(version: OsVersion, usage: &Usage) -> Option<OsRefusal> {
+    let is_earlier = Version::parse(&version.to_string())
+        .is_some_and(|version| version < Version::PROTECTED_ROUTES);
+    let protection = usage.protected_route.as_ref().filter(|_| is_earlier)?;
+    let advice = "delete that object and the routes that it protects, or use a later version";
+    Some(refusal(
+        "gateway",
+        format!("{version} would ignore {protection}, and serve its routes to everyone"),
+        advice,
+    ))
 }
 
 /// Rejects an image that lacks a driver which this machine uses. `used` maps each such driver to a device that needs

@@ -1,4 +1,4 @@
-//! Detection of the kernel modules and container runtimes that a machine depends on.
+//! Detection of the kernel modules and container runtimes that a machine depends on, and of the routes that depend on its release.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,9 +6,12 @@ use std::path::{Path, PathBuf};
 
 use podium_init::config::{LinkKind, Machine};
 use podium_store::View;
-use podium_types::ObjectKey;
+use podium_types::gateway::rollback;
 use podium_types::k8s::api::node::v1::RuntimeClass;
 use podium_types::kind::resources;
+use podium_types::version_gate::Version;
+use podium_types::{GroupResource, ObjectKey, object};
+use serde_json::Value;
 
 /// The parts of an image that are in use, each with a description of one user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,6 +20,8 @@ pub(crate) struct Usage {
     pub(crate) modules: BTreeMap<String, String>,
     /// By RuntimeClass handler.
     pub(crate) runtimes: BTreeMap<String, String>,
+    /// A protection that a release before 0.5.0 would ignore, unless a machine already runs one.
+    pub(crate) protected_route: Option<String>,
 }
 
 impl Usage {
@@ -24,7 +29,11 @@ impl Usage {
     pub(crate) fn observe(config: &Machine, sys: &Path, state: &View) -> Self {
         let mut modules = list_active_modules(sys);
         modules.extend(list_configured_modules(config));
-        Self { modules, runtimes: list_handlers(state) }
+        Self {
+            modules,
+            runtimes: list_handlers(state),
+            protected_route: find_protected_route(state),
+        }
     }
 }
 
@@ -74,6 +83,28 @@ fn list_handlers(state: &View) -> BTreeMap<String, String> {
         (class.handler, format!("the RuntimeClass {}", class.metadata.name.unwrap_or_default()))
     };
     classes.map(describe).collect()
+}
+
+/// While a machine runs an earlier release, nothing new can be protected, and an unfinished upgrade must be able to roll
+/// back.
+fn find_protected_route(state: &View) -> Option<String> {
+    let list = |resource: &GroupResource| -> Vec<Value> {
+        let prefix = ObjectKey::prefix(resource, None);
+        state
+            .range(&prefix)
+            .filter_map(|record| serde_json::from_slice(&record.value).ok())
+            .collect()
+    };
+    let is_earlier = |machine: &Value| {
+        let version = object::str_at(machine, &["status", "os", "running", "version"]);
+        version.and_then(Version::parse).is_some_and(|version| version < Version::PROTECTED_ROUTES)
+    };
+    if list(&resources::MACHINES).iter().any(is_earlier)
+        && list(&resources::ACCESS_POLICIES).is_empty()
+    {
+        return None;
+    }
+    rollback::find_protected(list)
 }
 
 fn list_directory(path: &Path) -> Vec<PathBuf> {

@@ -201,3 +201,15 @@ fn loss_of_a_used_module_is_refused_unless_accepted_or_a_rollback() {
     machine.previous_digest = Some(image().digest);
     assert_eq!(check_losses(&manifest(), &image(), &[], &machine), None);
 }
+
+#[test]
+fn release_that_would_open_a_protected_route_is_refused() {
+    let mut upgrade = good();
+    upgrade.machine.usage.protected_route = Some("the AccessPolicy shop/login".to_owned());
+    let finding =
+        "0.2.0 would ignore the AccessPolicy shop/login, and serve its routes to everyone";
+    assert_eq!(refusals(&upgrade), [("gateway".to_owned(), finding.to_owned())]);
+    upgrade.version = "0.5.0";
+    upgrade.manifest.version = upgrade.version.parse().expect("a version");
+    assert_eq!(refusals(&upgrade), []);
+}
