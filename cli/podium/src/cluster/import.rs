@@ -1,5 +1,6 @@
 //! `podium cluster import`: moves namespaces in from any Kubernetes cluster, with the mechanism of the partial restore.
 
+mod access_policies;
 mod adapt;
 mod checks;
 mod classes;
@@ -8,6 +9,7 @@ mod earlier;
 #[cfg(target_os = "linux")]
 pub(crate) mod files;
 mod findings;
+mod gateways;
 mod network_policy;
 mod protection;
 mod route_inputs;
@@ -208,6 +210,8 @@ fn prepare(
     findings: &mut Findings,
 ) -> Vec<Takeover> {
     let takeovers = classes::choose_controllers(source_contents, existing, user_choices, findings);
+    gateways::adapt_all(source_contents, &takeovers, findings);
+    access_policies::add_all(source_contents, user_choices, &takeovers, findings);
     protection::check(source_contents, existing, user_choices, &takeovers, findings);
     shared_hosts::check(source_contents, existing, user_choices, &takeovers, findings);
     shared_hosts::share(source_contents, existing, &takeovers, findings);

@@ -40,10 +40,8 @@ pub(super) const GATEWAY_KINDS: [GroupResource; 9] = [
     UDP_ROUTES,
 ];
 /// The starts of the annotations with which a Service or pod asks other network software for an address or interface.
-const NETWORK_ANNOTATIONS: [&str; 8] = [
-    "lbipam.cilium.io/sharing-",
-    "io.cilium/lb-ipam-sharing-",
-    "kube-vip.io/loadbalancer",
+const NETWORK_ANNOTATIONS: [&str; 6] = [
+    "kube-vip.io/loadbalancerHostname",
     "service.beta.kubernetes.io/",
     "load-balancer.hetzner.cloud/",
     "tailscale.com/",
@@ -78,7 +76,10 @@ fn check_imported(contents: &Contents, existing: &Objects, findings: &mut Findin
             kinds::stored(&key.resource).is_some() || GATEWAY_KINDS.contains(&key.resource);
         if let Some((verdict, detail)) = check_add_on(key, object) {
             findings.add(verdict, key, detail);
-        } else if !is_built_in && !controlled_groups.contains(group) {
+        } else if !is_built_in
+            && !controlled_groups.contains(group)
+            && !findings.translated.contains(key)
+        {
             let advice = match traefik {
                 Some(traefik) if TRAEFIK_GROUPS.contains(&group) => {
                     format!("to import Traefik, add {} to the command", traefik.format_argument())

@@ -12,8 +12,9 @@ use podium_types::object::{items, text};
 use podium_types::{ObjectKey, namespace, object};
 use serde_json::{Value, json};
 
-use super::controller::{Controller, Settings, Software, has_private_word, read_controller};
+use super::controller::{Controller, Settings, Software, read_controller};
 use super::findings::{Findings, Verdict};
+use super::gateways;
 use super::source::{Contents, RELEASE_NAMESPACE};
 
 const SOURCE_RULES: [&str; 3] =
@@ -32,6 +33,8 @@ pub(super) struct Takeover {
     pub(super) class: ObjectKey,
     /// Its imported Ingresses, Gateways and routes.
     pub(super) routes: Vec<ObjectKey>,
+    /// The port on which clients reached each port of its controller's pods.
+    pub(super) public_ports: BTreeMap<u64, u64>,
     /// The arguments that would import its controllers instead.
     alternatives: BTreeSet<String>,
     obstacles: BTreeSet<String>,
@@ -171,7 +174,9 @@ impl<'a> Planner<'a> {
         self.check_destination(&class, existing_class, &mut settings);
         self.report(key, &routes, &settings, existing_class.unwrap_or(&class));
         if existing_class.is_none() {
-            let address = if class::has_own_address(&class) {
+            let address = if class::has_own_address(&class) && key.resource == GATEWAY_CLASSES {
+                "with an address for each Gateway".to_owned()
+            } else if class::has_own_address(&class) {
                 format!("behind the Service kube-system/{}", class::to_service_key(&class).name)
             } else {
                 "on all node addresses".to_owned()
@@ -187,6 +192,11 @@ impl<'a> Planner<'a> {
         (!was_served_by_gateway).then(|| Takeover {
             class: key.clone(),
             routes,
+            public_ports: controllers
+                .iter()
+                .filter(|controller| controller.software == Software::Traefik)
+                .flat_map(|controller| controller.map_ports(self.contents))
+                .collect(),
             alternatives: controllers.iter().map(Controller::format_argument).collect(),
             obstacles: settings.lost_rules.into_iter().chain(settings.lost_features).collect(),
             is_chosen: is_forced || was_created_by_hand || key.name.is_empty(),
@@ -278,19 +288,7 @@ impl<'a> Planner<'a> {
             settings.lost_rules.insert("the differing settings of its controllers".to_owned());
         }
         if key.resource == GATEWAY_CLASSES {
-            let has_address =
-                class::ADDRESS_SETTINGS.iter().any(|name| settings.annotations.contains_key(*name));
-            if has_address
-                || has_private_word(&key.name)
-                || original["spec"]["parametersRef"].is_object()
-            {
-                settings.lost_rules.insert("an address that may be private".to_owned());
-            }
-            settings.lost_features.extend(
-                std::mem::take(&mut settings.annotations)
-                    .into_keys()
-                    .filter(|name| name.starts_with(NGINX)),
-            );
+            gateways::adapt_class_settings(self.contents, key, &mut settings);
         }
         settings
     }
@@ -367,7 +365,12 @@ impl<'a> Planner<'a> {
             }
             let has_rule =
                 |object: &Value| SOURCE_RULES.iter().any(|name| find_nginx(object, name).is_some());
-            if hides_clients && (has_rule(class) || has_rule(&self.contents.objects[route])) {
+            let object = &self.contents.objects[route];
+            if hides_clients
+                && (has_rule(class)
+                    || has_rule(object)
+                    || gateways::checks_sources(self.contents, object))
+            {
                 self.findings.add(
                     Verdict::Unprotected,
                     route,

@@ -17,7 +17,7 @@ use super::findings::describe_undecodable;
 use super::source::Contents;
 use crate::cluster::objects::Container;
 use crate::connect::api::decode;
-pub(super) use address::{find_private_annotation, has_private_word};
+pub(super) use address::find_private_annotation;
 pub(super) use traefik::{GROUPS as TRAEFIK_GROUPS, restricts_all_clients};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -162,6 +162,22 @@ impl<'a> Controller<'a> {
             config_maps.into_iter().chain([(resources::SECRETS, "--default-ssl-certificate")]);
         flags
             .filter_map(|(resource, flag)| Some(self.resolve(resource, self.read_flag(flag)?)))
+            .collect()
+    }
+
+    /// Returns the port on which its Service exposes each port of its container.
+    pub(super) fn map_ports(&self, contents: &Contents) -> BTreeMap<u64, u64> {
+        let find_number = |target: &Value| {
+            let mut declared = items(self.container, "ports").iter();
+            let named = declared.find(|port| target.is_string() && port["name"] == *target);
+            named.map_or(target, |port| &port["containerPort"]).as_u64()
+        };
+        let services = contents.iter_all().filter(|(key, service)| {
+            key.resource == resources::SERVICES && workload::is_selected_by(self.workload, service)
+        });
+        let ports = services.flat_map(|(_, service)| items(&service["spec"], "ports"));
+        ports
+            .filter_map(|port| Some((find_number(&port["targetPort"])?, port["port"].as_u64()?)))
             .collect()
     }
 

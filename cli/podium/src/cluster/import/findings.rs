@@ -42,6 +42,8 @@ pub(super) struct Findings {
     pub(super) refused_routes: BTreeSet<ObjectKey>,
     /// The objects that would take the gateway's ports.
     pub(super) node_port_conflicts: BTreeSet<ObjectKey>,
+    /// The policies and Middlewares that AccessPolicies replace.
+    pub(super) translated: BTreeSet<ObjectKey>,
     unchanged: usize,
     details: BTreeMap<(Verdict, ObjectKey), BTreeSet<String>>,
 }

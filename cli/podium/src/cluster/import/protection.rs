@@ -1,7 +1,8 @@
 //! Finds access rules of the source that nothing would enforce after an import. Does no I/O.
 
 use podium_restore::{Objects, format_key};
-use podium_types::gateway::CONTROLLER;
+use podium_types::gateway::foreign_policy::{ForeignPolicy, may_be_policy};
+use podium_types::gateway::{CONTROLLER, address, class};
 use podium_types::kind::resources;
 use podium_types::object::{items, text};
 use podium_types::{ObjectKey, kinds, object};
@@ -10,8 +11,7 @@ use serde_json::Value;
 use super::checks::GATEWAY_KINDS;
 use super::classes::{ImportChoices, Takeover, find_gateway_class, list_gateways};
 use super::controller::{
-    Controller, Software, find_private_annotation, has_private_word, read_controller,
-    restricts_all_clients,
+    Controller, Software, find_private_annotation, read_controller, restricts_all_clients,
 };
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
@@ -43,7 +43,7 @@ pub(super) fn check(
         let losses = if let Some(controller) = Controller::read((key, object)) {
             checker.check_controller(&controller)
         } else if !items(&object["spec"], "parentRefs").is_empty() {
-            checker.check_route(object)
+            checker.check_route(key, object, findings)
         } else if key.resource == resources::SERVICES {
             Vec::from_iter(check_service(object))
         } else {
@@ -74,8 +74,14 @@ struct Checker<'a> {
 
 impl Checker<'_> {
     /// Describes the protections that a Gateway API route loses: its Gateway's private address, and the third-party
-    /// policies that are attached to the route, its Gateways or their classes.
-    fn check_route(&self, route: &Value) -> Vec<String> {
+    /// policies that are attached to the route, its Gateways or their classes. A policy that is imported closes the
+    /// route instead.
+    fn check_route(
+        &self,
+        route_key: &ObjectKey,
+        route: &Value,
+        findings: &mut Findings,
+    ) -> Vec<String> {
         let mut policy_targets = vec![route];
         let mut losses = Vec::new();
         let mut keeps_controller = list_gateways(self.contents, route).next().is_some();
@@ -83,18 +89,15 @@ impl Checker<'_> {
             let class = find_gateway_class(gateway);
             let name = object::name(gateway);
             let is_taken_over = self.takeovers.iter().any(|takeover| takeover.class == class);
-            if is_taken_over
-                && (has_private_word(name) || !gateway["spec"]["infrastructure"].is_null())
-            {
+            let new_class = self.existing.get(&class).or(self.contents.objects.get(&class));
+            let has_own_address = address::is_requested_by_gateway(gateway)
+                || new_class.is_some_and(class::has_own_address);
+            if is_taken_over && !has_own_address && address::has_private_word(name) {
                 losses.push(format!(
                     "its Gateway {name} may have had a private address, and gets all node addresses"
                 ));
             }
-            keeps_controller &= self
-                .existing
-                .get(&class)
-                .or(self.contents.objects.get(&class))
-                .is_some_and(|class| read_controller(class) != CONTROLLER);
+            keeps_controller &= new_class.is_some_and(|class| read_controller(class) != CONTROLLER);
             policy_targets.push(gateway);
             policy_targets.extend(self.contents.find(&class));
         }
@@ -102,8 +105,42 @@ impl Checker<'_> {
             .policies
             .iter()
             .filter(|(_, policy)| policy_targets.iter().any(|target| is_attached(policy, target)));
-        let lost = attached.filter(|(key, _)| !keeps_controller || self.stays_behind(key));
-        losses.extend(lost.map(|(key, _)| format!("nothing here enforces {}", format_key(key))));
+        for (key, policy) in attached.filter(|(key, _)| !keeps_controller || self.stays_behind(key))
+        {
+            let attachment = ForeignPolicy::read(policy).filter(|_| may_be_policy(&key.resource));
+            let closes = |attachment: &ForeignPolicy| {
+                let mut targets = policy_targets.iter();
+                targets.any(|target| {
+                    attachment.list_sections(text(target, "kind"), target).next().is_some()
+                })
+            };
+            match attachment {
+                _ if findings.translated.contains(*key) => {}
+                Some(attachment) if attachment.only_tunes => {
+                    findings.add(
+                        Verdict::Changed,
+                        route_key,
+                        format!("{} has no effect", format_key(key)),
+                    );
+                }
+                Some(attachment) if !self.stays_behind(key) && closes(&attachment) => {
+                    // The Gateway's namespace may have been imported before, with its AccessPolicies.
+                    if self.existing.contains_key(*key) {
+                        continue;
+                    }
+                    let reference = attachment.reference;
+                    let detail = format!(
+                        "it is closed until an AccessPolicy in {} has spec.replaces: [{reference}]",
+                        key.namespace
+                    );
+                    findings.add(Verdict::CannotWork, route_key, detail);
+                    findings.refused_routes.insert(route_key.clone());
+                }
+                // Only a selector that does not match the route has made the policy look attached.
+                Some(attachment) if !closes(&attachment) && is_exact(policy) => {}
+                Some(_) | None => losses.push(format!("nothing here enforces {}", format_key(key))),
+            }
+        }
         losses
     }
 
@@ -154,6 +191,15 @@ fn is_attached(policy: &Value, target: &Value) -> bool {
             && (namespace.is_empty() || ["", namespace].contains(&object::namespace(target)))
             && reference["name"].as_str().is_none_or(|name| name == object::name(target))
     })
+}
+
+/// Whether a policy attaches only by label selectors in its own namespace, which [`ForeignPolicy`] evaluates exactly.
+fn is_exact(policy: &Value) -> bool {
+    let spec = &policy["spec"];
+    let is_local = |selector: &Value| selector["namespaces"].is_null();
+    spec["targetRef"].is_null()
+        && items(spec, "targetRefs").is_empty()
+        && items(spec, "targetSelectors").iter().all(is_local)
 }
 
 pub(super) fn is_network_rule(object: &Value) -> bool {

@@ -388,3 +388,133 @@ secrets kube-system/token: {kind: Secret, data: {token: YQ==}}";
     );
     assert!(objects["token"].is_null() && objects["shop.secrets.token"].is_null());
 }
+
+const ENVOY: &str = "gatewayclasses.gateway.networking.k8s.io /envoy: {kind: GatewayClass, spec: {controllerName: gateway.envoyproxy.io/gatewayclass-controller}}
+gateways.gateway.networking.k8s.io shop/main: {kind: Gateway, spec: {gatewayClassName: envoy}}
+httproutes.gateway.networking.k8s.io shop/web: {kind: HTTPRoute, metadata: {labels: {login: sso}},
+  spec: {parentRefs: [{name: main}], rules: [{filters: [{extensionRef: {kind: Middleware, name: both}}]}]}}";
+
+#[test]
+fn common_policies_are_translated_and_the_others_close_their_routes() {
+    let import_policy = |rules: &str| {
+        let targets = "targetSelectors: [{kind: HTTPRoute, matchLabels: {login: sso}}]";
+        import(
+            &[
+                ENVOY,
+                &format!(
+                    "securitypolicies.gateway.envoyproxy.io shop/login: {{kind: SecurityPolicy, spec: {{{targets}, {rules}}}}}"
+                ),
+            ],
+            "",
+        )
+    };
+    let (objects, report) = import_policy(
+        "basicAuth: {users: {name: users}}, extAuth: {http: {backendRefs: [{name: sso, namespace: auth, port: 80}], path: /check, headersToBackend: [X-User]}},
+         authorization: {rules: [{action: Deny, principal: {clientCIDRs: [10.9.0.0/16]}}, {action: Allow, principal: {clientCIDRs: [10.0.0.0/8]}}]}",
+    );
+    let expected = json!({
+        "targetRefs": [{"kind": "HTTPRoute", "name": "web"}], "replaces": ["SecurityPolicy/login"], "basicAuth": {"secretName": "users"},
+        "forwardAuth": {"url": "http://sso.auth.svc:80/check", "protocol": "ExtAuthz", "responseHeaders": ["X-User"]},
+        "allowedSources": ["10.0.0.0/8"], "deniedSources": ["10.9.0.0/16"],
+    });
+    assert_eq!(objects["securitypolicy-login"]["spec"], expected);
+    assert!(!report.contains("closed") && !report.contains("nothing here enforces"), "{report}");
+    for rules in [
+        "basicAuth: {users: {name: users}}, oidc: {clientID: a}",
+        "extAuth: {grpc: {backendRefs: [{name: sso, port: 80}]}}",
+        "authorization: {rules: [{action: Allow, principal: {clientCIDRs: [10.0.0.0/8], headers: [{name: a}]}}]}",
+        "authorization: {rules: [{action: Allow, principal: {clientCIDRs: [10.9.0.0/16]}}, {action: Deny, principal: {clientCIDRs: [10.0.0.0/8]}}]}",
+    ] {
+        let (objects, report) = import_policy(rules);
+        assert!(
+            objects["securitypolicy-login"].is_null()
+                && report.contains("spec.replaces: [SecurityPolicy/login]"),
+            "{rules}: {report}"
+        );
+    }
+    let report = import_policy("cors: {allowOrigins: ['*']}").1;
+    assert!(report.contains("/login has no effect") && !report.contains("closed"), "{report}");
+}
+
+#[test]
+fn chain_of_middlewares_becomes_one_policy_for_each_member() {
+    let chain = "middlewares.traefik.io shop/both: {kind: Middleware, spec: {chain: {middlewares: [{name: lan}, {name: sso, namespace: edge}]}}}
+middlewares.traefik.io shop/lan: {kind: Middleware, spec: {ipAllowList: {sourceRange: [10.0.0.0/8]}}}";
+    let import_login = |spec: &str| {
+        import(&[ENVOY, chain, &format!("middlewares.traefik.io edge/sso: {{spec: {spec}}}")], "").0
+    };
+    let objects = import_login("{forwardAuth: {address: 'http://sso.edge.svc/auth'}}");
+    assert_eq!(
+        objects["middleware-both"]["spec"],
+        json!({"allowedSources": ["10.0.0.0/8"], "replaces": ["Middleware/both"]})
+    );
+    assert_eq!(
+        objects["middleware-both-2"]["spec"]["forwardAuth"]["url"],
+        "http://sso.edge.svc/auth"
+    );
+    for spec in [
+        "{plugin: {crowdsec: {}}}",
+        "{basicAuth: {secret: users}}",
+        "{chain: {middlewares: [{name: sso}]}}",
+    ] {
+        assert!(import_login(spec)["middleware-both"].is_null(), "{spec}");
+    }
+}
+
+#[test]
+fn several_gateways_of_a_class_stay_apart() {
+    let read_annotations =
+        |more: &str| import(&[ENVOY, more], "").0["envoy"]["metadata"]["annotations"].clone();
+    assert_eq!(read_annotations(""), json!({}));
+    let second = "gateways.gateway.networking.k8s.io edge/admin: {kind: Gateway, spec: {gatewayClassName: envoy}}";
+    assert_eq!(
+        read_annotations(second),
+        json!({"gateway.podium.dev/service-type": "LoadBalancer"})
+    );
+}
+
+#[test]
+fn parameters_of_a_gateway_become_its_annotations() {
+    let proxy = |name: &str, address: &str| {
+        format!(
+            "envoyproxies.gateway.envoyproxy.io shop/{name}: {{kind: EnvoyProxy, spec: {{provider: {{kubernetes: {{envoyService: {{loadBalancerIP: {address}}}}}}}}}}}"
+        )
+    };
+    let objects = "gatewayclasses.gateway.networking.k8s.io /envoy: {kind: GatewayClass, spec: {controllerName: gateway.envoyproxy.io/gatewayclass-controller,
+  parametersRef: {kind: EnvoyProxy, name: all, namespace: shop}}}
+gateways.gateway.networking.k8s.io shop/main: {kind: Gateway, spec: {gatewayClassName: envoy, infrastructure: {parametersRef: {kind: EnvoyProxy, name: own}}}}";
+    let (objects, _) =
+        import(&[objects, &proxy("all", "192.0.2.1"), &proxy("own", "192.0.2.2")], "");
+    let service_type = "gateway.podium.dev/service-type";
+    assert_eq!(objects["envoy"]["metadata"]["annotations"], json!({service_type: "LoadBalancer"}));
+    assert_eq!(
+        objects["main"]["spec"]["infrastructure"],
+        json!({"annotations": {service_type: "LoadBalancer", "podium.dev/addresses": "192.0.2.2"}})
+    );
+}
+
+#[test]
+fn gateway_of_traefik_gets_the_address_the_ports_and_the_redirect_of_its_controller() {
+    let objects = "gatewayclasses.gateway.networking.k8s.io /traefik: {kind: GatewayClass, spec: {controllerName: traefik.io/gateway-controller}}
+gateways.gateway.networking.k8s.io shop/main: {kind: Gateway, spec: {gatewayClassName: traefik, listeners: [{port: 8000}, {port: 8443}]}}
+deployments.apps edge/traefik: {kind: Deployment, spec: {template: {metadata: {labels: {app: traefik}}, spec: {containers: [{image: traefik,
+  args: ['--entryPoints.web.http.redirections.entryPoint.to=:443'], ports: [{name: web, containerPort: 8000}]}]}}}}
+services edge/traefik: {spec: {type: LoadBalancer, loadBalancerIP: 192.0.2.1, selector: {app: traefik}, ports: [{port: 80, targetPort: web}, {port: 443, targetPort: 8443}]}}";
+    let (objects, report) = import(&[objects], "");
+    let expected =
+        json!({"gateway.podium.dev/https-only": "true", "podium.dev/addresses": "192.0.2.1"});
+    assert_eq!(objects["traefik"]["metadata"]["annotations"], expected, "{report}");
+    assert_eq!(objects["main"]["spec"]["listeners"], json!([{"port": 80}, {"port": 443}]));
+}
+
+#[test]
+fn allowlist_behind_a_proxy_needs_trusted_proxies() {
+    let policies = "clienttrafficpolicies.gateway.envoyproxy.io shop/tunnel: {kind: ClientTrafficPolicy,
+  spec: {targetRef: {kind: Gateway, name: main}, clientIPDetection: {xForwardedFor: {numTrustedHops: 1}}}}
+securitypolicies.gateway.envoyproxy.io shop/lan: {kind: SecurityPolicy,
+  spec: {targetRef: {kind: HTTPRoute, name: web}, authorization: {rules: [{action: Allow, principal: {clientCIDRs: [10.0.0.0/8]}}]}}}";
+    assert!(import(&[ENVOY, policies], "").1.contains("unprotected it checks source addresses"));
+    let settings =
+        "configmaps kube-system/gateway-settings: {data: {trustedProxies: 10.244.0.0/16}}";
+    assert!(!import(&[ENVOY, policies], settings).1.contains("it checks source addresses"));
+}

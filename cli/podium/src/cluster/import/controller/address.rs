@@ -1,6 +1,7 @@
 //! Decides whether the class of a controller needs its own address.
 
 use podium_restore::{format_key, workload};
+use podium_types::gateway::address::has_private_word;
 use podium_types::gateway::class::{ADDRESS_POOL, ADDRESSES, SERVICE_TYPE, SOURCE_RANGES};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kind::resources;
@@ -15,9 +16,6 @@ use super::{Contents, Controller, Settings};
 use crate::cluster::objects::{Container, Service};
 use crate::connect::api::decode;
 
-/// Words that mark a class, a Gateway or a load balancer as one for a private network.
-const PRIVATE_WORDS: [&str; 7] =
-    ["internal", "private", "intranet", "lan", "vpn", "tailscale", "tailnet"];
 /// The ends of the annotations with which a Service requests an address.
 const ADDRESS_REQUESTS: [&str; 4] =
     [ADDRESSES, "/loadbalancerips", "lbipam.cilium.io/ips", "io.cilium/lb-ipam-ips"];
@@ -228,10 +226,4 @@ pub(in crate::cluster::import) fn find_private_annotation(service: &Service) -> 
             && (has_private_word(name) || has_private_word(value) || name.contains("source-ranges"))
     };
     service.metadata.annotations.iter().find(is_private).map(|(name, _)| name.as_str())
-}
-
-pub(crate) fn has_private_word(name: &str) -> bool {
-    name.to_ascii_lowercase()
-        .split(|letter: char| !letter.is_alphanumeric())
-        .any(|word| PRIVATE_WORDS.contains(&word))
 }
