@@ -41,6 +41,7 @@ mod plan;
 mod pod_environment;
 mod power_loss;
 mod process_restart;
+mod protected_routes;
 mod registry;
 mod release;
 mod repair;

@@ -8,6 +8,7 @@ mod bucket;
 mod disks;
 mod module;
 mod rolling;
+mod routes;
 mod small;
 mod volumes;
 
@@ -35,6 +36,8 @@ enum Part {
     Disks,
     /// Open volumes and snapshots after an upgrade and after a rollback
     Volumes,
+    /// Keep a Gateway's address, and refuse a rollback that would open a route
+    Routes,
     /// Roll out the current version with one more kernel module
     Module,
 }
@@ -43,7 +46,7 @@ impl Part {
     fn is_supported_by(self, release: &Release) -> bool {
         match self {
             Self::Rolling | Self::Backup | Self::Volumes => release.has_backups(),
-            Self::Bucket => release.run(&["backup", "prune", "--help"]).is_ok(),
+            Self::Bucket | Self::Routes => release.run(&["backup", "prune", "--help"]).is_ok(),
             Self::OneMachine | Self::TwoMachines | Self::Disks | Self::Module => true,
         }
     }
@@ -77,6 +80,7 @@ fn earlier_release_upgrades_to_the_working_tree() -> anyhow::Result<()> {
             Part::Bucket => bucket::run(&old, &new),
             Part::Disks => disks::run(&old, &new),
             Part::Volumes => volumes::run(&old, &new),
+            Part::Routes => routes::run(&old, &new),
             Part::Module => module::run(&new),
         };
         match result {
