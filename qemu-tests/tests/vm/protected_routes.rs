@@ -266,7 +266,7 @@ fn route_stays_protected_when_it_is_undeleted_or_renamed(rig: &mut Rig) -> anyho
             Ok(Some(()))
         })?;
     }
-    rig.apply(&original)?;
+    rig.podium(&["undelete", "-n", "shop", "httproute/admin", "--yes"])?;
     wait_for_status(rig, worker, "admin.test", "", 401).map(drop)
 }
 
