@@ -7,7 +7,7 @@ use podium_dataplane::overlay::{ApplyResult, Overlay, OverlayConfig, OverlayPeer
 use podium_link::Cidr;
 use podium_link::netlink::Netlink;
 
-use crate::namespace::{LIMIT, Namespace, cidr};
+use crate::namespace::{LIMIT, Namespace, cidr, write_setting};
 use crate::overlay::{Mode, key, modes};
 
 /// Maps a node number to its underlay address.
@@ -45,6 +45,8 @@ fn pair(mode: Mode, cable: &'static [Address]) -> [Node; 2] {
     one.run(connect).expect("a cable");
     [(1, one), (2, two)].map(|(number, namespace)| {
         let overlay = namespace.run(|| {
+            // While its link-local address is tentative, the link sends no neighbor solicitation for a pod's packet.
+            write_setting("ipv6/conf/eth0/accept_dad", "0");
             let mut netlink = Netlink::open().expect("rtnetlink");
             let outer = cable.iter().map(|address| ("eth0", address(number)));
             for (name, address) in outer.chain(own_addresses(number).map(|own| ("lo", own))) {
