@@ -3,6 +3,7 @@
 
 pub(crate) mod compile;
 pub(crate) mod foreign;
+pub(crate) mod missing_gateways;
 pub(crate) mod missing_targets;
 
 use std::collections::{BTreeMap, BTreeSet};

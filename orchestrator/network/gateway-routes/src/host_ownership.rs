@@ -2,7 +2,8 @@
 //! through an Ingress, a Gateway or a route. If that is a route's, the namespace of its Gateway owns the host too, and
 //! can admit further routes.
 //!
-//! Claiming a wildcard host reserves every matching host, except those that other namespaces already own. The empty
+//! Claiming a wildcard host reserves every matching host, except those that other namespaces already own. A listener
+//! that admits the routes of all namespaces reserves none, because any of them can take a host with a route. The empty
 //! (catch-all) host has no owner.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,8 @@ pub(crate) struct HostClaim {
     namespace: String,
     host: String,
     shared_with: Arc<str>,
+    /// Whether it comes from a listener that admits the routes of all namespaces.
+    admits_all: bool,
 }
 
 /// The age of an owner's claim to a host that another namespace wants too. A new object of the owner inherits it.
@@ -56,7 +59,13 @@ impl HostClaim {
     pub(crate) fn factory(object: &Value) -> impl Fn(&str) -> Self {
         let since = hosts_since(object);
         let shared_with: Arc<str> = read_shared_with(object).into();
+        let listeners = object::list_at(object, &["spec", "listeners"]).iter();
+        let public_hosts: BTreeSet<&str> = listeners
+            .filter(|listener| listener["allowedRoutes"]["namespaces"]["from"] == "All")
+            .map(|listener| object::text(listener, "hostname"))
+            .collect();
         move |host| Self {
+            admits_all: public_hosts.contains(host),
             since: since(host),
             gateway_namespace: object::namespace(object).to_owned(),
             namespace: object::namespace(object).to_owned(),
@@ -178,15 +187,27 @@ impl HostOwners {
         let mut resolved = Self::default();
         // Claims to hosts that another namespace owns, each with the owned host or wildcard.
         let mut late_claims = Vec::new();
+        let public: BTreeSet<[&str; 2]> = claims
+            .iter()
+            .filter(|claim| claim.admits_all)
+            .map(|claim| [claim.host.as_str(), claim.namespace.as_str()])
+            .collect();
         for claim in &claims {
-            let older =
+            let mut older =
                 covering(&claim.host).find_map(|host| resolved.by_host.get_key_value(&*host));
             if let Some((owned_host, ownership)) = older
                 && !ownership.has_owner(&claim.namespace)
                 && !ownership.has_owner(&claim.gateway_namespace)
             {
-                late_claims.push((claim, owned_host.clone()));
-                continue;
+                let is_public = |owner: &String| public.contains(&[owned_host.as_str(), owner]);
+                let is_free = owned_host.starts_with('*')
+                    && !claim.host.starts_with('*')
+                    && ownership.owners.iter().any(is_public);
+                if !is_free {
+                    late_claims.push((claim, owned_host.clone()));
+                    continue;
+                }
+                older = None;
             }
             let first = Ownership::new(claim, older.map(|(_, ownership)| ownership));
             resolved.by_host.entry(claim.host.clone()).or_insert(first).add(claim);
@@ -202,7 +223,21 @@ impl HostOwners {
         for parties in resolved.refused.values_mut() {
             parties.sort();
         }
+        resolved.mark_covered_hosts();
         resolved
+    }
+
+    /// A host is contested by another namespace's wildcard, which would get it when its owner recreates its object.
+    fn mark_covered_hosts(&mut self) {
+        let is_covered = |(host, ownership): &(&String, &Ownership)| {
+            let mut wider = covering(host).filter_map(|wider| self.by_host.get(&*wider));
+            wider.any(|wider| !wider.owners.iter().any(|owner| ownership.has_owner(owner)))
+        };
+        let covered = self.by_host.iter().filter(is_covered);
+        let covered: BTreeSet<String> = covered.map(|(host, _)| host.clone()).collect();
+        for (host, ownership) in &mut self.by_host {
+            ownership.is_contested |= covered.contains(host);
+        }
     }
 
     /// Returns the records to store: those of today's contested hosts, and the earlier ones that have not expired.

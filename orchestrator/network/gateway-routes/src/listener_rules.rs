@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use crate::access::Protection;
 use crate::access::compile::{INTERMEDIATES_MAX, add_to_table};
+use crate::access::missing_gateways::VacatedAddresses;
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::gateway::Gateway;
 use crate::gateway::spec::ClientValidation;
@@ -21,6 +22,8 @@ use crate::virtual_hosts::{Entry, Restriction};
 /// What one listener adds to its rules.
 struct ListenerRules {
     protection: Protection,
+    /// Where that protection comes from.
+    restriction: Restriction,
     compresses: bool,
     is_https_only: bool,
     /// The copy of each action and of each rule, by the index of the original.
@@ -38,14 +41,21 @@ struct Copied {
 /// Applies the settings of all Gateways. If an access rule cannot be applied, its listeners reject all requests.
 pub(crate) fn apply(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) {
     let mut entries = std::mem::take(&mut builder.entries);
+    let vacated = VacatedAddresses::record(&mut builder.access, gateways);
     for gateway in gateways {
-        apply_to_gateway(builder, gateway, &mut entries);
+        apply_to_gateway(builder, gateway, &vacated, &mut entries);
     }
     builder.entries = entries;
 }
 
-fn apply_to_gateway(builder: &mut TableBuilder<'_>, gateway: &mut Gateway, entries: &mut [Entry]) {
+fn apply_to_gateway(
+    builder: &mut TableBuilder<'_>,
+    gateway: &mut Gateway,
+    vacated: &VacatedAddresses,
+    entries: &mut [Entry],
+) {
     let owner = gateway.owner();
+    let succession = vacated.find_problem(gateway);
     let Gateway { object, spec, listeners, .. } = gateway;
     let names: Vec<&str> = spec.listeners.iter().map(|listener| listener.name.as_str()).collect();
     let protections = builder.find_protections("Gateway", object, &names);
@@ -55,6 +65,14 @@ fn apply_to_gateway(builder: &mut TableBuilder<'_>, gateway: &mut Gateway, entri
         [&*object, &class].iter().any(|object| read_switch(object, HTTPS_ONLY) == Some(true));
     for (listener_spec, listener) in spec.listeners.iter().zip(listeners) {
         let mut protection = protections.select(&listener.name);
+        if let Some(problem) = succession.as_ref().filter(|_| protections.is_empty()) {
+            protection.add(Err(problem.clone()));
+        }
+        let restriction = if protection.is_empty() {
+            Restriction::FrontendValidation
+        } else {
+            Restriction::Listener
+        };
         let is_http = matches!(listener_spec.protocol.as_str(), "HTTP" | "HTTPS");
         if !is_http {
             builder.restrict_to_tunnel(&mut protection);
@@ -74,6 +92,7 @@ fn apply_to_gateway(builder: &mut TableBuilder<'_>, gateway: &mut Gateway, entri
         };
         let mut rules = ListenerRules {
             protection,
+            restriction,
             compresses,
             is_https_only,
             actions: BTreeMap::new(),
@@ -105,7 +124,7 @@ impl ListenerRules {
         let copy = self.rules[&entry.rank.rule];
         entry.rank.rule = copy.index;
         if copy.is_restricted {
-            entry.rank.specificity.0.restrict(Restriction::Listener);
+            entry.rank.specificity.0.restrict(self.restriction);
         }
     }
 

@@ -6,6 +6,7 @@
 //! listeners. The Ingresses of a host with an access rule need no HTTPS listener of their own.
 
 mod guests;
+mod merge;
 mod restrictions;
 
 use std::cmp::Reverse;
@@ -19,6 +20,7 @@ use podium_gateway::table::{
 use podium_types::object;
 use serde_json::Value;
 
+use self::merge::merge_blockers;
 use self::restrictions::Blockers;
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::host_ownership::HostOwners;
@@ -109,7 +111,9 @@ pub(crate) enum Restriction {
     OtherAddress,
     #[default]
     None,
-    /// They apply to all rules of its listener.
+    /// Its listener checks client certificates, which Gateway API limits to that listener.
+    FrontendValidation,
+    /// A policy applies to all rules of its listener.
     Listener,
     /// It stands for a restricted rule on another port, or for one that is not served.
     OtherPort,
@@ -295,7 +299,7 @@ fn build_virtual_host(sources: &PortSources<'_>, host: &str) -> Option<VirtualHo
     let mut rules = if *tls_mode == TlsMode::Pass {
         served.iter().map(|entry| entry.rank.rule).collect()
     } else {
-        sources.blockers.merge(sources.number, host, &served, hosts)
+        merge_blockers(sources, host, *tls_mode == TlsMode::Plain, &served)
     };
     let is_foreign =
         |entry: &&Entry| !namespaces.contains(&entry.owner.namespace) || !may_serve(entry);

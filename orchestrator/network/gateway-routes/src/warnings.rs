@@ -74,7 +74,7 @@ impl Write<'_> {
             None => check_ingress(&builder, self.object, search),
         };
         warnings.extend(self.check_sharing());
-        warnings.extend(access_policy::check_successor(cluster, self.object));
+        warnings.extend(access_policy::check_successor(cluster, self.resource, self.object));
         if *self.resource == GATEWAYS {
             warnings.extend(self.check_address(cluster));
         }

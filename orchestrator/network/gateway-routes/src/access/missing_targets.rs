@@ -9,6 +9,7 @@ use podium_types::kinds::podium::access_policy::ProtectedPath;
 use podium_types::object;
 
 use super::AccessPolicy;
+use super::missing_gateways::GATEWAY;
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::virtual_hosts::{ClosedPath, PathKind, Specificity};
 
@@ -42,7 +43,7 @@ pub(crate) fn close_all(builder: &mut TableBuilder<'_>) {
             let recorded = policy.protected_paths.iter().take(PATHS_MAX);
             let recorded = recorded.filter(|path| path.target == target);
             paths.extend(recorded.clone().cloned());
-            if !policy.found_targets.contains_key(&index) {
+            if !policy.found_targets.contains_key(&index) && reference.kind != GATEWAY {
                 builder.closed_paths.extend(recorded.map(|path| policy.close(&route, path)));
             }
         }
@@ -93,6 +94,9 @@ impl AccessPolicy {
     pub(super) fn describe_missing(&self, kind: &str, name: &str) -> String {
         let target = format!("{kind}/{name}");
         let effect = match self.protected_paths.iter().find(|path| path.target == target) {
+            Some(ProtectedPath { hostname, .. }) if kind == GATEWAY => {
+                format!("a Gateway without a policy at its last address, {hostname}, is closed")
+            }
             Some(ProtectedPath { hostname, path, .. }) => {
                 format!("its last paths, such as {hostname}{path}, stay closed")
             }

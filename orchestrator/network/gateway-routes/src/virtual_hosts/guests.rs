@@ -92,7 +92,7 @@ fn yield_to_owner(builder: &mut TableBuilder<'_>, entry: &mut Entry, rules: &[Ow
 }
 
 /// Whether the path of the rule `narrow` may be under that of `wide`.
-fn may_overlap(table: &Table, wide: usize, narrow: usize) -> bool {
+pub(super) fn may_overlap(table: &Table, wide: usize, narrow: usize) -> bool {
     let [Some(prefix), Some(path)] = [wide, narrow].map(|rule| find_literal_path(table, rule))
     else {
         return true;
@@ -103,7 +103,7 @@ fn may_overlap(table: &Table, wide: usize, narrow: usize) -> bool {
         || path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-fn find_literal_path(table: &Table, rule: usize) -> Option<&str> {
+pub(super) fn find_literal_path(table: &Table, rule: usize) -> Option<&str> {
     table.rules[rule].conditions.iter().find_map(|condition| match condition {
         Condition::Prefix(path) | Condition::Path(StringMatch::Exact(path)) => Some(path.as_str()),
         _ => None,

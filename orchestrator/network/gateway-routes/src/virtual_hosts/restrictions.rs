@@ -5,11 +5,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use podium_gateway::policy::Policy;
-use podium_gateway::table::{Action, covering};
+use podium_gateway::table::{ACME_PATH, Action};
 
+use super::guests::find_literal_path;
 use super::{ClosedPath, Entry, PathKind, Rank, Restriction, Specificity};
 use crate::builder::TableBuilder;
-use crate::host_ownership::HostOwners;
 
 const HTTPS_PORT: u16 = 443;
 
@@ -23,16 +23,31 @@ pub(super) struct Blockers {
     everywhere: BTreeMap<String, Vec<Blocker>>,
 }
 
-struct Blocker {
+pub(super) struct Blocker {
     /// The namespace of the restricted rule.
-    namespace: String,
+    pub(super) namespace: String,
     /// The ports on which that rule is served.
     ports: BTreeSet<u16>,
-    rank: Rank,
+    pub(super) rank: Rank,
+    pub(super) reach: Reach,
+}
+
+/// Which of the less specific rules a blocker stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reach {
+    All,
+    /// Those without access rules. The restriction may come from a Gateway or a class, so another one is as good.
+    Open,
+    /// The same, but only on ports without TLS.
+    OpenHttp,
 }
 
 fn find_service(port_services: &BTreeMap<u16, String>, port: u16) -> &str {
     port_services.get(&port).map_or("", String::as_str)
+}
+
+fn is_https(builder: &TableBuilder<'_>, port: u16) -> bool {
+    builder.table.public_ports.get(&port).copied().unwrap_or(port) == HTTPS_PORT
 }
 
 impl Blockers {
@@ -49,9 +64,7 @@ impl Blockers {
         let mut by_host = BTreeMap::<_, Vec<Blocker>>::new();
         for ((service, host, rule), entries) in copies {
             let ports: BTreeSet<u16> = entries.iter().map(|entry| entry.port).collect();
-            let to_public =
-                |port: &u16| builder.table.public_ports.get(port).copied().unwrap_or(*port);
-            let has_https = ports.iter().any(|port| to_public(port) == HTTPS_PORT);
+            let has_https = ports.iter().any(|port| is_https(builder, *port));
             let rule = *added_rules
                 .entry((rule, has_https))
                 .or_insert_with(|| add_rule(builder, rule, has_https));
@@ -62,10 +75,12 @@ impl Blockers {
                 namespace: namespace.clone(),
                 ports,
                 rank: Rank { specificity, rule, ..*rank },
+                reach: Reach::All,
             };
             by_host.entry((service.to_owned(), host.to_owned())).or_default().push(blocker);
         }
         let mut blockers = Self { port_services, by_host, everywhere: BTreeMap::new() };
+        blockers.add_for_https_listeners(builder, entries);
         blockers.add_for_other_addresses(builder, entries);
         for path in std::mem::take(&mut builder.closed_paths) {
             blockers.add_closed(builder, entries, &path);
@@ -73,23 +88,46 @@ impl Blockers {
         blockers
     }
 
-    fn add_for_other_addresses(&mut self, builder: &mut TableBuilder<'_>, entries: &[Entry]) {
-        if self.port_services.is_empty() {
-            return;
-        }
-        let mut added = BTreeSet::new();
+    /// Redirects plain HTTP for the paths of an HTTPS listener that has a policy. ACME challenges need plain HTTP.
+    fn add_for_https_listeners(&mut self, builder: &mut TableBuilder<'_>, entries: &[Entry]) {
+        let mut added_rules = BTreeMap::new();
         for entry in entries {
-            if !covers_other_addresses(builder, entry)
-                || !added.insert((&entry.host, entry.rank.rule))
+            let Entry { namespace, port, host, rank, .. } = entry;
+            let path = find_literal_path(&builder.table, rank.rule).unwrap_or_default();
+            if rank.specificity.0.restriction != Restriction::Listener
+                || !is_https(builder, *port)
+                || path.starts_with(ACME_PATH.trim_end_matches('/'))
             {
                 continue;
             }
-            let Specificity { path, path_bytes, .. } = entry.rank.specificity.0;
+            let rule =
+                *added_rules.entry(rank.rule).or_insert_with(|| add_rule(builder, rank.rule, true));
+            let blocker = Blocker {
+                namespace: namespace.clone(),
+                ports: BTreeSet::new(),
+                rank: Rank { rule, ..*rank },
+                reach: Reach::OpenHttp,
+            };
+            let service = find_service(&self.port_services, *port).to_owned();
+            self.by_host.entry((service, host.clone())).or_default().push(blocker);
+        }
+    }
+
+    fn add_for_other_addresses(&mut self, builder: &mut TableBuilder<'_>, entries: &[Entry]) {
+        let mut added = BTreeSet::new();
+        for entry in entries {
+            let Some(reach) = find_reach_elsewhere(builder, entry) else { continue };
+            // Such a rule has a blocker for the other ports of its own address already.
+            let is_covered = self.port_services.is_empty() && entry.is_restricted();
+            if is_covered || !added.insert((&entry.host, entry.rank.rule)) {
+                continue;
+            }
+            let Specificity { path, path_bytes, is_guest, .. } = entry.rank.specificity.0;
             let restriction = Restriction::OtherAddress;
             let specificity =
-                Specificity { path, path_bytes, restriction, ..Specificity::default() };
+                Specificity { path, path_bytes, is_guest, restriction, ..Specificity::default() };
             let rule = add_rule(builder, entry.rank.rule, false);
-            self.add_everywhere(&entry.namespace, &entry.host, specificity, rule);
+            self.add_everywhere(&entry.namespace, &entry.host, specificity, rule, reach);
         }
     }
 
@@ -100,7 +138,7 @@ impl Blockers {
         let mut specificity = path.specificity;
         specificity.restrict(Restriction::OtherPort);
         for host in list_hosts(path, entries) {
-            self.add_everywhere(&path.namespace, host, specificity, rule);
+            self.add_everywhere(&path.namespace, host, specificity, rule, Reach::All);
         }
         let Some(cause) = &path.cause else { return };
         let own = entries.iter().filter(|entry| entry.namespace == path.namespace);
@@ -121,56 +159,38 @@ impl Blockers {
         host: &str,
         specificity: Specificity,
         rule: usize,
+        reach: Reach,
     ) {
         let rank = Rank { specificity: Reverse(specificity), created: None, rule };
-        let blocker = Blocker { namespace: namespace.to_owned(), ports: BTreeSet::new(), rank };
+        let blocker =
+            Blocker { namespace: namespace.to_owned(), ports: BTreeSet::new(), rank, reach };
         self.everywhere.entry(host.to_owned()).or_default().push(blocker);
     }
 
-    /// Returns the indexes of a virtual host's rules with the blockers between them. Only an owner of the host can
-    /// block the rules of another namespace.
-    pub(super) fn merge(
-        &self,
-        port: u16,
-        host: &str,
-        served: &[&Entry],
-        hosts: &HostOwners,
-    ) -> Vec<usize> {
+    /// Lists the blockers of a hostname or wildcard that apply to a port.
+    pub(super) fn list(&self, port: u16, host: &str) -> impl Iterator<Item = &Blocker> {
         let service = find_service(&self.port_services, port);
-        let may_block = |blocker: &&Blocker| {
-            !blocker.ports.contains(&port)
-                && (hosts.is_owner(&blocker.namespace, host)
-                    || served.iter().all(|entry| entry.namespace == blocker.namespace))
-        };
-        let mut rules = Vec::new();
-        if served.is_empty() {
-            return rules;
-        }
-        for pattern in covering(host) {
-            let blockers = self.by_host.get(&(service.to_owned(), pattern.to_string()));
-            let blockers = blockers.into_iter().chain(self.everywhere.get(&*pattern));
-            let blockers = blockers.flatten().filter(may_block).map(|blocker| blocker.rank);
-            let entries =
-                served.iter().filter(|entry| entry.host == pattern).map(|entry| entry.rank);
-            let mut ranks: Vec<Rank> = entries.chain(blockers).collect();
-            ranks.sort();
-            rules.extend(ranks.iter().map(|rank| rank.rule));
-        }
-        rules
+        let on_address = self.by_host.get(&(service.to_owned(), host.to_owned()));
+        let blockers = on_address.into_iter().chain(self.everywhere.get(host)).flatten();
+        blockers.filter(move |blocker| !blocker.ports.contains(&port))
     }
 }
 
-/// Whether a rule restricts a path below `/` on other addresses too. The annotations of an Ingress do not, because
-/// they may be defaults of its class.
-fn covers_other_addresses(builder: &TableBuilder<'_>, entry: &Entry) -> bool {
-    let Specificity { path, path_bytes, .. } = entry.rank.specificity.0;
+/// Returns which wider rules a rule stops on other addresses. Only a restricted path below `/` stops any.
+fn find_reach_elsewhere(builder: &TableBuilder<'_>, entry: &Entry) -> Option<Reach> {
+    let Specificity { path, path_bytes, restriction, .. } = entry.rank.specificity.0;
+    if path == PathKind::Expression || !(1..usize::MAX).contains(&path_bytes) {
+        return None;
+    }
     let action = &builder.table.actions[builder.table.rules[entry.rank.rule].action];
     let has_policy =
         action.policy.as_ref().is_some_and(|policy| !policy.access_policies.is_empty());
-    entry.is_restricted()
-        && (entry.listener.is_some() || has_policy)
-        && path != PathKind::Expression
-        && (1..usize::MAX).contains(&path_bytes)
+    match restriction {
+        Restriction::Own if entry.listener.is_some() || has_policy => Some(Reach::All),
+        // The annotations of an Ingress may be defaults of its class.
+        Restriction::Own | Restriction::Listener => Some(Reach::Open),
+        _ => None,
+    }
 }
 
 fn list_hosts<'a>(path: &'a ClosedPath, entries: &'a [Entry]) -> BTreeSet<&'a String> {
@@ -201,9 +221,16 @@ fn add_rule(builder: &mut TableBuilder<'_>, restricted: usize, has_https: bool) 
 /// Changes the precedence on hosts that have restricted rules.
 pub(super) fn adjust_ranks(builder: &TableBuilder<'_>, entries: &mut [Entry]) {
     let closed = builder.closed_paths.iter().flat_map(|path| list_hosts(path, entries));
-    let covered = entries.iter().filter(|entry| covers_other_addresses(builder, entry));
-    let hosts = closed.chain(covered.map(|entry| &entry.host)).cloned().collect();
-    demote_expressions(entries, &builder.port_services, &hosts);
+    let mut everywhere: BTreeMap<String, Reach> =
+        closed.map(|host| (host.clone(), Reach::All)).collect();
+    for entry in entries.iter() {
+        match find_reach_elsewhere(builder, entry) {
+            Some(Reach::All) => _ = everywhere.insert(entry.host.clone(), Reach::All),
+            Some(reach) => _ = everywhere.entry(entry.host.clone()).or_insert(reach),
+            None => {}
+        }
+    }
+    demote_expressions(entries, &builder.port_services, &everywhere);
     promote_ingresses(entries);
 }
 
@@ -224,7 +251,7 @@ fn promote_ingresses(entries: &mut [Entry]) {
 fn demote_expressions(
     entries: &mut [Entry],
     port_services: &BTreeMap<u16, String>,
-    everywhere: &BTreeSet<String>,
+    everywhere: &BTreeMap<String, Reach>,
 ) {
     let to_key = |entry: &Entry| (find_service(port_services, entry.port), entry.host.clone());
     // For each address and host, whether a route is among its restricted rules.
@@ -238,8 +265,10 @@ fn demote_expressions(
         let is_open_expression =
             entry.rank.specificity.0.path == PathKind::Expression && !entry.is_restricted();
         let may_hide = |has_route: &bool| *has_route || entry.listener.is_some();
+        let is_unrestricted = entry.rank.specificity.0.restriction == Restriction::None;
+        let is_reached = |reach: &Reach| *reach == Reach::All || is_unrestricted;
         let hides_rule = restricted.get(&to_key(entry)).is_some_and(may_hide)
-            || (entry.listener.is_some() && everywhere.contains(&entry.host));
+            || (entry.listener.is_some() && everywhere.get(&entry.host).is_some_and(is_reached));
         if is_open_expression && hides_rule {
             let specificity = &mut entry.rank.specificity.0;
             *specificity = Specificity {

@@ -5,7 +5,7 @@ use podium_types::gateway::foreign_policy::ForeignPolicy;
 use podium_types::gateway::{GATEWAYS, ROUTES, SETTINGS, hosts};
 use podium_types::kind::resources::{ACCESS_POLICIES, CONFIG_MAPS, INGRESSES, NODES};
 use podium_types::kinds::podium::access_policy::{AccessPolicySpec, ProtectedPath, applies_to};
-use podium_types::{ObjectKey, namespace, object};
+use podium_types::{GroupResource, ObjectKey, namespace, object};
 use serde_json::Value;
 
 use super::CHECKED_MAX;
@@ -71,11 +71,18 @@ pub(super) fn check_replaced(cluster: &dyn Cluster, changed: &ForeignPolicy) -> 
 }
 
 /// Warns about an object without a policy on a host where a policy has lost its target.
-pub(super) fn check_successor(cluster: &dyn Cluster, written: &Value) -> Option<String> {
+pub(super) fn check_successor(
+    cluster: &dyn Cluster,
+    resource: &GroupResource,
+    written: &Value,
+) -> Option<String> {
     let namespace = object::namespace(written);
     let policies = cluster.list(&ACCESS_POLICIES, Some(namespace));
     if policies.iter().any(|policy| applies_to(policy, written)) {
         return None;
+    }
+    if *resource == GATEWAYS {
+        return policies.iter().find_map(|policy| check_missing_gateway(cluster, policy));
     }
     let named_hosts = hosts(written);
     policies.iter().find_map(|policy| {
@@ -91,4 +98,16 @@ pub(super) fn check_successor(cluster: &dyn Cluster, written: &Value) -> Option<
             object::name(policy)
         ))
     })
+}
+
+fn check_missing_gateway(cluster: &dyn Cluster, policy: &Value) -> Option<String> {
+    let paths: Vec<ProtectedPath> = decode_field(policy, &["status", "protectedPaths"]).ok()?;
+    let mut names = paths.iter().filter_map(|path| path.target.strip_prefix("Gateway/"));
+    let name =
+        names.find(|name| is_missing(cluster, object::namespace(policy), "Gateway", name))?;
+    Some(format!(
+        "AccessPolicy {} protects Gateway {name}, which no longer exists; if this Gateway replaces it, correct the \
+         policy's spec.targetRefs",
+        object::name(policy)
+    ))
 }

@@ -247,3 +247,127 @@ async fn path_that_is_protected_on_a_private_gateway_is_not_served_by_a_wider_pu
     attach(rig, "admin", "name: lan", &rule("value: /", "=> v2;"));
     rig.expect("http://a.org/ -> v1").await;
 }
+
+/// Adds the Gateway `edge/NAME` with its own address, and returns its local port.
+fn add_private_gateway(rig: &mut Fixture, name: &str, address: &str) -> u64 {
+    let listeners = format!("listeners: [{{name: http, port: 80, protocol: HTTP, {ALL}}}]");
+    let spec = format!("gatewayClassName: podium, addresses: [{{value: {address}}}], {listeners}");
+    rig.apply("Gateway", &format!("edge/{name}"), &format!("{{spec: {{{spec}}}}}"));
+    rig.expose(&format!("gateway-edge--{name}"))[&80]
+}
+
+const LAN: &str = "name: lan, namespace: edge";
+
+#[tokio::test]
+async fn annotation_of_an_ingress_closes_its_path_to_an_open_route_on_another_address() {
+    let rig = &mut Fixture::new().await;
+    let admin = with_paths("a.org", &[path("Prefix", "/admin", "v2")], "");
+    rig.apply("Ingress", "admin", &annotated(&admin, ALLOWLIST));
+    let port = add_private_gateway(rig, "lan", "192.0.2.7");
+    for wider in ["value: /", "type: RegularExpression, value: '/.*'"] {
+        attach(rig, "site", LAN, &rule(wider, "=> v1;"));
+        rig.expect(&format!("http://a.org:{port}/ -> v1\n http://a.org:{port}/admin/x -> 403"))
+            .await;
+    }
+    // A wider rule with an access rule of its own decides by that.
+    protect(rig, "policy", "HTTPRoute/site", "allowedSources: [127.0.0.1]");
+    attach(rig, "site", LAN, &rule("value: /", "=> v1;"));
+    rig.expect(&format!("http://a.org:{port}/admin/x -> v1")).await;
+}
+
+#[tokio::test]
+async fn policy_of_a_gateway_closes_the_paths_of_its_routes_to_an_open_rule_elsewhere() {
+    let rig = &mut with_protected_admin().await;
+    let port = add_private_gateway(rig, "lan", "192.0.2.7");
+    attach(rig, "metrics", LAN, &rule("value: /metrics", "=> v3;"));
+    rig.expect("http://a.org/metrics -> v1").await;
+    protect(rig, "edge/lan", "Gateway/lan", "allowedSources: [127.0.0.1]");
+    rig.expect(&format!(
+        "http://a.org/metrics -> 403\n http://a.org/ -> v1\n http://a.org:{port}/metrics -> v3"
+    ))
+    .await;
+}
+
+#[tokio::test]
+async fn policy_of_an_https_listener_redirects_plain_http_except_acme_challenges() {
+    let rig = &mut Fixture::new().await;
+    rig.secret("edge/tls", "a.org");
+    let https = format!(
+        "{{name: https, port: 443, protocol: HTTPS, {ALL}, tls: {{certificateRefs: [{{name: tls}}]}}}}"
+    );
+    rig.gateway("edge/main", &format!("{{name: http, port: 80, protocol: HTTP, {ALL}}}, {https}"));
+    attach(rig, "site", MAIN, &rule("value: /", "=> v1;"));
+    let challenge = "/.well-known/acme-challenge/token";
+    attach(rig, "solver", MAIN, &rule(&format!("type: Exact, value: {challenge}"), "=> v2;"));
+    rig.expect("http://a.org/ -> v1").await;
+    protect(rig, "edge/policy", "Gateway/main/https", DENY);
+    rig.expect(&format!(
+        "https://a.org/ -> 403\n http://a.org/ -> 308\n http://a.org{challenge} -> v2"
+    ))
+    .await;
+}
+
+#[tokio::test]
+async fn rule_of_another_namespace_restricts_that_namespaces_own_wider_rule() {
+    let rig = &mut with_protected_admin().await;
+    let port = add_private_gateway(rig, "lan", "192.0.2.7");
+    attach(rig, "other/blog", MAIN, &rule("value: /blog", "=> web;"));
+    protect(rig, "other/policy", "HTTPRoute/drafts", "allowedSources: [127.0.0.1]");
+    attach(rig, "other/drafts", LAN, &rule("value: /blog/drafts", "=> web;"));
+    rig.expect("http://a.org/blog -> other/web\n http://a.org/blog/drafts -> 403").await;
+    rig.expect(&format!("http://a.org:{port}/blog/drafts -> other/web")).await;
+    rig.delete("HTTPRoute", "other/drafts");
+    rig.expect("http://a.org/blog -> other/web\n http://a.org/blog/drafts -> 500").await;
+    rig.delete("HTTPRoute", "other/blog");
+    rig.expect("http://a.org/blog/drafts -> v1").await;
+}
+
+#[tokio::test]
+async fn gateway_at_the_address_of_a_renamed_one_is_closed_until_the_policy_is_changed() {
+    let rig = &mut with_protected_admin().await;
+    add_private_gateway(rig, "old", "192.0.2.7");
+    protect(rig, "edge/policy", "Gateway/old", DENY);
+    let port = add_private_gateway(rig, "lan", "192.0.2.7");
+    rig.delete("Gateway", "edge/old");
+    attach(rig, "wiki", LAN, "hostnames: [wiki.org], rules: [{=> v3;}]");
+    rig.expect(&format!("http://wiki.org:{port}/ -> 500\n http://a.org/ -> v1")).await;
+    let warnings = rig.list_warnings("Gateway", "edge/lan");
+    assert!(warnings.iter().any(|it| it.contains("protects Gateway old")), "{warnings:?}");
+    protect(rig, "edge/policy", "Gateway/lan", "allowedSources: [127.0.0.1]");
+    rig.expect(&format!("http://wiki.org:{port}/ -> v3")).await;
+
+    protect(rig, "edge/policy", "Gateway/main", DENY);
+    rig.delete("Gateway", "edge/main");
+    rig.gateway(
+        "edge/new",
+        &format!("{{name: http, port: 80, protocol: HTTP, hostname: '*.org', {ALL}}}"),
+    );
+    attach(rig, "site", "name: new, namespace: edge", &rule("value: /", "=> v1;"));
+    rig.expect("http://a.org/ -> 500").await;
+    rig.delete("AccessPolicy", "edge/policy");
+    rig.expect("http://a.org/ -> v1").await;
+}
+
+#[tokio::test]
+async fn wildcard_listener_reserves_its_hosts_only_if_it_does_not_admit_all_namespaces() {
+    let rig = &mut Fixture::new().await;
+    rig.apply("Ingress", "old", &ingress("a.org", "v1", ""));
+    rig.gateway("edge/main", "{name: http, port: 80, protocol: HTTP, hostname: '*.org'}");
+    rig.delete("Ingress", "old");
+    rig.apply("Ingress", "old", &ingress("a.org", "v1", ""));
+    rig.apply("Ingress", "new", &ingress("b.org", "v2", ""));
+    rig.expect("http://a.org/ -> v1\n http://b.org/ -> 404").await;
+    assert_eq!(rig.list_warnings("Ingress", "old"), [""; 0]);
+    assert_eq!(rig.list_warnings("Ingress", "new").len(), 1);
+
+    rig.gateway(
+        "edge/main",
+        &format!("{{name: http, port: 80, protocol: HTTP, hostname: '*.org', {ALL}}}"),
+    );
+    rig.expect("http://a.org/ -> v1\n http://b.org/ -> v2").await;
+    assert_eq!(rig.list_warnings("Ingress", "new"), [""; 0]);
+    attach(rig, "other/site", MAIN, "hostnames: [c.org], rules: [{=> web;}]");
+    rig.apply("Ingress", "late", &ingress("c.org", "v3", ""));
+    rig.apply("Ingress", "wide", &ingress("*.d.org", "v3", ""));
+    rig.expect("http://c.org/ -> other/web\n http://e.d.org/ -> 404").await;
+}

@@ -41,8 +41,6 @@ struct Rule {
     host: &'static str,
     path: &'static str,
     is_restricted: bool,
-    /// Whether only the annotation of an Ingress restricts it, which has no effect on other addresses.
-    is_local: bool,
     /// `None` for an Ingress.
     gateway: Option<usize>,
     address: String,
@@ -129,7 +127,6 @@ impl Model {
             host,
             path,
             is_restricted,
-            is_local: false,
             gateway: None,
             address: NODES.to_owned(),
             ports: vec![80, 443],
@@ -175,7 +172,6 @@ impl Model {
             )
         };
         if is_restricted && rng.random_bool(0.4) {
-            rule.is_local = rule.gateway.is_none();
             object["metadata"]["annotations"]["nginx.ingress.kubernetes.io/allowlist-source-range"] =
                 json!("192.0.2.0/24");
         } else if is_restricted {
@@ -208,9 +204,20 @@ impl Model {
             .filter(|rule| rule.address == address && rule.host == host && rule.matches(path))
             .collect();
         let mut protecting = matching.iter().filter(|rule| rule.is_restricted && is_owners(rule));
+        // A namespace that does not own the host can restrict only its own routes.
+        let may_stop = |protected: &Rule, wider: &Rule| {
+            is_owners(protected)
+                || (protected.namespace == wider.namespace && protected.gateway.is_some())
+        };
+        let stops_any = |protected: &Rule| {
+            matching.iter().any(|wider| !wider.is_restricted && may_stop(protected, wider))
+        };
         let mut elsewhere = self.rules.iter().filter(|rule| {
-            let is_protecting = rule.is_restricted && !rule.is_local && is_owners(rule);
-            is_protecting && rule.host == host && rule.path != "/" && rule.matches(path)
+            let is_below_root = !["/", EXPRESSION].contains(&rule.path);
+            (rule.is_restricted || is_behind_policy(rule))
+                && rule.host == host
+                && is_below_root
+                && rule.matches(path)
         });
         let Some(rule) = served else {
             let has_owners_twin = |rule: &Rule| {
@@ -224,7 +231,15 @@ impl Model {
                         && (is_owners(rule) || !has_owners_twin(rule))
                         && (rule.is_restricted || is_behind_policy(rule)))
             };
-            if matching.iter().any(may_refuse) || elsewhere.next().is_some() {
+            let needs_https = |rule: &&Rule| {
+                is_behind_policy(rule)
+                    && rule.ports.contains(&443)
+                    && port != 443
+                    && stops_any(rule)
+            };
+            if matching.iter().any(|rule| may_refuse(rule) || needs_https(rule))
+                || elsewhere.any(|rule| is_owners(rule) || stops_any(rule))
+            {
                 return Ok("refused");
             }
             let is_due = sent == path
@@ -241,9 +256,11 @@ impl Model {
         } else if protecting.any(|protected| !rule.is_narrower_than(protected) || !is_owners(rule))
         {
             Err("a wider rule or another namespace serves a restricted path")
-        } else if elsewhere
-            .any(|protected| protected.path != rule.path && !rule.is_narrower_than(protected))
-        {
+        } else if elsewhere.any(|protected| {
+            may_stop(protected, rule)
+                && protected.path != rule.path
+                && !rule.is_narrower_than(protected)
+        }) {
             Err("a wider rule serves a path that is restricted on another address")
         } else {
             Ok("served")

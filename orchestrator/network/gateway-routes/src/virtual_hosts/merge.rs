@@ -1,0 +1,77 @@
+//! Orders the rules of one virtual host, with the blockers that stand for restricted rules elsewhere between them.
+
+use podium_gateway::table::{Table, covering};
+
+use super::guests::may_overlap;
+use super::restrictions::{Blocker, Reach};
+use super::{Entry, PortSources, Rank, Restriction};
+
+enum Item<'a> {
+    Served(&'a Entry),
+    Blocker(&'a Blocker),
+}
+
+impl Item<'_> {
+    fn rank(&self) -> Rank {
+        match self {
+            Self::Served(entry) => entry.rank,
+            Self::Blocker(blocker) => blocker.rank,
+        }
+    }
+}
+
+/// Returns the indexes of the rules. Only an owner of the host can block the rules of another namespace.
+///
+/// A blocker that may not stop every later rule is moved down, to just before the first open rule that it may stop.
+pub(super) fn merge_blockers(
+    sources: &PortSources<'_>,
+    host: &str,
+    is_plain: bool,
+    served: &[&Entry],
+) -> Vec<usize> {
+    let PortSources { number, hosts, blockers, table, .. } = sources;
+    let mut rules = Vec::new();
+    if served.is_empty() {
+        return rules;
+    }
+    let may_stop = |blocker: &Blocker, entry: &Entry| {
+        entry.namespace == blocker.namespace || hosts.is_owner(&blocker.namespace, host)
+    };
+    let mut postponed = Vec::<&Blocker>::new();
+    for pattern in covering(host) {
+        let entries = served.iter().filter(|entry| entry.host == pattern);
+        let mut items: Vec<Item<'_>> = entries.map(|entry| Item::Served(entry)).collect();
+        let applicable = blockers.list(*number, &pattern);
+        let applicable = applicable.filter(|blocker| is_plain || blocker.reach != Reach::OpenHttp);
+        items.extend(applicable.map(Item::Blocker));
+        items.sort_by_key(Item::rank);
+        for item in items {
+            match item {
+                Item::Blocker(blocker)
+                    if blocker.reach == Reach::All
+                        && served.iter().all(|entry| may_stop(blocker, entry)) =>
+                {
+                    rules.push(blocker.rank.rule);
+                }
+                Item::Blocker(blocker) => postponed.push(blocker),
+                Item::Served(entry) => {
+                    if is_open(table, entry) {
+                        let due = postponed.extract_if(.., |blocker| {
+                            may_stop(blocker, entry)
+                                && may_overlap(table, entry.rank.rule, blocker.rank.rule)
+                        });
+                        rules.extend(due.map(|blocker| blocker.rank.rule));
+                    }
+                    rules.push(entry.rank.rule);
+                }
+            }
+        }
+    }
+    rules
+}
+
+/// Whether a rule forwards requests without any access rule.
+fn is_open(table: &Table, entry: &Entry) -> bool {
+    let action = &table.actions[table.rules[entry.rank.rule].action];
+    entry.rank.specificity.0.restriction == Restriction::None && !action.targets.is_empty()
+}
