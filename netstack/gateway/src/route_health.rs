@@ -9,6 +9,9 @@ const FAILURE_RUNS: u32 = 3;
 /// How long after its last failure a route is still judged by it.
 const FAILURE_RELEVANCE: Duration = Duration::from_secs(20);
 
+/// How long after its last failure an unreliable route counts as working, if its latest request succeeded.
+const RECOVERY: Duration = Duration::from_secs(60);
+
 /// What the latest responses of a route say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum RouteHealth {
@@ -73,19 +76,20 @@ impl ResponseHistory {
     /// unhealthy but its last failure is no longer recent.
     pub(crate) fn judge(&self, now: Instant) -> Option<RouteHealth> {
         let (status, failed_at) = self.last_failure?;
-        let is_recent = now.saturating_duration_since(failed_at) <= FAILURE_RELEVANCE;
+        let since_failure = now.saturating_duration_since(failed_at);
+        let has_recovered = self.failures & 1 == 0 && since_failure > RECOVERY;
         // `failures` has one bit per response, the newest lowest. Count the runs of consecutive set bits.
         let failure_runs = (self.failures & !(self.failures << 1)).count_ones();
         let health = if !self.has_succeeded && self.failures & 1 == 0 {
             RouteHealth::NeverServed(status)
         } else if !self.has_succeeded || self.failures.trailing_ones() >= FAILURES_IN_A_ROW {
             RouteHealth::Failing(status)
-        } else if failure_runs >= FAILURE_RUNS {
+        } else if failure_runs >= FAILURE_RUNS && !has_recovered {
             RouteHealth::Unreliable(status)
         } else {
             return Some(RouteHealth::Working);
         };
-        is_recent.then_some(health)
+        (since_failure <= FAILURE_RELEVANCE).then_some(health)
     }
 }
 
@@ -118,5 +122,18 @@ mod tests {
             let later = history.judge(now + 2 * FAILURE_RELEVANCE);
             assert_eq!(later, expected.filter(|health| *health == RouteHealth::Working));
         }
+    }
+
+    #[test]
+    fn success_ends_an_outage_after_earlier_ones() {
+        let now = Instant::now();
+        let mut history = ResponseHistory::default();
+        for status in [502, 200, 502, 200, 502, 502, 502] {
+            history.record(status, ResponseClass::of(status), now);
+        }
+        let later = now + 2 * RECOVERY;
+        assert_eq!(history.judge(later), None);
+        history.record(200, ResponseClass::Success, later);
+        assert_eq!(history.judge(later), Some(RouteHealth::Working));
     }
 }

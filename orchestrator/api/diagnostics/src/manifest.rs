@@ -1,20 +1,20 @@
 //! Finds mistakes in a workload's manifest that neither the API server nor the node rejects.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use podium_network_policy::Identity;
 use podium_types::LabelSelector;
 use podium_types::kind::resources::{SECRETS, SERVICES};
 
 use crate::namespace::NamespaceView;
 use crate::objects::access::Secret;
 use crate::objects::network::{PortRef, Service};
-use crate::objects::pod::{Container, EnvVar, KeySelector, VolumeMount};
+use crate::objects::pod::{Container, KeySelector};
 use crate::objects::workload::{Workload, decode_template_spec, find_template};
 use crate::trouble::{Finding, Severity, quote};
-use crate::{Reason, config};
+use crate::{Reason, config, service};
 
 /// Limits the lookups for one workload.
 const ADDRESSES_MAX: usize = 32;
@@ -85,34 +85,6 @@ pub(crate) fn find_wrong_address(view: &NamespaceView<'_>, workload: &Workload) 
     addresses.take(ADDRESSES_MAX).find_map(|(host, port)| check_address(view, host, port))
 }
 
-/// Finds a variable that names a data directory outside all mounts, in a container that has a persistent volume.
-pub(crate) fn find_unmounted_data(workload: &Workload) -> Option<Finding> {
-    let claims = list_claim_volumes(workload);
-    workload.pod_spec().all_containers().find_map(|container| {
- let mounts = &container.volume_mounts;
- let claim_mount = mounts.iter().find(|mount| claims.contains(&mount.name.as_str()))?;
- let variable = container.env.iter().find(|variable| names_unmounted_data(variable, mounts))?;
-        let because = format!(
-            "variable {} names a path outside its volumes, and what is written there is lost at a restart; the \
-             persistent volume is at {}",
-            quote(&variable.name),
-            quote(&claim_mount.mount_path)
-        );
-        let next = "If that path has data, copy it to the volume before you correct the variable or the mountPath";
-        Some(Finding::new(Reason::Misconfigured, because, next))
-    })
-}
-
-/// Whether a variable seems to name a data directory that neither is in a mount nor contains one.
-fn names_unmounted_data(variable: &EnvVar, mounts: &[VolumeMount]) -> bool {
-    let path = Path::new(&variable.value);
-    let is_mounted = mounts.iter().any(|mount| {
-        let mount_path = Path::new(&mount.mount_path);
-        path.starts_with(mount_path) || mount_path.starts_with(path)
-    });
-    variable.name.contains("DATA") && path.is_absolute() && !is_mounted
-}
-
 /// Lists the names of the pod volumes that are PVCs.
 fn list_claim_volumes(workload: &Workload) -> Vec<&str> {
     let volumes = workload.pod_spec().volumes.iter();
@@ -130,10 +102,17 @@ fn check_address(view: &NamespaceView<'_>, host: &str, port: u16) -> Option<Find
     let service = view.service(name)?;
     let service_port = service.find_port(&PortRef::Number(port));
     let problem = if service.is_headless() {
-        let target = match service_port?.target_port {
-            PortRef::Number(target) if target != port => target,
-            _ => return None,
+        let target = match &service_port?.target_port {
+            PortRef::Number(target) => *target,
+            PortRef::Name(target) => {
+                let pod = Identity::from_pod(&service::find_pod(view, name)?.json);
+                pod.ports.iter().find(|declared| declared.name == *target)?.port
+            }
+            PortRef::Unset => port,
         };
+        if target == port {
+            return None;
+        }
         format!("is headless, so it does not map that port to the pods' port {target}")
     } else if service_port.is_none() && !service.is_external_name() {
         let numbers: Vec<String> =

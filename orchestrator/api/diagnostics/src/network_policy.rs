@@ -1,7 +1,7 @@
 //! Finds NetworkPolicies that drop traffic which the namespace's own objects need, or that exceed a node's limits. The
 //! nodes' policy evaluator gives the verdicts.
 //!
-//! A pod without any egress rule may be isolated on purpose. That is listed, but is not a warning.
+//! A policy that may be intended is listed, and becomes a warning once a node reports that it has dropped a connection.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -14,6 +14,7 @@ use podium_network_policy::{
 use podium_types::kind::resources::{NAMESPACES, NETWORK_POLICIES, NODES, PODS, SERVICES};
 use podium_types::namespace::SYSTEM;
 use podium_types::object;
+use podium_types::problem::{CONNECTION_DROPPED, DroppedConnection};
 use serde_json::Value;
 
 use crate::namespace::NamespaceView;
@@ -146,7 +147,7 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
             find_rules(policies, &Identity::from_pod(&pod.json), Direction::Egress);
         // A policy that allows no egress at all may block DNS on purpose.
         if egress_rules.is_empty() {
-            finding.severity = Severity::Waiting;
+            finding = judge_by_drops(view, &pod, finding, Direction::Egress, &[53]);
         }
         if troubles.iter().all(|trouble| trouble.subject != subject) {
             troubles.push(finding.into_trouble(&subject, &format!("{subject} blocks DNS queries")));
@@ -182,18 +183,46 @@ pub(crate) fn check_service(
             "Add an ingress rule for that port; policies match the pod's port, not the Service's",
         ));
     }
-    if may_have_client(view, &rules) {
-        return check_masquerading(view, service, pod, &rules).map(|because| {
-            let next = "Set the Service's externalTrafficPolicy to Local, which keeps the addresses of clients";
-            Finding::new(Reason::TrafficDenied, format!("NetworkPolicy {policy_names} {because}"), next).with_severity(Severity::Waiting)
-        });
-    }
-    let because = format!(
-        "NetworkPolicy {policy_names} allows connections only from selectors that match no pod"
+    let numbers: Vec<u16> = ports.iter().map(|(_, number)| *number).collect();
+    let (because, next) = if may_have_client(view, &rules) {
+        let next = "Set the Service's externalTrafficPolicy to Local, which keeps the addresses of clients";
+        (check_masquerading(view, service, pod, &rules)?, next)
+    } else {
+        let next = "Check the labels in `from`. A podSelector alone means this namespace; one entry with both \
+            selectors requires both";
+        ("allows connections only from selectors that match no pod", next)
+    };
+    let finding = Finding::new(
+        Reason::TrafficDenied,
+        format!("NetworkPolicy {policy_names} {because}"),
+        next,
     );
-    let next = "Check the labels in `from`. A podSelector alone means this namespace; one entry with both \
-        selectors requires both";
-    Some(Finding::new(Reason::TrafficDenied, because, next).with_severity(Severity::Waiting))
+    Some(judge_by_drops(view, pod, finding, Direction::Ingress, &numbers))
+}
+
+/// Lowers a finding to Waiting, unless the pod's node has reported a dropped connection to one of `ports`.
+fn judge_by_drops(
+    view: &NamespaceView<'_>,
+    pod: &Pod,
+    finding: Finding,
+    direction: Direction,
+    ports: &[u16],
+) -> Finding {
+    let drop = view.latest_event_where(&pod.json, CONNECTION_DROPPED, |event| {
+        let port = match (direction, DroppedConnection::find(&event.message)) {
+            (Direction::Egress, Some(DroppedConnection::Egress { port, .. }))
+            | (Direction::Ingress, Some(DroppedConnection::Ingress { port, .. })) => port,
+            _ => return false,
+        };
+        port.parse().is_ok_and(|port| ports.contains(&port))
+    });
+    match drop {
+        Some(drop) => {
+            let cause = format!("{}, and connections have been dropped", finding.cause);
+            Finding { cause, ..finding }.since(drop.first)
+        }
+        None => finding.with_severity(Severity::Waiting),
+    }
 }
 
 /// Describes an `ipBlock` for outside clients that sees only a node's address, because that node forwards their

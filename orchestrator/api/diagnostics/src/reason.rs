@@ -167,6 +167,8 @@ reasons! {
     NotScheduled,
     /// A manifest is valid, but its parts do not fit together.
     Misconfigured,
+    /// A container keeps its files in its writable layer, while its PVC is empty.
+    DataOutsideVolume,
     /// A container was OOM-killed.
     OutOfMemory,
     /// A container exits repeatedly.

@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use podium_types::LabelSelector;
-use podium_types::problem::{LISTENING, ListeningPorts, PORT_CLOSED, VOLUME_SPACE_LOW};
+use podium_types::problem::{
+    DATA_OUTSIDE_VOLUME, LISTENING, ListeningPorts, PORT_CLOSED, VOLUME_SPACE_LOW,
+};
 use podium_types::time::parse_time;
 use serde::Deserialize;
 use serde_json::Value;
@@ -186,6 +188,7 @@ impl<'a> ObjectSummary<'a> {
             || (self.is_ready()
                 && !self.has_true_condition(VOLUME_SPACE_LOW)
                 && !self.has_true_condition(PORT_CLOSED)
+                && !self.has_true_condition(DATA_OUTSIDE_VOLUME)
                 && containers.all(|container| container.restart_count == 0))
     }
 }

@@ -165,11 +165,13 @@ fn list_hints(
     let summary = format!("{subject} may not work as intended");
     let to_hint =
         |finding: Option<Finding>, suffix| Some(finding?.into_hint(subject, &summary, suffix));
+    let data_outside =
+        running_pod.and_then(|pod| pod::warnings::find_data_outside(&pod.clone().into()));
     let running_pod = running_pod.and_then(|pod| object::from_value(pod).ok());
     let hints = [
         to_hint(manifest::find_trailing_newline(view, workload), "secret"),
         to_hint(manifest::find_wrong_address(view, workload), "address"),
-        to_hint(manifest::find_unmounted_data(workload), "data"),
+        to_hint(data_outside.filter(|finding| finding.severity == Severity::Waiting), "data"),
         to_hint(find_manual_update(workload), "ondelete"),
         find_rollback(view, subject, workload),
         to_hint(running_pod.and_then(|pod| config::find_outdated(view, &pod)), "configoutdated"),

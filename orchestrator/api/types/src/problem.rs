@@ -19,6 +19,8 @@ pub const VOLUME_FILLING: &str = "VolumeFilling";
 /// The pod condition that a node sets while the pod listens on none of the TCP ports to which a Service sends
 /// connections.
 pub const PORT_CLOSED: &str = "podium.dev/PortClosed";
+/// The pod condition that a node sets while a container has files in its writable layer, and an empty PVC.
+pub const DATA_OUTSIDE_VOLUME: &str = "podium.dev/DataOutsideVolume";
 /// The reason of the Events whose messages are [`RouteResponses`].
 pub const GATEWAY_RESPONSES: &str = "GatewayResponses";
 /// The reason of the Event about a pod whose connections a NetworkPolicy drops.
@@ -131,6 +133,18 @@ template::messages! {
         VolumeSpace { claim, percent, resource } = "PVC {claim} has used at least {percent}% of its {resource}",
         NotListening { service, port } = "Service {service} sends to TCP port {port}, on which nothing listens",
         LoopbackOnly { service, port } = "Service {service} sends to TCP port {port}, which is open only on localhost",
+    }
+
+    /// The message of [`DATA_OUTSIDE_VOLUME`]. A container chooses the names of its directories, so they come last.
+    pub enum DataOutside {
+        Written { claim, container, directory } = "PVC {claim} is empty, but container {container} has written files to {directory}",
+        Growing { claim, container, directory } = "PVC {claim} is empty, but container {container} keeps writing files to {directory}",
+    }
+
+    /// The message of a [`CONNECTION_DROPPED`] Event.
+    pub enum DroppedConnection {
+        Egress { protocol, port } = "The pod's egress policies drop its connections to {protocol} port {port}",
+        Ingress { protocol, port } = "The pod's ingress policies drop connections to its {protocol} port {port}",
     }
 
     /// What a node's gateway has answered to the latest requests for an Ingress or route.

@@ -280,6 +280,15 @@ impl Agent {
         self.stats_collector.inventory()
     }
 
+    /// Searches the writable layers of the containers whose PVCs, by `volumes`, are empty. Blocks.
+    #[must_use]
+    pub fn find_files_outside_volumes(
+        &self,
+        volumes: &[crate::PodVolumeUsage],
+    ) -> Vec<crate::FilesOutsideVolume> {
+        self.stats_collector.find_files_outside_volumes(volumes)
+    }
+
     /// References of the images that this node's pods use or are about to use. `None` until all pods are known, because
     /// no image can be considered unused before then.
     #[must_use]

@@ -68,6 +68,7 @@ pub use probes::image_health::ImageHealthCheck;
 pub use sandbox::ProcessLauncher;
 pub use sandbox::runtime_class::runtime_handlers;
 pub use stats::inventory::PodInventory;
+pub use stats::writable_layer::FilesOutsideVolume;
 pub use streams::{
     ExecExit, ExecOptions, ExecSession, Input, Output, Resizer, StreamError, TerminalSize,
 };

@@ -6,6 +6,7 @@
 mod cgroup;
 pub(crate) mod inventory;
 mod network;
+pub(crate) mod writable_layer;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -218,7 +219,7 @@ impl StatsCollector {
     }
 }
 
-fn volume_stats(PodVolumeUsage { pod, volume, claim, usage }: &PodVolumeUsage) -> VolumeStats {
+fn volume_stats(PodVolumeUsage { pod, volume, claim, usage, .. }: &PodVolumeUsage) -> VolumeStats {
     let (bytes, inodes) = (usage.bytes, usage.inodes);
     VolumeStats {
         name: volume.clone(),

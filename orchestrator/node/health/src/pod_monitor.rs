@@ -1,5 +1,7 @@
-//! Reports as pod conditions what only a pod's node can see: its listening ports, and volumes that fill up.
+//! Reports as pod conditions what only a pod's node can see: its listening ports, volumes that fill up, and data outside
+//! them.
 
+mod data_outside;
 mod ports;
 mod sockets;
 
@@ -13,7 +15,8 @@ use podium_store::{Record, StoreHandle, View};
 use podium_types::kind::resources::PODS;
 use podium_types::object::list_at;
 use podium_types::problem::{
-    LISTENING, PORT_CLOSED, PodWarning, VOLUME_FILLING, VOLUME_FULL, VOLUME_SPACE_LOW,
+    DATA_OUTSIDE_VOLUME, LISTENING, PORT_CLOSED, PodWarning, VOLUME_FILLING, VOLUME_FULL,
+    VOLUME_SPACE_LOW,
 };
 use podium_types::time::print_time;
 use podium_types::{ObjectKey, Step};
@@ -23,7 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The usage in percent from which a volume has each reason. Only these steps are reported, so that the condition
 /// rarely changes.
 const VOLUME_LEVELS: [(u64, &str); 2] = [(98, VOLUME_FULL), (85, VOLUME_FILLING)];
-const CONDITIONS: [&str; 3] = [LISTENING, PORT_CLOSED, VOLUME_SPACE_LOW];
+const CONDITIONS: [&str; 4] = [DATA_OUTSIDE_VOLUME, LISTENING, PORT_CLOSED, VOLUME_SPACE_LOW];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Condition {
@@ -32,19 +35,26 @@ struct Condition {
     message: String,
 }
 
+/// The checks that remember their earlier results.
+#[derive(Default)]
+struct Checkers {
+    ports: ports::PortChecker,
+    layers: data_outside::LayerChecker,
+}
+
 /// Periodically checks this node's pods and updates their conditions. Runs until a check panics.
 pub async fn run(agent: Agent, store: Arc<dyn StoreHandle>, client: SharedClient) {
-    let mut ports = ports::PortChecker::default();
+    let mut checkers = Checkers::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let agent = agent.clone();
         let view = store.local();
         let check = move || {
-            let steps = plan_updates(&agent, &view, &mut ports);
-            (ports, steps)
+            let steps = plan_updates(&agent, &view, &mut checkers);
+            (checkers, steps)
         };
-        let Ok((checker, steps)) = podium_tasks::spawn_blocking(check).await else { return };
-        ports = checker;
+        let Ok((returned, steps)) = podium_tasks::spawn_blocking(check).await else { return };
+        checkers = returned;
         for step in steps {
             if let Err(error) = client.call(step).await {
                 tracing::debug!(%error, "cannot write a pod's warnings; retrying after the next check");
@@ -54,11 +64,14 @@ pub async fn run(agent: Agent, store: Arc<dyn StoreHandle>, client: SharedClient
 }
 
 /// Checks ports and volumes, and returns the writes that bring the pods' conditions up to date. Blocks.
-fn plan_updates(agent: &Agent, view: &View, ports: &mut ports::PortChecker) -> Vec<Step> {
+fn plan_updates(agent: &Agent, view: &View, checkers: &mut Checkers) -> Vec<Step> {
     let inventory = agent.pod_inventory();
-    let port_warnings = ports.check(view, &agent.config().node_name, &inventory);
+    let port_warnings = checkers.ports.check(view, &agent.config().node_name, &inventory);
+    let layer_warnings =
+        checkers.layers.check(&|| agent.find_files_outside_volumes(&inventory.volumes));
     let mut warnings = BTreeMap::<ObjectKey, Vec<Condition>>::new();
-    for (pod, warning) in port_warnings.into_iter().chain(check_volumes(&inventory.volumes)) {
+    let volume_warnings = check_volumes(&inventory.volumes).into_iter().chain(layer_warnings);
+    for (pod, warning) in port_warnings.into_iter().chain(volume_warnings) {
         warnings.entry(pod).or_default().push(warning);
     }
     let mut steps = Vec::new();

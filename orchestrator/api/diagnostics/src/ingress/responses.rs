@@ -12,15 +12,13 @@ use crate::{Reason, pod, service};
 
 /// Nodes repeat the Event every 30 s while requests fail.
 const CURRENT_SECONDS: i64 = 75;
-/// Without further requests, nobody knows whether the problem persists. It is mentioned for this long.
+/// Errors that may be intended, or may be over, are mentioned for this long.
 const REMEMBERED_SECONDS: i64 = 600;
 
-/// Reports the error responses in the latest Event about an Ingress or route. Old ones are not a warning.
+/// Reports the error responses in the latest Event about an Ingress or route. If all requests failed, that is a warning
+/// until one succeeds, the backend is replaced or the Event expires.
 pub(super) fn check(view: &NamespaceView<'_>, route: &RoutingObject) -> Option<Finding> {
     let event = view.latest_event(&route.json, GATEWAY_RESPONSES)?;
-    if !view.cache.is_within(REMEMBERED_SECONDS, event.last) {
-        return None;
-    }
     // The gateway itself has answered for a route that was closed then.
     let mut conditions = route.status.parents.iter().flat_map(|parent| parent.conditions.iter());
     let is_reopened = |condition: &Condition| {
@@ -44,12 +42,18 @@ pub(super) fn check(view: &NamespaceView<'_>, route: &RoutingObject) -> Option<F
     // The errors may have come from the pods that a later rollout has replaced.
     let is_pod_newer = pod.as_ref().and_then(Pod::find_ready_time) > event.last;
     let is_current = view.cache.is_within(CURRENT_SECONDS, event.last) && !is_pod_newer;
+    let severity = match severity {
+        _ if is_current => severity,
+        Severity::Critical if !is_pod_newer => Severity::Warning,
+        _ if view.cache.is_within(REMEMBERED_SECONDS, event.last) => Severity::Waiting,
+        _ => return None,
+    };
     let because = match is_current {
         true => quote(&event.message),
         false => format!("{}, and there has been no request since", quote(&event.message)),
     };
-    let finding = Finding::new(Reason::RequestsFail, because, advise(status));
-    let finding = finding.with_severity(if is_current { severity } else { Severity::Waiting });
+    let finding =
+        Finding::new(Reason::RequestsFail, because, advise(status)).with_severity(severity);
     Some(finding.with_log(pod.as_ref().and_then(pod::find_main_log)))
 }
 

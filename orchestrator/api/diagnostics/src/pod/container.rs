@@ -7,11 +7,13 @@ use super::restarts::{self, RECOVERED_AFTER_SECONDS};
 use super::{CRASHING, PodActivity, PodProblem, PodView, UNSTARTED, image, probes};
 use crate::namespace::EventSummary;
 use crate::objects::pod::{ContainerStatus, TerminatedState, WaitingState};
-use crate::trouble::{Finding, Severity, quote, shell_safe};
+use crate::trouble::{Finding, quote, shell_safe};
 use crate::{Reason, messages};
 
 /// Container termination reasons that indicate a fault of the machine, not of the container.
 const NODE_CAUSED_REASONS: [&str; 3] = ["ContainerStatusUnknown", "NodeShutdown", "Unknown"];
+/// How long the other containers of a Job's pod may run after one has completed.
+const SIDECAR_GRACE_SECONDS: i64 = 600;
 
 /// Returns the most severe container problem of a pod that has not terminated.
 pub(super) fn examine(pod: PodView<'_, '_>) -> Option<PodProblem> {
@@ -66,10 +68,10 @@ fn find_unfinished(pod: PodView<'_, '_>) -> Option<PodProblem> {
         format!("container {} has completed, but {} still runs", completed.name, running.name);
     let next = "If it is a sidecar, move it to initContainers with `restartPolicy: Always`";
     let activity = PodActivity { singular: "has not finished", plural: "have not finished" };
-    Some((
-        activity,
-        Finding::new(Reason::Misconfigured, because, next).with_severity(Severity::Waiting),
-    ))
+    let since = completed.state.terminated.as_ref().and_then(|exit| exit.finished_at.get());
+    let severity = pod.view.cache.severity_after_grace(SIDECAR_GRACE_SECONDS, since);
+    let finding = Finding::new(Reason::Misconfigured, because, next);
+    Some((activity, finding.with_severity(severity).since(since)))
 }
 
 /// Diagnoses the container exit that failed a pod.

@@ -1,6 +1,10 @@
-//! Presents what a node has found out about a running pod: volumes that fill up, and ports on which nothing listens.
+//! Presents what a node has found out about a running pod: volumes that fill up, data outside them, and ports on which
+//! nothing listens.
 
-use podium_types::problem::{LISTENING, PORT_CLOSED, PodWarning, VOLUME_FULL, VOLUME_SPACE_LOW};
+use podium_types::problem::{
+    DATA_OUTSIDE_VOLUME, DataOutside, LISTENING, PORT_CLOSED, PodWarning, VOLUME_FULL,
+    VOLUME_SPACE_LOW,
+};
 
 use super::{PodActivity, PodProblem};
 use crate::namespace::NamespaceView;
@@ -15,6 +19,37 @@ pub(super) fn examine(view: &NamespaceView<'_>, pod: &Pod) -> Option<PodProblem>
             finding,
         ));
     }
+    check_ports(view, pod).or_else(|| {
+        let finding = find_data_outside(pod).filter(|it| it.severity == Severity::Warning)?;
+        Some((PodActivity { singular: "may lose data", plural: "may lose data" }, finding))
+    })
+}
+
+/// Reports files in a container's writable layer beside an empty PVC. Files that no longer change may be a cache.
+pub(crate) fn find_data_outside(pod: &Pod) -> Option<Finding> {
+    let condition = pod.status.conditions.find_true(DATA_OUTSIDE_VOLUME)?;
+    let (severity, container, directory) = match DataOutside::find(&condition.message)? {
+        DataOutside::Written { container, directory, .. } => {
+            (Severity::Waiting, container, directory)
+        }
+        DataOutside::Growing { container, directory, .. } => {
+            (Severity::Warning, container, directory)
+        }
+    };
+    let because = format!("{}, which are lost when it restarts", quote(&condition.message));
+    let next = format!(
+        "If those files are its data, save them first with `kubectl cp {}:{} ./saved -c {} -n {}`, and then set \
+         the volume's mountPath to that directory",
+        pod.name(),
+        shell_safe(directory),
+        shell_safe(container),
+        pod.namespace()
+    );
+    let finding = Finding::new(Reason::DataOutsideVolume, because, next);
+    Some(finding.with_severity(severity).since(condition.transition_time()))
+}
+
+fn check_ports(view: &NamespaceView<'_>, pod: &Pod) -> Option<PodProblem> {
     let (service, mut finding) = read(pod, PORT_CLOSED)?;
     // The ports of all the Service's pods tell more. Nodes of earlier releases do not report them.
     if pod.status.conditions.is_true(LISTENING) {

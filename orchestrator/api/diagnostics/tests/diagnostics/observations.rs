@@ -3,7 +3,10 @@
 use podium_diagnostics::{Reason, Severity};
 use podium_types::gateway::CONTROLLER;
 use podium_types::kind::resources;
-use podium_types::problem::{CONNECTION_DROPPED, GATEWAY_RESPONSES, LISTENING, RouteResponses};
+use podium_types::problem::{
+    CONNECTION_DROPPED, DATA_OUTSIDE_VOLUME, DataOutside, DroppedConnection, GATEWAY_RESPONSES,
+    LISTENING, RouteResponses,
+};
 use serde_json::{Value, json};
 
 use crate::fixture::{Fixture, ago, condition, owned, pod, ready, says};
@@ -151,8 +154,10 @@ fn gateway_errors_are_reported_until_requests_succeed() {
     serve(&mut cluster, &[8080], &["a"]);
     let failed = RouteResponses::AllFailed { status: "502" };
     for (responses, seconds_ago, expected) in [
-        (failed, 900, &[][..]),
-        (failed, 300, &[Severity::Waiting]),
+        (RouteResponses::SomeFailed { status: "500" }, 3000, &[][..]),
+        (failed, 2000, &[Severity::Warning]),
+        (RouteResponses::SomeFailed { status: "500" }, 400, &[Severity::Waiting]),
+        (failed, 300, &[Severity::Warning]),
         (RouteResponses::SomeFailed { status: "500" }, 30, &[Severity::Warning]),
         (failed, 20, &[Severity::Critical]),
         (RouteResponses::Recovered, 10, &[]),
@@ -292,7 +297,7 @@ fn template_is_checked_for_addresses_units_and_unmounted_claims() {
     };
     for (spec, expected) in [
         (with_data_at("/data/db"), None),
-        (with_data_at("/app/data"), Some("outside its volumes")),
+        (with_data_at("/usr/share/GeoIP"), None),
         (address("http://db:5432/x"), None),
         (address("db.other:80 db:16"), None),
         (address("user@db.shop.svc:3306"), Some("has only port 5432")),
@@ -329,4 +334,61 @@ fn pods_that_wait_for_their_deletion_are_mentioned() {
         let listed = cluster.listed();
         assert_eq!(listed.iter().filter(|entry| entry.2 == Reason::Paused).count(), expected);
     }
+}
+
+#[test]
+fn policy_that_may_be_intended_is_a_warning_once_it_drops_a_connection() {
+    let nobody = json!([{"from": [{"podSelector": {"matchLabels": {"app": "none"}}}]}]);
+    let ingress = json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": nobody});
+    let egress = json!({"podSelector": {}, "policyTypes": ["Egress"]});
+    let incoming = DroppedConnection::Ingress { protocol: "TCP", port: "8080" };
+    let query = DroppedConnection::Egress { protocol: "UDP", port: "53" };
+    let other_port = DroppedConnection::Ingress { protocol: "TCP", port: "9100" };
+    for (spec, name, drop) in
+        [(ingress, "service.web", incoming), (egress, "networkpolicy.p", query)]
+    {
+        let mut client = listening("8080/TCP");
+        client["spec"]["dnsPolicy"] = json!("ClusterFirst");
+        let mut cluster = Fixture::with(client);
+        serve(&mut cluster, &[8080], &["a"]);
+        cluster.put(resources::NETWORK_POLICIES, "shop/p", json!({"spec": spec}));
+        cluster.event("a", CONNECTION_DROPPED, &other_port.to_string(), 10);
+        assert_eq!(cluster.at(name).severity, Severity::Waiting, "{name}");
+        cluster.event("a", CONNECTION_DROPPED, &drop.to_string(), 1800);
+        assert!(cluster.at(name).severity < Severity::Waiting, "{name}");
+    }
+}
+
+#[test]
+fn sidecar_that_keeps_a_pod_from_finishing_becomes_a_warning() {
+    for (seconds_ago, expected) in [(60, Severity::Waiting), (1800, Severity::Warning)] {
+        let end = json!({"exitCode": 0, "finishedAt": ago(seconds_ago)});
+        let statuses = json!([
+            {"name": "main", "state": {"terminated": end}},
+            {"name": "proxy", "ready": true, "state": {"running": {}}},
+        ]);
+        let status = json!({"phase": "Running", "containerStatuses": statuses});
+        let mut cluster = Fixture::new(0);
+        let spec = json!({"nodeName": "n1", "restartPolicy": "Never"});
+        cluster.put(resources::PODS, "shop/a", json!({"spec": spec, "status": status}));
+        assert_eq!(cluster.at("pod.a").severity, expected);
+    }
+}
+
+#[test]
+fn files_beside_an_empty_claim_are_a_warning_while_they_change() {
+    let diagnose = |message: DataOutside<'_>| {
+        let mut pod = ready();
+        let outside = condition(DATA_OUTSIDE_VOLUME, "True", &message.to_string());
+        pod["status"]["conditions"] = json!([condition("Ready", "True", ""), outside]);
+        Fixture::with(pod).at("deployment.web")
+    };
+    let (claim, container, directory) = ("ledger", "main", "/app/data");
+    let next = "`kubectl cp a:/app/data ./saved -c main -n shop`";
+    let written = diagnose(DataOutside::Written { claim, container, directory });
+    assert_eq!(written.severity, Severity::Fine);
+    says(&written.related[0], Reason::DataOutsideVolume, "PVC ledger is empty", next);
+    let growing = diagnose(DataOutside::Growing { claim, container, directory });
+    assert_eq!(growing.severity, Severity::Warning);
+    says(&growing, Reason::DataOutsideVolume, "keeps writing files to /app/data", next);
 }

@@ -14,7 +14,7 @@ use podium_node_common::events;
 use podium_store::{StoreHandle, View};
 use podium_types::kind::resources::{NETWORK_POLICIES, PODS};
 use podium_types::object::{self, list_at};
-use podium_types::problem::CONNECTION_DROPPED;
+use podium_types::problem::{CONNECTION_DROPPED, DroppedConnection};
 use podium_types::{EventRecord, ObjectKey, Regarding, Severity};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -92,15 +92,15 @@ impl PodDrop {
             17 => "UDP",
             _ => return None,
         };
-        let (address, direction) = match flow.reason {
-            DropReason::Egress => (flow.source, "egress policies drop its connections to"),
-            DropReason::Ingress => (flow.destination, "ingress policies drop connections to its"),
+        let port = &flow.port.to_string();
+        let (address, message) = match flow.reason {
+            DropReason::Egress => (flow.source, DroppedConnection::Egress { protocol, port }),
+            DropReason::Ingress => {
+                (flow.destination, DroppedConnection::Ingress { protocol, port })
+            }
             _ => return None,
         };
-        Some(Self {
-            address,
-            message: format!("The pod's {direction} {protocol} port {}", flow.port),
-        })
+        Some(Self { address, message: message.to_string() })
     }
 
     /// Builds the Event for the pod on `node` that has the address, if there is one.

@@ -6,8 +6,10 @@
 //! ([`DiskUsage::uncounted`]). Deleted files that are still open count towards the disk but not towards their pod.
 
 use std::collections::HashSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use podium_pod_lifecycle::eviction::{Disk, DiskUsage};
@@ -66,6 +68,12 @@ pub(crate) fn bytes_of(folder: &Path) -> u64 {
     UsageScan::default().bytes_of(folder)
 }
 
+/// Calls `visit` with the relative path and the status of each entry below a directory. If it returns false for a
+/// directory, that is not entered.
+pub(crate) fn visit_entries(folder: &Path, visit: &mut dyn FnMut(&Path, &Stat) -> bool) {
+    UsageScan::default().walk(folder, visit);
+}
+
 /// Lists a directory that only this process modifies, and whose entries are therefore trusted.
 pub(crate) fn entries(folder: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
@@ -84,6 +92,12 @@ struct UsageScan {
 impl UsageScan {
     /// The recursive disk usage of a directory, in bytes. Sets `gave_up` if the tree has too many files or is too deep.
     fn bytes_of(&mut self, folder: &Path) -> u64 {
+        self.walk(folder, &mut |_, _| true)
+    }
+
+    /// Like [`Self::bytes_of`], without the contents of the directories for which `visit` returns false.
+    fn walk(&mut self, folder: &Path, visit: &mut dyn FnMut(&Path, &Stat) -> bool) -> u64 {
+        let mut path = PathBuf::new();
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let root = openat(CWD, folder, flags, Mode::empty()).and_then(Dir::new);
         let mut open_dirs: Vec<Dir> = root.into_iter().collect();
@@ -91,6 +105,7 @@ impl UsageScan {
         while let Some(current) = open_dirs.last_mut() {
             let Some(Ok(entry)) = current.read() else {
                 open_dirs.pop();
+                path.pop();
                 continue;
             };
             let name = entry.file_name();
@@ -107,13 +122,19 @@ impl UsageScan {
                 continue;
             };
             bytes = bytes.saturating_add(self.count(&stat));
-            if FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
+            path.push(OsStr::from_bytes(name.to_bytes()));
+            let is_wanted = visit(&path, &stat);
+            if is_wanted && FileType::from_raw_mode(stat.st_mode) == FileType::Directory {
                 match enter(current, name) {
                     Ok(_) if open_dirs.len() == DEPTH_MAX => self.gave_up = true,
-                    Ok(folder) => open_dirs.push(folder),
+                    Ok(folder) => {
+                        open_dirs.push(folder);
+                        continue;
+                    }
                     Err(_) => {}
                 }
             }
+            path.pop();
         }
         bytes
     }

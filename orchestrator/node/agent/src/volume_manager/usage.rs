@@ -1,5 +1,6 @@
 //! Volume usage statistics. Drivers are queried on demand, with at most one outstanding query per volume.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant};
 
@@ -23,6 +24,8 @@ pub struct PodVolumeUsage {
     pub volume: String,
     /// The PVC name, if any.
     pub claim: Option<String>,
+    /// Where the volume is mounted for the pod.
+    pub target: PathBuf,
     /// The driver's latest report.
     pub usage: VolumeUsage,
 }
@@ -91,11 +94,14 @@ fn readings(entry: &Entry) -> Vec<PodVolumeUsage> {
     let requesters = state.done.published.iter().filter_map(|uid| state.requesters.get(uid));
     let volumes =
         requesters.flat_map(|requester| requester.volumes.iter().map(|it| (&requester.pod, it)));
-    let one = |(pod, volume): (&PodRef, _)| PodVolumeUsage {
-        pod: pod.clone(),
-        volume: source::name_of(volume).to_owned(),
-        claim: storage::claim_name(&pod.name, volume),
-        usage,
+    let one = |(pod, volume): (&PodRef, _)| {
+        Some(PodVolumeUsage {
+            pod: pod.clone(),
+            target: state.record.users.get(&pod.uid)?.target.clone(),
+            volume: source::name_of(volume).to_owned(),
+            claim: storage::claim_name(&pod.name, volume),
+            usage,
+        })
     };
-    volumes.map(one).collect()
+    volumes.filter_map(one).collect()
 }
