@@ -14,6 +14,8 @@ use crate::{Arguments, cluster, connect, legacy, rig};
 #[cfg(test)]
 mod grammar_tests;
 #[cfg(test)]
+mod printed_command_tests;
+#[cfg(test)]
 mod tests;
 
 /// Every visible top-level command, under its heading.

@@ -507,7 +507,7 @@ fn describe_own_store(status: &Status) -> String {
         "; this voter's history has diverged from that of the others, so it has stopped: run `podium cluster recover --keep NAME`".to_owned()
     } else if status.role == Role::Damaged {
         "; this voter's store is damaged and has lost data, which only a leader can repair; if it was the only voter, run \
-         `podium cluster recover` with its learner as --endpoint, or else wipe it and restore a backup with `podium restore`"
+         `podium cluster recover` with its learner as --endpoint, or else wipe it and restore a backup with `podium backup restore`"
             .to_owned()
     } else if status.disk_full {
         "; this voter's disk is full".to_owned()

@@ -39,7 +39,7 @@ fn add_gate(review: AdmissionRequest<'_>, pod: &mut Value) -> Result<(), Status>
     }
     if !pod["spec"]["nodeName"].is_null() {
         let reason =
-            "spec.nodeName is set, and the namespace is paused until `podium backup resume`";
+            "spec.nodeName is set, and the namespace is paused until `podium cluster resume`";
         return Err(Status::forbidden(&resources::PODS, object::name(pod), reason));
     }
     pause::pause(&resources::PODS, pod);
