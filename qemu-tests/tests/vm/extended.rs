@@ -5,6 +5,7 @@ mod compose;
 mod disks;
 mod fault_injection;
 mod planned_changes;
+mod planned_losses;
 mod recovery;
 mod snapshot;
 mod stolen_machine;

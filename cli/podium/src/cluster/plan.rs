@@ -72,8 +72,14 @@ pub(crate) enum Command {
     /// Predict the effect of `kubectl delete`.
     Delete {
         /// The objects, as KIND/NAME or as KIND followed by names.
-        #[arg(value_name = "OBJECT", required = true)]
+        #[arg(value_name = "OBJECT", required_unless_present_any = ["filename", "kustomize"])]
         objects: Vec<String>,
+        /// YAML or JSON file with the objects, a directory of such files, or `-` for standard input. May be repeated.
+        #[arg(long = "file", alias = "filename", short, value_name = "FILE")]
+        filename: Vec<PathBuf>,
+        /// Directory with a kustomization, which `kubectl kustomize` or `kustomize` builds.
+        #[arg(long, short, conflicts_with = "filename", value_name = "DIRECTORY")]
+        kustomize: Option<PathBuf>,
         /// The objects' namespace. Defaults to that of the kubeconfig context.
         #[arg(long, short)]
         namespace: Option<String>,
@@ -96,7 +102,12 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Reboot { machine, cluster } => {
             (PlanRequest::Reboot { machine }, cluster.api(dir)?)
         }
-        Command::Delete { mut objects, namespace, cluster } => {
+        Command::Delete { mut objects, filename, kustomize, namespace, cluster } => {
+            let mut manifests = Vec::new();
+            if kustomize.is_some() || !filename.is_empty() {
+                let documents = manifests::load(&filename, kustomize.as_deref())?;
+                manifests = manifests::to_references(&documents)?;
+            }
             if let [kind, names @ ..] = &objects[..]
                 && !kind.contains('/')
                 && !names.is_empty()
@@ -105,7 +116,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
             }
             let api = cluster.api(dir)?;
             let namespace = namespace.unwrap_or_else(|| api.namespace().to_owned());
-            (PlanRequest::Delete { namespace, objects }, api)
+            (PlanRequest::Delete { namespace, objects, manifests }, api)
         }
         Command::Lose { machines, zone, cluster } => {
             (PlanRequest::Lose { machines, zone }, cluster.api(dir)?)
@@ -114,11 +125,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
             (PlanRequest::Upgrade { max_unavailable, stop_in_place: None }, cluster.api(dir)?)
         }
         Command::Apply { filename, kustomize, namespace, cluster } => {
-            let (flag, objects) = match kustomize {
-                Some(directory) => ("--kustomize", manifests::build_kustomization(&directory)?),
-                None => ("--file", manifests::read_all(&filename)?),
-            };
-            ensure!(!objects.is_empty(), "{flag}: the input contains no objects");
+            let objects = manifests::load(&filename, kustomize.as_deref())?;
             let api = cluster.api(dir)?;
             let namespace = namespace.unwrap_or_else(|| api.namespace().to_owned());
             (PlanRequest::Apply { namespace, objects }, api)
@@ -156,7 +163,11 @@ pub(super) fn fetch(api: &Api, request: &PlanRequest) -> anyhow::Result<PlanRepo
 /// Lists the namespaces for which a user without cluster-wide access needs permission.
 fn list_namespaces(request: &PlanRequest) -> BTreeSet<&str> {
     match request {
-        PlanRequest::Delete { namespace, .. } => [namespace.as_str()].into(),
+        PlanRequest::Delete { namespace, objects, manifests } => {
+            let in_manifests =
+                manifests.iter().map(|it| it.namespace.as_ref().unwrap_or(namespace));
+            in_manifests.chain(objects.first().map(|_| namespace)).map(String::as_str).collect()
+        }
         PlanRequest::Apply { namespace, objects } => {
             let explicit = objects.iter().map(podium_types::object::namespace);
             explicit
@@ -215,6 +226,7 @@ fn render(report: &PlanReport) -> String {
     for (title, lines) in [
         ("Blockers", report.blockers.iter().map(format_finding).collect::<Vec<_>>()),
         ("Warnings", report.warnings.iter().map(format_finding).collect()),
+        ("Also taken away", report.removed.iter().map(format_finding).collect()),
         ("Reboot order", report.reboots.chunks(10).map(|names| names.join(", ")).collect()),
         ("Pods", render_pods(report)),
         ("Ready pods", ready.collect()),

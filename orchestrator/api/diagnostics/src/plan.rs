@@ -59,7 +59,24 @@ pub enum PlanRequest {
     /// Reboot a machine without draining it.
     Reboot { machine: String },
     /// Delete objects, each given as `KIND/NAME` in any spelling that kubectl accepts.
-    Delete { namespace: String, objects: Vec<String> },
+    Delete {
+        namespace: String,
+        objects: Vec<String>,
+        /// Further objects, as in `kubectl delete -f`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        manifests: Vec<ManifestReference>,
+    },
+}
+
+/// The fields of a manifest that identify its object.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ManifestReference {
+    pub api_version: String,
+    pub kind: String,
+    /// `None` for the request's namespace.
+    pub namespace: Option<String>,
+    pub name: String,
 }
 
 /// The predicted outcome of an action.
@@ -73,6 +90,8 @@ pub struct PlanReport {
     pub blockers: Vec<Finding>,
     /// Temporary outages, preemptions and reduced redundancy.
     pub warnings: Vec<Finding>,
+    /// What the action takes away and is not known to be in use. The rest is among the blockers.
+    pub removed: Vec<Finding>,
     pub pods: Vec<PodChange>,
     pub workloads: Vec<WorkloadChange>,
     /// The machines that an upgrade reboots, in order.

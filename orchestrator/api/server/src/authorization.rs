@@ -13,8 +13,7 @@ use serde::Serialize;
 
 use crate::authentication::User;
 
-pub use rules::ClusterAuthorizer;
-pub(crate) use rules::is_superuser;
+pub use rules::{ClusterAuthorizer, is_superuser};
 
 /// Authorization attributes of a request.
 #[derive(Debug, Clone, Copy)]

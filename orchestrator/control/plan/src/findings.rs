@@ -1,7 +1,8 @@
 //! Collects the findings of a `podium plan` simulation: blockers, warnings, and effects that cannot be predicted. Also
 //! detects Service and volume outages while the simulation runs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use podium_controllers::Cache;
 use podium_controllers::pod::Pod;
@@ -9,6 +10,9 @@ use podium_controllers::volumes::storage::availability::{VolumeImpact, affected_
 use podium_diagnostics::plan::Finding;
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Service;
+
+/// The reason of a listed object that the action deletes.
+pub(crate) const OBJECT_DELETED: &str = "ObjectDeleted";
 
 /// Tells whether the named node is running.
 pub(crate) type IsUp<'a> = &'a dyn Fn(&str) -> bool;
@@ -35,16 +39,19 @@ pub(crate) struct Findings {
     pub(crate) warnings: BTreeSet<Finding>,
     /// What `podium why` finds in the result. These are blockers of the objects that have no other.
     pub(crate) diagnosed: Vec<Finding>,
+    /// What the action takes away although it is in use. These are blockers, beside any other of their object.
+    pub(crate) blocking_losses: BTreeSet<Finding>,
+    /// What else it takes away.
+    pub(crate) other_losses: BTreeSet<Finding>,
     pub(crate) unknowns: BTreeSet<String>,
     /// The namespace and name of each image that a node would have to pull.
     pub(crate) pulled_images: BTreeSet<(String, String)>,
     /// See [`podium_diagnostics::plan::PlanReport::claim_nodes`].
-    pub(crate) claim_nodes: std::collections::BTreeMap<String, String>,
+    pub(crate) claim_nodes: BTreeMap<String, String>,
     /// The Services that had no Ready pod at some point.
     pub(crate) interrupted_services: BTreeSet<ObjectKey>,
     /// The scheduled pods that cannot start, and why.
-    pub(crate) stalled_pods:
-        std::collections::BTreeMap<ObjectKey, (podium_diagnostics::Reason, String)>,
+    pub(crate) stalled_pods: BTreeMap<ObjectKey, (podium_diagnostics::Reason, String)>,
 }
 
 impl Findings {
@@ -54,6 +61,14 @@ impl Findings {
 
     pub(crate) fn warn(&mut self, reason: &str, object: String, message: String) {
         self.warnings.insert(Finding { reason: reason.to_owned(), object, message });
+    }
+
+    pub(crate) fn block_loss(&mut self, reason: &str, object: String, message: String) {
+        self.blocking_losses.insert(Finding { reason: reason.to_owned(), object, message });
+    }
+
+    pub(crate) fn list_loss(&mut self, reason: &str, object: String, message: String) {
+        self.other_losses.insert(Finding { reason: reason.to_owned(), object, message });
     }
 
     /// Records the warnings that kubectl would print for a write.
@@ -102,17 +117,33 @@ impl Findings {
 
 /// Finds out whether a Service would have endpoints, without waiting for its EndpointSlices.
 pub(crate) fn read_endpoints(cache: &Cache, key: &ObjectKey, is_up: IsUp<'_>) -> Endpoints {
-    let selector =
-        cache.get::<Service>(key).and_then(|service| service.spec.as_ref()?.selector.as_ref());
-    let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
-        return Endpoints::Unmanaged;
-    };
-    let groups = cache.pod_counts_matching(&key.namespace, Some(selector));
+    match cache.get::<Service>(key).filter(|service| find_selector(service).is_some()) {
+        None => Endpoints::Unmanaged,
+        Some(service) if find_serving_pod(cache, &key.namespace, service, is_up).is_some() => {
+            Endpoints::Ready
+        }
+        Some(_) => Endpoints::Empty,
+    }
+}
+
+/// Returns a Ready pod on a running node that a Service selects.
+pub(crate) fn find_serving_pod(
+    cache: &Cache,
+    namespace: &str,
+    service: &Service,
+    is_up: IsUp<'_>,
+) -> Option<Arc<Pod>> {
+    let selector = find_selector(service)?;
+    let groups = cache.pod_counts_matching(namespace, Some(selector));
     let groups = groups.filter(|(group, _)| {
         selector.iter().all(|(name, value)| group.labels.get(name) == Some(value))
     });
     let mut pods = groups.flat_map(|(_, counts)| counts.pods());
-    if pods.any(|pod| is_serving(pod, is_up)) { Endpoints::Ready } else { Endpoints::Empty }
+    pods.find(|pod| is_serving(pod, is_up)).cloned()
+}
+
+fn find_selector(service: &Service) -> Option<&BTreeMap<String, String>> {
+    service.spec.as_ref()?.selector.as_ref().filter(|selector| !selector.is_empty())
 }
 
 pub(crate) fn is_serving(pod: &Pod, is_up: IsUp<'_>) -> bool {

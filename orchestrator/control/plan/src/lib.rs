@@ -14,12 +14,12 @@
 
 mod actions;
 mod apply;
-mod connections;
 mod delete;
 mod diagnosis;
 mod findings;
 mod fork;
 mod import;
+mod losses;
 mod nodes;
 mod predecessors;
 mod report;
@@ -122,8 +122,8 @@ impl<'a> Snapshot<'a> {
         match request {
             PlanRequest::Drain { machine } => actions::drain(&mut simulation, machine)?,
             PlanRequest::Reboot { .. } => actions::reboot(&mut simulation, &lost)?,
-            PlanRequest::Delete { namespace, objects } => {
-                delete::run(&mut simulation, user, namespace, objects)?;
+            PlanRequest::Delete { namespace, objects, manifests } => {
+                delete::run(&mut simulation, user, namespace, objects, manifests)?;
             }
             PlanRequest::Lose { .. } => actions::lose(&mut simulation, &lost)?,
             PlanRequest::Upgrade { max_unavailable, stop_in_place } => {
@@ -136,8 +136,10 @@ impl<'a> Snapshot<'a> {
         }
         if changes_objects(request) {
             startup::check_running_pods(&mut simulation);
-            connections::warn_of_lost_connections(&mut simulation);
             diagnosis::add_new_problems(&mut simulation)?;
+        }
+        if !matches!(request, PlanRequest::Import { .. }) {
+            losses::report(&mut simulation, user, request)?;
         }
         Ok(simulation)
     }

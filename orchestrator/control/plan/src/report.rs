@@ -14,7 +14,9 @@ use podium_types::kind::resources::{CUSTOM_RESOURCE_DEFINITIONS, HORIZONTAL_POD_
 use podium_types::{GroupResource, ObjectKey, kinds, object};
 
 use crate::apply::rejection_reason;
-use crate::findings::{Endpoints, Findings, IsUp, describe, is_serving, read_endpoints};
+use crate::findings::{
+    Endpoints, Findings, IsUp, OBJECT_DELETED, describe, is_serving, read_endpoints,
+};
 use crate::simulation::Simulation;
 
 /// The most objects that one message names.
@@ -134,6 +136,12 @@ fn add_findings(report: &mut PlanReport, mut findings: Findings, simulation: &Si
         .diagnosed
         .retain(|finding| findings.blockers.iter().all(|blocker| blocker.object != finding.object));
     findings.blockers.extend(findings.diagnosed);
+    findings.blockers.extend(findings.blocking_losses);
+    findings.other_losses.retain(|loss| {
+        let is_blocked = findings.blockers.iter().any(|blocker| blocker.object == loss.object);
+        loss.reason != OBJECT_DELETED || !is_blocked
+    });
+    report.removed = findings.other_losses.into_iter().collect();
     report.blockers = findings.blockers.into_iter().collect();
     report.claim_nodes = findings.claim_nodes;
     report.warnings = findings.warnings.into_iter().collect();

@@ -48,6 +48,8 @@ pub(crate) struct Simulation<'a> {
     pub(crate) findings: Findings,
     /// The quorum while machines were down that are back by now.
     pub(crate) lowest_quorum: Option<Quorum>,
+    /// The objects that were written or deleted.
+    pub(crate) changed_keys: BTreeSet<ObjectKey>,
     /// The pods that were written, or that ran on a lost machine.
     pub(crate) changed_pods: BTreeSet<ObjectKey>,
     /// The workloads whose pods or PVCs the API rejected during the latest clock step, with the error.
@@ -94,6 +96,7 @@ impl<'a> Simulation<'a> {
             nodes,
             findings: Findings::default(),
             lowest_quorum: None,
+            changed_keys: BTreeSet::new(),
             changed_pods: BTreeSet::new(),
             rejected_creates: BTreeMap::new(),
         })
@@ -228,7 +231,7 @@ impl<'a> Simulation<'a> {
         Ok(routes.events)
     }
 
-    fn check_limits(&self) -> Result<(), Status> {
+    pub(crate) fn check_limits(&self) -> Result<(), Status> {
         if (self.snapshot.is_overdue)() {
             return Err(Status::timeout("the plan exceeds its time limit; plan a smaller change"));
         }
@@ -253,6 +256,7 @@ impl<'a> Simulation<'a> {
         let pods =
             keys.iter().filter(|key| key.resource == PODS && self.scope.includes(&key.namespace));
         self.changed_pods.extend(pods.cloned());
+        self.changed_keys.extend(keys.iter().cloned());
         self.nodes.observe(&self.snapshot.cache, self.driver.cache(), keys);
         Ok(actions)
     }

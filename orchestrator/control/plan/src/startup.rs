@@ -127,7 +127,7 @@ fn find_missing_config(view: &View, namespace: &str, spec: &PodSpec) -> Option<S
 }
 
 /// Reads a ConfigMap or Secret. One that cannot be decoded counts as missing, as it does on a node.
-fn read_config(
+pub(crate) fn read_config(
     view: &View,
     namespace: &str,
     reference: ConfigReference<'_>,

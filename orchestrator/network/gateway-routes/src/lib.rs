@@ -27,6 +27,7 @@ mod host_ownership;
 mod ingress;
 mod listener_rules;
 mod named_backends;
+pub mod published;
 mod quota;
 mod route;
 mod settings;

@@ -36,7 +36,8 @@ const EXEMPT_TYPES: &[&str] = &[
     "problems",
     // The JSON of `podium plan`, which is computed for each request.
     "Drain, Lose, Upgrade, Apply, Import, Reboot, Delete",
-    "revision, quorum, blockers, warnings, pods, workloads, reboots, unknowns, claim_nodes",
+    "revision, quorum, blockers, warnings, removed, pods, workloads, reboots, unknowns, claim_nodes",
+    "api_version, kind, namespace, name",
     "voters, available, holds",
     "reason, object, message",
     "workload, pod, from, to, pending",

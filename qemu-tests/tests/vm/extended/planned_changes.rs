@@ -9,18 +9,20 @@ use podium_client::https::HttpsClient;
 use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::scenario::{Rig, native_options};
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 
 const CHANGES: u64 = 200;
 /// The applications that run at the same time.
 const BATCH: u64 = 10;
 /// An application counts as broken once it has shown a failure for this long. A quota may refuse a pod just once, while another ends.
-const FAILURE_PERSISTENCE: Duration = Duration::from_secs(5);
+pub(super) const FAILURE_PERSISTENCE: Duration = Duration::from_secs(5);
 const FAILURE_EVENTS: [&str; 3] = ["FailedCreate", "FailedMount", "FailedScheduling"];
 
 #[derive(Debug)]
-enum Change {
+pub(super) enum Change {
     Apply(Vec<Value>),
     Delete(String),
+    DeleteManifests(Vec<Value>),
 }
 
 /// One application in a namespace of its own, whose name is also that of its cluster-scoped objects and its node label.
@@ -70,15 +72,10 @@ fn run_batch(rig: &mut Rig, api: &HttpsClient, cases: &mut [Case]) -> anyhow::Re
         rig.until(&format!("{} to start", case.namespace), |_| {
             Ok(case.works(api, 1)?.then_some(()))
         })?;
-        case.plan = plan(rig, case)?;
+        case.plan = case.change.plan(rig, &case.namespace)?;
         case.replaced_pods =
             case.list(api, "pods")?.iter().map(|pod| pod["metadata"]["uid"].clone()).collect();
-        match &case.change {
-            Change::Apply(objects) => rig.apply(&list_manifest(objects))?,
-            Change::Delete(object) => {
-                rig.kubectl_in(&case.namespace, &["delete", object, "--wait=false"])?
-            }
-        };
+        case.change.make(rig, &case.namespace)?;
         // `podium why` sees the obstacle while the old pods still run.
         rig.until(&case.describe("`podium why` to agree"), |_| {
             Ok((case.has_warning(api)? == case.has_blocker()).then_some(()))
@@ -99,21 +96,41 @@ fn run_batch(rig: &mut Rig, api: &HttpsClient, cases: &mut [Case]) -> anyhow::Re
         .map(drop)
 }
 
-fn plan(rig: &Rig, case: &Case) -> anyhow::Result<Value> {
-    let file = tempfile::NamedTempFile::new()?;
-    let mut podium = Command::new(std::env::var_os("PODIUM").context("PODIUM is not set")?);
-    match &case.change {
-        Change::Apply(objects) => {
+impl Change {
+    /// Returns the JSON output of `podium plan`.
+    pub(super) fn plan(&self, rig: &Rig, namespace: &str) -> anyhow::Result<Value> {
+        let file = self.write_manifests()?;
+        let mut podium = Command::new(std::env::var_os("PODIUM").context("PODIUM is not set")?);
+        podium.arg("plan").args(self.list_arguments(&file));
+        podium.args(["-n", namespace, "-o", "json", "--kubeconfig"]);
+        let output = podium.arg(rig.cluster.layout().kubeconfig()).output()?;
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
+    }
+
+    pub(super) fn make(&self, rig: &Rig, namespace: &str) -> anyhow::Result<()> {
+        let file = self.write_manifests()?;
+        let mut arguments = self.list_arguments(&file);
+        arguments.push("--wait=false");
+        rig.kubectl_in(namespace, &arguments).map(drop)
+    }
+
+    fn write_manifests(&self) -> anyhow::Result<NamedTempFile> {
+        let file = NamedTempFile::new()?;
+        if let Self::Apply(objects) | Self::DeleteManifests(objects) = self {
             std::fs::write(&file, list_manifest(objects))?;
-            podium.args(["plan", "apply", "-f"]).arg(file.path())
         }
-        Change::Delete(object) => podium.args(["plan", "delete", object]),
-    };
-    podium
-        .args(["-n", &case.namespace, "-o", "json", "--kubeconfig"])
-        .arg(rig.cluster.layout().kubeconfig());
-    let output = podium.output()?;
-    serde_json::from_slice(&output.stdout).with_context(|| format!("{output:?}"))
+        Ok(file)
+    }
+
+    /// `podium plan` and kubectl take the same arguments.
+    fn list_arguments<'a>(&'a self, file: &'a NamedTempFile) -> Vec<&'a str> {
+        let path = file.path().to_str().expect("a UTF-8 path");
+        match self {
+            Self::Apply(_) => vec!["apply", "-f", path],
+            Self::Delete(object) => vec!["delete", object],
+            Self::DeleteManifests(_) => vec!["delete", "-f", path],
+        }
+    }
 }
 
 impl Case {
@@ -175,15 +192,21 @@ impl Case {
     }
 }
 
-fn list_manifest(objects: &[Value]) -> String {
+pub(super) fn list_manifest(objects: &[Value]) -> String {
     json!({"apiVersion": "v1", "kind": "List", "items": objects}).to_string()
 }
 
-fn choose<T: Clone>(rng: &mut Rng, options: &[T]) -> T {
+pub(super) fn choose<T: Clone>(rng: &mut Rng, options: &[T]) -> T {
     options[rng.below(options.len() as u64) as usize].clone()
 }
 
-fn build(namespace: &str, version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
+pub(super) fn build(
+    namespace: &str,
+    version: &str,
+    kind: &str,
+    name: &str,
+    mut fields: Value,
+) -> Value {
     fields["apiVersion"] = json!(version);
     fields["kind"] = json!(kind);
     fields["metadata"]["name"] = json!(name);

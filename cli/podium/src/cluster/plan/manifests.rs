@@ -1,4 +1,4 @@
-//! Reads the objects of `podium plan apply` from files, directories and kustomizations.
+//! Reads the objects of `podium plan apply` and `podium plan delete` from files, directories and kustomizations.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
+use podium_diagnostics::plan::ManifestReference;
 use podium_init::config::Manifests;
+use podium_types::object;
 use serde_json::Value;
 
 /// The API server's limit on a request body.
@@ -15,8 +17,38 @@ const MAX_FILE_BYTES: u64 = 3 << 20;
 /// would use its version.
 const BUILDERS: [(&str, &str); 2] = [("kubectl", "kustomize"), ("kustomize", "build")];
 
+/// Reads the objects of a kustomization, or else those of the files. There must be at least one.
+pub(super) fn load(files: &[PathBuf], kustomization: Option<&Path>) -> anyhow::Result<Vec<Value>> {
+    let (flag, objects) = match kustomization {
+        Some(directory) => ("--kustomize", build_kustomization(directory)?),
+        None => ("--file", read_all(files)?),
+    };
+    ensure!(!objects.is_empty(), "{flag}: the input contains no objects");
+    Ok(objects)
+}
+
+/// Reduces manifests to the fields that identify their objects.
+pub(super) fn to_references(manifests: &[Value]) -> anyhow::Result<Vec<ManifestReference>> {
+    let convert = |(index, manifest): (usize, &Value)| {
+        let read = |path: &[&str]| {
+            let value = object::str_at(manifest, path).filter(|value| !value.is_empty());
+            let field = path.join(".");
+            value
+                .map(str::to_owned)
+                .with_context(|| format!("objects[{index}].{field}: a string is required"))
+        };
+        Ok(ManifestReference {
+            api_version: read(&["apiVersion"])?,
+            kind: read(&["kind"])?,
+            namespace: read(&["metadata", "namespace"]).ok(),
+            name: read(&["metadata", "name"])?,
+        })
+    };
+    manifests.iter().enumerate().map(convert).collect()
+}
+
 /// Builds a kustomization with the first of [`BUILDERS`] that is installed.
-pub(super) fn build_kustomization(directory: &Path) -> anyhow::Result<Vec<Value>> {
+fn build_kustomization(directory: &Path) -> anyhow::Result<Vec<Value>> {
     for (program, subcommand) in BUILDERS {
         let mut command = Command::new(program);
         command
@@ -39,7 +71,7 @@ pub(super) fn build_kustomization(directory: &Path) -> anyhow::Result<Vec<Value>
     bail!("--kustomize needs kubectl or kustomize on the PATH")
 }
 
-pub(super) fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
+fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
     let objects = paths
         .iter()
         .map(|path| read(path).with_context(|| format!("cannot read {}", path.display())));

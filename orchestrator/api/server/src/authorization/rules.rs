@@ -114,7 +114,8 @@ fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<NodeDecision
 }
 
 /// Returns true for superusers, whose permissions do not depend on any object.
-pub(crate) fn is_superuser(user: &User) -> bool {
+#[must_use]
+pub fn is_superuser(user: &User) -> bool {
     user.is_in_group(MASTERS) || user.is_in_group(INTERNAL)
 }
 

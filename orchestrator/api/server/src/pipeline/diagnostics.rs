@@ -213,10 +213,13 @@ impl Pipeline {
     /// Runs the gateway's route builder, and returns the status updates and Events that the leader would write.
     #[must_use]
     pub fn plan_routes(&self, view: &View) -> podium_gateway_routes::Plan {
-        let cluster = GatewayView(view);
-        podium_gateway_routes::translate(&cluster, &mut CertificateCache::default())
-            .statuses
-            .plan(&cluster, self.now().wall)
+        self.translate_routes(view).statuses.plan(&GatewayView(view), self.now().wall)
+    }
+
+    /// Builds the route table that the nodes would serve.
+    #[must_use]
+    pub fn translate_routes(&self, view: &View) -> podium_gateway_routes::Translation {
+        podium_gateway_routes::translate(&GatewayView(view), &mut CertificateCache::default())
     }
 
     /// Returns the names of the voters in Raft's membership, or `None` for a store without Raft.

@@ -1,6 +1,7 @@
 //! Tests of the predictions for each action and each kind of blocker.
 
 mod cluster;
+mod losses;
 mod next_pod;
 mod scope;
 
@@ -38,6 +39,11 @@ fn drain(machine: &str) -> PlanRequest {
 
 fn apply(objects: &[Value]) -> PlanRequest {
     PlanRequest::Apply { namespace: "default".to_owned(), objects: objects.to_vec() }
+}
+
+fn delete(objects: &[&str]) -> PlanRequest {
+    let objects = objects.iter().map(ToString::to_string).collect();
+    PlanRequest::Delete { namespace: "default".to_owned(), objects, manifests: Vec::new() }
 }
 
 fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
@@ -392,12 +398,7 @@ fn result_is_diagnosed() {
         ["ClassMissing", "ConfigMissing", "NoAddress"]
     );
 
-    let delete = |object: &str| {
-        cluster.plan(&PlanRequest::Delete {
-            namespace: "default".into(),
-            objects: vec![object.into()],
-        })
-    };
+    let delete = |object: &str| cluster.plan(&delete(&[object]));
     assert_eq!(blocker_reasons(&delete("secret/login")), ["ConfigMissing"]);
     assert_eq!(blocker_reasons(&delete("deploy/web")), ["NoEndpoints"]);
     assert_eq!(delete("Services/web").blockers, []);
@@ -408,10 +409,7 @@ fn deletion_names_the_data_that_is_erased() {
     let cluster = cluster_with(database(
         json!({"csi": {"driver": "example.com", "volumeHandle": "1"}, "persistentVolumeReclaimPolicy": "Delete"}),
     ));
-    let request = PlanRequest::Delete {
-        namespace: "default".into(),
-        objects: vec!["deployment.apps/db".into(), "pvc/data".into()],
-    };
+    let request = delete(&["deployment.apps/db", "pvc/data"]);
     assert_eq!(blocker_reasons(&cluster.plan(&request)), ["DataDeleted"]);
 }
 

@@ -13,7 +13,7 @@ use crate::{
 };
 
 fn delete(object: &str) -> PlanRequest {
-    PlanRequest::Delete { namespace: "default".into(), objects: vec![object.into()] }
+    crate::delete(&[object])
 }
 
 fn quota(hard: &Value) -> Value {

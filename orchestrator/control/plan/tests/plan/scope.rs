@@ -32,10 +32,7 @@ fn plan_says_nothing_about_the_victims_in_other_namespaces() {
 #[test]
 fn other_namespaces_and_machines_cannot_be_planned() {
     let cluster = Cluster::new(1);
-    let delete = PlanRequest::Delete {
-        namespace: "default".to_owned(),
-        objects: vec!["svc/absent".to_owned()],
-    };
+    let delete = crate::delete(&["svc/absent"]);
     for request in
         [apply(&[service("web")]), delete, lose("n1"), PlanRequest::Import { objects: Vec::new() }]
     {
