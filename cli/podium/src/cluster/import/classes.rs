@@ -86,7 +86,36 @@ pub(super) fn choose_controllers(
         .collect();
     let classes = planner.classes;
     source.objects.extend(classes);
+    leave_load_balancers_behind(source, user_choices, findings);
     takeovers
+}
+
+/// Leaves out the LoadBalancer Services of the skipped controllers. They would have no pods, and would take the addresses
+/// that the gateway requests in their place.
+fn leave_load_balancers_behind(
+    source: &mut Contents,
+    choices: ImportChoices<'_>,
+    findings: &mut Findings,
+) {
+    let skipped = source.objects.iter().filter(|(key, _)| choices.skips(key));
+    let skipped: Vec<_> = skipped.filter_map(Controller::read).collect();
+    let mut left = Vec::new();
+    for (key, service) in
+        source.objects.iter().filter(|(key, _)| key.resource == resources::SERVICES)
+    {
+        let controller = skipped.iter().find(|controller| controller.is_selected_by(service));
+        if let Some(controller) = controller
+            && service["spec"]["type"] == "LoadBalancer"
+            && !choices.skips(key)
+        {
+            let detail = format!("it leads to {}, which is skipped", format_key(controller.key));
+            findings.add(Verdict::NotCopied, key, detail);
+            left.push(key.clone());
+        }
+    }
+    for key in left {
+        source.others.extend(source.objects.remove_entry(&key));
+    }
 }
 
 /// Sets `ingressClassName` in each Ingress without a class to the source's default or only class. Such an Ingress would
@@ -247,7 +276,12 @@ impl<'a> Planner<'a> {
             || "import or install that".to_owned(),
             |name| format!("to import that, add {name} to the command"),
         );
-        self.findings.add(Verdict::NotCopied, key, format!("its controller may restrict access, so the gateway does not serve its routes; {advice}"));
+        let detail = format!(
+            "its controller may restrict access, so the gateway does not serve its routes; {advice}, or let the gateway \
+             serve them with --serve-class {}",
+            key.name
+        );
+        self.findings.add(Verdict::NotCopied, key, detail);
     }
 
     fn add_class(&mut self, key: &ObjectKey, class: Value) {
@@ -307,8 +341,8 @@ impl<'a> Planner<'a> {
         settings.uses_proxy_protocol &= !has_setting(gateway_settings, "proxyProtocolSources");
         if settings.uses_proxy_protocol {
             settings.lost_features.insert(
-                "the PROXY protocol, until kube-system/gateway-settings has proxyProtocolSources"
-                    .to_owned(),
+                "the PROXY protocol, until kube-system/gateway-settings has proxyProtocolSources, whose clients must all send it"
+.to_owned(),
             );
         }
         let Some(existing_class) = existing_class else {

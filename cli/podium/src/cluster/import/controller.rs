@@ -181,6 +181,10 @@ impl<'a> Controller<'a> {
             .collect()
     }
 
+    pub(super) fn is_selected_by(&self, service: &Value) -> bool {
+        workload::is_selected_by(self.workload, service)
+    }
+
     /// Whether its pods take port 80 or 443 of their nodes, or may do so.
     pub(super) fn uses_node_ports(&self) -> bool {
         let Ok(Container { ports, .. }) = decode(self.container) else { return true };

@@ -35,12 +35,16 @@ fn parse(text: &str) -> Objects {
 
 /// Returns the imported objects by name, and the report.
 fn import(source: &[&str], existing: &str) -> (Value, String) {
+    import_with(source, existing, ImportChoices::default())
+}
+
+fn import_with(source: &[&str], existing: &str, choices: ImportChoices<'_>) -> (Value, String) {
     let all = parse(&source.join("\n"));
     let parts = system_workload::select(&all, "chosen").unwrap_or_default();
     let mut contents = Contents::select(all, &["shop".to_owned()], &parts);
     let mut findings = Findings::default();
     let existing = parse(&format!("{BUILT_IN}\n{existing}"));
-    let takeovers = prepare(&mut contents, &existing, ImportChoices::default(), &mut findings);
+    let takeovers = prepare(&mut contents, &existing, choices, &mut findings);
     let refusals: Vec<String> =
         takeovers.iter().filter_map(|takeover| takeover.conclude(&mut findings)).collect();
     (
@@ -517,4 +521,27 @@ securitypolicies.gateway.envoyproxy.io shop/lan: {kind: SecurityPolicy,
     let settings =
         "configmaps kube-system/gateway-settings: {data: {trustedProxies: 10.244.0.0/16}}";
     assert!(!import(&[ENVOY, policies], settings).1.contains("it checks source addresses"));
+}
+
+#[test]
+fn class_of_an_unknown_controller_is_served_with_the_printed_flag() {
+    let objects = "gatewayclasses.gateway.networking.k8s.io /cilium: {kind: GatewayClass, spec: {controllerName: io.cilium/gateway-controller}}
+gateways.gateway.networking.k8s.io shop/main: {kind: Gateway, spec: {gatewayClassName: cilium}}";
+    let (_, report) = import(&[objects], "");
+    let (_, rest) = report.split_once("--serve-class ").expect(&report);
+    let take_over = [rest.split_whitespace().next().unwrap().to_owned()];
+    let (objects, report) =
+        import_with(&[objects], "", ImportChoices { skip: &[], take_over: &take_over });
+    assert_eq!(objects["cilium"]["spec"]["controllerName"], "podium.dev/gateway", "{report}");
+}
+
+#[test]
+fn load_balancer_of_a_skipped_controller_leaves_its_address_to_the_class() {
+    let service = "services shop/front: {spec: {type: LoadBalancer, loadBalancerIP: 192.0.2.1, selector: {app: nginx}}}";
+    let controller = NGINX.replace("edge/nginx", "shop/controller");
+    let skip = ["deployment/controller".parse().unwrap()];
+    let choices = ImportChoices { skip: &skip, take_over: &[] };
+    let (objects, report) = import_with(&[INGRESS, &controller, service], "", choices);
+    assert!(objects["front"].is_null() && report.contains("service/front not copied"), "{report}");
+    assert_eq!(objects["nginx"]["metadata"]["annotations"]["podium.dev/addresses"], "192.0.2.1");
 }
