@@ -34,6 +34,8 @@ mod behaviours;
 mod certificates;
 #[path = "pipeline/deletion.rs"]
 mod deletion;
+#[path = "pipeline/ingress_classes.rs"]
+mod ingress_classes;
 #[path = "pipeline/join.rs"]
 mod join;
 #[path = "pipeline/load_balancers.rs"]

@@ -2,6 +2,7 @@
 //! controllers, which close them.
 
 pub(crate) mod compile;
+pub(crate) mod copied_ingresses;
 pub(crate) mod foreign;
 pub(crate) mod missing_gateways;
 pub(crate) mod missing_targets;

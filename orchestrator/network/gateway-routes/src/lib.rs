@@ -132,6 +132,7 @@ pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Trans
     let routes = route::read_all(&mut table_builder, &mut gateways);
     listener_rules::apply(&mut table_builder, &mut gateways);
     let (ingresses, hosts) = ingress::read_all(&mut table_builder, &classes);
+    access::copied_ingresses::report_all(&mut table_builder, &ingresses, &routes);
     access::missing_targets::close_all(&mut table_builder);
     table_builder.table.ports = virtual_hosts::build_ports(&mut table_builder, &hosts);
     let acme = acme::Requests::read(&gateways, &ingresses, &hosts, &mut table_builder.table);

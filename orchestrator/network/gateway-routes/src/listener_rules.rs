@@ -1,10 +1,11 @@
 //! The settings of a Gateway that apply to all rules of a listener: AccessPolicies, client certificates
 //! (`spec.tls.frontend`), redirects to HTTPS and compression. Such a listener gets its own copies of its rules.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use podium_gateway::policy::{ClientCertificate, Policy, Requirement};
-use podium_gateway::table::Rule;
+use podium_gateway::table::{Action, Rule};
 use podium_types::gateway::{
     CA_KEY, HTTPS_ONLY, ca_config_map, read_compression, read_switch, to_class_key,
 };
@@ -14,10 +15,11 @@ use serde_json::Value;
 use crate::access::Protection;
 use crate::access::compile::{INTERMEDIATES_MAX, add_to_table};
 use crate::access::missing_gateways::VacatedAddresses;
-use crate::builder::{RouteProblem, TableBuilder};
+use crate::builder::{RouteProblem, TableBuilder, route_name};
 use crate::gateway::Gateway;
 use crate::gateway::spec::ClientValidation;
-use crate::virtual_hosts::{Entry, Restriction};
+use crate::host_ownership::intersection;
+use crate::virtual_hosts::{Entry, PathKind, Rank, Restriction, Specificity};
 
 /// What one listener adds to its rules.
 struct ListenerRules {
@@ -52,7 +54,7 @@ fn apply_to_gateway(
     builder: &mut TableBuilder<'_>,
     gateway: &mut Gateway,
     vacated: &VacatedAddresses,
-    entries: &mut [Entry],
+    entries: &mut Vec<Entry>,
 ) {
     let owner = gateway.owner();
     let succession = vacated.find_problem(gateway);
@@ -111,6 +113,53 @@ fn apply_to_gateway(
             rules.apply_to_entry(builder, entry);
         }
     }
+    if redirects {
+        let added = redirect_https_hosts(builder, gateway, entries);
+        entries.extend(added);
+    }
+}
+
+/// Returns rules that redirect the hosts of the HTTPS listeners on each HTTP listener, to which their routes may not
+/// be attached.
+fn redirect_https_hosts(
+    builder: &mut TableBuilder<'_>,
+    gateway: &Gateway,
+    entries: &[Entry],
+) -> Vec<Entry> {
+    let list_listeners = |protocol: &'static str| {
+        let listeners = gateway.spec.listeners.iter().zip(&gateway.listeners);
+        let listeners = listeners.filter(move |(spec, _)| spec.protocol == protocol);
+        listeners.filter_map(|(_, listener)| Some((listener.node_port?, &listener.host)))
+    };
+    let owner = gateway.owner();
+    let secure_ports: BTreeSet<u16> = list_listeners("HTTPS").map(|(port, _)| port).collect();
+    let secure =
+        entries.iter().filter(|entry| entry.owner == owner && secure_ports.contains(&entry.port));
+    let hosts: BTreeSet<_> = secure.map(|entry| (&entry.namespace, &entry.host)).collect();
+    let action = builder.add_action(Action {
+        route: route_name("Gateway", &gateway.object),
+        policy: Some(Box::new(Policy { is_https_only: true, ..Policy::default() })),
+        ..Action::default()
+    });
+    let rank = Rank {
+        specificity: Reverse(Specificity { path: PathKind::Any, ..Specificity::default() }),
+        created: None,
+        rule: builder.add_rule(Vec::new(), action),
+    };
+    let mut added = Vec::new();
+    for (port, listener_host) in list_listeners("HTTP") {
+        let covered =
+            hosts.iter().filter(|(_, host)| intersection(listener_host, host) == Some(host));
+        added.extend(covered.map(|(namespace, host)| Entry {
+            owner: owner.clone(),
+            namespace: (*namespace).clone(),
+            port,
+            listener: Some(listener_host.clone()),
+            host: (*host).clone(),
+            rank,
+        }));
+    }
+    added
 }
 
 impl ListenerRules {

@@ -17,6 +17,7 @@ use podium_types::kind::resources::{ACCESS_POLICIES, INGRESSES};
 use podium_types::object::{self, items, list_at, text};
 use serde_json::Value;
 
+use crate::access::copied_ingresses::ProtectedIngresses;
 use crate::access::foreign;
 use crate::builder::{CertificateError, TableBuilder};
 use crate::dedicated::request::ServiceRequest;
@@ -181,8 +182,36 @@ fn check_route_or_gateway(
     }
     if kind == "Gateway" {
         warnings.extend(check_gateway(builder, object));
+    } else if kind == "HTTPRoute" {
+        let ingresses = builder.cluster.list(&INGRESSES, Some(object::namespace(object)));
+        let protected = ProtectedIngresses::new(&builder.access, ingresses.iter());
+        warnings.extend(protected.find_problem(&builder.access, object).map(|it| it.message));
+        warnings.extend(check_header_variables(object));
+    }
+    if object::annotation(object, DENIED_USER_AGENTS).is_some() {
+        warnings.push(format!("the annotation {DENIED_USER_AGENTS} has no effect on a {kind}; only an IngressClass can have it"));
     }
     warnings
+}
+
+/// Envoy replaces `%NAME%` in the value of a header. Gateway API has no variables.
+fn check_header_variables(route: &Value) -> Option<String> {
+    let is_variable = |text: &str| {
+        let name = text.split('(').next().unwrap_or_default();
+        name.len() > 2 && name.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_')
+    };
+    let filters = list_at(route, &["spec", "rules"]).iter().flat_map(|rule| items(rule, "filters"));
+    let modifiers = filters
+        .flat_map(|filter| [&filter["requestHeaderModifier"], &filter["responseHeaderModifier"]]);
+    let mut headers =
+        modifiers.flat_map(|modifier| items(modifier, "set").iter().chain(items(modifier, "add")));
+    let header = headers
+        .find(|header| text(header, "value").split('%').skip(1).step_by(2).any(is_variable))?;
+    Some(format!(
+        "the value of the header {:.64} is sent as it is written, because the gateway has no variables; it sets \
+         X-Forwarded-For and X-Real-IP by itself",
+        text(header, "name")
+    ))
 }
 
 fn check_gateway(builder: &mut TableBuilder<'_>, gateway: &Value) -> Vec<String> {

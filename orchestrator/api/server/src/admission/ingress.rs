@@ -5,6 +5,8 @@
 use futures::future::BoxFuture;
 use podium_gateway_routes::{Cluster as _, Write};
 use podium_types::custom_dns::{self, CustomDns};
+use podium_types::gateway::address::has_private_word;
+use podium_types::gateway::class::SERVICE_TYPE;
 use podium_types::gateway::{
     CONTROLLER, GATEWAY_CLASSES, GATEWAYS, SETTINGS, WITH_HOSTS, address, annotations, note_hosts,
     to_class_key,
@@ -151,6 +153,14 @@ fn check_class(review: &AdmissionRequest<'_>, class: &Value) -> Result<(), Statu
     object::set_annotation(&mut defaults, podium_types::gateway::class::SOURCE_RANGES, None);
     for warning in annotations::list_warnings(&defaults) {
         review.warnings.add(format!("for each Ingress of this class, {warning}"));
+    }
+    if has_private_word(object::name(class))
+        && !podium_types::gateway::class::has_own_address(class)
+    {
+        review.warnings.add(format!(
+            "the class is served on all node addresses, together with the other classes there; to keep it apart, \
+             annotate it with {SERVICE_TYPE}=LoadBalancer"
+        ));
     }
     podium_gateway_routes::validate_class(class)
         .map_err(|error| Status::bad_request(error.to_string()))

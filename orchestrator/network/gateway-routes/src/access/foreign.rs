@@ -39,6 +39,10 @@ pub(crate) fn list_restricting(cluster: &dyn Cluster) -> Vec<ForeignPolicy> {
     by_namespace.into_iter().flat_map(limit).collect()
 }
 
+pub(super) fn may_restrict(effect: Effect) -> bool {
+    matches!(effect, Effect::Enforced | Effect::ClosesPaths | Effect::ClosesHosts)
+}
+
 impl AccessRules {
     /// Lists the rules that close a route or a Gateway, each with the section that it names.
     pub(crate) fn list_unenforced<'a>(
@@ -56,11 +60,9 @@ impl AccessRules {
             }
         }
         for (name, effect) in effects(object) {
-            let may_restrict =
-                matches!(effect, Effect::Enforced | Effect::ClosesPaths | Effect::ClosesHosts);
             let is_implemented = (kind == "Gateway" && name == SOURCE_RANGES)
                 || (kind == "TLSRoute" && name.ends_with("/ssl-passthrough"));
-            if may_restrict && !is_implemented && !is_acknowledged(object, name) {
+            if may_restrict(effect) && !is_implemented && !is_acknowledged(object, name) {
                 unenforced.push((None, describe_annotation(kind, name)));
             }
         }

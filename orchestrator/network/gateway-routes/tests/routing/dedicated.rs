@@ -253,4 +253,8 @@ async fn class_redirects_its_http_listeners_to_https() {
     rig.gateway("gate", "{name: http, port: 80, protocol: HTTP}, {name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: tls}]}}");
     rig.rules("{=> v1}");
     rig.expect("http://a.org/ -> 308\n https://a.org/ -> v1").await;
+    let only_https = "parentRefs: [{name: gate, sectionName: https}], hostnames: [a.org]";
+    let rules = "rules: [{backendRefs: [{name: v2, port: 8080}]}]";
+    rig.apply("HTTPRoute", "route", &format!("{{spec: {{{only_https}, {rules}}}}}"));
+    rig.expect("http://a.org/x -> 308\n https://a.org/x -> v2\n http://b.org/ -> 404").await;
 }

@@ -371,3 +371,37 @@ async fn wildcard_listener_reserves_its_hosts_only_if_it_does_not_admit_all_name
     rig.apply("Ingress", "wide", &ingress("*.d.org", "v3", ""));
     rig.expect("http://c.org/ -> other/web\n http://e.d.org/ -> 404").await;
 }
+
+#[tokio::test]
+async fn route_that_copies_a_protected_ingress_is_reported_until_it_has_a_policy() {
+    let rig = &mut with_protected_admin().await;
+    rig.apply("Ingress", "old", &annotated(&ingress("b.org", "v3", ""), ALLOWLIST));
+    let copy = "hostnames: [b.org], rules: [{=> v3;}]";
+    attach(rig, "copy", MAIN, copy);
+    assert_eq!(rig.route_conditions("HTTPRoute", "copy"), "ResolvedRefs:AccessRuleMissing");
+    assert!(rig.list_warnings("HTTPRoute", "copy")[0].starts_with("Ingress old restricts"));
+
+    let route = rig.objects.all.get_mut(&key("HTTPRoute", "copy")).unwrap();
+    route["metadata"]["annotations"]["gateway.podium.dev/ignored-policies"] = "Ingress/old".into();
+    rig.settle();
+    assert_eq!(rig.route_conditions("HTTPRoute", "copy"), "fine");
+
+    attach(rig, "copy", MAIN, copy);
+    protect(rig, "copy", "HTTPRoute/copy", DENY);
+    assert_eq!(rig.route_conditions("HTTPRoute", "copy"), "fine");
+    assert_eq!(rig.list_warnings("HTTPRoute", "copy"), [""; 0]);
+    rig.delete("Ingress", "old");
+    rig.expect("http://b.org/ -> 403").await;
+}
+
+#[tokio::test]
+async fn variable_of_envoy_in_a_header_gets_a_warning() {
+    let rig = &mut Fixture::with_gateway().await;
+    for (value, warnings) in
+        [("%DOWNSTREAM_REMOTE_ADDRESS%", 1), ("%REQ(host)%", 1), ("a%2Fb%3A", 0), ("100%", 0)]
+    {
+        let modifier = format!("requestHeaderModifier: {{set: [{{name: a, value: '{value}'}}]}}");
+        rig.rules(&format!("{{filters: [{{type: RequestHeaderModifier, {modifier}}}], => v1}}"));
+        assert_eq!(rig.list_warnings("HTTPRoute", "route").len(), warnings, "{value}");
+    }
+}

@@ -247,6 +247,14 @@ impl Model {
                 && matching.iter().any(|rule| is_owners(rule) && rule.ports.contains(&port));
             return if is_due { Err("the owner's open path is not served") } else { Ok("no rule") };
         };
+        let is_published_here = |protected: &Rule| {
+            let is_twin = |other: &&&Rule| other.path == protected.path && !other.is_restricted;
+            matching.iter().filter(is_twin).any(|twin| {
+                twin.ports.contains(&port)
+                    && !is_behind_policy(twin)
+                    && twin.namespace == rule.namespace
+            })
+        };
         if rule.address != address || rule.host != host {
             Err("a rule answers at another address or host")
         } else if rule.is_restricted || is_behind_policy(rule) {
@@ -258,7 +266,7 @@ impl Model {
             Err("a wider rule or another namespace serves a restricted path")
         } else if elsewhere.any(|protected| {
             may_stop(protected, rule)
-                && protected.path != rule.path
+                && !is_published_here(protected)
                 && !rule.is_narrower_than(protected)
         }) {
             Err("a wider rule serves a path that is restricted on another address")
