@@ -216,6 +216,7 @@ pub enum Filter {
 pub enum HeaderEdit {
     Set(String, String),
     Add(String, String),
+    /// In a request, a final `*` matches any rest of a name.
     Remove(String),
 }
 

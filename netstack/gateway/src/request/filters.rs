@@ -27,6 +27,11 @@ pub(super) fn apply_to_request(
                     if let HeaderEdit::Set(name, _) | HeaderEdit::Remove(name) = change {
                         head::remove_all_spellings(&mut head.headers, name);
                     }
+                    if let HeaderEdit::Remove(name) = change
+                        && let Some(prefix) = name.strip_suffix('*')
+                    {
+                        remove_with_prefix(&mut head.headers, prefix);
+                    }
                 }
                 edit(edits, &mut head.headers);
             }
@@ -55,6 +60,19 @@ pub(super) fn apply_to_response(filters: [&[Filter]; 2], headers: &mut HeaderMap
         if let Filter::Response(edits) = filter {
             edit(edits, headers);
         }
+    }
+}
+
+/// Keeps the headers that frame the request.
+fn remove_with_prefix(headers: &mut HeaderMap, prefix: &str) {
+    let prefix = prefix.replace('_', "-");
+    let is_matched = |name: &&HeaderName| {
+        let is_framing = *name == HOST || name.as_str().starts_with("content-");
+        !is_framing && name.as_str().replace('_', "-").starts_with(&prefix)
+    };
+    let matched: Vec<HeaderName> = headers.keys().filter(is_matched).cloned().collect();
+    for name in matched {
+        headers.remove(name);
     }
 }
 

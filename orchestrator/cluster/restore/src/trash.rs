@@ -19,6 +19,8 @@ pub use query::{PLACE, Query};
 const IDS_PER_REQUEST: usize = 200;
 /// Deletions this close together may be parts of one command.
 const RELATED_WITHIN: SignedDuration = SignedDuration::from_mins(2);
+/// Deletions within this time probably come from one command.
+const ONE_COMMAND_WITHIN: SignedDuration = SignedDuration::from_secs(10);
 
 pub struct Listing {
     pub retention_seconds: u64,
@@ -56,6 +58,8 @@ pub enum Leftover {
     Claim { key: ObjectKey, id: String },
     /// An earlier deletion has another version of a restored object.
     OlderVersion { key: ObjectKey, id: String, time: Timestamp },
+    /// This policy is restored with its target, although it was deleted before it.
+    EarlierPolicy(ObjectKey),
     /// The same user made this many other deletions at about the same time.
     Related(usize),
     /// This Helm release was uninstalled with `--keep-history`, or not at all.
@@ -245,6 +249,10 @@ impl Deletions {
             {
                 self.read(cluster, vec![entry]).await?;
                 selection.add_route_policy(&self.objects[&entry.id], &key);
+                let is_earlier = deleted_at.duration_since(entry.time) > ONE_COMMAND_WITHIN;
+                if is_earlier && selection.objects.contains_key(&key) {
+                    self.leftovers.push(Leftover::EarlierPolicy(key));
+                }
             }
         }
         let distance = |entry: &Entry| entry.time.duration_since(deleted_at).abs();

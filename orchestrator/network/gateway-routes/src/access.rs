@@ -4,6 +4,7 @@
 pub(crate) mod compile;
 pub(crate) mod copied_ingresses;
 pub(crate) mod foreign;
+pub(crate) mod identity_headers;
 pub(crate) mod missing_gateways;
 pub(crate) mod missing_targets;
 

@@ -1,6 +1,6 @@
 //! Builds the route table of the gateway proxy, and resolves references to Services and TLS certificates.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -175,6 +175,8 @@ pub(crate) struct TableBuilder<'a> {
     pub(crate) state: State,
     /// The Service of each local port that is not served on the node addresses.
     pub(crate) port_services: BTreeMap<u16, String>,
+    /// The local ports of the Gateways whose source ranges admit only private networks.
+    pub(crate) private_ports: BTreeSet<u16>,
     pub(crate) checked: CertificateCache,
     /// How many regular expressions each namespace has used.
     pub(crate) expressions: BTreeMap<String, usize>,
@@ -220,6 +222,7 @@ impl<'a> TableBuilder<'a> {
             access: AccessRules::read(cluster),
             state: State::read(cluster),
             port_services: BTreeMap::new(),
+            private_ports: BTreeSet::new(),
             checked: CertificateCache::default(),
             expressions: BTreeMap::new(),
             checked_before: checked,

@@ -135,6 +135,7 @@ pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Trans
     access::copied_ingresses::report_all(&mut table_builder, &ingresses, &routes);
     access::missing_targets::close_all(&mut table_builder);
     table_builder.table.ports = virtual_hosts::build_ports(&mut table_builder, &hosts);
+    access::identity_headers::remove_elsewhere(&mut table_builder.table);
     let acme = acme::Requests::read(&gateways, &ingresses, &hosts, &mut table_builder.table);
     *checked = table_builder.checked;
     Translation {

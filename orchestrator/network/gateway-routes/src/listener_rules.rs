@@ -19,7 +19,7 @@ use crate::builder::{RouteProblem, TableBuilder, route_name};
 use crate::gateway::Gateway;
 use crate::gateway::spec::ClientValidation;
 use crate::host_ownership::intersection;
-use crate::virtual_hosts::{Entry, PathKind, Rank, Restriction, Specificity};
+use crate::virtual_hosts::{Entry, PathKind, Rank, Restriction, Specificity, are_private};
 
 /// What one listener adds to its rules.
 struct ListenerRules {
@@ -57,6 +57,13 @@ fn apply_to_gateway(
     entries: &mut Vec<Entry>,
 ) {
     let owner = gateway.owner();
+    let source_ranges =
+        gateway.request.as_ref().and_then(|request| request.source_ranges.as_deref());
+    if source_ranges.is_some_and(are_private) {
+        builder
+            .private_ports
+            .extend(gateway.listeners.iter().filter_map(|listener| listener.node_port));
+    }
     let succession = vacated.find_problem(gateway);
     let Gateway { object, spec, listeners, .. } = gateway;
     let names: Vec<&str> = spec.listeners.iter().map(|listener| listener.name.as_str()).collect();

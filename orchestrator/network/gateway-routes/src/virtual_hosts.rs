@@ -5,6 +5,7 @@
 //! apply, and for each Gateway only those of its most specific matching listener. Requests do not fall through to other
 //! listeners. The Ingresses of a host with an access rule need no HTTPS listener of their own.
 
+mod admission;
 mod guests;
 mod merge;
 mod restrictions;
@@ -20,6 +21,7 @@ use podium_gateway::table::{
 use podium_types::object;
 use serde_json::Value;
 
+pub(crate) use self::admission::are_private;
 use self::merge::merge_blockers;
 use self::restrictions::Blockers;
 use crate::builder::{RouteProblem, TableBuilder};
@@ -77,6 +79,8 @@ pub(crate) struct ClosedPath {
     pub(crate) specificity: Specificity,
     /// What the objects with an open rule for the same path report.
     pub(crate) cause: Option<RouteProblem>,
+    /// The Services of the addresses on which it is not closed. The node addresses have an empty name.
+    pub(crate) open_at: Vec<String>,
 }
 
 /// Sort key for rule precedence; smaller values come first.
@@ -171,7 +175,7 @@ struct PortSources<'a> {
     by_host: &'a BTreeMap<String, HostEntries>,
     hosts: &'a HostOwners,
     blockers: &'a Blockers,
-    table: &'a Table,
+    builder: &'a TableBuilder<'a>,
 }
 
 /// Builds the virtual hosts of every port. Returns no ports if none has a rule.
@@ -187,6 +191,7 @@ pub(crate) fn build_ports(
     guests::adjust_ranks(builder, &mut entries, hosts);
     entries.sort_by_key(|entry| entry.rank);
     let blockers = Blockers::new(builder, &entries);
+    let builder = &*builder;
     let mut by_port = BTreeMap::<u16, BTreeMap<String, HostEntries>>::new();
     for listener in listeners
         .into_iter()
@@ -214,13 +219,7 @@ pub(crate) fn build_ports(
         }
     }
     let build = |(number, by_host): (&u16, &BTreeMap<String, HostEntries>)| {
-        let sources = PortSources {
-            number: *number,
-            by_host,
-            hosts,
-            blockers: &blockers,
-            table: &builder.table,
-        };
+        let sources = PortSources { number: *number, by_host, hosts, blockers: &blockers, builder };
         (*number, build_port(&sources))
     };
     let mut ports: BTreeMap<u16, Port> = by_port.iter().map(build).collect();
@@ -262,8 +261,9 @@ fn build_virtual_host(sources: &PortSources<'_>, host: &str) -> Option<VirtualHo
         .iter()
         .flat_map(|host| &host.listeners)
         .all(|listener| listener.tls_mode == TlsMode::Plain);
-    let is_shared_redirect =
-        |entry: &&Entry| is_plain && entry.host != host && redirects_to_https(sources.table, entry);
+    let is_shared_redirect = |entry: &&Entry| {
+        is_plain && entry.host != host && redirects_to_https(&sources.builder.table, entry)
+    };
     let Some(tls_listener) = choose_tls_listener(host, &exact.entries, &listeners) else {
         // An empty virtual host keeps requests from reaching another namespace's catch-all rules. On a TLS port it
         // rejects connections.

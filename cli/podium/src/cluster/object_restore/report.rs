@@ -151,6 +151,11 @@ pub(crate) fn describe_leftover(leftover: &Leftover) -> String {
             format_key(key),
             if key.namespace.is_empty() { String::new() } else { format!(" -n {}", key.namespace) }
         ),
+        Leftover::EarlierPolicy(key) => format!(
+            "{} in {} was deleted shortly before its target, and comes back so that the target is not left open. Delete it again if it is not wanted.",
+            format_key(key),
+            key.namespace
+        ),
         Leftover::Related(count) => format!(
             "The same user made {count} other deletions at about that time. `podium trash list` shows them, and --since undoes them together."
         ),

@@ -49,6 +49,7 @@ pub(super) fn definitions() -> [(&'static str, Value); 8] {
         "hostname": text("Hostname of its rule."),
         "path": text("Path of its rule."),
         "exact": {"type": "boolean", "description": "Whether the path is not a prefix."},
+        "openAt": list(&text("A Service of the gateway, or empty for the node addresses."), "Other addresses that serve the path without this policy, and keep doing so."),
     });
     [
         (

@@ -172,6 +172,10 @@ impl Cluster {
         self.settle();
     }
 
+    pub(crate) fn advance_clock(&self, seconds: u64) {
+        self.host.seconds.fetch_add(seconds, Ordering::Relaxed);
+    }
+
     /// Returns an object of the namespace `shop`, or null.
     pub(crate) fn get(&self, kind: &str, name: &str) -> Value {
         self.send(Request::Get(Reference::core(kind, "shop", name)))

@@ -549,3 +549,23 @@ fn later_helm_revisions_become_obsolete() {
     selection.retire_later_revisions([1, 9, 10].map(record).into());
     assert_eq!(selection.obsolete.keys().map(|key| key.name.as_str()).collect::<Vec<_>>(), ["v10"]);
 }
+
+#[test]
+fn undelete_names_a_policy_that_was_deleted_before_its_target() {
+    let cluster = start();
+    cluster.apply(
+        "[{apiVersion: podium.dev/v1, kind: AccessPolicy, metadata: {name: staff, namespace: shop},
+        spec: {targetRefs: [{kind: Ingress, name: web}], allowedSources: [10.0.0.0/8]}}]",
+    );
+    cluster.apply(
+        "[{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web, namespace: shop},
+        spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}}]",
+    );
+    cluster.delete("AccessPolicy", "staff");
+    cluster.advance_clock(60);
+    cluster.delete("Ingress", "web");
+    let outcome = expect(true, &cluster, &undelete("ingress/web"), &Options::default());
+    let is_named = |leftover: &Leftover| matches!(leftover, Leftover::EarlierPolicy(key) if key.name == "staff");
+    assert!(outcome.leftovers.iter().any(is_named), "{:?}", outcome.leftovers);
+    assert!(!cluster.get("AccessPolicy", "staff").is_null());
+}

@@ -47,7 +47,7 @@ impl VacatedAddresses {
                         target: target.clone(),
                         hostname,
                         path: "/".to_owned(),
-                        exact: false,
+                        ..ProtectedPath::default()
                     }
                 }));
             }
@@ -63,10 +63,14 @@ impl VacatedAddresses {
 }
 
 /// Lists the addresses that a Gateway has or requests. On the node addresses, Gateways differ only by their listeners.
+/// So do those with a ClusterIP, which no successor can keep.
 fn list_addresses(gateway: &Gateway) -> BTreeSet<String> {
-    if gateway.dedicated.is_none() {
-        let describe =
-            |host: &str, port| format!("{}:{port}", if host.is_empty() { "*" } else { host });
+    let is_internal = gateway.request.as_ref().is_some_and(|request| request.is_internal);
+    if gateway.dedicated.is_none() || is_internal {
+        let prefix = if is_internal { "ClusterIP " } else { "" };
+        let describe = |host: &str, port| {
+            format!("{prefix}{}:{port}", if host.is_empty() { "*" } else { host })
+        };
         return gateway.listeners.iter().map(|it| describe(&it.host, it.port)).collect();
     }
     let requested = gateway.request.iter().flat_map(ServiceRequest::list_addresses);

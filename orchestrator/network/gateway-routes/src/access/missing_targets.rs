@@ -18,13 +18,7 @@ const PATHS_MAX: usize = 64;
 
 /// Records the paths of the served targets, and closes those of the missing ones. All objects must have been read.
 pub(crate) fn close_all(builder: &mut TableBuilder<'_>) {
-    let mut served = BTreeMap::<&str, Vec<_>>::new();
-    for entry in builder.entries.iter().filter(|entry| entry.is_restricted()) {
-        let rule = &builder.table.rules[entry.rank.rule];
-        let route = &builder.table.actions[rule.action].route;
-        let path = read_path(&rule.conditions).map(|(path, exact)| (&entry.host, path, exact));
-        served.entry(route).or_default().extend(path);
-    }
+    let served = list_served_paths(builder);
     for policy in &mut builder.access.policies {
         let namespace = object::namespace(&policy.object);
         let mut paths = BTreeSet::new();
@@ -32,12 +26,9 @@ pub(crate) fn close_all(builder: &mut TableBuilder<'_>) {
             let target = format!("{}/{}", reference.kind, reference.name);
             let route = format!("{}/{namespace}/{}", reference.kind, reference.name);
             if let Some(current) = served.get(route.as_str()) {
-                paths.extend(current.iter().map(|(host, path, exact)| ProtectedPath {
-                    target: target.clone(),
-                    hostname: (*host).clone(),
-                    path: (*path).to_owned(),
-                    exact: *exact,
-                }));
+                let name_target =
+                    |path: &ProtectedPath| ProtectedPath { target: target.clone(), ..path.clone() };
+                paths.extend(current.iter().map(name_target));
                 continue;
             }
             let recorded = policy.protected_paths.iter().take(PATHS_MAX);
@@ -49,6 +40,47 @@ pub(crate) fn close_all(builder: &mut TableBuilder<'_>) {
         }
         policy.protected_paths = paths.into_iter().take(PATHS_MAX).collect();
     }
+}
+
+/// Lists the restricted paths of each route and Ingress, by its name in the route table. They have no target yet.
+fn list_served_paths(builder: &TableBuilder<'_>) -> BTreeMap<String, BTreeSet<ProtectedPath>> {
+    let mut served = BTreeMap::<String, BTreeSet<ProtectedPath>>::new();
+    if builder.access.policies.is_empty() {
+        return served;
+    }
+    // For each namespace, host and path: the routes that restrict it, their addresses, and those of the open rules.
+    let mut uses = BTreeMap::<_, [BTreeSet<&str>; 3]>::new();
+    for entry in &builder.entries {
+        let rule = &builder.table.rules[entry.rank.rule];
+        let route = &builder.table.actions[rule.action].route;
+        if entry.is_restricted() {
+            served.entry(route.clone()).or_default();
+        }
+        let Some(path) = read_path(&rule.conditions) else { continue };
+        let address = builder.port_services.get(&entry.port).map_or("", String::as_str);
+        let [routes, restricted_at, open_at] =
+            uses.entry((&entry.namespace, &entry.host, path)).or_default();
+        if entry.is_restricted() {
+            routes.insert(route);
+            restricted_at.insert(address);
+        } else {
+            open_at.insert(address);
+        }
+    }
+    for ((_, host, (path, exact)), [routes, restricted_at, open_at]) in uses {
+        let open_at = open_at.difference(&restricted_at).map(|address| (*address).to_owned());
+        let path = ProtectedPath {
+            target: String::new(),
+            hostname: host.clone(),
+            path: path.to_owned(),
+            exact,
+            open_at: open_at.collect(),
+        };
+        for route in routes {
+            served.entry(route.to_owned()).or_default().insert(path.clone());
+        }
+    }
+    served
 }
 
 /// Returns the path of a rule that matches on nothing else, and whether it is exact.
@@ -68,7 +100,7 @@ fn read_path(conditions: &[Condition]) -> Option<(&str, bool)> {
 
 impl AccessPolicy {
     fn close(&self, route: &str, recorded: &ProtectedPath) -> ClosedPath {
-        let ProtectedPath { target, hostname, path, exact } = recorded;
+        let ProtectedPath { target, hostname, path, exact, open_at } = recorded;
         let prefix = path.trim_end_matches('/');
         let (kind, condition) = if *exact {
             (PathKind::Exact, Condition::Path(StringMatch::Exact(path.clone())))
@@ -87,6 +119,7 @@ impl AccessPolicy {
             host: Some(hostname.clone()),
             conditions: vec![condition],
             specificity: Specificity { path: kind, path_bytes, ..Specificity::default() },
+            open_at: open_at.clone(),
             cause: Some(RouteProblem::new("PolicyTargetNotFound", message)),
         }
     }

@@ -28,10 +28,10 @@ const RANGE_ANNOTATIONS: [&str; 2] =
 #[derive(Debug, Default)]
 pub(crate) struct ServiceRequest {
     /// Whether the type is ClusterIP instead of LoadBalancer.
-    pub(super) is_internal: bool,
+    pub(crate) is_internal: bool,
     pub(super) annotations: BTreeMap<String, String>,
     pub(super) labels: BTreeMap<String, String>,
-    pub(super) source_ranges: Option<Vec<IpNet>>,
+    pub(crate) source_ranges: Option<Vec<IpNet>>,
     /// Whether nothing but the type is requested, so that another load balancer may reach the Service by node ports.
     pub(super) may_have_node_ports: bool,
     /// The addresses that a restored Gateway had.

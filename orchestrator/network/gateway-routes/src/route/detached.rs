@@ -57,6 +57,7 @@ impl Route {
                 conditions: conditions.clone(),
                 specificity: *specificity,
                 cause: None,
+                open_at: Vec::new(),
             });
             builder.closed_paths.extend(closed);
         }

@@ -1,10 +1,12 @@
 //! Orders the rules of one virtual host, with the blockers that stand for restricted rules elsewhere between them.
 
-use podium_gateway::table::{Table, covering};
+use podium_gateway::table::covering;
 
+use super::admission::{Admission, classify, classify_rules};
 use super::guests::may_overlap;
 use super::restrictions::{Blocker, Reach};
-use super::{Entry, PortSources, Rank, Restriction};
+use super::{Entry, PortSources, Rank};
+use crate::builder::TableBuilder;
 
 enum Item<'a> {
     Served(&'a Entry),
@@ -22,14 +24,14 @@ impl Item<'_> {
 
 /// Returns the indexes of the rules. Only an owner of the host can block the rules of another namespace.
 ///
-/// A blocker that may not stop every later rule is moved down, to just before the first open rule that it may stop.
+/// A blocker that may not stop every later rule is moved down, to just before the first one that it may stop.
 pub(super) fn merge_blockers(
     sources: &PortSources<'_>,
     host: &str,
     is_plain: bool,
     served: &[&Entry],
 ) -> Vec<usize> {
-    let PortSources { number, hosts, blockers, table, .. } = sources;
+    let PortSources { number, hosts, blockers, builder, .. } = sources;
     let mut rules = Vec::new();
     if served.is_empty() {
         return rules;
@@ -55,13 +57,12 @@ pub(super) fn merge_blockers(
                 }
                 Item::Blocker(blocker) => postponed.push(blocker),
                 Item::Served(entry) => {
-                    if is_open(table, entry) {
-                        let due = postponed.extract_if(.., |blocker| {
-                            may_stop(blocker, entry)
-                                && may_overlap(table, entry.rank.rule, blocker.rank.rule)
-                        });
-                        rules.extend(due.map(|blocker| blocker.rank.rule));
-                    }
+                    let due = postponed.extract_if(.., |blocker| {
+                        may_stop(blocker, entry)
+                            && may_overlap(&builder.table, entry.rank.rule, blocker.rank.rule)
+                            && is_reached(builder, blocker.reach, entry)
+                    });
+                    rules.extend(due.map(|blocker| blocker.rank.rule));
                     rules.push(entry.rank.rule);
                 }
             }
@@ -70,8 +71,11 @@ pub(super) fn merge_blockers(
     rules
 }
 
-/// Whether a rule forwards requests without any access rule.
-fn is_open(table: &Table, entry: &Entry) -> bool {
-    let action = &table.actions[table.rules[entry.rank.rule].action];
-    entry.rank.specificity.0.restriction == Restriction::None && !action.targets.is_empty()
+fn is_reached(builder: &TableBuilder<'_>, reach: Reach, entry: &Entry) -> bool {
+    match reach {
+        Reach::All => true,
+        Reach::Routes => entry.listener.is_some(),
+        Reach::Public => classify(builder, entry) != Admission::Private,
+        Reach::OpenHttp => classify_rules(builder, entry) == Admission::Anyone,
+    }
 }

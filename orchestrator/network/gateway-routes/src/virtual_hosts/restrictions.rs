@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use podium_gateway::policy::Policy;
 use podium_gateway::table::{ACME_PATH, Action};
 
+use super::admission::{Admission, classify, classify_rules};
 use super::guests::find_literal_path;
 use super::{ClosedPath, Entry, PathKind, Rank, Restriction, Specificity};
 use crate::builder::TableBuilder;
@@ -36,9 +37,11 @@ pub(super) struct Blocker {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
     All,
-    /// Those without access rules. The restriction may come from a Gateway or a class, so another one is as good.
-    Open,
-    /// The same, but only on ports without TLS.
+    /// Those of routes. Among Ingresses, each class has its own rules, as with separate controllers.
+    Routes,
+    /// Those that admit clients outside private networks.
+    Public,
+    /// Those that admit anyone, on ports without TLS.
     OpenHttp,
 }
 
@@ -96,6 +99,7 @@ impl Blockers {
             let path = find_literal_path(&builder.table, rank.rule).unwrap_or_default();
             if rank.specificity.0.restriction != Restriction::Listener
                 || !is_https(builder, *port)
+                || classify_rules(builder, entry) == Admission::Anyone
                 || path.starts_with(ACME_PATH.trim_end_matches('/'))
             {
                 continue;
@@ -137,11 +141,22 @@ impl Blockers {
         let rule = builder.add_rule(path.conditions.clone(), action);
         let mut specificity = path.specificity;
         specificity.restrict(Restriction::OtherPort);
+        let is_left_open = |port: &u16| {
+            path.open_at.iter().any(|service| service == find_service(&self.port_services, *port))
+        };
+        let ports: BTreeSet<u16> = match path.open_at.is_empty() {
+            true => BTreeSet::new(),
+            false => entries.iter().map(|entry| entry.port).filter(is_left_open).collect(),
+        };
         for host in list_hosts(path, entries) {
-            self.add_everywhere(&path.namespace, host, specificity, rule, Reach::All);
+            self.add_everywhere(&path.namespace, host, specificity, rule, Reach::All)
+                .ports
+                .clone_from(&ports);
         }
         let Some(cause) = &path.cause else { return };
-        let own = entries.iter().filter(|entry| entry.namespace == path.namespace);
+        let own = entries
+            .iter()
+            .filter(|entry| entry.namespace == path.namespace && !ports.contains(&entry.port));
         for entry in
             own.filter(|entry| path.host.as_ref() == Some(&entry.host) && !entry.is_restricted())
         {
@@ -160,11 +175,11 @@ impl Blockers {
         specificity: Specificity,
         rule: usize,
         reach: Reach,
-    ) {
+    ) -> &mut Blocker {
         let rank = Rank { specificity: Reverse(specificity), created: None, rule };
         let blocker =
             Blocker { namespace: namespace.to_owned(), ports: BTreeSet::new(), rank, reach };
-        self.everywhere.entry(host.to_owned()).or_default().push(blocker);
+        self.everywhere.entry(host.to_owned()).or_default().push_mut(blocker)
     }
 
     /// Lists the blockers of a hostname or wildcard that apply to a port.
@@ -187,8 +202,11 @@ fn find_reach_elsewhere(builder: &TableBuilder<'_>, entry: &Entry) -> Option<Rea
         action.policy.as_ref().is_some_and(|policy| !policy.access_policies.is_empty());
     match restriction {
         Restriction::Own if entry.listener.is_some() || has_policy => Some(Reach::All),
-        // The annotations of an Ingress may be defaults of its class.
-        Restriction::Own | Restriction::Listener => Some(Reach::Open),
+        Restriction::Own => (classify(builder, entry) > Admission::Anyone).then_some(Reach::Routes),
+        // Any other policy of a Gateway protects that entry point, and says nothing about a path.
+        _ if entry.listener.is_some() && classify(builder, entry) == Admission::Private => {
+            Some(Reach::Public)
+        }
         _ => None,
     }
 }
@@ -225,12 +243,14 @@ pub(super) fn adjust_ranks(builder: &TableBuilder<'_>, entries: &mut [Entry]) {
         closed.map(|host| (host.clone(), Reach::All)).collect();
     for entry in entries.iter() {
         match find_reach_elsewhere(builder, entry) {
-            Some(Reach::All) => _ = everywhere.insert(entry.host.clone(), Reach::All),
+            Some(Reach::All | Reach::Routes) => {
+                everywhere.insert(entry.host.clone(), Reach::All);
+            }
             Some(reach) => _ = everywhere.entry(entry.host.clone()).or_insert(reach),
             None => {}
         }
     }
-    demote_expressions(entries, &builder.port_services, &everywhere);
+    demote_expressions(builder, entries, &everywhere);
     promote_ingresses(entries);
 }
 
@@ -249,11 +269,12 @@ fn promote_ingresses(entries: &mut [Entry]) {
 /// On a host with a restricted rule, an open regular expression ranks just above `/`, so that `/.*` does not hide that
 /// rule. Among Ingresses, the order of ingress-nginx applies. The rules of `everywhere` count on all addresses.
 fn demote_expressions(
+    builder: &TableBuilder<'_>,
     entries: &mut [Entry],
-    port_services: &BTreeMap<u16, String>,
     everywhere: &BTreeMap<String, Reach>,
 ) {
-    let to_key = |entry: &Entry| (find_service(port_services, entry.port), entry.host.clone());
+    let to_key =
+        |entry: &Entry| (find_service(&builder.port_services, entry.port), entry.host.clone());
     // For each address and host, whether a route is among its restricted rules.
     let mut restricted = BTreeMap::<_, bool>::new();
     for entry in entries.iter().filter(|entry| entry.is_restricted()) {
@@ -265,8 +286,8 @@ fn demote_expressions(
         let is_open_expression =
             entry.rank.specificity.0.path == PathKind::Expression && !entry.is_restricted();
         let may_hide = |has_route: &bool| *has_route || entry.listener.is_some();
-        let is_unrestricted = entry.rank.specificity.0.restriction == Restriction::None;
-        let is_reached = |reach: &Reach| *reach == Reach::All || is_unrestricted;
+        let is_reached =
+            |reach: &Reach| *reach == Reach::All || classify(builder, entry) != Admission::Private;
         let hides_rule = restricted.get(&to_key(entry)).is_some_and(may_hide)
             || (entry.listener.is_some() && everywhere.get(&entry.host).is_some_and(is_reached));
         if is_open_expression && hides_rule {

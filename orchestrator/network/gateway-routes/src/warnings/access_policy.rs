@@ -89,7 +89,7 @@ pub(super) fn check_successor(
         let paths: Vec<ProtectedPath> = decode_field(policy, &["status", "protectedPaths"]).ok()?;
         let is_closed = |path: &&ProtectedPath| {
             let (kind, name) = path.target.split_once('/').unwrap_or_default();
-            named_hosts.contains(path.hostname.as_str()) && is_missing(cluster, namespace, kind, name)
+            named_hosts.contains(path.hostname.as_str()) && path.open_at.is_empty() && is_missing(cluster, namespace, kind, name)
         };
         let ProtectedPath { target, hostname, path, .. } = paths.iter().find(is_closed)?;
         Some(format!(

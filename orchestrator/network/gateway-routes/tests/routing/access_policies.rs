@@ -334,3 +334,27 @@ async fn allowlist_that_contains_the_pod_network_gets_a_warning() {
         assert_eq!(rig.list_warnings("AccessPolicy", "policy").len(), count, "{rules}");
     }
 }
+
+#[tokio::test]
+async fn client_cannot_set_the_headers_of_a_login_on_an_open_rule_of_the_same_service() {
+    let rig = &mut Fixture::with_gateway().await;
+    rig.rules("{=> v1}");
+    rig.route("HTTPRoute", "api", "", "rules: [{matches: [{path: {value: /api}}], => v1}, {matches: [{path: {value: /other}}], => v2}]");
+    let headers = "responseHeaders: [X-User, 'X-Auth-*', Authorization]";
+    protect(
+        rig,
+        "login",
+        "HTTPRoute/route",
+        &format!("forwardAuth: {{url: 'http://web.other:8080/verify', {headers}}}"),
+    );
+    let sent = "verdict=200 x-user=forged x_user=forged x-auth-name=forged authorization=token";
+    let forwarded = read_forwarded(rig, &format!("http://a.org/api {sent}")).await;
+    assert!(
+        !forwarded.contains("forged") && forwarded.contains("authorization: token"),
+        "{forwarded}"
+    );
+    let forwarded = read_forwarded(rig, &format!("http://a.org/ {sent}")).await;
+    assert!(forwarded.contains("x-user: verified\n"), "{forwarded}");
+    let forwarded = read_forwarded(rig, &format!("http://a.org/other {sent}")).await;
+    assert!(forwarded.contains("x-user: forged\n"), "{forwarded}");
+}

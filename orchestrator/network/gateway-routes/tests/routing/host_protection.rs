@@ -259,7 +259,7 @@ fn add_private_gateway(rig: &mut Fixture, name: &str, address: &str) -> u64 {
 const LAN: &str = "name: lan, namespace: edge";
 
 #[tokio::test]
-async fn annotation_of_an_ingress_closes_its_path_to_an_open_route_on_another_address() {
+async fn annotation_of_an_ingress_closes_its_path_to_a_route_on_another_address() {
     let rig = &mut Fixture::new().await;
     let admin = with_paths("a.org", &[path("Prefix", "/admin", "v2")], "");
     rig.apply("Ingress", "admin", &annotated(&admin, ALLOWLIST));
@@ -269,23 +269,39 @@ async fn annotation_of_an_ingress_closes_its_path_to_an_open_route_on_another_ad
         rig.expect(&format!("http://a.org:{port}/ -> v1\n http://a.org:{port}/admin/x -> 403"))
             .await;
     }
-    // A wider rule with an access rule of its own decides by that.
-    protect(rig, "policy", "HTTPRoute/site", "allowedSources: [127.0.0.1]");
-    attach(rig, "site", LAN, &rule("value: /", "=> v1;"));
+    let blocklist = "nginx.ingress.kubernetes.io/denylist-source-range: 192.0.2.0/24";
+    rig.apply("Ingress", "admin", &annotated(&admin, blocklist));
     rig.expect(&format!("http://a.org:{port}/admin/x -> v1")).await;
 }
 
 #[tokio::test]
-async fn policy_of_a_gateway_closes_the_paths_of_its_routes_to_an_open_rule_elsewhere() {
+async fn path_of_a_private_gateway_is_closed_to_the_wider_rules_of_a_public_one() {
     let rig = &mut with_protected_admin().await;
     let port = add_private_gateway(rig, "lan", "192.0.2.7");
     attach(rig, "metrics", LAN, &rule("value: /metrics", "=> v3;"));
-    rig.expect("http://a.org/metrics -> v1").await;
-    protect(rig, "edge/lan", "Gateway/lan", "allowedSources: [127.0.0.1]");
-    rig.expect(&format!(
+    // These rules protect an entry point that is public itself.
+    for public in ["deniedSources: [192.0.2.0/24]", "allowedSources: [127.0.0.1, 192.0.2.0/24]"] {
+        protect(rig, "edge/lan", "Gateway/lan", public);
+        rig.expect("http://a.org/metrics -> v1").await;
+    }
+    protect(rig, "edge/lan", "Gateway/lan", "allowedSources: [127.0.0.1, '2001:db8::/56']");
+    let closed = format!(
         "http://a.org/metrics -> 403\n http://a.org/ -> v1\n http://a.org:{port}/metrics -> v3"
-    ))
-    .await;
+    );
+    rig.expect(&closed).await;
+    for public in ["deniedSources: [192.0.2.0/24]", "allowedSources: [127.0.0.1, 192.0.2.0/24]"] {
+        protect(rig, "edge/main", "Gateway/main", public);
+        rig.expect(&closed).await;
+    }
+    protect(rig, "edge/main", "Gateway/main", "allowedSources: [127.0.0.0/8]");
+    rig.expect("http://a.org/metrics -> v1").await;
+
+    rig.delete("AccessPolicy", "edge/main");
+    rig.delete("AccessPolicy", "edge/lan");
+    let gateway = rig.objects.all.get_mut(&key("Gateway", "edge/lan")).unwrap();
+    gateway["metadata"]["annotations"]["gateway.podium.dev/source-ranges"] = "10.0.0.0/8".into();
+    rig.settle();
+    rig.expect("http://a.org/metrics -> 403").await;
 }
 
 #[tokio::test]
@@ -404,4 +420,29 @@ async fn variable_of_envoy_in_a_header_gets_a_warning() {
         rig.rules(&format!("{{filters: [{{type: RequestHeaderModifier, {modifier}}}], => v1}}"));
         assert_eq!(rig.list_warnings("HTTPRoute", "route").len(), warnings, "{value}");
     }
+}
+
+#[tokio::test]
+async fn deleting_the_protected_route_leaves_its_open_twin_on_another_address_served() {
+    let rig = &mut with_protected_admin().await;
+    let port = add_private_gateway(rig, "lan", "192.0.2.7");
+    attach(rig, "inside", LAN, &rule("value: /admin", "=> v3;"));
+    rig.delete("HTTPRoute", "admin");
+    rig.expect(&format!("http://a.org:{port}/admin -> v3\n http://a.org/admin -> 500")).await;
+    assert_eq!(rig.route_conditions("HTTPRoute", "inside"), "fine");
+}
+
+#[tokio::test]
+async fn renamed_gateway_of_a_tunnel_is_closed() {
+    let rig = &mut with_protected_admin().await;
+    let metadata = "metadata: {annotations: {gateway.podium.dev/service-type: ClusterIP}}";
+    let listeners = format!("listeners: [{{name: http, port: 80, protocol: HTTP, {ALL}}}]");
+    let tunnel = format!("{{{metadata}, spec: {{gatewayClassName: podium, {listeners}}}}}");
+    rig.apply("Gateway", "edge/old", &tunnel);
+    protect(rig, "edge/policy", "Gateway/old", DENY);
+    rig.delete("Gateway", "edge/old");
+    rig.apply("Gateway", "edge/lan", &tunnel);
+    let port = rig.expose("gateway-edge--lan")[&80];
+    attach(rig, "wiki", LAN, "hostnames: [wiki.org], rules: [{=> v3;}]");
+    rig.expect(&format!("http://wiki.org:{port}/ -> 500\n http://a.org/ -> v1")).await;
 }

@@ -32,6 +32,8 @@ struct Gateway {
     address: String,
     ports: Vec<u64>,
     is_restricted: bool,
+    /// Whether it is known to admit only private networks.
+    is_private: bool,
 }
 
 /// An Ingress or an HTTPRoute.
@@ -41,6 +43,8 @@ struct Rule {
     host: &'static str,
     path: &'static str,
     is_restricted: bool,
+    /// Whether only the annotation of an Ingress restricts it, which other classes do not follow.
+    is_annotated: bool,
     /// `None` for an Ingress.
     gateway: Option<usize>,
     address: String,
@@ -70,18 +74,25 @@ impl Rule {
     }
 }
 
-fn put_policy(rig: &mut Fixture, rng: &mut StdRng, namespace: &str, kind: &str, name: &str) {
+fn put_policy(
+    rig: &mut Fixture,
+    rng: &mut StdRng,
+    namespace: &str,
+    kind: &str,
+    name: &str,
+) -> &'static str {
     let policy_kind = if kind == "Ingress" {
         "AccessPolicy"
     } else {
         pick(rng, &["AccessPolicy", "SecurityPolicy"])
     };
     let spec =
-        json!({"targetRefs": [{"kind": kind, "name": name}], "allowedSources": ["192.0.2.0/24"]});
+        json!({"targetRefs": [{"kind": kind, "name": name}], "allowedSources": ["10.0.0.0/8"]});
     rig.objects.put(
         key(policy_kind, &format!("{namespace}/{name}")),
         json!({"kind": policy_kind, "spec": spec}),
     );
+    policy_kind
 }
 
 impl Model {
@@ -110,11 +121,10 @@ impl Model {
         }
         rig.objects.put(key("Gateway", &format!("edge/{name}")), json!({"spec": spec}));
         let is_restricted = rng.random_bool(0.15);
-        if is_restricted {
-            put_policy(rig, rng, "edge", "Gateway", &name);
-        }
+        let is_private =
+            is_restricted && put_policy(rig, rng, "edge", "Gateway", &name) == "AccessPolicy";
         let address = if request < 3 { format!("gateway-edge--{name}") } else { NODES.to_owned() };
-        self.gateways.push(Gateway { address, ports, is_restricted });
+        self.gateways.push(Gateway { address, ports, is_restricted, is_private });
     }
 
     fn add_rule(&mut self, rig: &mut Fixture, rng: &mut StdRng) {
@@ -127,6 +137,7 @@ impl Model {
             host,
             path,
             is_restricted,
+            is_annotated: false,
             gateway: None,
             address: NODES.to_owned(),
             ports: vec![80, 443],
@@ -172,6 +183,7 @@ impl Model {
             )
         };
         if is_restricted && rng.random_bool(0.4) {
+            rule.is_annotated = rule.gateway.is_none();
             object["metadata"]["annotations"]["nginx.ingress.kubernetes.io/allowlist-source-range"] =
                 json!("192.0.2.0/24");
         } else if is_restricted {
@@ -214,7 +226,8 @@ impl Model {
         };
         let mut elsewhere = self.rules.iter().filter(|rule| {
             let is_below_root = !["/", EXPRESSION].contains(&rule.path);
-            (rule.is_restricted || is_behind_policy(rule))
+            let is_private = rule.gateway.is_some_and(|index| self.gateways[index].is_private);
+            (rule.is_restricted || is_private)
                 && rule.host == host
                 && is_below_root
                 && rule.matches(path)
@@ -265,9 +278,9 @@ impl Model {
         {
             Err("a wider rule or another namespace serves a restricted path")
         } else if elsewhere.any(|protected| {
-            may_stop(protected, rule)
-                && !is_published_here(protected)
-                && !rule.is_narrower_than(protected)
+            let is_other_class = protected.is_annotated && rule.gateway.is_none();
+            let is_exempt = is_other_class || is_published_here(protected);
+            may_stop(protected, rule) && !is_exempt && !rule.is_narrower_than(protected)
         }) {
             Err("a wider rule serves a path that is restricted on another address")
         } else {

@@ -46,13 +46,17 @@ pub struct AccessPolicySpec {
 
 /// An entry of `status.protectedPaths`. The path is closed while its target is missing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub struct ProtectedPath {
     /// `KIND/NAME`.
     pub target: String,
     pub hostname: String,
     pub path: String,
     pub exact: bool,
+    /// The Services of the other addresses at which a rule without the policy serves the path, where it stays open. The
+    /// node addresses have an empty name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub open_at: Vec<String>,
 }
 
 /// An object in the policy's namespace.
