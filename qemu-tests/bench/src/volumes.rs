@@ -59,12 +59,12 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     options.machine = None;
     let rig = &mut Rig::boot(&options)?;
     prepare_targets(rig)?;
+    let network = measure_network(rig)?;
     let mut rates = Rates::new();
     for round in 0..ROUNDS {
         run_round(rig, round, "--time_based", &mut rates)?;
     }
     let costs = measure_costs(rig)?;
-    let network = measure_network(rig)?;
     let snapshot_rates = measure_with_snapshots(bench, rig)?;
     measure_databases(rig, &mut rates)?;
     let with_snapshots = format_table("With a snapshot of both volumes", &snapshot_rates);
@@ -109,16 +109,20 @@ fn measure_costs(rig: &Rig) -> anyhow::Result<String> {
 fn measure_network(rig: &mut Rig) -> anyhow::Result<String> {
     let address = rig.field("default", "pod/secondary", ".status.hostIP")?;
     let mut table = Table::new("The network", &["min / **median** / max", "TCP"]);
-    for (label, options) in [
-        ("4 KiB round trips per second", "--bs=4k --size=4m --pingpong=1 --nodelay=1"),
-        ("one stream, MiB/s", "--bs=1m --size=64m"),
+    let common = "fio --output-format=json --thread --name=tcp --ioengine=net --port=8765";
+    // As a listener, fio can close the connection before it has read everything.
+    for (label, options, server) in [
+        (
+            "4 KiB round trips per second",
+            "--bs=4k --size=4m --pingpong=1 --nodelay=1",
+            "dd bs=4k iflag=fullblock status=none",
+        ),
+        ("one stream, MiB/s", "--bs=1m --size=64m", "dd of=/dev/null bs=1M status=none"),
     ] {
-        let job = format!(
-            "fio --output-format=json --thread --name=tcp --ioengine=net --port=8765 {options}"
-        );
+        let listen = format!("nc -l -p 8765 -e {server}");
+        let job = format!("{common} {options}");
         let mut rates = Vec::new();
         for _ in 0..SNAPSHOT_ROUNDS {
-            let listen = format!("{job} --listen --rw=read >/dev/null");
             let mut server = Background(
                 rig.kubectl.command(&["exec", "secondary", "--", "sh", "-c", &listen]).spawn()?,
             );
