@@ -8,6 +8,9 @@ use podium_local_cluster::disk::copy_sparse;
 use podium_local_cluster::write_cache::Rng;
 use podium_local_cluster::write_log::WriteLog;
 
+/// The sectors of a file system block, which a disk writes as a whole.
+const BLOCK_SECTORS: u64 = 8;
+
 /// One possible disk state after power loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PowerCut {
@@ -15,6 +18,8 @@ pub struct PowerCut {
     pub point: usize,
     /// The unflushed writes that are lost although the others persist.
     pub lost: Vec<usize>,
+    /// An unflushed write of which only the first block persists.
+    pub torn: Option<usize>,
 }
 
 /// A disk at power-on, and the log of its writes since.
@@ -49,7 +54,10 @@ impl Replay {
     }
 
     /// Lists the cuts just before each flush in a part of the log, and at its end: with all unflushed writes, without
-    /// each single one, without all, and without a random selection.
+    /// each single one, without all, without a random selection, and with each single one torn.
+    ///
+    /// ext4 writes a transaction's descriptor and blocks in one request. Only a torn one leaves a commit block that
+    /// vouches for missing blocks.
     pub fn list_cuts(&self, part: Range<usize>, rng: &mut Rng) -> Vec<PowerCut> {
         let flushes = part.clone().filter(|index| self.log.entries()[*index].is_flush());
         let mut cuts = Vec::new();
@@ -63,7 +71,10 @@ impl Replay {
             losses.push(writes.iter().copied().filter(|_| rng.below(2) == 0).collect());
             losses.sort();
             losses.dedup();
-            cuts.extend(losses.into_iter().map(|lost| PowerCut { point, lost }));
+            cuts.extend(losses.into_iter().map(|lost| PowerCut { point, lost, torn: None }));
+            let long =
+                writes.iter().filter(|write| self.log.entries()[**write].sectors > BLOCK_SECTORS);
+            cuts.extend(long.map(|write| PowerCut { point, lost: Vec::new(), torn: Some(*write) }));
         }
         cuts
     }
@@ -80,6 +91,10 @@ impl Replay {
         self.written = unflushed.start;
         copy_sparse(&self.scratch, disk)?;
         let file = File::options().write(true).open(disk)?;
-        self.log.repeat_all(unflushed.filter(|entry| !cut.lost.contains(entry)), &file)
+        for entry in unflushed.filter(|entry| !cut.lost.contains(entry)) {
+            let sectors = if cut.torn == Some(entry) { BLOCK_SECTORS } else { u64::MAX };
+            self.log.repeat(entry, sectors, &file)?;
+        }
+        Ok(())
     }
 }

@@ -69,10 +69,10 @@ impl Recording {
         let point = self.about.from + 1 + usize::try_from(case / 2)? % self.points();
         let writes = self.replay.list_volatile_writes(point);
         if case.is_multiple_of(2) || writes.is_empty() {
-            return Ok(PowerCut { point, lost: Vec::new() });
+            return Ok(PowerCut { point, lost: Vec::new(), torn: None });
         }
         let chosen = usize::try_from(Rng::new(case).below(writes.len() as u64))?;
-        Ok(PowerCut { point, lost: vec![writes[chosen]] })
+        Ok(PowerCut { point, lost: vec![writes[chosen]], torn: None })
     }
 
     /// Builds the disk as it would be after the cut.
