@@ -43,6 +43,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         ("ClusterUpgrade", cluster_upgrade()),
         ("ClusterUpgradeSpec", cluster_upgrade_spec()),
         ("ClusterUpgradeStatus", cluster_upgrade_status()),
+        ("DrainRecord", drain_record()),
         ("OsChannel", os_channel()),
         ("OsWindow", os_window()),
         ("OsFailure", os_failure()),
@@ -389,7 +390,19 @@ fn cluster_upgrade_status() -> Value {
             "updated": number("int32", "Number of machines that run the version and have passed boot assessment."),
             "waitsFor": list(&json!({"type": "string"}), "Blockers that the upgrade is waiting for."),
             "blockedSince": {"type": "object", "additionalProperties": {"$ref": TIME}, "description": "Time since which a PodDisruptionBudget has blocked each machine's last drain."},
+            "drains": {"type": "object", "additionalProperties": {"$ref": "#/$defs/dev.podium.v1.DrainRecord"}, "description": "Drains whose workloads the upgrade still waits for, by machine name."},
             "conditions": list(&json!({"$ref": CONDITION}), "Progressing, Done and Failed."),
+        }),
+    )
+}
+
+fn drain_record() -> Value {
+    object(
+        "DrainRecord has the size of the workloads on one machine before its drain.",
+        &json!({
+            "readyPods": {"type": "object", "additionalProperties": {"type": "integer", "format": "int32"}, "description": "Number of ready pods in the whole cluster, by the UID of each workload."},
+            "startedAt": {"$ref": TIME, "description": "Time at which the drain began."},
+            "endedAt": {"$ref": TIME, "description": "Time at which the machine was back, or its drain was given up."},
         }),
     )
 }

@@ -33,6 +33,7 @@ pub mod namespace;
 pub mod node_scope;
 pub mod object;
 pub mod openapi;
+pub mod ownership;
 pub mod panic_containment;
 pub mod pause;
 pub mod ports;

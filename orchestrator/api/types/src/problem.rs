@@ -183,7 +183,14 @@ template::messages! {
         Budget { budget, pod } = "disruption budget {budget} blocks eviction of {pod}",
         BudgetInFirstRelease { budget, pod } = "disruption budget {budget} keeps {pod}",
         Budgets { pod } = "multiple disruption budgets block eviction of {pod}",
+        Members { kind, name, namespace, ready, expected } = "waiting for {kind}/{name} in {namespace}, which has {ready} of {expected} ready pods",
+        MembersOverdue { kind, name, namespace, ready, expected } = "for over five minutes, {kind}/{name} in {namespace} has had {ready} of {expected} ready pods",
         Quorum { detail } = "quorum is at risk, because {detail}",
         QuorumInFirstRelease = "not serve now",
+    }
+
+    /// The message of a `ProvisioningFailed` Event about a claim's `dataSource`.
+    pub enum DataSourceEvent {
+        Lost { name } = "the data source {name} has lost its data with its machine or disk",
     }
 }

@@ -26,6 +26,9 @@ impl Version {
     /// The first release whose machines take part in `podium volume move`.
     pub const VOLUME_MOVES: Self = Self([0, 5, 0]);
 
+    /// The first release whose machines hold writes for each other in a backup, and receive a clone from each other.
+    const CROSS_MACHINE_COPIES: Self = Self([0, 5, 0]);
+
     /// The first release that enforces the access rules of routes, and gives a Gateway the address that it requests.
     pub const PROTECTED_ROUTES: Self = Self([0, 5, 0]);
 
@@ -48,6 +51,12 @@ impl Version {
     #[must_use]
     pub fn has_build_record(reported: &str) -> bool {
         Self::BUILD_RECORD.is_reached_by(reported)
+    }
+
+    /// Whether a machine that reports this version takes part in backups and clones that span machines.
+    #[must_use]
+    pub fn has_cross_machine_copies(reported: &str) -> bool {
+        Self::CROSS_MACHINE_COPIES.is_reached_by(reported)
     }
 
     fn is_reached_by(self, reported: &str) -> bool {

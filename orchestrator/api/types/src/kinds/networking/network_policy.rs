@@ -14,6 +14,10 @@ use crate::table::{AGE, Column, NAME, age_cell, name, or_none, string};
 use crate::validation::{Path, Report, ip, items, selector, text};
 use crate::{GroupResource, LabelSelector, names};
 
+/// The annotation that turns a policy into a barrier: no pod of its namespace may connect to a pod of the named one,
+/// whatever other policies allow. Its spec then applies only on machines of releases before 0.5.0.
+pub const DENY_NAMESPACE: &str = "podium.dev/deny-egress-to-namespace";
+
 /// The API resource `networkpolicies.networking.k8s.io`.
 pub const RESOURCE: GroupResource = GroupResource::new("networking.k8s.io", "networkpolicies");
 

@@ -36,6 +36,9 @@ pub const NFS_DRIVER: &str = "nfs.podium.dev";
 /// new value is a new request.
 pub const REPAIR_REQUEST: &str = "podium.dev/repair";
 
+/// The prefix of a `spec.source` that is a snapshot on another machine. The leader sends its data.
+pub const REMOTE_PREFIX: &str = "remote/";
+
 /// The immutable spec fields.
 const IMMUTABLE: [&str; 5] = ["block", "snapshot", "disk", "source", "nfs"];
 
@@ -63,7 +66,7 @@ pub struct AllotmentSpec {
     /// The name of the disk to use, from `machine.disks` in the machine config. If empty, the node chooses.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub disk: String,
-    /// The Allotment on the same node to clone, or empty for a blank volume.
+    /// The Allotment to clone, or empty for a blank volume. It is on the same node, unless it has [`REMOTE_PREFIX`].
     #[serde(skip_serializing_if = "String::is_empty")]
     pub source: String,
     /// The NFS export in which the volume is a directory.

@@ -365,9 +365,26 @@ pub struct ClusterUpgradeStatus {
     /// The time since which a PodDisruptionBudget has blocked each machine's last drain.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub blocked_since: BTreeMap<String, Time>,
+    /// The drains whose workloads the upgrade still waits for, by machine name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub drains: BTreeMap<String, DrainRecord>,
     /// `Progressing`, `Done` and `Failed`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conditions: Vec<Condition>,
+}
+
+/// The size of the workloads on one machine before its drain.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct DrainRecord {
+    /// The number of ready pods in the whole cluster, by the UID of each workload.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ready_pods: BTreeMap<String, usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub started_at: Option<Time>,
+    /// When the machine was back, or its drain was given up.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended_at: Option<Time>,
 }
 
 /// The failure of a version on one machine.

@@ -98,7 +98,7 @@ pub struct Disruption {
     pub since: Timestamp,
     /// The boot that a reboot or shutdown ends.
     pub boot: String,
-    /// The number of serving pods before the drain, by the UID of each controller with a pod on the machine.
+    /// The number of serving pods before the drain, by the UID of each workload with a pod on the machine.
     pub serving: BTreeMap<String, usize>,
     /// What a requested patch waits for.
     pub message: String,
