@@ -215,10 +215,15 @@ pub(crate) fn expand_to_json(
         let version = kind.api_version();
         let manager = Value::from(&**manager);
         let time = if time.is_empty() { created } else { &**time };
-        let part = if subresource.is_empty() { "" } else { r#""subresource":"status","# };
+        let part = if subresource.is_empty() { "" } else { r#","subresource":"status""# };
         write!(text,
-            r#"{{"apiVersion":"{version}","fieldsType":"FieldsV1","fieldsV1":{fields},"manager":{manager},"operation":"Update",{part}"time":"{time}"}}"#
+            r#"{{"apiVersion":"{version}","fieldsType":"FieldsV1","fieldsV1":{fields},"manager":{manager},"operation":"Update"{part}"#
         ).ok()?;
+        // An object has no creation time during its admission, and Go clients cannot decode an empty time.
+        if !time.is_empty() {
+            write!(text, r#","time":"{time}""#).ok()?;
+        }
+        text.push('}');
     }
     text.push(']');
     Some(text)
@@ -226,4 +231,27 @@ pub(crate) fn expand_to_json(
 
 fn select_field_set<'t>(field_sets: &'t SerializedFields, part: &str) -> &'t str {
     if part == STATUS { &field_sets.status } else { &field_sets.main }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entry_of_an_object_in_admission_has_no_time() {
+        let kind = Kind::built_in("", "v1", "ConfigMap");
+        for (created, expected) in
+            [("", None), ("2027-01-01T00:00:00Z", Some("2027-01-01T00:00:00Z"))]
+        {
+            let text = expand_to_json(
+                &kind,
+                false,
+                br#"[{"manager":"m"}]"#,
+                br#"{"data":{"a":"b"}}"#,
+                created,
+            );
+            let entries: Value = serde_json::from_str(&text.unwrap()).unwrap();
+            assert_eq!(entries[0].get("time").and_then(Value::as_str), expected);
+        }
+    }
 }
