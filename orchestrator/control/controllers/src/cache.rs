@@ -267,6 +267,20 @@ impl Cache {
         self.objects.get(self.index.by_uid.get(uid)?)
     }
 
+    /// The [workload](podium_types::ownership) of a pod, unless the pod is a task or has no controller.
+    #[must_use]
+    pub fn workload_of<'a>(&'a self, pod: &'a Pod) -> Option<&'a Object> {
+        if pod.spec.is_never_restarted {
+            return None;
+        }
+        let controller = pod.metadata.controller()?.as_borrowed();
+        let workload = podium_types::ownership::find_workload(controller, |owner| {
+            let next = self.by_uid(owner.uid)?.metadata.controller()?;
+            self.by_uid(&next.uid).map(|_| next.as_borrowed())
+        })?;
+        self.by_uid(workload.uid)
+    }
+
     /// Objects of any kind that name this uid as an owner.
     pub fn dependents(&self, uid: &str) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.dependents.get(uid))

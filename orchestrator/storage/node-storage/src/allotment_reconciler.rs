@@ -22,7 +22,9 @@ use podium_node_common::quarantine;
 use podium_store::StoreHandle;
 use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::allotment::{Allotment, AllotmentServer, AllotmentStatus};
+use podium_types::kinds::podium::allotment::{
+    Allotment, AllotmentServer, AllotmentStatus, REMOTE_PREFIX,
+};
 use podium_types::kinds::podium::replicated_volume::{
     ReplicatedVolume, SOURCE_PREFIX, SnapshotPhase,
 };
@@ -213,6 +215,9 @@ impl AllotmentReconciler {
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
         let is_missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
         let task = node_task::task(allotment, !is_missing)?;
+        if allotment.spec.source.starts_with(REMOTE_PREFIX) && task == Task::Create && is_missing {
+            return None;
+        }
         // The reconciler of a replicated source begins the snapshot once its replica is ready.
         if let Some(source) = allotment.spec.source.strip_prefix(SOURCE_PREFIX)
             && task == Task::Create

@@ -32,6 +32,7 @@ use crate::workload::status;
 mod blocked_drains;
 mod budget;
 mod drain;
+mod drain_records;
 mod fleet;
 mod maintenance_window;
 mod operations;
@@ -159,6 +160,7 @@ fn plan_upgrade(
         .filter(|member| member.cordon == Cordon::ByUpgrade)
         .map(|member| member.name.to_owned())
         .collect();
+    let drains = drain_records::DrainRecords::read(cache, members, upgrade, now);
     let read_drain_state = |node: &str| {
         if let Some(name) = busy_machine {
             let obstacles = vec![format!("waiting for other work on {name}")];
@@ -170,6 +172,7 @@ fn plan_upgrade(
             state.remaining_count += 1;
             state.obstacles.push(obstacle);
         }
+        drains.restrict(node, &mut state);
         state
     };
     let mut decision = planner::next(members, upgrade, now, &read_drain_state);
@@ -192,6 +195,7 @@ fn plan_upgrade(
         }
         may_drain
     });
+    drains.update(&mut decision);
     (apply(cache, object, upgrade, decision), disrupted)
 }
 

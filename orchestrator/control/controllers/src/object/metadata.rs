@@ -48,6 +48,21 @@ pub struct OwnerReference {
     pub block_owner_deletion: Option<bool>,
 }
 
+impl OwnerReference {
+    /// Returns the form that [`podium_types::ownership`] takes.
+    #[must_use]
+    pub fn as_borrowed(&self) -> podium_types::object::OwnerReference<'_> {
+        podium_types::object::OwnerReference {
+            api_version: &self.api_version,
+            kind: &self.kind,
+            name: &self.name,
+            uid: &self.uid,
+            controller: self.controller == Some(true),
+            block_owner_deletion: self.block_owner_deletion == Some(true),
+        }
+    }
+}
+
 impl Metadata {
     /// The owner that manages the object, if it has one.
     #[must_use]

@@ -194,6 +194,13 @@ struct StoredPod {
     status: Option<StoredStatus>,
 }
 
+#[derive(Deserialize)]
+enum RestartPolicy {
+    Never,
+    #[serde(other)]
+    Other,
+}
+
 /// The decoded subset of `PodSpec`.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -206,6 +213,7 @@ struct StoredSpec {
     scheduler_name: Option<String>,
     scheduling_gates: Option<Vec<IgnoredAny>>,
     host_network: Option<bool>,
+    restart_policy: Option<RestartPolicy>,
     containers: Option<Vec<Container>>,
     init_containers: Option<Vec<Container>>,
     resources: Option<Requirements>,
@@ -305,6 +313,7 @@ impl StoredSpec {
             preempts: self.preemption_policy.as_deref() != Some("Never"),
             scheduler: scheduler.unwrap_or_default().to_owned(),
             gated: self.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
+            is_never_restarted: matches!(self.restart_policy, Some(RestartPolicy::Never)),
             resources: needs,
             node_selector: self.node_selector.clone().unwrap_or_default(),
             affinity: RawJson::read(affinity)?,

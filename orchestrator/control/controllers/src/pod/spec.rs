@@ -24,6 +24,8 @@ pub struct Spec {
     pub scheduler: String,
     /// Whether the pod has scheduling gates.
     pub gated: bool,
+    /// Whether its `restartPolicy` is `Never`, as for the tasks that an operator runs.
+    pub is_never_restarted: bool,
     /// The pod's resource requests and host ports.
     pub resources: PodRequests,
     pub node_selector: Labels,

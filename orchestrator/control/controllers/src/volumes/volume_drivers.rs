@@ -48,6 +48,7 @@ use crate::scheduler::filter;
 use crate::volumes::storage::{Claim, IndexKey, Volume};
 
 pub use capacity::CapacityController;
+pub(crate) use data_source::{find_source_claim, is_awaited_by_clone};
 pub use deleter::Deleter;
 pub use lifecycle::VolumeLifecycle;
 pub use provisioner::Provisioner;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use podium_types::ObjectKey;
 use podium_types::kind::resources::{MACHINE_OPERATIONS, MACHINES, POD_DISRUPTION_BUDGETS, PODS};
 use podium_types::kinds::podium::machine_operation::{Disruption, DisruptionStep};
+use podium_types::{GroupResource, ObjectKey, Step};
 use serde_json::{Value, json};
 
 use super::upgrade::{first_machines, request_upgrade, step_machine, upgrade_key};
@@ -134,5 +134,83 @@ fn pod_that_fits_another_machine_does_not_stop_in_place() {
         start(&mut cluster, work, true);
         cluster.settle_for(Duration::from_mins(4));
         assert!(is_cordoned(&cluster) && !may_reboot(&cluster), "{work:?}");
+    }
+}
+
+/// Creates the member of a custom object on one machine, as its operator would.
+fn create_member(cluster: &mut Cluster, database: &ObjectKey, machine: &str) {
+    let uid = cluster.api.get(database).unwrap()["metadata"]["uid"].clone();
+    let mut pod = objects::pod(machine, "db", 1);
+    pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "example.org/v1", "kind": "Database", "name": "db", "uid": uid, "controller": true}]);
+    pod["spec"]["nodeName"] = json!(machine);
+    cluster.put(pod);
+}
+
+#[test]
+fn upgrade_waits_for_a_member_that_its_operator_has_not_created_again() {
+    for is_limited in [false, true] {
+        let mut cluster = first_machines(3);
+        let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+        cluster.put(json!({
+            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "databases.example.org"},
+            "spec": {"group": "example.org", "scope": "Namespaced", "names": {"plural": "databases", "kind": "Database"}, "versions": [version]},
+        }));
+        cluster.settle();
+        let database =
+            ObjectKey::new(GroupResource::new("example.org", "databases"), "default", "db");
+        let object = json!({"apiVersion": "example.org/v1", "kind": "Database", "metadata": {"name": "db", "namespace": "default"}});
+        cluster.call(Step::Create { resource: database.resource.clone(), object }).unwrap();
+        let machines = ["n1", "n2", "n3"];
+        machines.iter().for_each(|machine| create_member(&mut cluster, &database, machine));
+        cluster.settle();
+        request_upgrade(&mut cluster, "0.2.0");
+        let run = |cluster: &mut Cluster| {
+            for _ in 0..40 {
+                cluster.settle_for(Duration::from_secs(15));
+                for machine in machines {
+                    step_machine(cluster, machine, false);
+                }
+            }
+            cluster.status(&upgrade_key())
+        };
+        let status = run(&mut cluster);
+        assert!(
+            status["waitsFor"]
+                .to_string()
+                .contains("databases.example.org/db in default has had 2 of 3"),
+            "{status}"
+        );
+        assert_eq!((cluster.names(&PODS).len(), &status["updated"]), (2, &json!(1)));
+        if is_limited {
+            cluster.patch(
+                &database,
+                None,
+                json!({"metadata": {"labels": {"podium.dev/maintenance-wait": "1m"}}}),
+            );
+        } else {
+            let pods = cluster.names(&PODS);
+            let missing = machines.iter().find(|machine| pods.iter().all(|pod| pod != *machine));
+            create_member(&mut cluster, &database, missing.unwrap());
+        }
+        assert_eq!(run(&mut cluster)["updated"], if is_limited { 3 } else { 2 });
+    }
+}
+
+#[test]
+fn drain_does_not_wait_for_a_member_that_follows_one_which_cannot_start() {
+    for (work, machines) in
+        [(Work::Upgrade, 1), (Work::Reboot, 1), (Work::Upgrade, 3), (Work::Reboot, 3)]
+    {
+        let mut cluster = first_machines(machines);
+        cluster.patch(&node_key("n1"), None, json!({"metadata": {"labels": {"disk": "db"}}}));
+        let mut set = objects::workload("StatefulSet", "db");
+        set["spec"]["replicas"] = json!(3);
+        set["spec"]["template"]["spec"]["nodeSelector"] = json!({"disk": "db"});
+        cluster.put(set);
+        cluster.settle();
+        assert_eq!(list_apps(&cluster).len(), 3);
+        start(&mut cluster, work, false);
+        cluster.settle_for(Duration::from_secs(45));
+        assert!(may_reboot(&cluster), "{work:?} with {machines} machines");
     }
 }

@@ -1,5 +1,6 @@
 use podium_controllers::volumes::volume_snapshot::{CLASSES, CONTENTS, SNAPSHOTS};
 use podium_types::kind::resources::{ALLOTMENTS, PERSISTENT_VOLUME_CLAIMS};
+use podium_types::storage::SELECTED_NODE;
 use podium_types::{GroupResource, ObjectKey, Propagation, Step};
 use serde_json::{Value, json};
 
@@ -67,7 +68,7 @@ fn snapshot_protects_source_pvc_and_is_kept_during_restore() {
 
     let restored = claim(&mut cluster, "restored", "local", &from_monday());
     cluster.delete(&monday, Propagation::Background);
-    cluster.settle();
+    cluster.settle_for(std::time::Duration::from_secs(6));
     assert!(cluster.api.list(&ALLOTMENTS).iter().all(|(_, it)| it["spec"]["erase"] != true));
     run_nodes(&mut cluster);
     assert_eq!(cluster.status(&restored)["phase"], "Bound");
@@ -124,6 +125,63 @@ fn clone_retains_source_data_and_must_not_be_smaller() {
     run_nodes(&mut cluster);
     assert_eq!(cluster.status(&clone)["phase"], "Bound");
     assert_eq!(cluster.names(&ALLOTMENTS).len(), 1);
+}
+
+#[test]
+fn clone_for_another_machine_is_made_from_a_temporary_copy_there() {
+    let of_claim = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "data"}});
+    for source in [from_monday(), of_claim] {
+        let (mut cluster, _) = with_snapshots("Delete");
+        of_data(&mut cluster);
+        run_nodes(&mut cluster);
+        let mut spec = source;
+        spec["storageClassName"] = json!("local");
+        spec["accessModes"] = json!(["ReadWriteOnce"]);
+        spec["resources"] = json!({"requests": {"storage": "1Gi"}});
+        let metadata =
+            json!({"name": "clone", "namespace": "default", "annotations": {SELECTED_NODE: "n1"}});
+        cluster.put(json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": spec}));
+        run_nodes(&mut cluster);
+        let allotments =
+            cluster.api.list(&ALLOTMENTS).into_iter().map(|(_, it)| it["spec"].clone());
+        let [clone] = Vec::from_iter(allotments.filter(|spec| spec["claim"] == "default/clone"))
+            .try_into()
+            .expect("no temporary one");
+        assert!(
+            clone["nodeName"] == "n1" && clone["source"].as_str().unwrap().starts_with("copy-"),
+            "{clone}"
+        );
+        assert_at_rest(&cluster);
+    }
+}
+
+#[test]
+fn snapshot_says_that_it_is_lost_and_so_does_a_claim_that_needs_it() {
+    let (mut cluster, _) = with_snapshots("Delete");
+    let monday = of_data(&mut cluster);
+    run_nodes(&mut cluster);
+    let (key, _) = cluster
+        .api
+        .list(&ALLOTMENTS)
+        .into_iter()
+        .find(|(_, it)| it["spec"]["snapshot"] == true)
+        .unwrap();
+    cluster.patch(
+        &key,
+        Some("status"),
+        json!({"status": {"phase": "Lost", "message": "its disk is gone"}}),
+    );
+    claim(&mut cluster, "restored", "local", &from_monday());
+    let status = cluster.status(&monday);
+    assert!(
+        status["readyToUse"] == false && status["error"]["message"].to_string().contains("is lost"),
+        "{status}"
+    );
+    assert!(
+        cluster.event_messages("ProvisioningFailed")[0]
+            .to_string()
+            .contains("monday has lost its data")
+    );
 }
 
 #[test]

@@ -300,13 +300,7 @@ impl<'a> Planner<'a> {
             (DisruptionStep::Granted, _) => {
                 return self.begin_step(member, disruption, DisruptionStep::Recovering);
             }
-            (DisruptionStep::Recovering, _) => {
-                // While the machine stays cordoned, a pod that fits no other node is not waited for.
-                let is_awaited =
-                    if member.cordon == Cordon::No { |_: &_| true } else { pacing::can_start };
-                pacing::find_unready(self.cache, &disruption.serving, is_awaited)
-                    .map(|pod| format!("waiting for the pods: {pod}"))
-            }
+            (DisruptionStep::Recovering, _) => self.build_pace(member, disruption).find_wait(),
         };
         obstacle.map_or(Progress::Done, Progress::Waiting)
     }
@@ -331,16 +325,29 @@ impl<'a> Planner<'a> {
         if spec.stop_in_place {
             state.stop_in_place(elapsed(disruption.since, self.now));
         }
-        let evictable = state.list_evictions();
-        self.steps.extend(pacing::select_evictions(self.cache, &disruption.serving, evictable));
+        let pace = self.build_pace(member, disruption);
+        let (evictions, _) = pace.select_evictions(state.list_evictions());
+        self.steps.extend(evictions.into_iter().map(|(pod, uid)| Step::Evict { pod, uid }));
         let remaining =
             (state.remaining_count > 0).then(|| format!("{} pods remain", state.remaining_count));
         let first_wait = state.list_waits().next().cloned();
         first_wait
-            .or_else(|| pacing::find_unready(self.cache, &disruption.serving, pacing::can_start))
+            .or_else(|| pace.find_wait())
             .or(remaining)
             .or_else(|| self.find_operation_obstacle(member, spec))
             .or_else(|| self.find_removal_wait(member, spec))
+    }
+
+    fn build_pace<'d>(&self, member: &Member<'_>, disruption: &'d Disruption) -> pacing::Pace<'d>
+    where
+        'a: 'd,
+    {
+        pacing::Pace {
+            cache: self.cache,
+            baseline: &disruption.serving,
+            waited: elapsed(disruption.since, self.now),
+            is_cordoned: member.cordon != Cordon::No,
+        }
     }
 
     fn as_removal<'s>(

@@ -2,6 +2,7 @@
 //! all PVCs, PVs or pods.
 
 use podium_types::ObjectKey;
+use podium_types::kinds::podium::allotment::REMOTE_PREFIX;
 use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
 
 use super::{claim_key, listed};
@@ -108,6 +109,6 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
 }
 
 fn copy_of(source: &str) -> Option<IndexKey> {
-    (!source.is_empty())
-        .then(|| IndexKey::CopyOf(source.trim_start_matches(SOURCE_PREFIX).to_owned()))
+    let handle = source.trim_start_matches(SOURCE_PREFIX).trim_start_matches(REMOTE_PREFIX);
+    (!source.is_empty()).then(|| IndexKey::CopyOf(handle.to_owned()))
 }

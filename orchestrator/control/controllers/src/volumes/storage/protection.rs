@@ -4,6 +4,8 @@
 //! The API server adds each finalizer at creation. This controller restores it if an update drops it.
 
 use podium_types::kind::resources;
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::storage::{ATTRIBUTES_PROTECTION, CLAIM_PROTECTION, VOLUME_PROTECTION};
 use podium_types::{Now, ObjectKey};
 
@@ -14,6 +16,7 @@ use crate::controller::Controller;
 use crate::object::{Object, Typed, TypedView};
 use crate::plan::Plan;
 use crate::planted_bugs::{self, Bug};
+use crate::volumes::volume_drivers::{find_source_claim, is_awaited_by_clone};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Protection;
@@ -43,6 +46,13 @@ impl Controller for Protection {
                 cache.by_storage_key::<Volume>(&IndexKey::ReservedFor((*change.key).clone()));
             keys.extend(reserved.map(|volume| (*volume.identity.key).clone()));
         }
+        keys.extend(change.versions_of::<Claim>().filter_map(|claim| find_source_claim(claim)));
+        let served = change.versions_of::<Allotment>().map(|allotment| &allotment.spec.claim);
+        let served =
+            served.chain(change.versions_of::<ReplicatedVolume>().map(|volume| &volume.spec.claim));
+        let claims = served.filter_map(|path| path.split_once('/'));
+        let claims = claims.filter_map(|(namespace, name)| cache.named::<Claim>(namespace, name));
+        keys.extend(claims.filter_map(|claim| find_source_claim(claim)));
         keys.retain(|key| cache.object(key).is_some_and(Object::terminating));
         keys.extend(change.after.as_ref().and_then(finalizer).map(|_| (*change.key).clone()));
         keys
@@ -70,12 +80,14 @@ fn finalizer(object: &Object) -> Option<&'static str> {
     }
 }
 
-/// Whether a PVC is used by a pod, a PV is bound or attached, or a VolumeAttributesClass is referenced.
+/// Whether a PVC is used by a pod or a waiting clone, a PV is bound or attached, or a VolumeAttributesClass is referenced.
 fn is_in_use(cache: &Cache, object: &Object) -> bool {
     let name = &object.key.name;
     match &object.view {
         TypedView::Claim(claim) => {
-            users(cache, claim).next().is_some() && !planted_bugs::active(Bug::DropClaimInUse)
+            let is_mounted =
+                users(cache, claim).next().is_some() && !planted_bugs::active(Bug::DropClaimInUse);
+            is_mounted || is_awaited_by_clone(cache, &object.key)
         }
         TypedView::Volume(volume) => {
             let claim = volume.claim(cache);

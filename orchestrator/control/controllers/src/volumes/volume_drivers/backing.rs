@@ -3,7 +3,7 @@
 
 use podium_types::ObjectKey;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, REMOTE_PREFIX};
 use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, SOURCE_PREFIX};
 
 use super::has_left;
@@ -107,7 +107,11 @@ impl<'a> BackingVolume<'a> {
     /// The handle of the clone source; empty for a blank volume.
     pub(super) fn source(self) -> &'a str {
         match self {
-            Self::Single(allotment) => allotment.spec.source.trim_start_matches(SOURCE_PREFIX),
+            Self::Single(allotment) => allotment
+                .spec
+                .source
+                .trim_start_matches(SOURCE_PREFIX)
+                .trim_start_matches(REMOTE_PREFIX),
             Self::Replicated(volume) => &volume.spec.source,
         }
     }

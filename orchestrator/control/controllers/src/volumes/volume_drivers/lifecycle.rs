@@ -53,7 +53,11 @@ impl Controller for VolumeLifecycle {
             change.versions_of::<ReplicatedVolume>().flat_map(|volume| &volume.spec.snapshot);
         names.extend(snapshots.map(|snapshot| snapshot.name.clone()));
         for claim in change.versions_of::<Claim>() {
-            names.extend([handle_for(claim), data_source::temporary_snapshot_name(claim)]);
+            names.extend([
+                handle_for(claim),
+                data_source::temporary_snapshot_name(claim),
+                data_source::transferred_snapshot_name(claim),
+            ]);
         }
         names.extend(
             change

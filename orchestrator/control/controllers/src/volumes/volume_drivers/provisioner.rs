@@ -2,13 +2,14 @@
 //! creates the PV.
 //!
 //! The request is an Allotment object, which like the PV is named `pvc-<PVC UID>`. If the node lacks space, the
-//! scheduler selects another node for the PVC. A clone is created on the node of its source without waiting for a pod,
-//! and the pod is then scheduled there. If no node can serve a PVC, its selected node is cleared; otherwise it would
+//! scheduler selects another node for the PVC. A clone that has no pod after a few seconds is created on the node of its
+//! source. If no node can serve a PVC, its selected node is cleared; otherwise it would
 //! count against that node's capacity forever.
 //!
 //! For a replicated volume, these rules place the first replica. The PV is created once all replicas are in sync.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::{
@@ -31,12 +32,15 @@ use crate::cache::{Cache, Change, HOSTNAME};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
+use crate::pod::{Pod, elapsed};
 use crate::scheduler::filter;
-use crate::volumes::storage::{Claim, Class, IndexKey, Volume, claim_key, emit_once};
+use crate::volumes::storage::{Claim, Class, IndexKey, Volume, claim_key, emit_once, users};
 use crate::volumes::volume_snapshot;
 
 const COMPONENT: &str = "disk-provisioner";
 const FAILED: &str = "ProvisioningFailed";
+/// How long a clone waits for a pod, which is usually created right after it.
+const POD_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Provisioner;
@@ -97,6 +101,14 @@ impl Controller for Provisioner {
         keys.extend(
             change.versions_of::<Volume>().filter_map(|volume| Some(volume.claim_ref.clone()?.0)),
         );
+        // A clone no longer waits for a pod that is gone.
+        if let Some(pod) =
+            change.before::<Pod>().filter(|pod| !pod.bound() && change.after.is_none())
+        {
+            keys.extend(
+                pod.spec.claims.iter().map(|claim| claim_key(&pod.key.namespace, &claim.name)),
+            );
+        }
         let resource = &change.key.resource;
         let phase = |claim: Option<&Arc<Claim>>| claim.map(|claim| claim.phase.clone());
         let may_unblock_any =
@@ -107,7 +119,8 @@ impl Controller for Provisioner {
                 || !trash::find_changed_nodes(cache, change).is_empty();
         let may_be_source = *resource == Allotment::RESOURCE
             || replicated::sync_changed(change)
-            || phase(change.before()) != phase(change.after());
+            || phase(change.before()) != phase(change.after())
+            || change.after::<Claim>().is_some_and(|claim| claim.identity.terminating);
         if may_unblock_any || may_be_source {
             let classes = cache.all::<Class>().filter(|(_, class)| driver_of(class).is_some());
             let waiting = classes.flat_map(|(key, _)| {
@@ -119,8 +132,11 @@ impl Controller for Provisioner {
         keys
     }
 
-    fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
+    fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some(request) = ProvisionRequest::find(cache, key) else { return Plan::nothing() };
+        if let Some(wait) = request.wait_for_pod(now) {
+            return wait;
+        }
         request.plan().unwrap_or_else(|error| {
             emit_once(cache, key, COMPONENT, (Severity::Warning, FAILED, error.to_string()))
         })
@@ -202,6 +218,28 @@ impl<'a> ProvisionRequest<'a> {
         Some(Self { cache, object, claim, class, driver, name })
     }
 
+    /// Returns a plan that does nothing if a clone should wait for the scheduler to choose its node. Its errors are
+    /// reported at once, and a source that is being deleted does not wait.
+    fn wait_for_pod(&self, now: Now) -> Option<Plan> {
+        let Self { cache, claim, class, .. } = *self;
+        let reference = claim.source.as_ref()?;
+        let source = data_source::find_source_claim(claim).and_then(|key| cache.object(&key));
+        let may_wait = class.waits_for_consumer
+            && claim.provisioning.node.is_none()
+            && BackingVolume::named(cache, &self.name).is_none()
+            && !source.is_some_and(Object::terminating)
+            && check_supported(claim, class).is_ok()
+            && matches!(
+                data_source::find(cache, claim, reference, None),
+                Ok(DataSource::Ready { .. })
+            );
+        let remaining = POD_GRACE.saturating_sub(elapsed(self.object.metadata.created, now));
+        let has_pod = users(cache, claim).any(Pod::active);
+        let mut plan = Plan::nothing();
+        plan.wake_after = Some(remaining).filter(|remaining| !remaining.is_zero());
+        (may_wait && (has_pod || !remaining.is_zero())).then_some(plan)
+    }
+
     /// Requests the storage if that has not happened yet, and otherwise acts on its status.
     fn plan(&self) -> Result<Plan, ProvisionError<'a>> {
         let Some((object, storage)) = BackingVolume::named(self.cache, &self.name) else {
@@ -246,7 +284,7 @@ impl<'a> ProvisionRequest<'a> {
         }
         let mut node = claim.provisioning.node.clone();
         if let Some(reference) = &claim.source {
-            match data_source::find(self.cache, claim, reference)
+            match data_source::find(self.cache, claim, reference, node.as_deref())
                 .map_err(ProvisionError::DataSource)?
             {
                 DataSource::Pending(step) => return Ok(step),
@@ -339,7 +377,7 @@ impl<'a> ProvisionRequest<'a> {
         let Allotment { spec, status, .. } = allotment;
         let node = &spec.node_name;
         let selected = self.claim.provisioning.node.as_ref();
-        // An NFS volume is on no node, and a clone must be on the node of its source.
+        // An NFS volume is on no node, and a clone stays on the node that has its source or a copy of it.
         let is_movable = spec.nfs.is_none() && spec.source.is_empty();
         let recreate = Plan::from_steps(vec![object.delete(Propagation::Background)]);
         let is_node_gone = spec.nfs.is_none() && self.cache.node(node).is_none();
@@ -377,7 +415,7 @@ impl<'a> ProvisionRequest<'a> {
         }
         let ReplicatedVolume { spec, status, .. } = volume;
         let recreate = Plan::from_steps(vec![object.delete(Propagation::Background)]);
-        // A clone starts on the node of its source, whichever node is selected.
+        // A clone starts on the node that has its source or a copy of it.
         let selected =
             if spec.source.is_empty() { self.claim.provisioning.node.as_ref() } else { None };
         let first_replica = spec.members().find(|copy| copy.id == FIRST_COPY);

@@ -33,8 +33,10 @@ enum SnapshotError<'a> {
     VolumeNotFound { handle: &'a str },
     #[error("the volume {handle} {problem}")]
     NoReplica { handle: &'a str, problem: NoReplicaAvailable },
-    #[error("the machine {node} has left the cluster")]
+    #[error("the snapshot is lost: its machine {node} has left the cluster")]
     NodeGone { node: &'a str },
+    #[error("the snapshot is lost: on {node}, {message}")]
+    Lost { node: &'a str, message: &'a str },
     #[error("the machine {node} is not Ready; the snapshot is taken when it returns")]
     NodeNotReady { node: &'a str },
     #[error("on {node}: {message}")]
@@ -130,9 +132,10 @@ fn take_snapshot<'a>(
         }
         None if is_down(cache, node) => Err(SnapshotError::NodeNotReady { node }),
         None | Some(AllotmentPhase::Ready | AllotmentPhase::Erased) => Ok(None),
-        Some(AllotmentPhase::Refused | AllotmentPhase::Lost) => {
+        Some(AllotmentPhase::Refused) => {
             Err(SnapshotError::Failed { node, message: &status.message })
         }
+        Some(AllotmentPhase::Lost) => Err(SnapshotError::Lost { node, message: &status.message }),
     }
 }
 
