@@ -35,12 +35,37 @@ impl Drop for ReleasedOnDrop {
 /// A volume's name and file.
 pub(crate) type Source<'a> = (&'a str, VolumeFile);
 
+/// A point at which a capture waits for those of other machines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CaptureStep {
+    /// The slow work is done, and writes still proceed.
+    Prepared,
+    /// No write to any of the volumes completes.
+    Held,
+}
+
+/// Blocks until the other machines have reached a step too, and returns false if they have not done so in time.
+pub type Barrier<'a> = &'a dyn Fn(CaptureStep) -> bool;
+
+fn pass(barrier: Barrier<'_>, step: CaptureStep) -> Result<(), DiskError> {
+    if barrier(step) { Ok(()) } else { Err(DiskError::BarrierExpired) }
+}
+
 impl Disks {
     /// Captures volumes at one instant, and returns their images in the same order. A block volume has what was synced.
     ///
     /// A replica must not be exported, and if its volume is open here, it must be in sync. For a closed volume, the
     /// caller checks that.
     pub fn capture(&self, names: &[&str]) -> Result<Vec<VolumeImage>, DiskError> {
+        self.capture_together(names, &|_| true)
+    }
+
+    /// Like [`Self::capture`], at an instant at which other machines hold their volumes' writes too.
+    pub fn capture_together(
+        &self,
+        names: &[&str],
+        barrier: Barrier<'_>,
+    ) -> Result<Vec<VolumeImage>, DiskError> {
         let mut guards = Vec::new();
         let mut sorted = names.to_vec();
         sorted.sort_unstable();
@@ -52,14 +77,15 @@ impl Disks {
             sources.push((name, self.get(name)?));
         }
         if self.copy_on_write.is_none() {
-            return self.capture_by_copying(&sources);
+            return self.capture_by_copying(&sources, barrier);
         }
         self.check_replicas(&sources)?;
         let mut captures = Vec::new();
         for (name, file) in &sources {
             captures.extend(self.prepare_capture(name, file)?);
         }
-        self.while_frozen(&sources, || activate(&captures))?;
+        self.prepare_hold(&sources, barrier)?;
+        self.while_frozen(&sources, || activate(&captures, barrier))?;
         let pairs = sources.iter().zip(captures);
         pairs.map(|((_, file), capture)| VolumeImage::of_capture(file, capture)).collect()
     }
@@ -85,14 +111,26 @@ impl Disks {
         self.while_frozen(sources, work)
     }
 
-    fn capture_by_copying(&self, sources: &[Source<'_>]) -> Result<Vec<VolumeImage>, DiskError> {
+    /// Writes the dirty pages before the other machines start to hold their writes.
+    fn prepare_hold(&self, sources: &[Source<'_>], barrier: Barrier<'_>) -> Result<(), DiskError> {
+        sources.iter().try_for_each(|(name, _)| self.sync_file_system(name))?;
+        pass(barrier, CaptureStep::Prepared)
+    }
+
+    fn capture_by_copying(
+        &self,
+        sources: &[Source<'_>],
+        barrier: Barrier<'_>,
+    ) -> Result<Vec<VolumeImage>, DiskError> {
         let mut images = Vec::new();
         for (_, file) in sources {
             let image = VolumeImage::of_file(file)?;
             image.check_space(&self.choose_disk("")?)?;
             images.push(image);
         }
+        self.prepare_hold(sources, barrier)?;
         self.while_unchanged(sources, || {
+            pass(barrier, CaptureStep::Held)?;
             images.iter().map(|image| image.copy_to_temporary(&self.choose_disk("")?)).collect()
         })
     }
@@ -132,7 +170,7 @@ impl Disks {
     }
 }
 
-fn activate(captures: &[Capture]) -> Result<(), DiskError> {
+fn activate(captures: &[Capture], barrier: Barrier<'_>) -> Result<(), DiskError> {
     let origins = || captures.iter().map(|capture| &capture.origin.0);
     let _guards: Vec<_> = origins().map(Origin::lock).collect();
     for capture in captures {
@@ -140,7 +178,8 @@ fn activate(captures: &[Capture]) -> Result<(), DiskError> {
     }
     let suspended = origins().try_for_each(|origin| origin.device.suspend());
     let mut result = suspended
-        .and_then(|()| captures.iter().try_for_each(|capture| capture.snapshot.activate()));
+        .and_then(|()| captures.iter().try_for_each(|capture| capture.snapshot.activate()))
+        .and_then(|()| pass(barrier, CaptureStep::Held));
     for origin in origins() {
         result = result.and(origin.device.resume());
     }

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
+    /// A capture has ended by itself, so that writes continue.
+    #[error("the other machines did not hold their writes in time")]
+    BarrierExpired,
     /// The name is not safe to use in a path.
     #[error("invalid volume name {0:?}")]
     Name(String),

@@ -41,6 +41,7 @@ mod sparse_copy;
 mod staging;
 mod timestamps;
 
+pub use capture::{Barrier, CaptureStep};
 pub use error::DiskError;
 pub use files::inventory::ListedVolume;
 pub use files::{Checkpoint, Disks, FileSpec, Layout, Part};

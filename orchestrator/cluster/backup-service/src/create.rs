@@ -1,11 +1,12 @@
-//! Creates a backup: first all API objects at one store revision, then the volumes. Those of one pod are captured at
-//! one instant.
+//! Creates a backup: first all API objects at one store revision, then the volumes. Those of one workload are
+//! captured at one instant. If that fails, those of each pod still are, and get a time of their own, by which a restore
+//! knows.
 //!
 //! If a volume cannot be read, the backup records that for its whole group and continues. An error in writing the
 //! backup fails it. A group whose snapshots are lost on the way is captured again as a whole. The writer still knows
 //! the chunks that it has sent.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -15,16 +16,18 @@ use podium_api::machines::MachineCommand;
 use podium_backup::format::{
     BackupManifest, MACHINE_CONFIGS, Provenance, Records, Trigger, Volume, VolumeKind,
 };
-use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse, VolumeChunk};
+use podium_backup::wire::{
+    CaptureCommand, FRAME_BYTES, MachineRequest, MachineResponse, VolumeChunk,
+};
 use podium_backup::{BackupError, Writer};
 use podium_peer::frame;
 use podium_store::{StoreHandle as _, View};
-use podium_types::ObjectKey;
 use podium_types::kind::resources;
+use podium_types::{GroupResource, ObjectKey, ownership};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::capture::{Captured, list_common_nodes};
+use super::capture::{Captured, MachineCapture, list_common_nodes};
 use super::progress::Progress;
 use super::snapshots::{self, SnapshotFile, Source};
 use super::{
@@ -61,6 +64,8 @@ struct Transfer<'a, 'w> {
     waiting: usize,
     /// The number of parts received since the last capture.
     parts: u64,
+    /// The Unix time of the workload's last capture.
+    last_taken: i64,
 }
 
 impl Backups {
@@ -81,14 +86,16 @@ impl Backups {
         let trigger = if unfinished.is_empty() { trigger } else { Trigger::Other };
         let mut root = self.take_state(writer, view.clone(), trigger).await?;
         root.failed.extend(unfinished);
-        let mut unreachable = BTreeSet::new();
+        let mut backup = WrittenBackup { root, unreachable: BTreeSet::new() };
+        let owners = read_owners(&view, &sources)?;
+        let workloads = ownership::map_claims(&owners);
         while !sources.is_empty() {
             let first = sources.remove(0);
             // A snapshot never changes, so its data in an earlier backup can be reused.
             if first.volume.sort == VolumeKind::Snapshot
                 && let Some(volume) = writer.reuse(&first.volume.handle).await?
             {
-                root.volumes.push(Volume { node: first.volume.node, ..volume });
+                backup.root.volumes.push(Volume { node: first.volume.node, ..volume });
                 continue;
             }
             // A pod that is being recreated is missing from one of the two views.
@@ -96,30 +103,81 @@ impl Backups {
             known_pods.extend(list_pods(&self.store.local(), &first)?);
             let is_on_one_machine =
                 |group: &[Source]| !list_common_nodes(&self.store.local(), group).is_empty();
-            let group = groups::take_group(first, &mut sources, &known_pods, is_on_one_machine);
-            let transfer = Transfer { writer, progress, waiting: sources.len(), parts: 0 };
-            match self.take_group(transfer, &group).await {
-                Ok(volumes) => root.volumes.extend(volumes),
-                Err(error) if is_destination_error(&error) => {
-                    self.clean_up().await;
-                    return Err(error);
-                }
-                Err(error) => {
-                    let node = &group[0].volume.node;
-                    if !unreachable.contains(node)
-                        && (error.is::<Unavailable>() || self.connect(node).await.is_err())
-                    {
-                        unreachable.insert(node.clone());
-                    }
-                    for source in group {
-                        root.failed
-                            .push((source.volume.handle, format!("{}: {error:#}", source.claim)));
-                    }
-                }
+            let members = groups::take_members(
+                first,
+                &mut sources,
+                &known_pods,
+                &workloads,
+                is_on_one_machine,
+            );
+            let waiting = sources.len();
+            let mut transfer = Transfer { writer, progress, waiting, parts: 0, last_taken: 0 };
+            if let Err(error) = self.take_workload(&mut transfer, members, &mut backup).await {
+                self.clean_up().await;
+                return Err(error);
             }
         }
         self.clean_up().await;
-        Ok(WrittenBackup { root, unreachable })
+        Ok(backup)
+    }
+
+    /// Writes the volumes of a workload: those of its reachable members together, and the others one member at a time.
+    /// Fails only with the destination.
+    async fn take_workload(
+        &self,
+        transfer: &mut Transfer<'_, '_>,
+        members: Vec<Vec<Source>>,
+        backup: &mut WrittenBackup,
+    ) -> anyhow::Result<()> {
+        let has_several = members.len() > 1;
+        let (mut together, mut separate) = (Vec::new(), Vec::new());
+        for member in members {
+            if has_several && self.choose_node(&self.store.local(), &member).await.is_some() {
+                together.extend(member);
+            } else {
+                separate.extend(member);
+            }
+        }
+        if groups::split_members(&together).count() > 1 {
+            match self.take_group(transfer, &together).await {
+                Ok(volumes) => {
+                    backup.root.volumes.extend(volumes);
+                    together.clear();
+                }
+                Err(error) if is_destination_error(&error) => return Err(error),
+                Err(error) => tracing::warn!(
+                    claim = together[0].claim,
+                    "cannot capture a workload's volumes at one instant, so each pod's are captured alone: {error:#}"
+                ),
+            }
+        }
+        together.append(&mut separate);
+        let remaining: Vec<&[Source]> = groups::split_members(&together).collect();
+        for member in remaining {
+            match self.take_group(transfer, member).await {
+                Ok(volumes) => backup.root.volumes.extend(volumes),
+                Err(error) if is_destination_error(&error) => return Err(error),
+                Err(error) => self.record_failure(backup, member, &error).await,
+            }
+        }
+        Ok(())
+    }
+
+    async fn record_failure(
+        &self,
+        backup: &mut WrittenBackup,
+        group: &[Source],
+        error: &anyhow::Error,
+    ) {
+        let node = &group[0].volume.node;
+        if !backup.unreachable.contains(node)
+            && (error.is::<Unavailable>() || self.connect(node).await.is_err())
+        {
+            backup.unreachable.insert(node.clone());
+        }
+        for Source { volume, claim, .. } in group {
+            backup.root.failed.push((volume.handle.clone(), format!("{claim}: {error:#}")));
+        }
     }
 
     /// Writes the cluster state part of a backup: neither the volumes nor the top-level (root) object.
@@ -178,10 +236,11 @@ impl Backups {
     /// gets further than the one before.
     async fn take_group(
         &self,
-        mut transfer: Transfer<'_, '_>,
+        transfer: &mut Transfer<'_, '_>,
         group: &[Source],
     ) -> anyhow::Result<Vec<Volume>> {
         let mut captures = 0_u32;
+        transfer.parts = 0;
         loop {
             transfer.progress.set_step(&format!("taking a snapshot of {}", group[0].claim));
             self.clean_up().await;
@@ -190,7 +249,7 @@ impl Backups {
             let captured = self.capture_with_hooks(group, pods).await?;
             captures = captures.saturating_add(1);
             let earlier_parts = std::mem::take(&mut transfer.parts);
-            let error = match self.receive_group(&mut transfer, group, captured).await {
+            let error = match self.receive_group(transfer, group, captured).await {
                 Err(error) if !is_destination_error(&error) => error,
                 result => return result,
             };
@@ -211,7 +270,7 @@ impl Backups {
     }
 
     async fn wait_for_node(&self, group: &[Source]) {
-        while self.choose_node(&self.store.local(), group).await.is_none() {
+        while self.choose_nodes(&self.store.local(), group).await.is_none() {
             sleep(RECOVERY_POLL_INTERVAL).await;
         }
     }
@@ -223,13 +282,23 @@ impl Backups {
         group: &[Source],
         captured: Captured,
     ) -> anyhow::Result<Vec<Volume>> {
-        let taken = self.pipeline.now().wall.as_second();
+        // Equal times mean one instant, so two captures within a second must differ.
+        let taken = self.pipeline.now().wall.as_second().max(transfer.last_taken.saturating_add(1));
+        transfer.last_taken = taken;
         let mut volumes = Vec::new();
         match captured {
-            Captured::Session { node, mut session } => {
-                for source in group {
-                    volumes
-                        .push(receive_volume(transfer, source, taken, &node, &mut session).await?);
+            Captured::Sessions(captures) => {
+                let is_joint = captures.len() > 1;
+                for MachineCapture { node, positions, mut session } in captures {
+                    if is_joint {
+                        frame::send(&mut session, &CaptureCommand::Send, FRAME_TIMEOUT).await?;
+                    }
+                    for position in positions {
+                        let source = &group[position];
+                        volumes.push(
+                            receive_volume(transfer, source, taken, &node, &mut session).await?,
+                        );
+                    }
                 }
             }
             Captured::Files(files) => {
@@ -243,6 +312,27 @@ impl Backups {
         }
         Ok(volumes)
     }
+}
+
+/// Reads the objects that tell the workloads of the volumes' claims.
+fn read_owners(view: &View, sources: &[Source]) -> serde_json::Result<BTreeMap<ObjectKey, Value>> {
+    let namespaces: BTreeSet<&str> =
+        sources.iter().filter_map(|source| Some(source.claim.split_once('/')?.0)).collect();
+    let prefix = ObjectKey::prefix(&resources::CUSTOM_RESOURCE_DEFINITIONS, None);
+    let custom = view.range(&prefix).filter_map(|record| {
+        let name = ObjectKey::parse(&record.key)?.name;
+        name.split_once('.').map(|(plural, group)| GroupResource::named(group, plural))
+    });
+    let mut objects = BTreeMap::new();
+    for resource in custom.chain(ownership::BUILT_IN) {
+        for namespace in &namespaces {
+            for record in view.range(&ObjectKey::prefix(&resource, Some(namespace))) {
+                let object = ownership::reduce(&resource, serde_json::from_slice(&record.value)?);
+                objects.extend(ObjectKey::parse(&record.key).map(|key| (key, object)));
+            }
+        }
+    }
+    Ok(objects)
 }
 
 /// Lists the pods that use a claim in the volume's namespace.

@@ -1,12 +1,15 @@
 //! Decides which volumes a backup captures together, and on which machine. Does no I/O.
 //!
-//! The volumes of a pod form a group, and groups that share a volume are merged.
+//! The volumes of a pod form a group, and groups that share a volume are merged. The groups of one
+//! [workload](podium_types::ownership) are its members.
 
 use std::collections::BTreeSet;
 
 use podium_backup::format::VolumeKind;
+use podium_types::kind::resources::PERSISTENT_VOLUME_CLAIMS;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
-use podium_types::{object, storage};
+use podium_types::ownership::ClaimWorkloads;
+use podium_types::{ObjectKey, object, storage};
 use serde_json::Value;
 
 use super::snapshots::Source;
@@ -21,9 +24,44 @@ pub(super) fn uses(pod: &Value, source: &Source) -> bool {
         && storage::claims_of(pod).iter().any(|name| name == claim)
 }
 
+/// Returns the group of `first`, and the other members of its workload, which are removed from `rest`.
+pub(super) fn take_members(
+    first: Source,
+    rest: &mut Vec<Source>,
+    pods: &[Value],
+    workloads: &ClaimWorkloads<'_>,
+    is_on_one_machine: impl Fn(&[Source]) -> bool,
+) -> Vec<Vec<Source>> {
+    let find_workload = |source: &Source| {
+        let (namespace, name) = source.claim.split_once('/')?;
+        let workload = workloads.get(&ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, namespace, name))?;
+        (source.is_bound && source.volume.sort != VolumeKind::Snapshot).then_some(workload.uid)
+    };
+    let mut members: Vec<Vec<Source>> = Vec::new();
+    let mut uids = BTreeSet::new();
+    let mut next = Some(first);
+    while let Some(source) = next {
+        let mut group = take_group(source, rest, pods, &is_on_one_machine);
+        for source in &mut group {
+            source.member = members.len();
+            uids.extend(find_workload(source));
+        }
+        members.push(group);
+        let is_member =
+            |source: &Source| find_workload(source).is_some_and(|uid| uids.contains(uid));
+        next = rest.iter().position(is_member).map(|index| rest.remove(index));
+    }
+    members
+}
+
+/// Splits the volumes of a workload into its members.
+pub(super) fn split_members(sources: &[Source]) -> impl Iterator<Item = &[Source]> {
+    sources.chunk_by(|left, right| left.member == right.member)
+}
+
 /// Returns `first` and the other volumes of its group, which are removed from `rest`. A pod that has not started may do
 /// so during the backup, so it counts unless the group would then not be on one machine.
-pub(super) fn take_group(
+fn take_group(
     first: Source,
     rest: &mut Vec<Source>,
     pods: &[Value],
@@ -82,7 +120,7 @@ mod tests {
 
     fn source(claim: &str) -> Source {
         let volume = Volume { sort: VolumeKind::Local, ..Volume::default() };
-        Source { volume, claim: claim.to_owned(), is_bound: true, bytes_max: 0 }
+        Source { volume, claim: claim.to_owned(), is_bound: true, bytes_max: 0, member: 0 }
     }
 
     fn pod(phase: &str, claims: [&str; 2]) -> Value {
@@ -105,6 +143,24 @@ mod tests {
         let claims: Vec<_> = group.iter().map(|source| &source.claim).collect();
         assert_eq!(claims, ["shop/data", "shop/wal", "shop/archive"]);
         assert_eq!(rest.len(), 3);
+    }
+
+    #[test]
+    fn members_of_a_workload_keep_their_own_groups() {
+        let owner = json!([{"apiVersion": "example.org/v1", "kind": "Database", "uid": "db"}]);
+        let claim = json!({"metadata": {"ownerReferences": owner}});
+        let owned = ["data-1", "data-2"]
+            .map(|name| (ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, "shop", name), claim.clone()));
+        let objects = owned.into();
+        let workloads = podium_types::ownership::map_claims(&objects);
+        let pods = [pod("Running", ["data-1", "wal-1"]), pod("Running", ["data-2", "wal-2"])];
+        let mut rest =
+            Vec::from(["shop/other", "shop/wal-2", "shop/data-2", "shop/data-1"].map(source));
+        let members = take_members(source("shop/wal-1"), &mut rest, &pods, &workloads, |_| true);
+        let claims: Vec<_> =
+            members.iter().flatten().map(|it| (it.member, &it.claim[5..])).collect();
+        assert_eq!(claims, [(0, "wal-1"), (0, "data-1"), (1, "data-2"), (1, "wal-2")]);
+        assert_eq!(rest.len(), 1);
     }
 
     #[test]

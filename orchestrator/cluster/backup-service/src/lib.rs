@@ -9,7 +9,7 @@
 //! Only voters (control-plane machines) hold the backup key and the bucket credentials, and all data passes through a
 //! voter. A worker therefore cannot read, write or delete a backup; it controls only the contents of its own volumes.
 //!
-//! Without a BackupPlan, the service runs only three narrow watches. The format and all decision logic are in
+//! Without a BackupPlan, the service runs only four narrow watches. The format and all decision logic are in
 //! `podium_backup`.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
@@ -17,6 +17,7 @@
 
 mod api_handler;
 mod capture;
+mod clone_transfer;
 mod create;
 pub mod credentials;
 mod distribution;
@@ -57,7 +58,7 @@ use tokio::time::Instant;
 
 pub use api_handler::BackupHandler;
 pub use metrics::write as write_metrics;
-pub use node_handler::BackupAgent;
+pub use node_handler::{BackupAgent, HOLD_LIMIT};
 pub use restore::unless_restoring;
 pub use worker_copy::WorkerCopyStore;
 

@@ -1,19 +1,20 @@
 //! Handler on every node for backup requests from a voter (control-plane machine). It sends volume snapshots, receives
 //! restored volumes, and stores a copy of the cluster state backup.
 
+use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use podium_api::streams::Connection;
 use podium_backup::bucket::OUTAGE_LIMIT;
 use podium_backup::wire::{
-    Digest, DiskStatus, FRAME_BYTES, File, FileStatus, FileVersion, MachineRequest,
+    CaptureCommand, Digest, DiskStatus, FRAME_BYTES, File, FileStatus, FileVersion, MachineRequest,
     MachineResponse, Resume, VolumeChunk, VolumeHasher, is_zero,
 };
-use podium_disks::{Checkpoint, DiskError, Disks, FileSpec, Part, VolumeImage};
+use podium_disks::{CaptureStep, Checkpoint, DiskError, Disks, FileSpec, Part, VolumeImage};
 use podium_peer::frame;
 use podium_tasks::spawn_blocking;
 use tokio::io::DuplexStream;
@@ -29,9 +30,17 @@ const VOTER_TIMEOUT: Duration = OUTAGE_LIMIT.saturating_add(Duration::from_secs(
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which a machine reports how much of a volume it has hashed.
 const HASH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a machine holds writes for the captures of other machines, before `timings.factor`.
+pub const HOLD_LIMIT: Duration = Duration::from_secs(3);
+/// How long a prepared machine waits for the others. It keeps its volumes' locks meanwhile.
+const PREPARED_LIMIT: Duration = Duration::from_secs(30);
+/// How long a machine keeps its snapshots while the voter reads those of other machines.
+const TURN_TIMEOUT: Duration = Duration::from_hours(48);
 
 pub struct BackupAgent {
     pub disks: Arc<Disks>,
+    /// [`HOLD_LIMIT`], scaled.
+    pub hold_limit: Duration,
     pub worker_copies: Arc<WorkerCopyStore>,
 }
 
@@ -65,6 +74,9 @@ impl BackupAgent {
                 return forward(session, messages).await;
             }
             MachineRequest::Capture(names) => return self.capture(session, names).await,
+            MachineRequest::CaptureTogether(names) => {
+                return self.capture_together(session, names).await;
+            }
             MachineRequest::Read(name, offset) => match self.open_unused(name).await? {
                 Some(image) => {
                     let (sender, messages) = mpsc::channel(1);
@@ -107,7 +119,7 @@ impl BackupAgent {
     /// Captures the named volumes at one instant, and streams their data to the voter. Sends `Go` as a heartbeat during
     /// the capture, and `Done` when it has succeeded.
     async fn capture(&self, session: &mut DuplexStream, names: Vec<String>) -> anyhow::Result<()> {
-        let (captured, mut capturing) = oneshot::channel();
+        let (captured, capturing) = oneshot::channel();
         let messages = self.read_images(move |disks| {
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
             let images = disks.capture(&names)?;
@@ -115,15 +127,63 @@ impl BackupAgent {
             let _ = captured.send(());
             Ok(images)
         });
-        let result = loop {
-            match tokio::time::timeout(HEARTBEAT_INTERVAL, &mut capturing).await {
-                Ok(result) => break result,
-                Err(_) => frame::send(session, &MachineResponse::Go, FRAME_TIMEOUT).await?,
-            }
-        };
+        let result = await_with_heartbeats(session, capturing).await?;
         // After a failure, the first message has the cause.
         if result.is_ok() {
             frame::send(session, &MachineResponse::Done, FRAME_TIMEOUT).await?;
+        }
+        forward(session, messages).await
+    }
+
+    /// Like [`Self::capture`], with the voter's command before each step. The capturing thread limits its own waits, so
+    /// writes continue whatever happens to the session.
+    async fn capture_together(
+        &self,
+        session: &mut DuplexStream,
+        names: Vec<String>,
+    ) -> anyhow::Result<()> {
+        let (responses, mut reached) = mpsc::unbounded_channel();
+        let (proceed, commands) = std::sync::mpsc::channel::<()>();
+        let hold_limit = self.hold_limit;
+        let messages = self.read_images(move |disks| {
+            let held_since = Cell::new(Instant::now());
+            let barrier = |step| {
+                let (response, limit) = match step {
+                    CaptureStep::Prepared => (MachineResponse::Prepared, PREPARED_LIMIT),
+                    CaptureStep::Held => (
+                        MachineResponse::Held,
+                        hold_limit.saturating_sub(held_since.get().elapsed()),
+                    ),
+                };
+                let is_passed =
+                    responses.send(response).is_ok() && commands.recv_timeout(limit).is_ok();
+                if step == CaptureStep::Prepared {
+                    held_since.set(Instant::now());
+                }
+                is_passed
+            };
+            let names: Vec<&str> = names.iter().map(String::as_str).collect();
+            let images = disks.capture_together(&names, &barrier)?;
+            let pause_ms = held_since.get().elapsed().as_millis();
+            tracing::info!(pause_ms, "captured volumes together with other machines");
+            // The session may have ended.
+            let _ = responses.send(MachineResponse::Done);
+            Ok(images)
+        });
+        for (expected, timeout) in [
+            (CaptureCommand::Hold, FRAME_TIMEOUT),
+            (CaptureCommand::Release, FRAME_TIMEOUT),
+            (CaptureCommand::Send, TURN_TIMEOUT),
+        ] {
+            // After a failure, the first message has the cause.
+            let Some(response) = await_with_heartbeats(session, reached.recv()).await? else {
+                break;
+            };
+            frame::send(session, &response, FRAME_TIMEOUT).await?;
+            let command: CaptureCommand = frame::receive(session, FRAME_BYTES, timeout).await?;
+            anyhow::ensure!(command == expected, "got {command:?} in place of {expected:?}");
+            // The thread may have given up.
+            let _ = proceed.send(());
         }
         forward(session, messages).await
     }
@@ -183,6 +243,20 @@ impl BackupAgent {
             result => {
                 result.map(|_| MachineResponse::Done).context("cannot create the volume file")
             }
+        }
+    }
+}
+
+/// Shows the voter with `Go` that the work goes on.
+async fn await_with_heartbeats<T>(
+    session: &mut DuplexStream,
+    work: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        match tokio::time::timeout(HEARTBEAT_INTERVAL, &mut work).await {
+            Ok(result) => return Ok(result),
+            Err(_) => frame::send(session, &MachineResponse::Go, FRAME_TIMEOUT).await?,
         }
     }
 }

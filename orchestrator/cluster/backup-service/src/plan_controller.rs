@@ -37,6 +37,7 @@ impl Backups {
                 tokio::select! {
                     () = self.reconcile_as_leader(leader_state), if leader_state.leads => {}
                     () = self.finish_pending_hooks(), if leader_state.leads => {}
+                    () = self.transfer_clones(), if leader_state.leads => {}
                     _ = self.store.standing_other_than(leader_state) => {}
                 }
                 if leader_state.leads {

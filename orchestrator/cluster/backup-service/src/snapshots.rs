@@ -48,6 +48,8 @@ pub(super) struct Source {
     pub(super) is_bound: bool,
     /// Upper bound on the size that the machine may report.
     pub(super) bytes_max: u64,
+    /// Within a workload, the volumes of one pod have the same number.
+    pub(super) member: usize,
 }
 
 /// A snapshot file on a machine.
@@ -78,7 +80,7 @@ pub(super) fn list_sources(view: &View) -> Vec<Source> {
         let is_released = !is_bound && volume.sort != VolumeKind::Snapshot;
         if is_released || !opts_out(view, &claim, &volume) {
             let bytes_max = volume.bytes.saturating_mul(2).saturating_add(SLACK_BYTES);
-            sources.push(Source { volume, claim, is_bound, bytes_max });
+            sources.push(Source { volume, claim, is_bound, bytes_max, member: 0 });
         }
     }
     sources

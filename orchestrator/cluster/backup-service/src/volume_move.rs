@@ -62,6 +62,16 @@ pub(super) fn start(backups: &Arc<Backups>, request: &str) -> anyhow::Result<Ima
     Ok(events.map(to_line).boxed())
 }
 
+/// Copies a snapshot. It cannot change between two attempts, so no comparison follows.
+pub(super) async fn copy_snapshot(
+    backups: &Arc<Backups>,
+    request: VolumeMove,
+) -> anyhow::Result<()> {
+    let progress = watch::Sender::new(MoveEvent::Copying(0));
+    let transfer = Transfer { backups: Arc::clone(backups), request, progress };
+    transfer.copy_remainder(&transfer.find_holder().await?).await
+}
+
 fn explain(error: &anyhow::Error) -> MoveEvent {
     let message = format!("{error:#}");
     if is_transient(error) || error.is::<StoreError>() {
@@ -89,18 +99,24 @@ impl Transfer {
     async fn run(&self) -> anyhow::Result<MoveEvent> {
         let VolumeMove { source, machine, file, .. } = &self.request;
         let holder = self.find_holder().await?;
-        let version = FileVersion { name: file.name.clone(), version: source.clone() };
-        match self.backups.probe(machine, vec![version]).await?.files[..] {
-            [FileStatus::Complete] => {}
-            [FileStatus::Partial(cursor)] => self.copy(&holder, cursor).await?,
-            _ => self.copy(&holder, 0).await?,
-        }
+        self.copy_remainder(&holder).await?;
         let (original, copy) =
             tokio::try_join!(self.hash(&holder.machine, source), self.hash(machine, &file.name))?;
         if self.find_holder().await? != holder {
             bail!(Unavailable("the volume was opened during the copy".to_owned()));
         }
         Ok(if original == copy { MoveEvent::Verified } else { MoveEvent::Differs })
+    }
+
+    /// Sends what the target still lacks.
+    async fn copy_remainder(&self, holder: &Holder) -> anyhow::Result<()> {
+        let VolumeMove { source, machine, file, .. } = &self.request;
+        let version = FileVersion { name: file.name.clone(), version: source.clone() };
+        match self.backups.probe(machine, vec![version]).await?.files[..] {
+            [FileStatus::Complete] => Ok(()),
+            [FileStatus::Partial(cursor)] => self.copy(holder, cursor).await,
+            _ => self.copy(holder, 0).await,
+        }
     }
 
     /// Finds the machine of a local volume, or a reachable one with an in-sync replica of a closed replicated volume.

@@ -112,6 +112,19 @@ pub enum MachineRequest {
     /// Hash the contents of a volume that is not in use. The machine repeats [`MachineResponse::Size`] with the offset
     /// that it has reached, and then sends [`MachineResponse::Hash`]. Needs Podium 0.5.0.
     Hash(String),
+    /// Like [`Self::Capture`], at the same instant as other machines. The machine awaits a [`CaptureCommand`] after
+    /// each of [`MachineResponse::Prepared`], [`MachineResponse::Held`] and [`MachineResponse::Done`]. Needs Podium
+    /// 0.5.0.
+    CaptureTogether(Vec<String>),
+}
+
+/// A voter's command during a [`MachineRequest::CaptureTogether`]. It follows the same response from all machines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CaptureCommand {
+    Hold,
+    Release,
+    /// Send the volumes. The machines get this one after another.
+    Send,
 }
 
 /// A machine's response to a voter's backup or restore request.
@@ -131,6 +144,10 @@ pub enum MachineResponse {
     /// Another transfer, or a pod, still has the file.
     Busy,
     Hash(Digest),
+    /// The machine can hold its volumes' writes quickly.
+    Prepared,
+    /// No write to the volumes completes.
+    Held,
 }
 
 /// One message of a volume data stream.
@@ -306,9 +323,10 @@ mod tests {
 
     #[test]
     fn backup_transfer_format_matches_its_fixtures() {
-        podium_formats::Format::new("backup-transfer", 4)
+        podium_formats::Format::new("backup-transfer", 5)
             .postcard::<MachineRequest>("request")
             .postcard::<MachineResponse>("response")
+            .postcard::<CaptureCommand>("capture-command")
             .postcard::<VolumeChunk>("piece")
             .postcard::<RestoreRequest>("restore-start")
             .json::<VolumeDelivery>("delivery")

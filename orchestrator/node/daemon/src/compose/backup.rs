@@ -18,7 +18,12 @@ impl NodeContext {
     /// Starts this machine's backup agent. It serves its stored copy of the state backup even if no voter is reachable.
     pub(super) fn start_backup_agent(&self) -> Box<BackupSessionFn> {
         let spare = WorkerCopyStore::open(Path::new(STATE).join("spare"), COPY_PORT);
-        let holder = Arc::new(BackupAgent { disks: Arc::clone(&self.disks), worker_copies: spare });
+        let holder = Arc::new(BackupAgent {
+            disks: Arc::clone(&self.disks),
+            hold_limit: podium_backup_service::HOLD_LIMIT
+                .saturating_mul(self.config.timings.factor),
+            worker_copies: spare,
+        });
         Box::new(move || holder.connect())
     }
 
