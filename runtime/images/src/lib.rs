@@ -136,6 +136,15 @@ impl Images {
         Ok(self.image(reference.clone(), pull.run(None).await?))
     }
 
+    /// Checks that a pull would find the image, without downloading or storing anything.
+    pub async fn look_up(
+        &self,
+        reference: &Reference,
+        credential: Option<&Credential>,
+    ) -> Result<(), PullError> {
+        pull::look_up(&self.inner.config, reference, credential).await
+    }
+
     /// Opens a compressed layer to serve it to a peer, unless it has been garbage-collected.
     #[must_use]
     pub fn open_layer_for_peer(&self, layer: &Digest) -> Option<std::fs::File> {

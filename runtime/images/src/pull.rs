@@ -237,6 +237,19 @@ impl Pull<'_> {
     }
 }
 
+/// Asks the registry and its mirrors, once each, whether they have an image. A tag costs only a HEAD request, which
+/// registries do not count as a pull.
+pub(crate) async fn look_up(
+    config: &Config,
+    reference: &Reference,
+    credential: Option<&Credential>,
+) -> Result<(), PullError> {
+    let mut config = config.clone();
+    config.retries.count = 0;
+    let is_digest_enough = |_: &Endpoint, _: &Digest| reference.digest().is_none();
+    RemoteRepository::open(&config, reference, credential, &is_digest_enough).await.map(drop)
+}
+
 /// Runs blocking work on Tokio's blocking pool.
 pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match podium_tasks::spawn_blocking(|| crate::panic_boundary::run(work)).await {

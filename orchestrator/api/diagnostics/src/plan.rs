@@ -101,6 +101,19 @@ pub struct PlanReport {
     /// For an import: the node of a pod that uses each claim, by `namespace/name`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub claim_nodes: BTreeMap<String, String>,
+    /// The pulls that the simulation has assumed to work. The server checks them, and never sends them.
+    #[serde(skip)]
+    pub image_pulls: Vec<ImagePull>,
+}
+
+/// An image that an applied workload needs, and that no node has.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ImagePull {
+    /// The workload, as `Kind namespace/name`.
+    pub workload: String,
+    pub image: String,
+    /// The Docker config files in the pod's `imagePullSecrets`.
+    pub credentials: Vec<String>,
 }
 
 /// The state of the Raft quorum after the action.

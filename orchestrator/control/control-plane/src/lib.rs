@@ -26,7 +26,7 @@ use podium_tasks::ThreadPool;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-pub use planner::PlanRunner;
+pub use planner::{ImageLookup, PlanRunner};
 
 /// The API server's port on every node.
 pub const API_PORT: u16 = podium_types::ports::API;

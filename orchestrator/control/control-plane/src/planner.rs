@@ -6,10 +6,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use podium_api::http::Planner;
 use podium_api::{Pipeline, Status, User};
-use podium_diagnostics::plan::{FaultTolerance, PlanReport, PlanRequest, PlanScope};
+use podium_diagnostics::Reason;
+use podium_diagnostics::plan::{
+    FaultTolerance, Finding, ImagePull, PlanReport, PlanRequest, PlanScope,
+};
 use podium_plan::Snapshot;
 use podium_store::View;
 use podium_types::panic_containment::contain;
@@ -28,11 +32,18 @@ const CHECK_WAIT: Duration = Duration::from_secs(2);
 /// A fault tolerance check's result is reused for this multiple of its duration, so that checks take at most 5% of a core.
 const REUSE_FACTOR: u32 = 20;
 const NICENESS: i32 = 10;
+/// The time limit for all image lookups of one plan.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const CONCURRENT_LOOKUPS: usize = 8;
+
+/// Asks the registry, and returns why the pull would fail.
+pub type ImageLookup = Arc<dyn Fn(ImagePull) -> BoxFuture<'static, Option<String>> + Send + Sync>;
 
 /// The implementation of [`Planner`] on a control-plane machine, which runs the simulations of `podium plan`.
 #[derive(Clone)]
 pub struct PlanRunner {
     pipeline: Pipeline,
+    look_up_image: ImageLookup,
     /// Held by the thread of the running simulation.
     running: Arc<Mutex<()>>,
     /// Held by a user without cluster-wide access, so that an administrator waits for at most one of them.
@@ -44,10 +55,11 @@ pub struct PlanRunner {
 
 impl PlanRunner {
     #[must_use]
-    pub fn new(pipeline: Pipeline) -> Self {
+    pub fn new(pipeline: Pipeline, look_up_image: ImageLookup) -> Self {
         let next_check = Arc::new(Mutex::new(Instant::now()));
         Self {
             pipeline,
+            look_up_image,
             running: Arc::default(),
             scoped_turn: Arc::default(),
             next_check,
@@ -81,6 +93,24 @@ impl PlanRunner {
             .spawn(thread)
             .map_err(Status::internal)?;
         receiver.await.map_err(Status::internal)?.map_err(Status::internal)
+    }
+
+    /// Adds a blocker for each image that cannot be pulled. An image without an answer in time stays an unknown.
+    async fn check_images(&self, report: &mut PlanReport) {
+        let lookups = futures::stream::iter(std::mem::take(&mut report.image_pulls)).map(|pull| {
+            let object = pull.workload.clone();
+            let obstacle = (self.look_up_image)(pull);
+            async move {
+                let message = format!("has pods that cannot start: {}", obstacle.await?);
+                Some(Finding { reason: Reason::PullFailed.as_str().to_owned(), object, message })
+            }
+        });
+        let results = lookups.buffer_unordered(CONCURRENT_LOOKUPS);
+        let results: Vec<_> =
+            results.take_until(tokio::time::sleep(LOOKUP_TIMEOUT)).collect().await;
+        let mut blockers: Vec<Finding> = results.into_iter().flatten().collect();
+        blockers.sort();
+        report.blockers.extend(blockers);
     }
 
     /// Starts a fault tolerance check if the state has changed and the previous result has expired.
@@ -122,8 +152,11 @@ impl Planner for PlanRunner {
             };
             let view =
                 self.pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
-            self.run(view, limit, move |snapshot| snapshot.plan_within(&user, &scope, &request))
-                .await?
+            let simulate =
+                move |snapshot: &Snapshot<'_>| snapshot.plan_within(&user, &scope, &request);
+            let mut report = self.run(view, limit, simulate).await??;
+            self.check_images(&mut report).await;
+            Ok(report)
         })
     }
 

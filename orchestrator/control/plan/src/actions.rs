@@ -48,6 +48,7 @@ pub(crate) fn select(
 pub(crate) fn drain(simulation: &mut Simulation<'_>, machine: &str) -> Result<(), Status> {
     let cache = &simulation.snapshot.cache;
     select(cache, &[machine.to_owned()], None)?;
+    crate::operators::release_budgets(simulation)?;
     let node = ObjectKey::new(NODES, "", machine);
     let patch = json!({"spec": {"unschedulable": true}});
     simulation.fork.call(Step::Patch { key: node.clone(), subresource: None, patch })?;
@@ -158,6 +159,7 @@ pub(crate) fn upgrade(
     if max_unavailable == Some(0) {
         return Err(Status::bad_request("maxUnavailable: must be greater than 0"));
     }
+    crate::operators::release_budgets(simulation)?;
     let key = ObjectKey::new(CLUSTER_UPGRADES, "", "cluster");
     let current = simulation.fork.get(&key);
     let limit =

@@ -44,8 +44,10 @@ pub(crate) struct Findings {
     /// What else it takes away.
     pub(crate) other_losses: BTreeSet<Finding>,
     pub(crate) unknowns: BTreeSet<String>,
-    /// The namespace and name of each image that a node would have to pull.
-    pub(crate) pulled_images: BTreeSet<(String, String)>,
+    /// What is assumed about operators, each with the namespace of its workload.
+    pub(crate) operator_notes: BTreeSet<(String, String)>,
+    /// Each pod whose node would have to pull an image, with that image.
+    pub(crate) pulled_images: BTreeSet<(ObjectKey, String)>,
     /// See [`podium_diagnostics::plan::PlanReport::claim_nodes`].
     pub(crate) claim_nodes: BTreeMap<String, String>,
     /// The Services that had no Ready pod at some point.

@@ -21,6 +21,7 @@ mod fork;
 mod import;
 mod losses;
 mod nodes;
+mod operators;
 mod predecessors;
 mod report;
 mod simulation;
@@ -88,8 +89,12 @@ impl<'a> Snapshot<'a> {
             return Err(Status::forbidden(&NODES, "", message));
         }
         let mut simulation = self.simulate(user, scope, request)?;
+        let image_pulls = startup::list_image_pulls(&simulation);
         let changed_objects = std::mem::take(&mut simulation.changed_objects);
         let mut report = report::build(simulation, request);
+        if matches!(request, PlanRequest::Apply { .. }) {
+            report.image_pulls = image_pulls;
+        }
         let has_side_effects =
             report.blockers.iter().any(|blocker| !changed_objects.contains(&blocker.object));
         if changes_objects(request) && has_side_effects {

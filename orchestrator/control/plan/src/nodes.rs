@@ -128,7 +128,12 @@ impl SimulatedNodes {
         findings: &mut Findings,
     ) -> Result<(), Status> {
         if pod.terminating() {
-            return stop_pod(fork, pod);
+            let successor = crate::operators::build_successor(fork, cache, pod);
+            stop_pod(fork, pod)?;
+            if let Some(successor) = successor {
+                crate::operators::recreate(fork, cache, pod, successor, findings);
+            }
+            return Ok(());
         }
         if unattached_claim(cache, pod).is_some() {
             // Try again once the volume is attached.

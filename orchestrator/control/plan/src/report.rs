@@ -145,13 +145,16 @@ fn add_findings(report: &mut PlanReport, mut findings: Findings, simulation: &Si
     report.blockers = findings.blockers.into_iter().collect();
     report.claim_nodes = findings.claim_nodes;
     report.warnings = findings.warnings.into_iter().collect();
-    for (namespace, image) in findings.pulled_images {
-        if simulation.scope.includes(&namespace) {
+    for (pod, image) in findings.pulled_images {
+        if simulation.scope.includes(&pod.namespace) {
             findings.unknowns.insert(format!(
-                "The image {image} is not on every node that needs it; its pull is assumed to work."
+                "The image {image} is not on every node that needs it; its download is assumed to work."
             ));
         }
     }
+    let notes = findings.operator_notes.into_iter();
+    let visible_notes = notes.filter(|(namespace, _)| simulation.scope.includes(namespace));
+    findings.unknowns.extend(visible_notes.map(|(_, note)| note));
     report.unknowns = list_general_unknowns(simulation.driver.cache(), simulation.scope);
     report.unknowns.extend(findings.unknowns);
 }
@@ -229,10 +232,21 @@ fn diff_pods<'a>(simulation: &'a Simulation<'_>) -> BTreeMap<String, PodDiff<'a>
             diffs.entry(workload_of(after, key)).or_default().added.push(pod);
         }
     }
+    diffs.values_mut().for_each(PodDiff::align);
     diffs
 }
 
-/// Pairs removed and added pods in name order, which matches the pods of a StatefulSet with their replacements.
+impl PodDiff<'_> {
+    /// Gives each pod whose successor has its name the same position as that. A workload may have several StatefulSets.
+    fn align(&mut self) {
+        let [removed, added] = [&self.removed, &self.added]
+            .map(|pods| BTreeSet::from_iter(pods.iter().map(|pod| pod.key.clone())));
+        self.removed.sort_by_key(|pod| !added.contains(&pod.key));
+        self.added.sort_by_key(|pod| !removed.contains(&pod.key));
+    }
+}
+
+/// Pairs removed and added pods by their positions.
 fn pair_pods(workload: &str, PodDiff { removed, added }: &PodDiff<'_>) -> Vec<PodChange> {
     let node = |pod: &&Pod| pod.bound().then(|| pod.node.to_string());
     let change = |index: usize| PodChange {
@@ -245,8 +259,11 @@ fn pair_pods(workload: &str, PodDiff { removed, added }: &PodDiff<'_>) -> Vec<Po
     (0..removed.len().max(added.len())).map(change).collect()
 }
 
-/// Describes the workload of an object: a pod's controller, or the Deployment of a ReplicaSet.
+/// Describes the workload of an object: a pod's topmost controller or its Job, or the Deployment of a ReplicaSet.
 pub(crate) fn workload_of(cache: &Cache, key: &ObjectKey) -> String {
+    if let Some(workload) = cache.get::<Pod>(key).and_then(|pod| cache.workload_of(pod)) {
+        return describe(workload.type_names().1, &workload.key);
+    }
     let Some(mut object) = cache.object(key) else { return key.to_string() };
     for kind in ["Pod", "ReplicaSet"] {
         if object.type_names().1 == kind {

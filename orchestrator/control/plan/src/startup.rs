@@ -1,10 +1,12 @@
 //! Decides from the cluster's state whether a node could start a pod: its ConfigMaps, Secrets and images must be there,
 //! and its user must be allowed.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use podium_controllers::pod::Pod;
 use podium_diagnostics::Reason;
+use podium_diagnostics::plan::ImagePull;
 use podium_store::View;
 use podium_types::config_reference::{
     ConfigKind, ConfigObject, ConfigReference, MissingReference, list_references,
@@ -51,9 +53,43 @@ pub(crate) fn find_obstacle(
                 format!("node {name} lacks the image {image}, and imagePullPolicy is Never");
             return Some((Reason::ImageNotFound, message));
         }
-        findings.pulled_images.insert((key.namespace.clone(), image.to_owned()));
+        findings.pulled_images.insert((key.clone(), image.to_owned()));
     }
     None
+}
+
+/// Lists the images that the changed workloads need, and that no node has under that name.
+pub(crate) fn list_image_pulls(simulation: &Simulation<'_>) -> Vec<ImagePull> {
+    let cache = simulation.driver.cache();
+    let view = simulation.fork.view();
+    let nodes: Vec<_> = cache.list(&NODES).map(|node| simulation.fork.get(&node.key)).collect();
+    let mut seen = BTreeSet::new();
+    let mut pulls = Vec::new();
+    for (pod, image) in &simulation.findings.pulled_images {
+        let workload = workload_of(cache, pod);
+        let is_new = simulation.changed_objects.contains(&workload)
+            && seen.insert((workload.clone(), image))
+            && !nodes.iter().any(|node| has_image(node, image));
+        if is_new {
+            let credentials = read_pull_secrets(&view, pod);
+            pulls.push(ImagePull { workload, image: image.clone(), credentials });
+        }
+    }
+    pulls
+}
+
+/// Returns the Docker config files in a pod's `imagePullSecrets`. Like a node, it skips a missing Secret.
+fn read_pull_secrets(view: &View, pod: &ObjectKey) -> Vec<String> {
+    let references = read_spec(view, pod).and_then(|spec| spec.image_pull_secrets);
+    let names: BTreeSet<String> =
+        references.into_iter().flatten().map(|secret| secret.name).collect();
+    let read = |name: String| {
+        let record = view.get(&ObjectKey::new(SECRETS, &pod.namespace, &name).storage_key())?;
+        let mut data = object::from_stored::<core::Secret>(&record.value).ok()?.data?;
+        let file = data.remove(".dockerconfigjson").or_else(|| data.remove(".dockercfg"))?;
+        String::from_utf8(file.0).ok()
+    };
+    names.into_iter().filter_map(read).collect()
 }
 
 /// Whether a container with `runAsNonRoot` is known to have the user ID 0.

@@ -41,7 +41,7 @@ use podium_api::host_traits::{Clock, IdSource as _, SystemClock, SystemIds};
 use podium_api::http::{OpenPath, Server};
 use podium_api::machines::MachineStreams;
 use podium_api::streams::PodStreams;
-use podium_control_plane::{API_PORT, RaftStore, serve_api};
+use podium_control_plane::{API_PORT, ImageLookup, PlanRunner, RaftStore, serve_api};
 use podium_controllers::Settings;
 use podium_controllers::machines::node_health::Timings;
 use podium_controllers::machines::voters::VoterTimeouts;
@@ -55,7 +55,9 @@ use podium_membership::node_name::{NameSources, Renamed};
 use podium_membership::startup::{Cluster, OpenedMachine, Options, RestartSender};
 use podium_node_common::init_client::{self, InitEvents};
 use podium_node_health::self_check::HealthCheck;
-use podium_node_images::{BuiltInImage, ImageCollection, LocalImages, PeerSelector};
+use podium_node_images::{
+    BuiltInImage, ImageCollection, LocalImages, PeerSelector, find_pull_obstacle,
+};
 use podium_node_network::ip_families::{self, ClusterCidrs};
 use podium_node_network::overlay::{self, OverlayEndpoint};
 use podium_node_network::pod_network::{Network, SharedDataplane};
@@ -363,7 +365,7 @@ impl NodeContext {
         let announcer_handover = self.start_announcer(Arc::clone(&heartbeats));
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
         let (peer_logs, machine_api) =
-            self.start_recorder(Arc::clone(&upgrader), agent.clone(), images, progress);
+            self.start_recorder(Arc::clone(&upgrader), agent.clone(), images.clone(), progress);
         let sessions = Sessions {
             names: KeyIndex::follow(self.directory.clone()),
             voters: self.cluster.voters.clone(),
@@ -393,7 +395,8 @@ impl NodeContext {
                     Arc::clone(&heartbeats),
                     self.machines(Arc::clone(&machine_api)),
                 );
-                self.start_server(voter, (streams, machine_api), heartbeats, api_closed).await?
+                let backends = (streams, machine_api, images);
+                self.start_server(voter, backends, heartbeats, api_closed).await?
             }
             None => self.start_api_proxy(api_closed).await?,
         };
@@ -611,7 +614,7 @@ impl NodeContext {
     async fn start_server(
         &self,
         voter: &VoterParts,
-        (streams, machine): (Arc<dyn PodStreams>, Arc<dyn MachineStreams>),
+        (streams, machine, images): (Arc<dyn PodStreams>, Arc<dyn MachineStreams>, Images),
         heartbeats: Arc<HeartbeatTable>,
         mut closed: watch::Receiver<bool>,
     ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
@@ -640,7 +643,13 @@ impl NodeContext {
             PatchController { name: self.name.clone(), pipeline: voter.pipeline.clone(), machines }
                 .run(),
         );
-        server.set_planner(Arc::new(podium_control_plane::PlanRunner::new(voter.pipeline.clone())));
+        let look_up_image: ImageLookup = Arc::new(move |pull| {
+            let images = images.clone();
+            Box::pin(
+                async move { find_pull_obstacle(&images, &pull.image, &pull.credentials).await },
+            )
+        });
+        server.set_planner(Arc::new(PlanRunner::new(voter.pipeline.clone(), look_up_image)));
         server.set_audit_directory(AUDIT_DIR.into());
         server.set_telemetry(voter.metrics.clone(), Arc::clone(&self.spans));
         voter.aggregate(&server);

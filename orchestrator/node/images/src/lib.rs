@@ -5,6 +5,7 @@
 
 mod built_in;
 pub mod loaded_images;
+mod lookup;
 pub mod peer_to_peer_protocol;
 mod peer_to_peer_pull;
 
@@ -23,6 +24,7 @@ use podium_node_common::events;
 use podium_types::Severity;
 
 pub use built_in::BuiltInImage;
+pub use lookup::find_pull_obstacle;
 pub use peer_to_peer_pull::PeerSelector;
 
 /// Image GC interval. A few concurrent pulls can fill a small disk in minutes.

@@ -7,7 +7,7 @@ use anyhow::{Context as _, ensure};
 use podium_client::conditions::is_ready;
 use podium_local_cluster::write_cache::Rng;
 use podium_qemu_tests::scenario::volumes::claim;
-use podium_qemu_tests::scenario::{Rig, native_options};
+use podium_qemu_tests::scenario::{Quote, Rig, native_options};
 use serde_json::{Value, json};
 
 use super::planned_changes::{Change, FAILURE_PERSISTENCE, build, choose, list_manifest};
@@ -73,6 +73,45 @@ fn data_beside_an_empty_claim_is_reported_and_saved_as_advised() -> anyhow::Resu
     change.make(&rig, "default")?;
     rig.until("the finding to end", |rig| Ok(rig.podium(&["why", "deployment/ledger"]).ok()))?;
     Ok(())
+}
+
+#[test]
+fn image_that_the_registry_lacks_is_a_blocker() -> anyhow::Result<()> {
+    let rig = Rig::boot(&native_options("planned-image", 1)?)?;
+    for (image, is_blocked) in [("busybox", false), ("busybox:absent", true), ("Not Valid", true)] {
+        let mut store = build_deployment("default", "store", "exec sleep 100000");
+        container_of(&mut store)["image"] = json!(image);
+        let plan = Change::Apply(vec![store]).plan(&rig, "default")?;
+        ensure!((plan["blockers"][0]["reason"] == "PullFailed") == is_blocked, "{image}: {plan}");
+    }
+    Ok(())
+}
+
+#[test]
+fn lasting_connection_failures_are_a_warning_until_they_end() -> anyhow::Result<()> {
+    let mut rig = Rig::boot(&native_options("failing-lookups", 1)?)?;
+    let script = "until wget -qO- http://store.default.svc.cluster.local.:8080/; do sleep 1; done; exec sleep 100000";
+    rig.apply(&build_deployment("default", "front", script).to_string())?;
+    let why = ["why", "deployment/front"];
+    let wait_for_warning = |rig: &mut Rig| {
+        rig.until("a warning", |rig| {
+            let report = rig.podium(&why).err().map(|error| format!("{error:#}"));
+            Ok(report.filter(|report| report.contains("Warning: DependencyFailing")))
+        })
+    };
+    let report = wait_for_warning(&mut rig)?;
+    let advice = Quote(
+        "If this is intended: `kubectl annotate pod {pod} -n {namespace} {ACKNOWLEDGED}={REASON}`",
+    );
+    rig.follow(&advice.find_in(&report)?)?;
+    rig.podium(&why)?;
+    rig.kubectl.run(&["annotate", "pods", "--all", "podium.dev/acknowledged-"])?;
+    wait_for_warning(&mut rig)?;
+
+    let server = "mkdir /www; echo up > /www/index.html; exec httpd -f -p 8080 -h /www";
+    rig.apply(&build_deployment("default", "store", server).to_string())?;
+    rig.kubectl.run(&["expose", "deployment/store", "--port=8080"])?;
+    rig.until("the warning to end", |rig| Ok(rig.podium(&why).ok())).map(drop)
 }
 
 fn run_batch(rig: &mut Rig, cases: &mut [Case]) -> anyhow::Result<()> {
