@@ -1,5 +1,6 @@
 //! `podium why`: prints problems with their causes and remedies, as diagnosed by the cluster (`troubles.podium.dev`).
 
+mod failing_dependency;
 mod log_errors;
 mod report;
 
@@ -68,6 +69,7 @@ const KIND_ALIASES: [(&str, &str); 21] = [
     ("sts", "statefulset"),
     ("svc", "service"),
 ];
+const CLUSTER_PARTS: [&str; 3] = ["voters", "controllers", "pod-network"];
 const CLUSTER_SCOPED_KINDS: [&str; 8] = [
     "apiservice",
     "backupplan",
@@ -151,6 +153,19 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         });
     }
     log_errors::confirm(&mut trouble, &log_errors);
+    if !trouble.acknowledged && (trouble.is_waiting() || trouble.severity == "Fine") {
+        let failing = find_failing_dependencies(&api, std::slice::from_ref(&trouble), &log_errors);
+        if let Some(mut failing) = failing.into_iter().find(|failing| !failing.acknowledged) {
+            failing.view.related = std::mem::take(&mut trouble.view.related);
+            failing.view.log = trouble.view.log.take();
+            for field in ["related", "log"] {
+                if let Some(value) = trouble.json.get(field) {
+                    failing.json[field] = value.clone();
+                }
+            }
+            trouble = failing;
+        }
+    }
     let description = report::describe_one(&trouble, &log_errors);
     output::print_result(&json!(Diagnosis { trouble: &trouble, log_errors }), description)?;
     match trouble.severity.as_str() {
@@ -161,6 +176,25 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
 }
 
+/// Examines the ready containers that log errors, and the starting ones whose log was read.
+fn find_failing_dependencies(
+    api: &Api,
+    troubles: &[WithJson<Trouble>],
+    log_errors: &[LogErrors],
+) -> Vec<WithJson<Trouble>> {
+    let waiting = troubles.iter().filter(|trouble| trouble.is_waiting());
+    let starting = waiting.filter_map(|trouble| {
+        let log = trouble.log.as_ref().filter(|log| log.lines.is_some() && !log.previous)?;
+        let source = (&*trouble.about.namespace, &*log.pod, &*log.container);
+        Some((source, failing_dependency::STARTING_GRACE))
+    });
+    let ready = log_errors.iter().map(|errors| (errors.source(), failing_dependency::READY_GRACE));
+    let containers = starting.chain(ready);
+    containers
+        .filter_map(|(source, grace)| failing_dependency::examine(api, source, grace))
+        .collect()
+}
+
 /// Returns the kind and name of each object that the arguments of `podium why` could refer to.
 fn list_candidates(arguments: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
     let arguments: Vec<&str> = arguments.iter().flat_map(|argument| argument.split('/')).collect();
@@ -168,7 +202,7 @@ fn list_candidates(arguments: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
     Ok(match arguments[..] {
         [] => Vec::new(),
         ["upgrade"] => vec![to_ref("clusterupgrade", "cluster")],
-        [part @ ("voters" | "controllers" | "pod-network")] => vec![to_ref("cluster", part)],
+        [part] if CLUSTER_PARTS.contains(&part) => vec![to_ref("cluster", part)],
         [name] if !name.is_empty() => {
             CANDIDATE_KINDS.iter().map(|kind| to_ref(kind, name)).collect()
         }
@@ -187,17 +221,19 @@ fn list_candidates(arguments: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
     })
 }
 
-fn format_path(namespace: &str, (kind, name): &ObjectRef) -> String {
-    let namespace = match &**kind {
-        "namespace" => name,
-        kind if CLUSTER_SCOPED_KINDS.contains(&kind) => SYSTEM,
-        _ => namespace,
+/// Returns the paths at which an object's diagnosis may be. A Cluster is a part of Podium, or an operator's object.
+fn list_paths(namespace: &str, (kind, name): &ObjectRef) -> Vec<String> {
+    let namespaces = match &**kind {
+        "namespace" => vec![&**name],
+        "cluster" if !CLUSTER_PARTS.contains(&&**name) => vec![namespace, SYSTEM],
+        kind if CLUSTER_SCOPED_KINDS.contains(&kind) => vec![SYSTEM],
+        _ => vec![namespace],
     };
-    format!(
-        "{GROUP}/namespaces/{}/troubles/{}",
-        escaped(namespace),
-        escaped(&format!("{kind}.{name}"))
-    )
+    let trouble = escaped(&format!("{kind}.{name}")).to_string();
+    namespaces
+        .into_iter()
+        .map(|namespace| format!("{GROUP}/namespaces/{}/troubles/{trouble}", escaped(namespace)))
+        .collect()
 }
 
 /// Returns the most severe diagnosis among the candidates that exist. Permission errors count only if all candidates
@@ -209,15 +245,17 @@ fn find_most_severe(
 ) -> anyhow::Result<Option<WithJson<Trouble>>> {
     let mut troubles = Vec::new();
     let mut denied = Vec::new();
-    for candidate in candidates {
-        match api.read_as(&format_path(namespace, candidate)) {
+    let paths: Vec<String> =
+        candidates.iter().flat_map(|candidate| list_paths(namespace, candidate)).collect();
+    for path in &paths {
+        match api.read_as(path) {
             Ok(trouble) => troubles.push(trouble),
             Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {}
             Err(error) if ExitReason::of(&error) == ExitReason::Denied => denied.push(error),
             Err(error) => return Err(error),
         }
     }
-    if denied.len() == candidates.len() {
+    if denied.len() == paths.len() {
         return Err(denied.swap_remove(0));
     }
     Ok(troubles.into_iter().min_by_key(rank))
@@ -273,6 +311,9 @@ fn list_problems(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     for trouble in &mut troubles {
         log_errors::confirm(trouble, &log_errors);
     }
+    let failing = find_failing_dependencies(api, &troubles, &log_errors);
+    let first_waiting = troubles.iter().take_while(|trouble| !trouble.is_waiting()).count();
+    troubles.splice(first_waiting..first_waiting, failing);
     let has_problems = omitted > 0 || troubles.iter().any(|trouble| !trouble.is_waiting());
     let description = report::describe_list(&troubles, omitted, listed_namespace, &log_errors);
     output::print_result(&json!(ProblemList { troubles, more: omitted, log_errors }), description)?;
@@ -288,12 +329,14 @@ mod tests {
         let asked = |line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
             let first = list_candidates(&words).ok()?.into_iter().next()?;
-            Some(format_path("shop", &first).replace("/apis/podium.dev/v1/namespaces/", ""))
+            Some(list_paths("shop", &first)[0].replace("/apis/podium.dev/v1/namespaces/", ""))
         };
         for (line, expected) in [
             ("deploy/web", "shop/troubles/deployment.web"),
             ("Deployments.apps web", "shop/troubles/deployment.web"),
             ("ingresses/web", "shop/troubles/ingress.web"),
+            ("clusters.example.org/pg", "shop/troubles/cluster.pg"),
+            ("voters", "kube-system/troubles/cluster.voters"),
             ("ds logs", "shop/troubles/daemonset.logs"),
             ("nodes/n2", "kube-system/troubles/node.n2"),
             ("ns old", "old/troubles/namespace.old"),

@@ -21,11 +21,11 @@ pub(crate) fn apply(cache: &ObjectCache<'_>, mut troubles: Vec<Trouble>) -> Vec<
 
 fn read_annotation(cache: &ObjectCache<'_>, Trouble { subject, .. }: &Trouble) -> Option<String> {
     let built_in = kinds::served().iter().find(|resource| resource.kind.name == subject.kind);
-    let resource = match built_in {
-        Some(resource) => resource.storage_resource().clone(),
-        None => cache.context.state.find_custom_resource(&subject.kind)?,
-    };
-    let stored = cache.get(resource, &subject.namespace, &subject.name)?;
+    let built_in = built_in.map(|resource| resource.storage_resource());
+    let custom = cache.custom_kinds().iter().filter(|(kind, _)| *kind == subject.kind);
+    let mut resources = built_in.into_iter().chain(custom.map(|(_, resource)| resource));
+    let stored = resources
+        .find_map(|resource| cache.get(resource.clone(), &subject.namespace, &subject.name))?;
     object::annotation(&stored, ACKNOWLEDGED).map(str::to_owned)
 }
 

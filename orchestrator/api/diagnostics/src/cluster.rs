@@ -203,6 +203,34 @@ fn explain_wait(line: &str, stops_in_place: bool) -> Finding {
             let next = "Wait if the voter is booting; otherwise run `podium why voters`";
             Finding::new(Reason::VoterDown, message, next).with_severity(Severity::Waiting)
         }
-        None => Finding::waiting(Reason::Upgrading, message),
+        wait @ (Some(UpgradeWait::Members { .. } | UpgradeWait::MembersOverdue { .. }) | None) => {
+            explain_member_wait(wait, Reason::Upgrading, &message)
+                .unwrap_or_else(|| Finding::waiting(Reason::Upgrading, message))
+        }
     }
+}
+
+/// Explains a wait for a workload to have its earlier number of ready pods. Returns `None` for other waits.
+pub(crate) fn explain_member_wait(
+    wait: Option<UpgradeWait<'_>>,
+    reason: Reason,
+    message: &str,
+) -> Option<Finding> {
+    let (kind, name, namespace, severity) = match wait? {
+        UpgradeWait::Members { kind, name, namespace, .. } => {
+            (kind, name, namespace, Severity::Waiting)
+        }
+        UpgradeWait::MembersOverdue { kind, name, namespace, .. } => {
+            (kind, name, namespace, Severity::Warning)
+        }
+        _ => return None,
+    };
+    let next = remedy!(
+        "Wait, or repair its pods. To go on without them, which may stop the workload: \
+         `kubectl label {kind}/{name} -n {namespace} podium.dev/maintenance-wait=0s --overwrite`",
+        kind = shell_safe(kind),
+        name = shell_safe(name),
+        namespace = shell_safe(namespace)
+    );
+    Some(Finding::new(reason, message, next).with_severity(severity))
 }

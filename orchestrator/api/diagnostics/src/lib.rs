@@ -31,6 +31,7 @@ mod capacity;
 mod certificate;
 mod cluster;
 mod config;
+mod custom_owner;
 mod extension;
 mod firewall;
 mod host_names;
@@ -59,6 +60,7 @@ mod small_cluster;
 mod stalled;
 mod summary;
 mod trouble;
+mod unenforced_policies;
 mod voter_requests;
 mod warning_events;
 mod workload;
@@ -91,9 +93,9 @@ pub trait ClusterState {
     fn list_conflicts(&self) -> &[PeerConflict] {
         &[]
     }
-    /// Returns the resource of a kind that a CRD defines.
-    fn find_custom_resource(&self, _kind: &str) -> Option<GroupResource> {
-        None
+    /// Lists the kinds that CRDs define, each with its resource. Several groups may use one kind.
+    fn list_custom_kinds(&self) -> Vec<(String, GroupResource)> {
+        Vec::new()
     }
     /// Runs admission for a pod, without creating it.
     fn admit_pod(&self, _candidate: &PodCandidate<'_>) -> Admission {
@@ -166,6 +168,7 @@ impl DiagnosisContext<'_> {
                 backup::diagnose(&cache),
             ]);
             troubles.extend(extension::diagnose_all(&cache));
+            troubles.extend(unenforced_policies::diagnose_all(&cache, ""));
             troubles.retain(Trouble::is_problem);
             report.add(acknowledgement::apply(&cache, troubles));
         }
@@ -231,7 +234,11 @@ impl DiagnosisContext<'_> {
         kind: &str,
         name: &str,
     ) -> Result<Vec<Trouble>, LookupError> {
-        let kind_troubles = self.run_kind_checks(view, kind, name)?;
+        let mut kind_troubles = self.run_kind_checks(view, kind, name)?;
+        if let Some(unenforced) = unenforced_policies::diagnose_one(view, kind, name) {
+            kind_troubles.retain(Trouble::is_problem);
+            kind_troubles.push(unenforced);
+        }
         let mut troubles = stalled::diagnose_one(view.cache, view.name, kind, name);
         troubles.extend(kind_troubles);
         if !troubles.iter().any(Trouble::is_problem) {
@@ -251,6 +258,10 @@ impl DiagnosisContext<'_> {
             matches!(kind, "backupplan" | "cluster" | "clusterupgrade" | "machine" | "node")
                 || extension::is_kind(kind);
         Ok(match kind {
+            // Many operators call their kind Cluster.
+            "cluster" if custom_owner::exists(view, kind, name) => {
+                workload::diagnose_one(view, kind, name)
+            }
             _ if is_cluster_scoped && !self.has_cluster_access => return Err(LookupError::Hidden),
             _ if is_cluster_scoped && view.name != SYSTEM => Vec::new(),
             _ if is_cluster_scoped => diagnose_cluster_scoped(view.cache, kind, name),

@@ -14,6 +14,7 @@ use podium_types::problem::UpgradeWait;
 use serde_json::Value;
 
 use crate::Reason;
+use crate::cluster::explain_member_wait;
 use crate::namespace::ObjectCache;
 use crate::objects::Event;
 use crate::objects::cluster::Machine;
@@ -90,14 +91,16 @@ fn check_operation(operation: &Value) -> Option<Trouble> {
     let message = quote(&status.message);
     let cancel =
         remedy!("cancel with `kubectl delete machineoperation {name}`", name = shell_safe(name));
-    let is_immovable =
-        matches!(UpgradeWait::find(&status.message), Some(UpgradeWait::Immovable { .. }));
+    let wait = UpgradeWait::find(&status.message);
+    let is_immovable = matches!(wait, Some(UpgradeWait::Immovable { .. }));
     let finding = if is_immovable && operation["spec"]["stopInPlace"] != true {
         let next = remedy!(
             "Unless an operator releases the pod, {cancel}, and repeat the command with --stop-in-place",
             cancel
         );
         Finding::new(Reason::MachineOperation, message, next)
+    } else if let Some(finding) = explain_member_wait(wait, Reason::MachineOperation, &message) {
+        finding
     } else if status.blocked_since.is_some() {
         Finding::new(
             Reason::MachineOperation,

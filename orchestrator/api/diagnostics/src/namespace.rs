@@ -48,6 +48,7 @@ pub(crate) struct ObjectCache<'a> {
     unreadable: RefCell<Option<GroupResource>>,
     /// Bytes charged to the parse budget, by namespace.
     parsed: RefCell<BTreeMap<String, usize>>,
+    custom_kinds: OnceCell<Vec<(String, GroupResource)>>,
     pub(crate) nodes: OnceCell<Vec<pod::NodeLabelsAndTaints>>,
     pub(crate) unbound_subjects: OnceCell<Vec<crate::references::UnboundSubject>>,
     pub(crate) firewalls: OnceCell<Vec<Vec<podium_types::problem::PortRule>>>,
@@ -91,10 +92,16 @@ impl<'a> ObjectCache<'a> {
             searches: Cell::new(0),
             unreadable: RefCell::default(),
             parsed: RefCell::default(),
+            custom_kinds: OnceCell::new(),
             nodes: OnceCell::new(),
             unbound_subjects: OnceCell::new(),
             firewalls: OnceCell::new(),
         }
+    }
+
+    /// The kinds that CRDs define, each with its resource.
+    pub(crate) fn custom_kinds(&self) -> &[(String, GroupResource)] {
+        self.custom_kinds.get_or_init(|| self.context.state.list_custom_kinds())
     }
 
     /// Reads an object. `namespace` is empty for cluster-scoped objects.
@@ -341,6 +348,8 @@ impl<'a> NamespaceView<'a> {
             return vec![termination];
         }
         let mut troubles = workload::diagnose_all(self);
+        troubles.extend(crate::custom_owner::diagnose_all(self));
+        troubles.extend(crate::unenforced_policies::diagnose_all(self.cache, self.name));
         troubles.extend(service::diagnose_all(self));
         troubles.extend(pvc::diagnose_all(self));
         troubles.extend(pvc::diagnose_reserved(self, &reserved));

@@ -14,6 +14,7 @@ use podium_remedy::{Remedy, remedy};
 use podium_types::config_reference::ConfigKind;
 use podium_types::kind::resources;
 use podium_types::object;
+use podium_types::ownership;
 use podium_types::problem::{MissingConfig, PodFailure};
 
 use crate::namespace::{self, DELETION_GRACE_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
@@ -349,9 +350,12 @@ impl<'p> PodView<'p, '_> {
     /// Diagnoses a terminating pod. `deadline` is the end of its grace period.
     fn explain_termination(self, deadline: Timestamp) -> Finding {
         let node_problem = if self.node_name().is_empty() { None } else { self.check_node() };
-        // A StatefulSet replaces its pod only after the node has confirmed the termination.
+        // A StatefulSet or an operator replaces its pod only after the node has confirmed the termination.
         let blocks_successor = node_problem.is_some()
-            && self.object.controller().is_some_and(|owner| owner.kind == "StatefulSet");
+            && self
+                .object
+                .controller()
+                .is_some_and(|owner| owner.kind == "StatefulSet" || ownership::is_custom(&owner));
         if !blocks_successor && self.view.cache.is_within(DELETION_GRACE_SECONDS, Some(deadline)) {
             return Finding::waiting(Reason::Ending, "the containers are shutting down gracefully");
         }

@@ -10,7 +10,7 @@ use podium_types::kinds::core::node::WITNESS;
 use podium_types::kinds::podium::allotment::pending_repair;
 use podium_types::kinds::podium::backup_plan::BACKUP_ANNOTATION;
 use podium_types::object;
-use podium_types::problem::AttachFailure;
+use podium_types::problem::{AttachFailure, DataSourceEvent};
 use podium_types::reservation::{self, Reservations};
 use podium_types::storage::{self, CLAIM_PROTECTION, NO_PROVISIONER, SELECTED_NODE};
 use podium_types::{quantity, trash};
@@ -445,10 +445,16 @@ impl ClaimView<'_, '_> {
         if let Some(event) = failure
             && self.view.cache.is_within(REPEATED_WITHIN_SECONDS, event.last)
         {
-            let next = remedy!(
-                "Correct the PVC or its StorageClass, or fix the error that {provisioner} reports",
-                provisioner
-            );
+            let next = match DataSourceEvent::find(&event.message) {
+                Some(DataSourceEvent::Lost { name }) => remedy!(
+                    "Delete the lost {name}, so that nothing chooses it again. Then delete this PVC, which has no data, and its pod",
+                    name = shell_safe(name)
+                ),
+                None => remedy!(
+                    "Correct the PVC or its StorageClass, or fix the error that {provisioner} reports",
+                    provisioner
+                ),
+            };
             let finding = Finding::new(Reason::ProvisioningFailed, quote(&event.message), next);
             return Some(finding.since(event.first));
         }

@@ -183,6 +183,8 @@ reasons! {
     JobFailed,
     /// A rollout exceeded its progress deadline, and its pods show no cause.
     RolloutStuck,
+    /// The conditions of an operator's object say that it is not ready.
+    OwnerNotReady,
     /// A CronJob starts no Job, because an earlier one has not ended.
     RunsSkipped,
     /// A ConfigMap or Secret has changed since a container read it.
@@ -197,6 +199,8 @@ reasons! {
     FirewallBlocks,
     /// A NetworkPolicy exceeds the limits of a node, and is not fully applied.
     PolicyLimit,
+    /// A policy of another network plugin exists, and nothing enforces it.
+    PolicyNotEnforced,
     /// NetworkPolicies drop a pod's DNS queries, or all connections to a Service.
     TrafficDenied,
     /// A Service has no ready endpoints for another reason.

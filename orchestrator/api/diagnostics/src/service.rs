@@ -11,8 +11,8 @@ use podium_types::LabelSelector;
 use podium_types::gateway::class::UNUSED_SINCE;
 use podium_types::kind::resources;
 use podium_types::namespace::{DEFAULT, SYSTEM};
-use podium_types::object;
 use podium_types::problem::Transport;
+use podium_types::{object, ownership};
 
 use crate::namespace::NamespaceView;
 use crate::objects::network::{EndpointPort, EndpointSlice, PortRef, Service};
@@ -20,7 +20,7 @@ use crate::objects::pod::Pod;
 use crate::objects::workload::find_template;
 use crate::summary::ObjectSummary;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, rank_and_name};
-use crate::{LISTED_MAX, Reason, load_balancer, pod, workload};
+use crate::{LISTED_MAX, Reason, custom_owner, load_balancer, pod, workload};
 
 /// Maximum number of pods diagnosed for a Service without endpoints.
 const EXAMINED_PODS_MAX: usize = 16;
@@ -319,7 +319,7 @@ fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
         .pods()
         .values()
         .flatten()
-        .filter(|pod| pod.is_active() && pod.matches(&selector))
+        .filter(|pod| !pod.has_ended() && pod.matches(&selector))
         .collect();
     if let Some(ready_pod) = pods.iter().find(|pod| pod.is_ready()) {
         let pod: Pod = view.parse_within_budget(ready_pod).unwrap_or_default();
@@ -331,6 +331,14 @@ fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
     if let Some(worst) = groups.into_iter().next() {
         let summary = format!("{summary}, because its pods {}", worst.activity.plural);
         return report_outage(worst.finding, &subject, &summary, pods.len());
+    }
+    // An operator also creates Services for roles that no pod has, such as the standbys of a single instance.
+    if let Some(owner) = ownership::find_custom_owner(&service.json)
+        && custom_owner::has_ready_pod(view, owner.kind, owner.name)
+    {
+        let owner = view.object_ref(owner.kind, owner.name);
+        return subject
+            .report_healthy(&format!("selects none of the pods that {owner} has at present"));
     }
     match diagnose_matching_workload(view, &selector) {
         Some(workload) if workload.is_problem() => {

@@ -165,14 +165,16 @@ impl<'a> ObjectSummary<'a> {
 
     /// Whether the pod is neither terminating nor in a terminal phase.
     pub(crate) fn is_active(&self) -> bool {
-        self.metadata.deletion_timestamp.is_none()
-            && !matches!(&*self.status.phase, "Succeeded" | "Failed")
+        self.metadata.deletion_timestamp.is_none() && !self.has_ended()
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(&*self.status.phase, "Succeeded" | "Failed")
     }
 
     /// Whether the pod has an interface in the pod network, or is about to.
     pub(crate) fn is_attached(&self) -> bool {
-        let has_ended = matches!(&*self.status.phase, "Succeeded" | "Failed");
-        !self.spec.node_name.is_empty() && !self.spec.host_network && !has_ended
+        !self.spec.node_name.is_empty() && !self.spec.host_network && !self.has_ended()
     }
 
     pub(crate) fn is_ready(&self) -> bool {

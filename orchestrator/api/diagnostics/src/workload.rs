@@ -15,7 +15,7 @@ use crate::objects::workload::{Workload, find_template};
 use crate::pod::{self, PodActivity};
 use crate::summary::ObjectSummary;
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote};
-use crate::{Reason, config, manifest, rejected_pods, revisions};
+use crate::{Reason, config, custom_owner, manifest, rejected_pods, revisions};
 
 /// How long a failed pod is still reported after it has been replaced. The Pod object may remain for days.
 const FAILED_REPORTED_SECONDS: i64 = 600;
@@ -92,7 +92,8 @@ pub(crate) fn diagnose_one(view: &NamespaceView<'_>, kind: &str, name: &str) -> 
     let owner = view.pods().keys().find(|(owner_kind, owner_name)| {
         !kind.is_empty() && owner_kind.eq_ignore_ascii_case(kind) && owner_name == name
     });
-    owner.map(|(kind, name)| diagnose_unknown_owner(view, kind, name)).unwrap_or_default()
+    let of_pods = owner.map(|(kind, name)| diagnose_unknown_owner(view, kind, name));
+    custom_owner::complete(view, kind, name, of_pods.unwrap_or_default())
 }
 
 /// Groups pod problems by reason, most severe first. Old failures and graceful shutdowns are omitted.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use podium_types::LabelSelector;
-use podium_types::kinds::networking::network_policy::block;
+use podium_types::kinds::networking::network_policy::{DENY_NAMESPACE, block};
 use podium_types::object::{self, list_at};
 use podium_types::selector::Operator;
 use serde_json::Value;
@@ -29,6 +29,8 @@ pub struct Policy {
     pods: LabelSelector,
     ingress: Option<Vec<Rule>>,
     egress: Option<Vec<Rule>>,
+    /// The value of [`DENY_NAMESPACE`]. Such a policy has no rules.
+    denied_namespace: Option<String>,
 }
 
 /// An ingress or egress rule. Allows connections that match one of its peers and one of its ports.
@@ -86,14 +88,37 @@ impl Policy {
     pub fn parse(object: &Value) -> Self {
         let spec = &object["spec"];
         let namespace = object::namespace(object);
+        let denied_namespace = object::annotation(object, DENY_NAMESPACE).map(str::to_owned);
+        let has_rules = denied_namespace.is_none();
         Self {
             namespace: namespace.to_owned(),
             name: object::name(object).to_owned(),
             // The API server rejects an invalid selector. Selecting every pod would keep the policy's isolation.
             pods: parse_selector(&spec["podSelector"]).unwrap_or_else(LabelSelector::everything),
-            ingress: parse_rules(spec, namespace, Direction::Ingress),
-            egress: parse_rules(spec, namespace, Direction::Egress),
+            ingress: parse_rules(spec, namespace, Direction::Ingress).filter(|_| has_rules),
+            egress: parse_rules(spec, namespace, Direction::Egress).filter(|_| has_rules),
+            denied_namespace,
         }
+    }
+
+    /// Returns the namespace to whose pods those of the policy's namespace may not connect.
+    #[must_use]
+    pub fn denied_namespace(&self) -> Option<&str> {
+        self.denied_namespace.as_deref().filter(|denied| *denied != self.namespace)
+    }
+
+    /// Returns the pods with which this policy denies the connections of `namespace`. Both ends enforce that, because
+    /// each node learns of the other's new pods with a delay.
+    #[must_use]
+    pub fn find_denied_peers(&self, namespace: &str, direction: Direction) -> Option<Selection> {
+        let (own, peer) = match direction {
+            Direction::Egress => (&*self.namespace, self.denied_namespace()?),
+            Direction::Ingress => (self.denied_namespace()?, &*self.namespace),
+        };
+        (own == namespace).then(|| Selection {
+            namespaces: Namespaces::Named(peer.to_owned()),
+            pods: LabelSelector::everything(),
+        })
     }
 
     /// Returns the rules for a pod, if this policy isolates the pod in this direction.

@@ -154,6 +154,15 @@ fn decide(
         return PolicyDecision::Open;
     }
     let Some(pod) = own.identity() else { return PolicyDecision::Open };
+    if direction == Direction::Egress
+        && let Some(server) = other.identity().filter(|_| other.is_subject)
+        && let Some(barrier) = policies.iter().find(|policy| {
+            policy.namespace == pod.namespace
+                && policy.denied_namespace() == Some(&server.namespace)
+        })
+    {
+        return PolicyDecision::Denied(vec![barrier.name.clone()]);
+    }
     let mut isolating = Vec::new();
     for policy in policies {
         let Some(rules) = policy.rules_for(pod, direction) else { continue };

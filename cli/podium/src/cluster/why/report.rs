@@ -4,32 +4,19 @@ use podium_remedy::step;
 use podium_types::problem::ACKNOWLEDGED;
 use serde_json::json;
 
-use super::log_errors::LogErrors;
+use super::failing_dependency;
+use super::log_errors::{LogErrors, read_log, shorten};
 use crate::cluster::objects::{Log, Subject, Trouble, WithJson};
 use crate::connect::Api;
-use crate::connect::api::escaped;
-
-const LOG_BYTES_MAX: usize = 64 << 10;
-const LINE_CHARS_MAX: usize = 300;
 
 /// Adds the last lines of a Trouble's log to it, if the user may read them and the node answers.
 pub(super) fn attach_log(api: &Api, trouble: &mut WithJson<Trouble>, lines: usize) {
     let Trouble { about, log: Some(log), acknowledged: false, .. } = &mut trouble.view else {
         return;
     };
-    let path = format!(
-        "/api/v1/namespaces/{}/pods/{}/log?container={}&previous={}&tailLines={lines}&limitBytes={LOG_BYTES_MAX}",
-        escaped(&about.namespace),
-        escaped(&log.pod),
-        escaped(&log.container),
-        log.previous
-    );
-    if let Ok(response) = api.get(&path)
-        && response.status == 200
-    {
-        let text = String::from_utf8_lossy(&response.body);
-        let lines = text.lines().map(|line| line.chars().take(LINE_CHARS_MAX).collect::<String>());
-        log.lines = Some(lines.collect());
+    let query = format!("previous={}&tailLines={lines}", log.previous);
+    if let Some(text) = read_log(api, (&about.namespace, &log.pod, &log.container), &query) {
+        log.lines = Some(text.lines().map(shorten).collect());
         trouble.json["log"]["lines"] = json!(log.lines);
     }
 }
@@ -44,7 +31,9 @@ pub(super) fn describe_one(trouble: &Trouble, log_errors: &[LogErrors]) -> Strin
     parts
         .extend(trouble.related.iter().map(|related| format!("Related: {}", related.describe(""))));
     parts.extend(log_errors.iter().map(LogErrors::describe));
-    if trouble.severity == "Warning" && !trouble.about.namespace.is_empty() {
+    let is_acknowledgeable =
+        !trouble.about.namespace.is_empty() && trouble.reason != failing_dependency::REASON;
+    if trouble.severity == "Warning" && is_acknowledgeable {
         let Subject { kind, namespace, name } = &trouble.about;
         let command = step!(
             "kubectl annotate {kind} {name} -n {namespace} {ACKNOWLEDGED}={reason}",

@@ -347,6 +347,18 @@ impl<'a> PathTrace<'a> {
             format_names(policies),
             format_servers(denied)
         );
+        let mut barriers =
+            self.policies.iter().filter(|policy| policy.denied_namespace().is_some());
+        if let Some(barrier) =
+            barriers.find(|policy| policy.namespace == namespace && policies.contains(&policy.name))
+        {
+            let next = remedy!(
+                "That policy keeps a copy from reaching its original. To allow that, delete networkpolicy/{name} in {namespace}",
+                name = barrier.name,
+                namespace
+            );
+            return (message, next);
+        }
         let next = remedy!(
             "Add a rule in {namespace} for {rule} on port {port}; policies match the endpoint's port, not the Service's",
             namespace,

@@ -10,6 +10,12 @@ use serde_json::{Value, json};
 
 const NOON: i64 = 1_800_014_400;
 
+pub(crate) const DATABASES: GroupResource = GroupResource::new("example.org", "clusters");
+pub(crate) const CILIUM_POLICIES: GroupResource =
+    GroupResource::new("cilium.io", "ciliumnetworkpolicies");
+pub(crate) const CALICO_POLICIES: GroupResource =
+    GroupResource::new("crd.projectcalico.org", "globalnetworkpolicies");
+
 #[derive(Default)]
 pub(crate) struct Fixture(BTreeMap<String, Vec<u8>>);
 
@@ -24,6 +30,15 @@ impl ClusterState for Fixture {
         _: &str,
     ) -> Option<(podium_types::problem::IngressProblem, &str)> {
         None
+    }
+
+    fn list_custom_kinds(&self) -> Vec<(String, GroupResource)> {
+        let kinds = [
+            ("Cluster", DATABASES),
+            ("CiliumNetworkPolicy", CILIUM_POLICIES),
+            ("GlobalNetworkPolicy", CALICO_POLICIES),
+        ];
+        kinds.map(|(kind, resource)| (kind.to_owned(), resource)).into()
     }
 
     fn under(&self, prefix: &str, most: usize) -> Vec<&[u8]> {

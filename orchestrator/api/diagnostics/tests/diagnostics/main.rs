@@ -11,6 +11,7 @@ mod ingresses;
 mod load_balancers;
 mod manifests;
 mod observations;
+mod operators;
 mod pods;
 mod policy_limits;
 mod pvcs;

@@ -5,7 +5,7 @@
 //! users see only their own namespace. While there is no Raft leader, diagnoses use the last known state, and the
 //! missing leader is reported first.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::{Mutex, OnceLock};
 
@@ -24,7 +24,7 @@ use podium_types::cidr::AllocatableCidr;
 use podium_types::kind::resources;
 use podium_types::problem::{IngressProblem, PeerConflict};
 use podium_types::selector::{FieldSelector, LabelSelector};
-use podium_types::{GroupResource, ObjectKey, object};
+use podium_types::{GroupResource, ObjectKey, kinds, object};
 use serde_json::Value;
 
 use super::pod_rehearsal::PodRehearsal;
@@ -64,9 +64,14 @@ impl ClusterState for DiagnosisInputs {
         &self.conflicts
     }
 
-    fn find_custom_resource(&self, kind: &str) -> Option<GroupResource> {
-        let resource = self.resources.all().find(|resource| resource.kind.name == kind)?;
-        Some(resource.storage_resource().clone())
+    fn list_custom_kinds(&self) -> Vec<(String, GroupResource)> {
+        let custom = self
+            .resources
+            .all()
+            .filter(|resource| kinds::stored(resource.storage_resource()).is_none());
+        let versions = custom
+            .map(|resource| (resource.kind.name.to_string(), resource.storage_resource().clone()));
+        versions.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
     fn admit_pod(&self, candidate: &PodCandidate<'_>) -> Admission {
