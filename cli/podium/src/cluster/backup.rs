@@ -12,6 +12,7 @@ mod kit;
 mod latest;
 mod lost;
 mod machines;
+mod members;
 mod partial;
 mod placement;
 pub(crate) mod restore;

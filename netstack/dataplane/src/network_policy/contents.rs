@@ -157,7 +157,9 @@ impl Contents {
 /// The set that a rule references.
 fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
     match allow {
-        AllowRule::Peers(Peers::Group(group), _) => Some((group_name(*group), Set::Addresses)),
+        AllowRule::Peers(Peers::Group(group), _) | AllowRule::Except(group) => {
+            Some((group_name(*group), Set::Addresses))
+        }
         AllowRule::Peers(Peers::Ranges(ranges), _) | AllowRule::RangesWithoutNodes(ranges, _) => {
             Some((names.ranges_name(ranges), Set::Ranges(Arc::clone(ranges))))
         }
@@ -167,6 +169,7 @@ fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
         | AllowRule::LocalDns(..)
         | AllowRule::MachinePort(_)
         | AllowRule::NodePodPort(_)
+        | AllowRule::Everything
         | AllowRule::Api => None,
     }
 }
@@ -221,7 +224,7 @@ impl TableDiff<'_> {
             .add_elements(NODES, new.difference(old).filter_map(key).map(|key| (key, Value::None)));
     }
 
-    /// Updates set elements and returns whether any were removed. Removals come first, because an address may move
+    /// Updates set elements and returns whether that may revoke any access. Removals come first, because an address may move
     /// between pods.
     fn update_elements(&mut self, old: &Contents, new: &Contents) -> bool {
         // Group members that have left a set which remains.
@@ -246,7 +249,10 @@ impl TableDiff<'_> {
             };
             self.change.add_elements(set, [(key, value)]);
         }
+        let exceptions = new.chains.values().flat_map(|chain| list_exceptions(&chain.allowed));
+        let denying_sets: BTreeSet<String> = exceptions.map(group_name).collect();
         for (set, keys) in new.members_missing_from(old, new, self.family) {
+            revokes |= denying_sets.contains(&set);
             self.change.add_elements(&set, keys.into_iter().map(|key| (key, Value::None)));
         }
         revokes
@@ -303,6 +309,17 @@ impl TableDiff<'_> {
         let family = self.family;
         let dns = self.networks.dns;
         let mut chain = Chain { change: &mut *self.change, family, name };
+        let reason =
+            if peer == AddressField::Client { DropReason::Ingress } else { DropReason::Egress };
+        for group in list_exceptions(allowed) {
+            chain.then(reason.verdict(), |rule| {
+                rule.address_in_set(peer, &group_name(group));
+            });
+        }
+        if allowed.contains(&AllowRule::Everything) {
+            chain.otherwise(Verdict::Return);
+            return;
+        }
         if peer == AddressField::Server {
             decide_api(&mut chain, self.networks, allowed.contains(&AllowRule::Api));
         } else {
@@ -343,13 +360,21 @@ impl TableDiff<'_> {
                             .destination_port(*protocol, DNS_PORT);
                     });
                 }
-                AllowRule::Dns(_) | AllowRule::LocalDns(..) | AllowRule::Api => {}
+                AllowRule::Dns(_)
+                | AllowRule::LocalDns(..)
+                | AllowRule::Api
+                | AllowRule::Except(_)
+                | AllowRule::Everything => {}
             }
         }
-        let reason =
-            if peer == AddressField::Client { DropReason::Ingress } else { DropReason::Egress };
         chain.otherwise(reason.verdict());
     }
+}
+
+fn list_exceptions(allowed: &AllowList) -> impl Iterator<Item = Group> {
+    allowed
+        .iter()
+        .filter_map(|allow| if let AllowRule::Except(group) = allow { Some(*group) } else { None })
 }
 
 /// Writes the egress verdict for the API at the nodes' own pod addresses, which an address range for pods must not

@@ -61,6 +61,10 @@ pub type AllowList = Arc<BTreeSet<AllowRule>>;
 /// One firewall rule: the connections that it allows.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AllowRule {
+    /// No connection with a member of this group, whatever the other rules allow.
+    Except(Group),
+    /// All connections, as for a pod without rules.
+    Everything,
     /// Connections with these peers to these server ports. `None` allows any protocol and port.
     Peers(Peers, Option<Ports>),
     /// Connections to the members of a group, each on its own port.

@@ -303,8 +303,10 @@ impl<D: Destination> Executor<'_, D> {
         for ((index, _), result) in patches.iter().zip(self.cluster.send_all(&requests).await) {
             let item = &mut items[*index];
             item.state = match result {
-                // Its controller has pruned it.
-                Err(RestoreError::Rejected { code: 404, .. }) if item.is_history() => {
+                // Its controller or operator has pruned it.
+                Err(RestoreError::Rejected { code: 404, .. })
+                    if item.is_history() || item.has_operator() =>
+                {
                     State::Restored
                 }
                 result => to_state(result.map(|_| State::Restored))?,

@@ -1,7 +1,7 @@
 //! One object of a restore, and the order of creation.
 
 use podium_types::kind::resources;
-use podium_types::{GroupResource, ObjectKey, kinds, object, trash};
+use podium_types::{GroupResource, ObjectKey, kinds, object, ownership, trash};
 use serde_json::Value;
 
 use crate::select::volume_key;
@@ -25,6 +25,8 @@ pub struct Item {
     pub notes: Vec<String>,
     /// Whether the saved status cannot be restored.
     pub(crate) lacks_status: bool,
+    /// Whether the object was changed or removed after its creation, as its operator may do.
+    pub(crate) was_changed_by_owner: bool,
     /// The fields that the API server did not store, because the CRD lacks them.
     pub(crate) dropped_fields: Vec<String>,
     /// The UID of the claim that this run has given the data.
@@ -194,6 +196,20 @@ impl Item {
     #[must_use]
     pub fn stage(&self) -> Stage {
         Stage::for_resource(&self.key.resource)
+    }
+
+    /// Whether an operator may rewrite or remove the object. A claim's data must stay.
+    pub(crate) fn has_operator(&self) -> bool {
+        !self.is_claim() && ownership::find_custom_owner(&self.original).is_some()
+    }
+
+    pub(crate) fn accept_change_by_owner(&mut self) {
+        if !std::mem::replace(&mut self.was_changed_by_owner, true) {
+            self.notes.push(
+                "it belongs to an operator, and has been changed or removed since it was restored"
+                    .to_owned(),
+            );
+        }
     }
 
     pub(crate) fn is_history(&self) -> bool {

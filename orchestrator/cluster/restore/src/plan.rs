@@ -34,7 +34,7 @@ pub(crate) fn prepare(selection: &Selection, options: &Options) -> Vec<Item> {
         saved.iter().filter_map(|(key, object)| volume_key(key, object)).collect();
     let mut items = Vec::new();
     for (key, original) in saved.iter().filter(|(key, _)| !bound_volumes.contains(key)) {
-        let mut item = prepare_item(selection, key, options);
+        let mut item = prepare_item(selection, key, original, options);
         // Dependents come before their owners, so that an operator finds them instead of making new ones. Custom
         // objects without a status come first of all, because they are the definitions that the others refer to.
         let owner_chain = std::iter::successors(Some(original), |object| {
@@ -46,12 +46,24 @@ pub(crate) fn prepare(selection: &Selection, options: &Options) -> Vec<Item> {
             - owner_chain.take(OWNER_DEPTH_MAX).count();
         items.push(item);
     }
+    if let Some((named, new_name)) = selection.requested.first().zip(options.new_name.as_deref())
+        && let Some((key, policy)) = rename::build_barrier(named, new_name)
+        && !saved.contains_key(&key)
+    {
+        let mut item = prepare_item(selection, &key, &policy, options);
+        item.notes.push(rename::describe_barrier(&item, &named.name));
+        items.push(item);
+    }
     items
 }
 
 /// Builds the item for one saved object: stripped, and renamed or paused as the options say.
-fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> Item {
-    let original = &selection.objects[key];
+fn prepare_item(
+    selection: &Selection,
+    key: &ObjectKey,
+    original: &Value,
+    options: &Options,
+) -> Item {
     let role = if selection.requested.contains(key) {
         Role::Named
     } else if selection.dependencies.contains(key) {
@@ -70,6 +82,7 @@ fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> It
         state: State::Planned,
         notes: Vec::new(),
         lacks_status: false,
+        was_changed_by_owner: false,
         dropped_fields: Vec::new(),
         filled_claim_uid: None,
         wave: 0,
@@ -187,6 +200,14 @@ impl Planner<'_> {
             Some(live) => compare::classify(item, live),
             None => self.check_new(item),
         };
+        if matches!(item.state, State::Exists { .. })
+            && item.has_operator()
+            && !self.options.replace
+            && let Some(mark) = item.live.as_ref().and_then(|live| item.mark.find_on(live))
+        {
+            item.state = if mark.is_complete { State::Restored } else { State::Created };
+            item.accept_change_by_owner();
+        }
         self.plan_volume(item);
         if item.key.resource == resources::PERSISTENT_VOLUMES
             && item.state == State::Terminating

@@ -1,7 +1,9 @@
-//! Makes a copy under another name, which takes no traffic or volume from its original.
+//! Makes a copy under another name, which takes no traffic or volume from its original, and sends it none.
 
+use podium_remedy::remedy;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
+use podium_types::kinds::networking::network_policy::DENY_NAMESPACE;
 use podium_types::object;
 use serde_json::{Value, json};
 
@@ -79,6 +81,39 @@ pub(crate) fn apply(item: &mut Item, named: &ObjectKey, saved: &Value, new_name:
     } else if key.resource == resources::SERVICES {
         isolate_service(item);
     }
+}
+
+/// Returns the policy that keeps the copy of a namespace from connecting to its original, as if the original had it.
+/// Secrets and configuration files often have addresses that include the namespace.
+pub(crate) fn build_barrier(named: &ObjectKey, new_name: &str) -> Option<(ObjectKey, Value)> {
+    if named.resource != resources::NAMESPACES || named.name == new_name {
+        return None;
+    }
+    let original = &named.name;
+    let key =
+        ObjectKey::new(resources::NETWORK_POLICIES, original, format!("isolate-from-{original}"));
+    let dns = json!({
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}},
+        "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}},
+    });
+    let policy = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+        "metadata": {"name": key.name, "namespace": original, "uid": key.name, "annotations": {DENY_NAMESPACE: original}},
+        "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"to": [{"podSelector": {}}, dns]}]},
+    });
+    Some((key, policy))
+}
+
+pub(crate) fn describe_barrier(barrier: &Item, original: &str) -> String {
+    let ObjectKey { namespace, name, .. } = barrier.new_key();
+    remedy!(
+        "it keeps the copy from connecting to the pods of {original}, but not to other namespaces, published addresses or \
+         external systems. To let the copy reach its original: `kubectl delete networkpolicy {name} -n {namespace}`",
+        original,
+        name,
+        namespace
+    )
+    .to_string()
 }
 
 /// A binding can also name the ServiceAccounts of a namespace as users or as a group.

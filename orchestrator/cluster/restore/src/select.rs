@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use jiff::Timestamp;
 use podium_types::kind::resources;
-use podium_types::{ObjectKey, kinds, object, trash};
+use podium_types::{ObjectKey, kinds, object, ownership, trash};
 use serde_json::Value;
 
 use crate::views::{RoleRef, read_view, read_volume_name};
@@ -117,6 +117,17 @@ pub fn format_key(key: &ObjectKey) -> String {
 pub fn select(saved: &Objects, named: &[ObjectKey]) -> Selection {
     let mut selection = Selection::default();
     selection.add(saved, named);
+    let uids: BTreeSet<String> =
+        selection.objects.values().map(|object| object::uid(object).to_owned()).collect();
+    // An operator may leave its claims without an owner, so that they outlast its object.
+    for (claim, workload) in ownership::map_claims(saved) {
+        if ownership::is_custom(&workload)
+            && uids.contains(workload.uid)
+            && !selection.objects.contains_key(&claim)
+        {
+            selection.add_dependency(saved, &claim);
+        }
+    }
     for key in selection.list_route_policies(saved.keys()) {
         selection.add_route_policy(saved, &key);
     }

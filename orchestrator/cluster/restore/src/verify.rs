@@ -21,8 +21,12 @@ pub(crate) fn verify(items: &mut [Item], observed: &Observation) {
         !item.is_history() && ![resources::JOBS, resources::PODS].contains(&item.key.resource)
     };
     for item in items.iter_mut().filter(|item| item.is_in_place() && is_lasting(item)) {
-        let Some(live) = observed.objects.get(&item.new_key()).filter(|live| !is_terminating(live))
-        else {
+        let live = observed.objects.get(&item.new_key()).filter(|live| !is_terminating(live));
+        if item.has_operator() && live.is_none_or(|live| has_other_values(item, live)) {
+            item.accept_change_by_owner();
+            continue;
+        }
+        let Some(live) = live else {
             item.state = State::Failed(RestoreError::Removed);
             continue;
         };
@@ -96,7 +100,7 @@ pub(crate) fn list_undone<'a>(
 fn is_restored(saved: &Value, items_by_uid: &BTreeMap<&str, &Item>) -> bool {
     if let Some(item) = items_by_uid.get(object::uid(saved)) {
         // Only the trash has the status of an object that another actor has recreated.
-        return item.is_in_place() && !item.lacks_status;
+        return item.is_in_place() && !item.lacks_status && !item.was_changed_by_owner;
     }
     let Some(claim) = read_claim_ref(saved).and_then(|reference| items_by_uid.get(reference.uid?))
     else {

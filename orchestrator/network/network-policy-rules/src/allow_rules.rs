@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use podium_dataplane::Family;
 use podium_dataplane::network_policy::{AllowList, AllowRule, Group, Member, Peers, Ports};
-use podium_network_policy::allow_list::{self, Budget, Entry, Omission, PeerSet};
+use podium_network_policy::allow_list::{self, Budget, Entry, GroupSelector, Omission, PeerSet};
 use podium_network_policy::{Direction, GatewayPort, Identity, Protocol, Rule};
 
 use crate::pod_groups::{Groups, dataplane_protocol};
@@ -33,6 +33,29 @@ impl<'a> RuleBuilder<'a> {
     /// Returns the pod's kernel rules, or `None` if no policy isolates the pod. Adds what exceeds the limits to
     /// `omissions`.
     pub(crate) fn build(
+        &mut self,
+        pod: &Identity,
+        direction: Direction,
+        omissions: &mut Vec<Omission>,
+    ) -> Option<AllowList> {
+        let allowed = self.build_allowed(pod, direction, omissions);
+        let policies = self.cluster.policies.values();
+        let denied: Vec<_> = policies
+            .filter_map(|policy| policy.find_denied_peers(&pod.namespace, direction))
+            .collect();
+        if denied.is_empty() {
+            return allowed;
+        }
+        let mut rules =
+            allowed.map_or_else(|| BTreeSet::from([AllowRule::Everything]), Arc::unwrap_or_clone);
+        // The direction keeps the gateway out of the group.
+        rules.insert(AllowRule::Except(
+            self.groups.intern(GroupSelector::Pods(denied, Direction::Egress)),
+        ));
+        Some(Arc::new(rules))
+    }
+
+    fn build_allowed(
         &mut self,
         pod: &Identity,
         direction: Direction,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use podium_backup::format::Volume;
 use podium_backup::wire;
-use podium_restore::{Input, Selection, Source, find_key, select};
+use podium_restore::{Input, Selection, Selector, Source, find_key, format_key, select};
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, table};
 use serde_json::json;
@@ -19,6 +19,7 @@ use super::delivery::VolumeSender;
 use super::inspect;
 use super::latest::Purpose;
 use super::lost::LostClaims;
+use super::members::Workloads;
 use super::restore::Options;
 use super::source::{Hold, Storage};
 use crate::cluster::object_restore::{Client, RunArgs, add_exit_code};
@@ -66,7 +67,7 @@ fn restore_named(
     mut selection: Selection,
     can_resume: bool,
 ) -> anyhow::Result<()> {
-    let run = RunArgs {
+    let mut run = RunArgs {
         replace: arguments.run.replace || !arguments.lost_machine.is_empty(),
         ..arguments.run.clone()
     };
@@ -81,6 +82,13 @@ fn restore_named(
     if options.new_name.is_none() && run.replace {
         retire_later_revisions(api, &mut selection)?;
     }
+    run.skip.extend(check_members(
+        api,
+        backup,
+        arguments,
+        &selection,
+        options.new_name.as_deref(),
+    )?);
     let mut handles = BTreeMap::new();
     let mut ages = Vec::new();
     for (claim, volume) in selection.objects.keys().filter_map(|key| Some((key, find_volume(key)?)))
@@ -130,6 +138,46 @@ fn restore_named(
     }
     let outcome = outcome?;
     run.report(&outcome, json!({"backup": name, "places": *copier.destinations.borrow()}))
+}
+
+/// Warns of workloads whose members get data from different times, and returns the claims that `--only-member` skips.
+fn check_members(
+    api: &Api,
+    backup: &Backup,
+    arguments: &Options,
+    selection: &Selection,
+    new_name: Option<&str>,
+) -> anyhow::Result<Vec<Selector>> {
+    let workloads = Workloads::read(&backup.objects);
+    let others = workloads.list_others(&arguments.only_member)?;
+    let is_restored = |claim: &ObjectKey| {
+        selection.objects.contains_key(claim)
+            && !arguments.run.skip.iter().any(|selector| selector.matches(claim))
+            && (new_name.is_none() || selection.is_in_copy(claim))
+    };
+    for warning in workloads.list_warnings(&backup.root, &others, is_restored) {
+        progress::note(format!("podium: warning: {warning}"));
+    }
+    let mut skipped = Vec::new();
+    for claim in &others {
+        let namespace = &claim.namespace;
+        let path = format!(
+            "/api/v1/namespaces/{}/persistentvolumeclaims/{}",
+            escaped(namespace),
+            escaped(&claim.name)
+        );
+        if new_name.is_none() && api.find(&path)?.is_some() {
+            anyhow::bail!(
+                "--only-member: the claim {} of another member still exists in {namespace}, and would be ahead of the restored one; \
+                 delete the workload and its claims first, which go to the trash",
+                claim.name
+            );
+        }
+        if selection.objects.contains_key(claim) {
+            skipped.push(format_key(claim).parse()?);
+        }
+    }
+    Ok(skipped)
 }
 
 fn retire_later_revisions(api: &Api, selection: &mut Selection) -> anyhow::Result<()> {

@@ -5,9 +5,10 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use podium_client::exit::ExitReason;
+use podium_types::ObjectKey;
 
-use super::BackupSupport;
 use super::source::Source;
+use super::{BackupSupport, members};
 use crate::cluster::object_restore::{RunArgs, SelectionArgs};
 
 /// Options of `podium backup restore`.
@@ -28,6 +29,9 @@ pub(crate) struct Options {
     /// Skip these damaged volumes. Their claims become Lost.
     #[arg(long, value_name = "HANDLES", value_delimiter = ',')]
     pub(super) without_volumes: Vec<String>,
+    /// Of a StatefulSet or an operator's workload, restore only the member with this claim. The others start empty.
+    #[arg(long, value_name = "NAMESPACE/CLAIM", value_delimiter = ',', value_parser = members::parse_claim, conflicts_with = "lost_machine", hide_short_help = true)]
+    pub(super) only_member: Vec<ObjectKey>,
     /// Accept volumes whose data was carried over from an older backup.
     #[arg(long, hide_short_help = true)]
     pub(super) stale_volumes: bool,

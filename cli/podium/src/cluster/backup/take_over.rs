@@ -33,7 +33,8 @@ pub(super) fn run(api: &Api) -> anyhow::Result<()> {
             released.push(path);
         }
     }
-    let text = format!("The cluster is not on hold. Objects released: {}.", released.len());
+    let state = if released.is_empty() { "not" } else { "no longer" };
+    let text = format!("The cluster is {state} on hold. Objects released: {}.", released.len());
     output::print_result(&json!({"released": released}), text)
 }
 

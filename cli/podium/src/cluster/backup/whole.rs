@@ -3,7 +3,7 @@
 //! The CLI reads the backup, so the machines need neither the bucket nor the key in advance. Progress is kept in the
 //! cluster's store: after an interruption the same command resumes and sends no data twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Instant;
 
@@ -22,7 +22,7 @@ use podium_remedy::remedy;
 use podium_restore::{Objects, workload};
 use podium_types::kind::resources;
 use podium_types::reservation::Reservations;
-use podium_types::{GroupResource, ObjectKey, namespace, object, restore_hold};
+use podium_types::{GroupResource, ObjectKey, namespace, object, ownership, restore_hold};
 use serde_json::{Value, json};
 
 use super::contents::find_volume;
@@ -30,6 +30,7 @@ use super::credentials::RestoredKeys;
 use super::delivery::{VolumeSender, post, retry};
 use super::latest::{self, Purpose};
 use super::machines::MachineSettings;
+use super::members::{self, Workloads};
 use super::placement::{Placement, Placer, list_consumers};
 use super::restore::Options;
 use super::source::{self, Hold, runtime};
@@ -79,8 +80,10 @@ struct Inspection {
     /// The Namespace `kube-system`.
     system_namespace: Records,
     users: Vec<String>,
-    /// Those of [`PLANNED`], and the Secrets of config patches.
+    /// Those of [`PLANNED`], the Secrets of config patches, and the metadata of other possible owners.
     objects: Objects,
+    /// The keys of the records that `--only-member` leaves out.
+    left_out: BTreeSet<String>,
 }
 
 /// Replaces the cluster's state with the backup's, or resumes an earlier attempt at that.
@@ -95,10 +98,19 @@ pub(super) fn run(
     let reader = storage.reader();
     let earlier_run: Option<RestoreProgress> =
         serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
-    let manifest = read_manifest(storage, &runtime, options, earlier_run.as_ref())?;
-    let restore = Restore { api, reader, runtime: &runtime, root: &manifest, options, features };
+    let mut manifest = read_manifest(storage, &runtime, options, earlier_run.as_ref())?;
     let mut steps = Steps::default();
-    let inspection = steps.run("checking the state", || restore.inspect())?;
+    let mut inspection = steps.run("checking the state", || {
+        Restore { api, reader, runtime: &runtime, root: &manifest, options, features }.inspect()
+    })?;
+    let workloads = Workloads::read(&inspection.objects);
+    let other_members = workloads.list_others(&options.only_member)?;
+    for warning in workloads.list_warnings(&manifest, &other_members, |_| true) {
+        progress::note(format!("podium: warning: {warning}"));
+    }
+    inspection.left_out =
+        members::leave_out(&mut manifest, &mut inspection.objects, &other_members);
+    let restore = Restore { api, reader, runtime: &runtime, root: &manifest, options, features };
     let plan = restore.plan(&inspection, earlier_run)?;
     let mut result =
         json!({"backup": manifest.name(), "places": plan.placement.places, "held": plan.is_held});
@@ -383,7 +395,7 @@ impl Restore<'_> {
             // No restored webhook can be called yet.
             plan.settings.label_nodes(api)?;
             steps.run("volumes", || send_volumes(&sender, root, &places))?;
-            steps.run("objects", || self.write_objects(&rewriter, adapt))?;
+            steps.run("objects", || self.write_objects(&rewriter, &inspection.left_out, adapt))?;
             for records in plan.settings.encode_patches().chunks(BATCH_RECORDS) {
                 self.post_records(&records.to_vec())?;
             }
@@ -458,6 +470,7 @@ impl Restore<'_> {
     fn write_objects(
         &self,
         rewriter: &ObjectRewriter<'_>,
+        left_out: &BTreeSet<String>,
         adapt: impl Fn(Record) -> Record,
     ) -> anyhow::Result<()> {
         let mut state = self.reader.state(self.root);
@@ -466,8 +479,9 @@ impl Restore<'_> {
         let mut records_read = 0;
         while let Some(records) = self.runtime.block_on(state.try_next())? {
             records_read += records.len() as u64;
-            for (key, value) in
-                records.into_iter().filter(|(key, _)| belongs(key) == KeyScope::Objects)
+            for (key, value) in records
+                .into_iter()
+                .filter(|(key, _)| belongs(key) == KeyScope::Objects && !left_out.contains(key))
             {
                 batch_bytes += key.len() + value.len();
                 let rewritten = rewriter.rewrite(key, value)?;
@@ -495,8 +509,12 @@ impl Restore<'_> {
 fn parse_planned(key: &str, value: &[u8]) -> Option<(ObjectKey, Value)> {
     let key = ObjectKey::parse(key)?;
     let may_be_patch = key.resource == resources::SECRETS && key.namespace == namespace::SYSTEM;
-    if !PLANNED.contains(&key.resource) && !may_be_patch {
+    let object = if PLANNED.contains(&key.resource) || may_be_patch {
+        serde_json::from_slice(value).ok()?
+    } else if ownership::is_needed(&key.resource) {
+        ownership::reduce(&key.resource, serde_json::from_slice(value).ok()?)
+    } else {
         return None;
-    }
-    Some((key, serde_json::from_slice(value).ok()?))
+    };
+    Some((key, object))
 }

@@ -212,3 +212,34 @@ fn set_limit_is_enforced_per_namespace() {
     });
     assert_eq!(rules, [Some(500), Some(0), Some(500)]);
 }
+
+#[test]
+fn copy_of_a_namespace_cannot_reach_its_original_whatever_other_policies_allow() {
+    let mut lan = Lan::new();
+    let annotations = json!({"podium.dev/deny-egress-to-namespace": "two"});
+    let barrier = json!({"metadata": {"namespace": "one", "name": "barrier", "annotations": annotations},
+        "spec": {"podSelector": {}, "policyTypes": ["Egress"]}});
+    let open = json!({"metadata": {"namespace": "one", "name": "open"},
+        "spec": {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{}]}});
+    for policies in [vec![barrier.clone()], vec![barrier, open], Vec::new()] {
+        let is_separated = !policies.is_empty();
+        lan.policies = policies;
+        lan.program();
+        // Pods 0, 1 and 3 are in `one`, and pods 2 and 4 in `two`.
+        for (from, to, is_denied) in [
+            (0, 2, true),
+            (0, 4, true),
+            (3, 2, true),
+            (0, 3, false),
+            (0, 5, false),
+            (2, 0, false),
+            (5, 2, false),
+        ] {
+            for address in lan.pods[to].addresses {
+                let passes =
+                    lan.passes(&lan.pods[from].namespace, &lan.pods[to].namespace, address, 81);
+                assert_eq!(passes, !(is_denied && is_separated), "from pod {from} to {address}");
+            }
+        }
+    }
+}
