@@ -89,6 +89,7 @@ impl Agent {
             path: config.state_dir.clone(),
             source,
         })?;
+        crate::volumes::kubelet_layout::remove_orphans(&config);
         let (refresh_tx, refresh_rx) = mpsc::unbounded_channel();
         let host = Arc::new(Host::new(config, env, capacity, refresh_tx));
         plugin_watcher::start(&host).map_err(|source| AgentError::Folder {

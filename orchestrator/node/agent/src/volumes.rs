@@ -17,6 +17,7 @@ mod driver;
 mod empty_dir;
 pub(crate) mod host_path;
 pub(crate) mod image;
+pub(crate) mod kubelet_layout;
 mod local;
 mod object_files;
 mod projected;

@@ -14,7 +14,7 @@ use crate::host::Host;
 use crate::interface::PodRef;
 use crate::logs::deleted_pods;
 use crate::volume_manager::BlockReason;
-use crate::volumes::{VolumeDirs, VolumeError};
+use crate::volumes::{VolumeDirs, VolumeError, kubelet_layout};
 
 /// Initial and maximum retry backoff. Most failures clear quickly, and persistent ones need an operator.
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
@@ -63,6 +63,7 @@ pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), CleanupError> {
     let folders = VolumeDirs::new(&host.config, uid);
     host.tokens.forget(uid);
     host.certificates.forget(uid);
+    kubelet_layout::remove(&kubelet_layout::locate(&host.config, uid))?;
     host.volumes.tear_down(&folders)?;
     for folder in ["containers", "etc"] {
         remove(&folders.pod.join(folder))?;

@@ -34,6 +34,7 @@ use crate::sandbox::{self, SandboxError};
 use crate::shim::{Shim, ShimError, Subscription};
 use crate::streams::StreamError;
 use crate::volume_manager::BlockReason;
+use crate::volumes::kubelet_layout;
 use crate::volumes::{PublishedVolumes, SetUpError, VolumeDirs, VolumeError};
 use etc_files::EtcFileError;
 
@@ -267,6 +268,17 @@ impl PodRuntime {
             }
         };
         self.with_state(|state| state.volumes.extend(pvc_volumes));
+        let runtime = Arc::clone(self);
+        let shown = self.blocking(move || {
+            let directory = kubelet_layout::locate(&runtime.host.config, &runtime.name.uid);
+            let volumes = runtime.with_state(|state| state.volumes.clone());
+            kubelet_layout::create(&directory, &runtime.pod(), &volumes)
+                .map_err(CommandError::RefreshVolumes)
+        });
+        // The pod itself does not need them.
+        if let Err(error) = shown.await {
+            tracing::warn!(pod = %self.name, error = error.to_string(), "cannot show the pod's volumes in the kubelet directory");
+        }
         Ok(())
     }
 

@@ -272,7 +272,9 @@ fn remove_mount_point(path: &Path, root: &Path) -> Result<(), DriverError> {
     let plugins = root.join("plugins");
     // Outside pod directories, remove only the parent: higher levels are shared with volumes being set up.
     let levels = if path.starts_with(plugins) { 1 } else { 4 };
-    for folder in path.ancestors().skip(1).take(levels) {
+    for folder in
+        path.ancestors().skip(1).take(levels).take_while(|folder| *folder != root.join("pods"))
+    {
         let _holds_more = fs::remove_dir(folder);
     }
     Ok(())

@@ -171,9 +171,14 @@ impl Source {
     /// Builds a pod's mount of the volume.
     pub(super) fn to_pod_mount(&self, requester: &PodContext, root: &Path) -> PodMount {
         let (name, uid) = (object::name(&self.volume), &requester.pod.uid);
-        let target: PathBuf = match storage::is_block(&self.volume) {
-            true => [PLUGIN, "volumeDevices/publish", name, uid].iter().collect(),
-            false => ["pods", uid, "volumes/kubernetes.io~csi", name, "mount"].iter().collect(),
+        let target: PathBuf = if storage::is_block(&self.volume) {
+            [PLUGIN, "volumeDevices/publish", name, uid].iter().collect()
+        } else if self.is_csi() {
+            ["pods", uid, "volumes/kubernetes.io~csi", name, "mount"].iter().collect()
+        } else if self.id.driver == NFS_DRIVER {
+            ["pods", uid, "volumes/kubernetes.io~nfs", name].iter().collect()
+        } else {
+            ["pods", uid, "volumes/kubernetes.io~local-volume", name].iter().collect()
         };
         PodMount {
             target: root.join(target),
