@@ -3,6 +3,7 @@
 mod access_policies;
 mod adapt;
 mod checks;
+mod cilium;
 mod classes;
 mod controller;
 mod earlier;
@@ -90,6 +91,7 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     let existing = source::read_destination(&destination, &whole_namespaces)?;
     let mut findings = Findings::default();
     let choices = ImportChoices { skip: &run.skip, take_over: &arguments.serve_class };
+    cilium::translate_all(&mut contents, &existing, choices, &mut findings);
     let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
     let takeovers = prepare(&mut contents, &existing, choices, &mut findings);
 

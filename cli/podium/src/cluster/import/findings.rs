@@ -42,8 +42,10 @@ pub(super) struct Findings {
     pub(super) refused_routes: BTreeSet<ObjectKey>,
     /// The objects that would take the gateway's ports.
     pub(super) node_port_conflicts: BTreeSet<ObjectKey>,
-    /// The policies and Middlewares that AccessPolicies replace.
+    /// The policies and Middlewares that AccessPolicies or NetworkPolicies replace.
     pub(super) translated: BTreeSet<ObjectKey>,
+    /// The NetworkPolicies that replace those of another network plugin, as manifests.
+    pub(super) manifests: Vec<Value>,
     unchanged: usize,
     details: BTreeMap<(Verdict, ObjectKey), BTreeSet<String>>,
 }
@@ -86,7 +88,7 @@ impl Findings {
 
     pub(super) fn to_json(&self) -> Value {
         let rows = self.list_rows().map(|[namespace, object, result, detail]| json!({"namespace": namespace, "object": object, "result": result, "detail": detail}));
-        json!({"unchanged": self.unchanged, "others": rows.collect::<Value>()})
+        json!({"unchanged": self.unchanged, "others": rows.collect::<Value>(), "manifests": self.manifests})
     }
 
     pub(super) fn format(&self) -> String {
@@ -95,7 +97,18 @@ impl Findings {
         } else {
             output::format_rows(["NAMESPACE", "OBJECT", "RESULT", "DETAIL"], self.list_rows())
         };
-        format!("{table}{} objects need no change.\n", self.unchanged)
+        let mut report = format!("{table}{} objects need no change.\n", self.unchanged);
+        if !self.manifests.is_empty() {
+            report += "In your manifests, put these in place of the policies that they replace:\n";
+            for manifest in &self.manifests {
+                // JSON is valid YAML.
+                let text =
+                    serde_saphyr::to_string(manifest).unwrap_or_else(|_| format!("{manifest}\n"));
+                report += &format!("---\n{text}");
+            }
+            report += "---\n";
+        }
+        report
     }
 }
 

@@ -57,7 +57,7 @@ pub(super) fn check(
         let applies = key.namespace.is_empty()
             || key.namespace == "istio-system"
             || contents.has_namespace(&key.namespace);
-        if applies && is_network_rule(policy) {
+        if applies && is_network_rule(policy) && !findings.translated.contains(*key) {
             findings.add(Verdict::Unprotected, key, "Podium does not enforce this kind; write a NetworkPolicy in the source first, and pass --allow-unprotected");
         }
     }

@@ -108,7 +108,9 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
         resources::ROLE_BINDINGS,
         resources::CLUSTER_ROLES,
         resources::CLUSTER_ROLE_BINDINGS,
+        resources::NODES,
         podium_types::kinds::podium::address_pool::RESOURCE,
+        podium_types::kinds::podium::pod_network::RESOURCE,
     ];
     api.reuse_connections();
     let mut objects = Objects::new();
@@ -132,6 +134,11 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
     let settings = to_settings_key();
     for (resource, path) in [
         (resources::SECRETS, "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io%2Ftls".to_owned()),
+        (
+            resources::ENDPOINTS,
+            "/api/v1/namespaces/default/endpoints?fieldSelector=metadata.name%3Dkubernetes"
+                .to_owned(),
+        ),
         (
             settings.resource,
             format!("/api/v1/configmaps?fieldSelector=metadata.name%3D{}", settings.name),

@@ -18,7 +18,7 @@ const ROUTE: &str = "httproutes.gateway.networking.k8s.io shop/web: {kind: HTTPR
 gateways.gateway.networking.k8s.io edge/main: {kind: Gateway}";
 
 /// Parses lines of the form `RESOURCE NAMESPACE/NAME: OBJECT`.
-fn parse(text: &str) -> Objects {
+pub(super) fn parse(text: &str) -> Objects {
     let objects: serde_json::Map<String, Value> =
         serde_saphyr::from_str(&format!("namespaces /shop: {{}}\n{text}")).unwrap();
     let complete = |(key, mut object): (String, Value)| {
@@ -34,7 +34,7 @@ fn parse(text: &str) -> Objects {
 }
 
 /// Returns the imported objects by name, and the report.
-fn import(source: &[&str], existing: &str) -> (Value, String) {
+pub(super) fn import(source: &[&str], existing: &str) -> (Value, String) {
     import_with(source, existing, ImportChoices::default())
 }
 
@@ -44,6 +44,7 @@ fn import_with(source: &[&str], existing: &str, choices: ImportChoices<'_>) -> (
     let mut contents = Contents::select(all, &["shop".to_owned()], &parts);
     let mut findings = Findings::default();
     let existing = parse(&format!("{BUILT_IN}\n{existing}"));
+    super::cilium::translate_all(&mut contents, &existing, choices, &mut findings);
     let takeovers = prepare(&mut contents, &existing, choices, &mut findings);
     let refusals: Vec<String> =
         takeovers.iter().filter_map(|takeover| takeover.conclude(&mut findings)).collect();
