@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use podium_gateway::policy::{ClientCertificate, Policy, Requirement};
-use podium_gateway::table::{Action, Rule};
+use podium_gateway::table::{ACME_PATH, Action, Condition, Rule, StringMatch};
 use podium_types::gateway::{
     CA_KEY, HTTPS_ONLY, ca_config_map, read_compression, read_switch, to_class_key,
 };
@@ -29,8 +29,15 @@ struct ListenerRules {
     compresses: bool,
     is_https_only: bool,
     /// The copy of each action and of each rule, by the index of the original.
-    actions: BTreeMap<usize, Copied>,
+    actions: BTreeMap<(usize, Purpose), Copied>,
     rules: BTreeMap<usize, Copied>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Application,
+    /// An ACME server must reach the rule over plain HTTP, because the host has no certificate yet.
+    Challenge,
 }
 
 #[derive(Clone, Copy)]
@@ -173,7 +180,12 @@ impl ListenerRules {
     fn apply_to_entry(&mut self, builder: &mut TableBuilder<'_>, entry: &mut Entry) {
         if !self.rules.contains_key(&entry.rank.rule) {
             let Rule { conditions, action } = builder.table.rules[entry.rank.rule].clone();
-            let action = self.copy_action(builder, action);
+            let purpose = if conditions.iter().any(is_challenge) {
+                Purpose::Challenge
+            } else {
+                Purpose::Application
+            };
+            let action = self.copy_action(builder, action, purpose);
             let index = builder.add_rule(conditions, action.index);
             self.rules.insert(entry.rank.rule, Copied { index, ..action });
         }
@@ -187,18 +199,23 @@ impl ListenerRules {
     fn apply_to_port(&mut self, builder: &mut TableBuilder<'_>, port: u16, is_udp: bool) {
         let ports = if is_udp { &builder.table.udp_ports } else { &builder.table.tcp_ports };
         let Some(action) = ports.get(&port).copied() else { return };
-        let copy = self.copy_action(builder, action);
+        let copy = self.copy_action(builder, action, Purpose::Application);
         let ports =
             if is_udp { &mut builder.table.udp_ports } else { &mut builder.table.tcp_ports };
         ports.insert(port, copy.index);
     }
 
-    fn copy_action(&mut self, builder: &mut TableBuilder<'_>, index: usize) -> Copied {
-        *self.actions.entry(index).or_insert_with(|| {
+    fn copy_action(
+        &mut self,
+        builder: &mut TableBuilder<'_>,
+        index: usize,
+        purpose: Purpose,
+    ) -> Copied {
+        *self.actions.entry((index, purpose)).or_insert_with(|| {
             let original = builder.table.actions[index].clone();
             let protection = builder.exempt_route(&self.protection, &original);
             let mut action = protection.apply(original);
-            if self.is_https_only {
+            if self.is_https_only && purpose != Purpose::Challenge {
                 action.policy.get_or_insert_default().is_https_only = true;
             }
             if self.compresses {
@@ -207,6 +224,10 @@ impl ListenerRules {
             Copied { index: builder.add_action(action), is_restricted: !protection.is_empty() }
         })
     }
+}
+
+fn is_challenge(condition: &Condition) -> bool {
+    matches!(condition, Condition::Path(StringMatch::Exact(path)) | Condition::Prefix(path) if path.starts_with(ACME_PATH))
 }
 
 /// Adds the check of `spec.tls.frontend` to the route table, and returns its index there.

@@ -253,6 +253,9 @@ async fn class_redirects_its_http_listeners_to_https() {
     rig.gateway("gate", "{name: http, port: 80, protocol: HTTP}, {name: https, port: 443, protocol: HTTPS, tls: {certificateRefs: [{name: tls}]}}");
     rig.rules("{=> v1}");
     rig.expect("http://a.org/ -> 308\n https://a.org/ -> v1").await;
+    let solver = "matches: [{path: {type: Exact, value: /.well-known/acme-challenge/t}}, {path: {value: /other}}]";
+    rig.rules(&format!("{{{solver}, backendRefs: [{{name: v2, port: 8080}}]}}"));
+    rig.expect("http://a.org/.well-known/acme-challenge/t -> v2\n http://a.org/other -> 308").await;
     let only_https = "parentRefs: [{name: gate, sectionName: https}], hostnames: [a.org]";
     let rules = "rules: [{backendRefs: [{name: v2, port: 8080}]}]";
     rig.apply("HTTPRoute", "route", &format!("{{spec: {{{only_https}, {rules}}}}}"));
