@@ -36,6 +36,7 @@ mod mounts;
 mod multi_node;
 mod native;
 mod operations;
+mod operators;
 mod outbound;
 mod owner_guides;
 mod plan;

@@ -2,6 +2,7 @@
 
 mod admin_key;
 mod expelled_machine;
+mod expiring_ca;
 mod expulsion_quorum;
 mod kubeconfig;
 mod restore;
@@ -24,6 +25,11 @@ mod extended {
         #[test]
         fn machine_that_missed_a_rotation_accepts_the_previous_admin_key() -> anyhow::Result<()> {
             admin_key::reach_machine_that_missed_rotation()
+        }
+
+        #[test]
+        fn expiring_ca_is_rotated() -> anyhow::Result<()> {
+            super::super::expiring_ca::rotate()
         }
 
         #[test]

@@ -132,6 +132,12 @@ mod extended {
         }
 
         #[test]
+        fn wait_for_a_workload_is_overridden() -> anyhow::Result<()> {
+            let options = native_options("rm-members", 2)?.with_workers(1);
+            operations::override_wait_for_members(&mut Rig::boot(&options)?)
+        }
+
+        #[test]
         fn config_drift_is_resolved() -> anyhow::Result<()> {
             Rig::boot(&native_options("rm-drift", 2)?.with_workers(1))?.run(&patches::DRIFT)
         }

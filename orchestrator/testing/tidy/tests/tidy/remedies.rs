@@ -5,7 +5,7 @@ use podium_tidy::{files, project};
 
 /// The commands that lack a test. An entry can be removed, but none may be added.
 const UNTESTED: &str = "qemu-tests/untested-remedies.txt";
-const UNTESTED_MAX: usize = 2;
+const UNTESTED_MAX: usize = 1;
 
 /// The words that make a command one that can lose data.
 const DESTRUCTIVE: [&[&str]; 12] = [

@@ -9,11 +9,14 @@ use podium_qemu_tests::scenario::{Quote, Rig, native_options, refused};
 use super::kubeconfig::{LOCK, check_current_ca};
 use super::workstation::{KUBECONFIG, Workstation};
 
-const RESTORE: &str = "backup restore cluster.backup";
+pub(super) const RESTORE: &str = "backup restore cluster.backup";
 
 /// Backs up the cluster, and creates an empty one from the same machine config. Returns a workstation for the new
 /// cluster, which has the backup and its key.
-fn back_up_and_reinstall(rig: &mut Rig, original: &Workstation) -> anyhow::Result<Workstation> {
+pub(super) fn back_up_and_reinstall(
+    rig: &mut Rig,
+    original: &Workstation,
+) -> anyhow::Result<Workstation> {
     original.write_data()?;
     original.podium("backup key backup.key")?;
     original.podium("backup save cluster.backup")?;
