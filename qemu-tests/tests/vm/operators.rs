@@ -24,7 +24,7 @@ fn apply_in(rig: &mut Rig, namespace: &str, manifests: &str) -> anyhow::Result<(
 
 /// Starts a member on each of the first two machines. Each logs the other's last synced number plus one, so the ends of
 /// their logs differ by at most one at any instant. Nothing creates a deleted member again.
-pub(crate) fn start_database(rig: &mut Rig) -> anyhow::Result<()> {
+pub(crate) fn start_database(rig: &mut Rig, classes: [&str; 2]) -> anyhow::Result<()> {
     rig.apply(DEFINITIONS)?;
     apply_in(rig, "shop", DATABASE)?;
     let uid = rig.field("shop", "clusters.example.org/db", ".metadata.uid")?;
@@ -44,7 +44,7 @@ pub(crate) fn start_database(rig: &mut Rig) -> anyhow::Result<()> {
               containers: [{{name: db, image: busybox, imagePullPolicy: IfNotPresent, command: [sh, -c, '{script}'],
                 volumeMounts: [{{name: data, mountPath: /data}}, {{name: tmp, mountPath: /tmp}}]}}]}}}}"
         );
-        let data = claim(name, "local", "32Mi", "")
+        let data = claim(name, classes[usize::from(machine)], "32Mi", "")
             .replace("metadata: {", &format!("metadata: {{{owner}, "));
         apply_in(rig, "shop", &(data + &member))?;
     }
@@ -156,6 +156,24 @@ fn one_member_is_restored_alone(rig: &mut Rig, desk: &Desk) -> anyhow::Result<()
     Ok(())
 }
 
+mod extended {
+    use podium_qemu_tests::scenario::blank;
+    use podium_qemu_tests::scenario::volumes::tune_for_storage;
+
+    use super::*;
+
+    /// Only these machines hold writes with the device mapper.
+    #[test]
+    fn local_and_replicated_members_are_captured_together_and_cloned() -> anyhow::Result<()> {
+        let rig = &mut Rig::boot(&tune_for_storage(blank("operators-vm")?.with_workers(1)))?;
+        let desk = &Desk::new(rig)?;
+        start_database(rig, ["replicated", "local"])?;
+        copy_has_one_instant_and_cannot_reach_its_original(rig, desk)?;
+        clones_follow_their_pods_to_another_machine(rig)?;
+        pod_volumes_are_in_the_kubelet_directory(rig)
+    }
+}
+
 mod native {
     use podium_qemu_tests::scenario::native_options;
 
@@ -165,7 +183,7 @@ mod native {
     fn members_of_a_custom_object_are_one_workload() -> anyhow::Result<()> {
         let rig = &mut Rig::boot(&native_options("operators", 2)?.with_workers(1))?;
         let desk = &Desk::new(rig)?;
-        start_database(rig)?;
+        start_database(rig, ["local"; 2])?;
         copy_has_one_instant_and_cannot_reach_its_original(rig, desk)?;
         clones_follow_their_pods_to_another_machine(rig)?;
         pod_volumes_are_in_the_kubelet_directory(rig)?;

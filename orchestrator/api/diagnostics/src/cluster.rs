@@ -4,7 +4,9 @@
 use podium_remedy::remedy;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::cluster_upgrade::CLUSTER;
+use podium_types::object;
 use podium_types::problem::{PeerConflict, UpgradeWait};
+use serde_json::Value;
 
 use crate::namespace::ObjectCache;
 use crate::objects::cluster::ClusterUpgrade;
@@ -131,7 +133,8 @@ fn diagnose_voter_nodes(cache: &ObjectCache<'_>, subject: &ObjectRef) -> Trouble
 pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
     let subject = ObjectRef::new("ClusterUpgrade", "", CLUSTER);
     let stored = cache.get(resources::CLUSTER_UPGRADES, "", CLUSTER);
-    let ClusterUpgrade { spec, status, .. } = stored.map(ClusterUpgrade::from).unwrap_or_default();
+    let ClusterUpgrade { spec, status, json } =
+        stored.map(ClusterUpgrade::from).unwrap_or_default();
     let version = &spec.version;
     if version.is_empty() {
         return subject.report_healthy_as("No upgrade is requested.");
@@ -158,7 +161,10 @@ pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
             "The upgrade has no pending steps: {updated_count} run {version}{hint}."
         ));
     }
-    let waits = status.waits_for.iter().map(|line| explain_wait(line, spec.stop_in_place));
+    let waits = status.waits_for.iter().map(|line| {
+        explain_member_wait(line, Reason::Upgrading, &json)
+            .unwrap_or_else(|| explain_wait(line, spec.stop_in_place))
+    });
     let worst_wait = waits.min_by_key(Finding::rank);
     worst_wait
         .unwrap_or_else(|| Finding::waiting(Reason::Upgrading, "it is in progress"))
@@ -203,34 +209,26 @@ fn explain_wait(line: &str, stops_in_place: bool) -> Finding {
             let next = "Wait if the voter is booting; otherwise run `podium why voters`";
             Finding::new(Reason::VoterDown, message, next).with_severity(Severity::Waiting)
         }
-        wait @ (Some(UpgradeWait::Members { .. } | UpgradeWait::MembersOverdue { .. }) | None) => {
-            explain_member_wait(wait, Reason::Upgrading, &message)
-                .unwrap_or_else(|| Finding::waiting(Reason::Upgrading, message))
+        Some(UpgradeWait::Members { .. } | UpgradeWait::MembersOverdue { .. }) | None => {
+            Finding::waiting(Reason::Upgrading, message)
         }
     }
 }
 
-/// Explains a wait for a workload to have its earlier number of ready pods. Returns `None` for other waits.
-pub(crate) fn explain_member_wait(
-    wait: Option<UpgradeWait<'_>>,
-    reason: Reason,
-    message: &str,
-) -> Option<Finding> {
-    let (kind, name, namespace, severity) = match wait? {
-        UpgradeWait::Members { kind, name, namespace, .. } => {
-            (kind, name, namespace, Severity::Waiting)
-        }
-        UpgradeWait::MembersOverdue { kind, name, namespace, .. } => {
-            (kind, name, namespace, Severity::Warning)
-        }
+/// Explains a wait for a workload to have its earlier number of ready pods. Returns `None` for other waits. `waiting`
+/// is the upgrade or the MachineOperation.
+pub(crate) fn explain_member_wait(line: &str, reason: Reason, waiting: &Value) -> Option<Finding> {
+    let severity = match UpgradeWait::find(line)? {
+        UpgradeWait::Members { .. } => Severity::Waiting,
+        UpgradeWait::MembersOverdue { .. } => Severity::Warning,
         _ => return None,
     };
     let next = remedy!(
-        "Wait, or repair its pods. To go on without them, which may stop the workload: \
-         `kubectl label {kind}/{name} -n {namespace} podium.dev/maintenance-wait=0s --overwrite`",
-        kind = shell_safe(kind),
-        name = shell_safe(name),
-        namespace = shell_safe(namespace)
+        "Wait, or repair its pods. To go on without waiting for any workload, which may stop them: \
+         `kubectl annotate {operation} {name} podium.dev/skip-workload-waits={generation} --overwrite`",
+        operation = object::text(waiting, "kind").to_lowercase(),
+        name = object::name(waiting),
+        generation = waiting["metadata"]["generation"].as_i64().unwrap_or_default().to_string()
     );
-    Some(Finding::new(reason, message, next).with_severity(severity))
+    Some(Finding::new(reason, quote(line), next).with_severity(severity))
 }

@@ -99,7 +99,9 @@ fn check_operation(operation: &Value) -> Option<Trouble> {
             cancel
         );
         Finding::new(Reason::MachineOperation, message, next)
-    } else if let Some(finding) = explain_member_wait(wait, Reason::MachineOperation, &message) {
+    } else if let Some(finding) =
+        explain_member_wait(&status.message, Reason::MachineOperation, operation)
+    {
         finding
     } else if status.blocked_since.is_some() {
         Finding::new(

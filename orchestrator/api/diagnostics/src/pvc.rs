@@ -13,7 +13,7 @@ use podium_types::object;
 use podium_types::problem::{AttachFailure, DataSourceEvent};
 use podium_types::reservation::{self, Reservations};
 use podium_types::storage::{self, CLAIM_PROTECTION, NO_PROVISIONER, SELECTED_NODE};
-use podium_types::{quantity, trash};
+use podium_types::{ownership, quantity, trash};
 
 use crate::namespace::{self, DELETION_GRACE_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
 use crate::objects::decode;
@@ -23,7 +23,7 @@ use crate::objects::storage::{
 };
 use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::{Finding, Severity, Trouble, quote, shell_safe};
-use crate::{Reason, backup, messages, pod};
+use crate::{Reason, backup, custom_owner, messages, pod};
 
 const KIND: &str = "PersistentVolumeClaim";
 /// Time within which a running provisioner creates a volume or reports an error.
@@ -273,21 +273,34 @@ impl ClaimView<'_, '_> {
         let machine = self
             .find_storage()
             .and_then(|storage| storage.json["spec"]["nodeName"].as_str().map(str::to_owned));
-        let alternative = match machine {
-            _ if self.object.annotation(BACKUP_ANNOTATION) == Some("false") => remedy!(
-                "no backup has its data, because it opted out. To discard the data and start empty, run `kubectl delete pvc/{claim} -n {namespace} --wait=false`, \
+        let reason_to_discard = if self.object.annotation(BACKUP_ANNOTATION) == Some("false") {
+            Some("no backup has its data, because it opted out")
+        } else {
+            self.has_ready_sibling().then_some("the other members of its workload, if they replicate its data, can fill a new volume")
+        };
+        let alternative = match (reason_to_discard, machine) {
+            (Some(reason), _) => remedy!(
+                "{reason}. To discard the data and start empty, run `kubectl delete pvc/{claim} -n {namespace} --wait=false`, \
                  and delete its pods",
+                reason,
                 claim,
                 namespace
             ),
-            Some(machine) => backup::advise_restore(cache, &[&machine]),
-            None => self.advise_replacement(),
+            (None, Some(machine)) => backup::advise_restore(cache, &[&machine]),
+            (None, None) => self.advise_replacement(),
         };
         remedy!(
             "Bring the volume's machine or disk back online. Otherwise, {alternative}. If the claim was moved or replaced lately, its \
              earlier volume is still in `podium trash list`",
             alternative
         )
+    }
+
+    /// Whether the claim belongs to an operator's object that still has a ready pod. A member that is restored alone
+    /// could not follow the others.
+    fn has_ready_sibling(self) -> bool {
+        ownership::find_custom_owner(&self.object.json)
+            .is_some_and(|owner| custom_owner::has_ready_pod(self.view, owner.kind, owner.name))
     }
 
     /// Finds the Allotment or ReplicatedVolume of a bound PVC.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::{SignedDuration, Timestamp};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
+use podium_types::kinds;
 use podium_types::time::parse_time;
 use serde::Deserialize;
 use serde_json::Value;
@@ -166,6 +167,26 @@ pub(crate) struct Deletions {
     pub(crate) leftovers: Vec<Leftover>,
 }
 
+fn names_custom_object(selection: &Selection) -> bool {
+    selection.requested.iter().any(|key| kinds::stored(&key.resource).is_none())
+}
+
+/// Whether only one of a claim's `deletions` is part of that of a named custom object. An operator deletes claims
+/// whenever it replaces a member, and only the last ones fit together.
+fn has_gone_with_custom_object(selection: &Selection, deletions: &[&Entry]) -> bool {
+    let is_simultaneous = |entry: &&&Entry| {
+        selection.saved_at.is_some_and(|time| {
+            (SignedDuration::ZERO..=RELATED_WITHIN).contains(&entry.time.duration_since(time))
+        })
+    };
+    let nearest = deletions
+        .iter()
+        .min_by_key(|entry| selection.saved_at.map(|time| entry.time.duration_since(time).abs()));
+    names_custom_object(selection)
+        && deletions.iter().filter(is_simultaneous).count() == 1
+        && nearest.as_ref().is_some_and(is_simultaneous)
+}
+
 impl Deletions {
     /// Reads the objects that the query selects from the trash, with their dependencies, and records in
     /// `self.leftovers` what stays behind. It may be called repeatedly, because an entry grows while its deletion is
@@ -290,6 +311,7 @@ impl Deletions {
         by_claim.retain(|_, deletions| {
             deletions.len() > 1
                 && deletions.iter().filter(|entry| query.matches(entry)).count() != 1
+                && !has_gone_with_custom_object(selection, deletions)
         });
         let mut contents = Self::default();
         contents.read(cluster, by_claim.values().flatten().copied().collect()).await?;
@@ -312,7 +334,9 @@ impl Deletions {
     /// new password in between. `entries` is ordered newest first.
     fn record_older_versions(&mut self, entries: &[&Entry], selection: &Selection) {
         for key in selection.objects.keys() {
-            let has_values = [resources::SECRETS, resources::CONFIG_MAPS].contains(&key.resource);
+            let has_values = [resources::SECRETS, resources::CONFIG_MAPS].contains(&key.resource)
+                || (key.resource == resources::PERSISTENT_VOLUME_CLAIMS
+                    && names_custom_object(selection));
             if !has_values && !selection.requested.contains(key) {
                 continue;
             }

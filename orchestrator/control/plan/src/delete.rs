@@ -51,6 +51,7 @@ pub(crate) fn run(
         }
     }
     simulation.converge(&mut |_| {})?;
+    crate::operators::finish_deletions(simulation)?;
     for (object, key) in deleted {
         if object::deletion_timestamp(&simulation.fork.get(&key)).is_some() {
             simulation.findings.warn(

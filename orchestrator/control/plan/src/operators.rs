@@ -1,12 +1,15 @@
-//! Stands in for operators, which the simulation cannot run, with the two conventions that most of them follow.
+//! Stands in for operators, which the simulation cannot run, with the conventions that most of them follow.
+
+use std::collections::BTreeMap;
 
 use podium_api::Status;
 use podium_controllers::Cache;
 use podium_controllers::pod::Pod;
+use podium_diagnostics::Reason;
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::kind::resources::PODS;
-use podium_types::{Propagation, Step, object, ownership};
-use serde_json::Value;
+use podium_types::{Propagation, Step, kinds, object, ownership};
+use serde_json::{Value, json};
 
 use crate::findings::{Findings, describe};
 use crate::fork::Fork;
@@ -75,6 +78,41 @@ pub(crate) fn release_budgets(simulation: &mut Simulation<'_>) -> Result<(), Sta
             );
             simulation.findings.unknowns.insert(unknown);
         }
+    }
+    Ok(())
+}
+
+/// Removes the finalizers of the custom objects that the plan has deleted, so that their dependents are deleted too.
+pub(crate) fn finish_deletions(simulation: &mut Simulation<'_>) -> Result<(), Status> {
+    let resources = simulation.fork.pipeline.resources();
+    // The simulation runs the controllers of Kubernetes' own groups.
+    let custom: Vec<_> = resources
+        .all()
+        .map(|resource| resource.storage_resource())
+        .filter(|resource| {
+            kinds::stored(resource).is_none() && !resource.group.ends_with(".k8s.io")
+        })
+        .collect();
+    for _ in 0..ownership::DEPTH_MAX {
+        let before = &simulation.snapshot.cache;
+        let objects = custom.iter().flat_map(|resource| simulation.driver.cache().list(resource));
+        let deleted: BTreeMap<_, _> = objects
+            .filter(|object| {
+                object.terminating()
+                    && before.object(&object.key).is_some_and(|old| !old.terminating())
+            })
+            .map(|object| ((*object.key).clone(), describe(object.type_names().1, &object.key)))
+            .collect();
+        if deleted.is_empty() {
+            break;
+        }
+        for (key, name) in deleted {
+            let patch = json!({"metadata": {"finalizers": null}});
+            simulation.fork.call(Step::Patch { key, subresource: None, patch })?;
+            let message = "stays Terminating until its operator removes its finalizers, which may delete more, such as its claims";
+            simulation.findings.warn(Reason::FinalizerWaits.as_str(), name, message.to_owned());
+        }
+        simulation.converge(&mut |_| {})?;
     }
     Ok(())
 }

@@ -8,7 +8,8 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use crate::{files, project};
 
 /// Sample values for the fields that cannot hold any name.
-const SAMPLES: [(&str, &str); 11] = [
+const SAMPLES: [(&str, &str); 12] = [
+    ("operation", "machineoperation"),
     ("ACKNOWLEDGED", "podium.dev/acknowledged"),
     ("address", "10.0.0.2"),
     ("cluster_kind", "validatingwebhookconfiguration"),

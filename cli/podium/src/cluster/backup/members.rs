@@ -71,22 +71,34 @@ impl<'a> Workloads<'a> {
             else {
                 continue;
             };
-            let difference = if let Some(other) = remaining.first() {
-                format!(
-                    "{} goes back to the time of the backup, and {} does not",
-                    claim.name, other.name
+            let restore_alone = format!(
+                "To restore the primary alone, and let the others start empty, add --only-member {}/CLAIM",
+                claim.namespace
+            );
+            let (difference, advice) = if let Some(other) = remaining.first() {
+                (
+                    format!(
+                        "{} goes back to the time of the backup, and {} does not",
+                        claim.name, other.name
+                    ),
+                    "If the other members have the data, delete this one's claims and pod instead, so that they fill new ones",
                 )
             } else if first != last {
-                format!("they were captured up to {} s apart", last.abs_diff(*first))
+                (
+                    format!("they were captured up to {} s apart", last.abs_diff(*first)),
+                    &*restore_alone,
+                )
             } else if root.provenance.is_none() {
-                "a release before 0.5.0 has captured them one after another".to_owned()
+                (
+                    "a release before 0.5.0 has captured them one after another".to_owned(),
+                    &*restore_alone,
+                )
             } else {
                 continue;
             };
             warnings.push(format!(
-                "the members of {name} get no data from one instant: {difference}. A member that is ahead of its primary may look \
-                 healthy and never replicate. To restore the primary alone, and let the others start empty, add --only-member {}/CLAIM",
-                claim.namespace
+                "the members of {name} get no data from one instant: {difference}. Such a member may look healthy and never \
+                 replicate. {advice}"
             ));
         }
         warnings

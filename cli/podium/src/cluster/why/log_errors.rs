@@ -50,7 +50,7 @@ const ERROR_PHRASES: [&str; 21] = [
     "wrongpass",
 ];
 /// Structured logs and statistics use the same words to report success.
-const HARMLESS_PHRASES: [&str; 9] = [
+const HARMLESS_PHRASES: [&str; 10] = [
     "error=nil",
     "error=<nil>",
     "error\":null",
@@ -59,6 +59,7 @@ const HARMLESS_PHRASES: [&str; 9] = [
     "errors: 0",
     " 0 error",
     "failed=0",
+    "failover",
     " 0 fail",
 ];
 

@@ -106,3 +106,20 @@ fn policies_of_other_network_plugins_are_reported_until_acknowledged() {
     world.put(CILIUM_POLICIES, "shop/lan", json!({"metadata": {"annotations": annotations}}));
     assert!(world.at(expected[0]).is_acknowledged);
 }
+
+#[test]
+fn lost_member_is_rebuilt_from_the_others_or_else_restored() {
+    for (member, advice) in [
+        (ready(), "kubectl delete pvc/pg-2"),
+        (waiting("ContainerCreating", ""), "podium backup restore"),
+    ] {
+        let mut world = database(member);
+        let status = json!({"phase": "Bound", "conditions": [condition("VolumeLost", "True", "its machine has left")]});
+        world.put(
+            resources::PERSISTENT_VOLUME_CLAIMS,
+            "shop/pg-2",
+            json!({"metadata": {"ownerReferences": owners()}, "status": status}),
+        );
+        says(&world.at("persistentvolumeclaim.pg-2"), Reason::VolumeLost, "has left", advice);
+    }
+}

@@ -118,6 +118,32 @@ fn workload_waits_for_a_choice_between_two_deletions_of_its_claim() {
 }
 
 #[test]
+fn custom_object_returns_with_its_last_claim_and_names_the_earlier_one() {
+    let cluster = start();
+    cluster.apply(RUN);
+    let uid = object::uid(&cluster.get("Run", "payout")).to_owned();
+    let mut claim = parse(&format!("[{SPARE_CLAIM}]")).remove(0);
+    claim["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "example.com/v1", "kind": "Run", "name": "payout", "uid": uid}]);
+    let mut handles = Vec::new();
+    for (kind, name) in [(CLAIM, "unused"), ("Run", "payout")] {
+        cluster.create(&claim).unwrap();
+        cluster.settle();
+        handles.push(cluster.find_handle(&cluster.get(CLAIM, "unused")).expect("a volume"));
+        cluster.advance_clock(30);
+        cluster.delete(kind, name);
+        cluster.settle();
+    }
+    let outcome = expect(true, &cluster, &undelete("run/payout"), &Options::default());
+    assert_eq!(cluster.find_handle(&cluster.get(CLAIM, "unused")), handles.pop());
+    assert!(
+        outcome.leftovers.iter().any(
+            |it| matches!(it, trash::Leftover::OlderVersion { key, .. } if key.name == "unused")
+        )
+    );
+}
+
+#[test]
 fn release_returns_on_the_claims_of_its_last_installation() {
     let cluster = start();
     let uninstall = || {

@@ -148,7 +148,7 @@ fn create_member(cluster: &mut Cluster, database: &ObjectKey, machine: &str) {
 
 #[test]
 fn upgrade_waits_for_a_member_that_its_operator_has_not_created_again() {
-    for is_limited in [false, true] {
+    for remedy in ["pod", "label", "annotation", "outdated annotation"] {
         let mut cluster = first_machines(3);
         let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
         cluster.put(json!({
@@ -181,18 +181,31 @@ fn upgrade_waits_for_a_member_that_its_operator_has_not_created_again() {
             "{status}"
         );
         assert_eq!((cluster.names(&PODS).len(), &status["updated"]), (2, &json!(1)));
-        if is_limited {
-            cluster.patch(
-                &database,
-                None,
-                json!({"metadata": {"labels": {"podium.dev/maintenance-wait": "1m"}}}),
-            );
-        } else {
-            let pods = cluster.names(&PODS);
-            let missing = machines.iter().find(|machine| pods.iter().all(|pod| pod != *machine));
-            create_member(&mut cluster, &database, missing.unwrap());
-        }
-        assert_eq!(run(&mut cluster)["updated"], if is_limited { 3 } else { 2 });
+        let generation = status["observedGeneration"].as_i64().unwrap();
+        let skip = |generation: i64| json!({"metadata": {"annotations": {"podium.dev/skip-workload-waits": generation.to_string()}}});
+        let updated = match remedy {
+            "pod" => {
+                let pods = cluster.names(&PODS);
+                let missing =
+                    machines.iter().find(|machine| pods.iter().all(|pod| pod != *machine));
+                create_member(&mut cluster, &database, missing.unwrap());
+                2
+            }
+            "label" => {
+                let limit = json!({"metadata": {"labels": {"podium.dev/maintenance-wait": "1m"}}});
+                cluster.patch(&objects::namespace_key("default"), None, limit);
+                3
+            }
+            "annotation" => {
+                cluster.patch(&upgrade_key(), None, skip(generation));
+                3
+            }
+            _ => {
+                cluster.patch(&upgrade_key(), None, skip(generation - 1));
+                1
+            }
+        };
+        assert_eq!(run(&mut cluster)["updated"], updated, "{remedy}");
     }
 }
 

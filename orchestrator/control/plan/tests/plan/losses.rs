@@ -553,3 +553,36 @@ fn new_probes_and_addresses_must_fit_the_open_ports() {
         assert_eq!(cluster.plan(&apply(&[harmless])).blockers, []);
     }
 }
+
+#[test]
+fn operator_is_assumed_to_recreate_its_pods_and_to_remove_its_finalizer() {
+    let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+    let spec = json!({"group": "example.com", "scope": "Namespaced", "names": {"plural": "queues", "kind": "Queue"}, "versions": [version]});
+    let cluster = cluster_with([object(
+        "apiextensions.k8s.io/v1",
+        "CustomResourceDefinition",
+        "queues.example.com",
+        json!({"spec": spec}),
+    )]);
+    let mut queue = object("example.com/v1", "Queue", "orders", json!({}));
+    queue["metadata"]["finalizers"] = json!(["example.com/cleanup"]);
+    let key = cluster.create(queue);
+    let stored: Value =
+        serde_json::from_slice(&cluster.0.store().local().get(&key.storage_key()).unwrap().value)
+            .unwrap();
+    let mut member = object(
+        "v1",
+        "Pod",
+        "orders-1",
+        json!({"spec": deployment("orders", 1, "1")["spec"]["template"]["spec"]}),
+    );
+    member["metadata"]["ownerReferences"] = json!([{"apiVersion": "example.com/v1", "kind": "Queue", "name": "orders", "uid": stored["metadata"]["uid"], "controller": true}]);
+    cluster.create(member);
+    cluster.converge();
+
+    let report = cluster.plan(&drain(&crate::node_of_pod(&cluster)));
+    assert!(report.blockers.is_empty() && report.pods[0].to.is_some(), "{report:#?}");
+    let report = cluster.plan(&delete(&["queue/orders"]));
+    assert_findings(&report, &[], &["FinalizerWaits"]);
+    assert!(report.pods.len() == 1 && report.pods[0].to.is_none(), "{report:#?}");
+}

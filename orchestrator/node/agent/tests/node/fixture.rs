@@ -44,10 +44,25 @@ pub(crate) struct FakeState {
     pub(crate) device_resources: Vec<DeviceResource>,
 }
 
+/// Unmounts the volumes of the pods that a test has left, so that the directory can be removed.
+struct MachineDir(tempfile::TempDir);
+
+impl Drop for MachineDir {
+    fn drop(&mut self) {
+        let table = std::fs::read_to_string("/proc/thread-self/mountinfo").expect("the table");
+        let mount_points = table.lines().rev().filter_map(|line| line.split(' ').nth(4));
+        for path in
+            mount_points.filter(|path| Path::new(path).starts_with(self.0.path().join("kubelet")))
+        {
+            let _is_gone = rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH);
+        }
+    }
+}
+
 /// A test node with its directories, shims and fakes. It outlives individual agents.
 #[derive(Clone)]
 pub(crate) struct Machine {
-    dir: Arc<tempfile::TempDir>,
+    dir: Arc<MachineDir>,
     pub(crate) shims: FakeShims,
     pub(crate) storage: Storage,
     known: Arc<Mutex<FakeState>>,
@@ -60,11 +75,11 @@ impl Machine {
         std::fs::create_dir(&groups).expect("a folder");
         std::fs::write(groups.join("cgroup.controllers"), "cpu memory pids io\n").expect("a file");
         let (shims, storage, known) = Default::default();
-        Self { dir: Arc::new(dir), shims, storage, known }
+        Self { dir: Arc::new(MachineDir(dir)), shims, storage, known }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.dir.0.path().join(name)
     }
 
     pub(crate) fn shim_dir(&self, uid: &str) -> PathBuf {

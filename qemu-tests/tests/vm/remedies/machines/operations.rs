@@ -66,10 +66,10 @@ fn cancel_as_the_diagnosis_advises(rig: &mut Rig) -> anyhow::Result<()> {
 
 /// No operator creates the evicted members again, so only the override ends the wait.
 pub(super) fn override_wait_for_members(rig: &mut Rig) -> anyhow::Result<()> {
-    crate::operators::start_database(rig)?;
+    crate::operators::start_database(rig, ["local"; 2])?;
     let mut reboot = RunningCommand::start(&rig.podium_arguments(&REBOOT))?;
     let advice = rig.wait_for_remedy(Quote(
-        "`kubectl label {kind}/{name} -n {namespace} podium.dev/maintenance-wait=0s --overwrite`",
+        "`kubectl annotate {operation} {name} podium.dev/skip-workload-waits={generation} --overwrite`",
     ))?;
     assert_eq!(rig.kubectl_in("shop", &["get", "pods", "-o=name"])?.lines().count(), 1);
     rig.follow(&advice)?;

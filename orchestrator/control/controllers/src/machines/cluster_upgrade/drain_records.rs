@@ -28,6 +28,7 @@ pub(super) struct DrainRecords<'a> {
     /// What the workloads of each machine that is back still lack.
     waits: BTreeMap<String, String>,
     had_failed: bool,
+    skips_waits: bool,
 }
 
 impl<'a> DrainRecords<'a> {
@@ -47,6 +48,7 @@ impl<'a> DrainRecords<'a> {
             records: BTreeMap::new(),
             waits: BTreeMap::new(),
             had_failed,
+            skips_waits: pacing::skips_waits(&upgrade.metadata),
         };
         if Some(status.observed_generation) != upgrade.metadata.generation {
             return drains;
@@ -114,6 +116,7 @@ impl<'a> DrainRecords<'a> {
         Pace {
             cache: self.cache,
             baseline: &record.ready_pods,
+            is_skipped: self.skips_waits,
             waited: since.map(|since| elapsed(since.0, self.now)).unwrap_or_default(),
             is_cordoned: self.find_member(node).is_some_and(|member| member.cordon != Cordon::No),
         }

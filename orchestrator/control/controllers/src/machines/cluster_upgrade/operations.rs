@@ -347,6 +347,10 @@ impl<'a> Planner<'a> {
             baseline: &disruption.serving,
             waited: elapsed(disruption.since, self.now),
             is_cordoned: member.cordon != Cordon::No,
+            is_skipped: self.running.iter().any(|operation| {
+                operation.metadata.uid.as_ref() == Some(&disruption.operation)
+                    && pacing::skips_waits(&operation.metadata)
+            }),
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Node;
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::ownership::{DEPTH_MAX, MAINTENANCE_WAIT};
 use podium_types::problem::UpgradeWait;
 use podium_types::time::parse_period;
@@ -18,6 +19,8 @@ use crate::pod::Pod;
 const RECREATION_LIMIT: Duration = Duration::from_mins(2);
 /// After this time, `podium why` reports the wait as a warning.
 const OVERDUE_AFTER: Duration = Duration::from_mins(5);
+
+const SKIP_WAITS: &str = "podium.dev/skip-workload-waits";
 
 /// The number of serving pods before the drain, by the UID of their workload.
 pub(super) type Baseline = BTreeMap<String, usize>;
@@ -41,9 +44,18 @@ pub(super) struct Pace<'a> {
     pub(super) waited: Duration,
     /// If so, a pod that fits no other node is not waited for, because it starts only after the uncordon.
     pub(super) is_cordoned: bool,
+    /// The result of [`skips_waits`].
+    pub(super) is_skipped: bool,
 }
 
-impl Pace<'_> {
+/// Whether the user has ended the waits of an upgrade or a MachineOperation. The annotation has the generation, so that
+/// it does not apply to a later upgrade.
+pub(super) fn skips_waits(metadata: &ObjectMeta) -> bool {
+    let value = metadata.annotations.as_ref().and_then(|annotations| annotations.get(SKIP_WAITS));
+    value.is_some_and(|value| *value == metadata.generation.unwrap_or_default().to_string())
+}
+
+impl<'a> Pace<'a> {
     /// Chooses which of the `allowed` pods (keys and UIDs) to evict now: at most one ready pod per workload, and none
     /// while that workload waits for a replacement. Also returns the first such wait.
     pub(super) fn select_evictions(
@@ -103,7 +115,7 @@ impl Pace<'_> {
             || "a pod has not been created again".to_owned(),
             |pod| format!("pod {}/{} is not ready", pod.key.namespace, pod.key.name),
         );
-        let note = match workload.metadata.labels.get(MAINTENANCE_WAIT) {
+        let note = match self.find_limit(workload) {
             Some(limit) if parse_limit(limit).is_none() => {
                 format!("; its label {MAINTENANCE_WAIT} is no period such as 10m")
             }
@@ -122,8 +134,21 @@ impl Pace<'_> {
     }
 
     fn has_expired(self, workload: &Object) -> bool {
-        let limit = workload.metadata.labels.get(MAINTENANCE_WAIT);
-        limit.and_then(|text| parse_limit(text)).is_some_and(|limit| self.waited >= limit)
+        self.is_skipped
+            || self
+                .find_limit(workload)
+                .and_then(parse_limit)
+                .is_some_and(|limit| self.waited >= limit)
+    }
+
+    /// Some operators copy their object's labels into selectors, so the namespace may have the label instead.
+    fn find_limit<'w>(self, workload: &'w Object) -> Option<&'w str>
+    where
+        'a: 'w,
+    {
+        let namespace = self.cache.object(&ObjectKey::of_namespace(&workload.key.namespace));
+        let mut holders = [workload].into_iter().chain(namespace);
+        holders.find_map(|holder| holder.metadata.labels.get(MAINTENANCE_WAIT)).map(String::as_str)
     }
 }
 
