@@ -125,6 +125,7 @@ fn custom_object_returns_with_its_last_claim_and_names_the_earlier_one() {
     let mut claim = parse(&format!("[{SPARE_CLAIM}]")).remove(0);
     claim["metadata"]["ownerReferences"] =
         json!([{"apiVersion": "example.com/v1", "kind": "Run", "name": "payout", "uid": uid}]);
+    claim["metadata"]["annotations"] = json!({storage::SELECTED_NODE: cluster.name_node()});
     let mut handles = Vec::new();
     for (kind, name) in [(CLAIM, "unused"), ("Run", "payout")] {
         cluster.create(&claim).unwrap();

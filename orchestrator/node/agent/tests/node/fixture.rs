@@ -44,16 +44,21 @@ pub(crate) struct FakeState {
     pub(crate) device_resources: Vec<DeviceResource>,
 }
 
-/// Unmounts the volumes of the pods that a test has left, so that the directory can be removed.
-struct MachineDir(tempfile::TempDir);
+/// Unmounts the volumes of the pods that a test has left. A clone does nothing, because an agent may keep it for good.
+struct Unmounter(Option<PathBuf>);
 
-impl Drop for MachineDir {
+impl Clone for Unmounter {
+    fn clone(&self) -> Self {
+        Self(None)
+    }
+}
+
+impl Drop for Unmounter {
     fn drop(&mut self) {
+        let Some(directory) = &self.0 else { return };
         let table = std::fs::read_to_string("/proc/thread-self/mountinfo").expect("the table");
         let mount_points = table.lines().rev().filter_map(|line| line.split(' ').nth(4));
-        for path in
-            mount_points.filter(|path| Path::new(path).starts_with(self.0.path().join("kubelet")))
-        {
+        for path in mount_points.filter(|path| Path::new(path).starts_with(directory)) {
             let _is_gone = rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH);
         }
     }
@@ -62,7 +67,8 @@ impl Drop for MachineDir {
 /// A test node with its directories, shims and fakes. It outlives individual agents.
 #[derive(Clone)]
 pub(crate) struct Machine {
-    dir: Arc<MachineDir>,
+    _unmounter: Unmounter,
+    dir: Arc<tempfile::TempDir>,
     pub(crate) shims: FakeShims,
     pub(crate) storage: Storage,
     known: Arc<Mutex<FakeState>>,
@@ -75,11 +81,12 @@ impl Machine {
         std::fs::create_dir(&groups).expect("a folder");
         std::fs::write(groups.join("cgroup.controllers"), "cpu memory pids io\n").expect("a file");
         let (shims, storage, known) = Default::default();
-        Self { dir: Arc::new(MachineDir(dir)), shims, storage, known }
+        let unmounter = Unmounter(Some(dir.path().join("kubelet")));
+        Self { _unmounter: unmounter, dir: Arc::new(dir), shims, storage, known }
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
-        self.dir.0.path().join(name)
+        self.dir.path().join(name)
     }
 
     pub(crate) fn shim_dir(&self, uid: &str) -> PathBuf {
