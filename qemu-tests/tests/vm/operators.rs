@@ -129,6 +129,24 @@ fn pod_volumes_are_in_the_kubelet_directory(rig: &mut Rig) -> anyhow::Result<()>
     })
 }
 
+/// The first member's volume stays on its machine, and its pod does not run.
+fn members_that_exclude_each_other_do_not_get_one_machine(rig: &mut Rig, desk: &Desk) -> anyhow::Result<()> {
+    let set = "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: pair}, spec: {replicas: 2, selector: {matchLabels: {app: pair}},
+        volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}],
+        template: {metadata: {labels: {app: pair}}, spec: {terminationGracePeriodSeconds: 0,
+          affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution:
+            [{topologyKey: kubernetes.io/hostname, labelSelector: {matchLabels: {app: pair}}}]}},
+          containers: [{name: idle, image: busybox, imagePullPolicy: IfNotPresent, command: [sleep, '1000000']}]}}}}";
+    apply_in(rig, "default", set)?;
+    rig.kubectl.run(&["rollout", "status", "statefulset/pair", "--timeout=2m"])?;
+    desk.run("backup save pair")?;
+    rig.kubectl.run(&["delete", "statefulset/pair", "--cascade=foreground"])?;
+    rig.kubectl.run(&["cordon", "n2"])?;
+    refused(desk.run("backup restore pair statefulset/pair --replace --dry-run"), "anti-affinity")?;
+    rig.kubectl.run(&["uncordon", "n2"])?;
+    desk.run("backup restore pair statefulset/pair --replace --dry-run").map(drop)
+}
+
 fn one_member_is_restored_alone(rig: &mut Rig, desk: &Desk) -> anyhow::Result<()> {
     let plan = desk.run("backup restore night pvc/db-2 -n shop --replace --dry-run")?;
     ensure!(plan.contains("db-2 goes back to the time of the backup, and db-1 does not"), "{plan}");
@@ -187,6 +205,7 @@ mod native {
         copy_has_one_instant_and_cannot_reach_its_original(rig, desk)?;
         clones_follow_their_pods_to_another_machine(rig)?;
         pod_volumes_are_in_the_kubelet_directory(rig)?;
+        members_that_exclude_each_other_do_not_get_one_machine(rig, desk)?;
         one_member_is_restored_alone(rig, desk)
     }
 }

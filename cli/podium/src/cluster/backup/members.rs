@@ -42,11 +42,27 @@ impl<'a> Workloads<'a> {
                     claim.namespace, claim.name
                 )));
             };
+            let is_first = |claim: &ObjectKey| self.find_replica(claim) == Some(0);
+            if let Some(first) = claims.iter().find(|claim| is_first(claim))
+                && !chosen.iter().any(|claim| claims.contains(claim) && is_first(claim))
+            {
+                return Err(ExitReason::Usage.because(format!(
+                    "--only-member: the first pod of a StatefulSet would start empty, and could overwrite {} as its primary; choose {}/{}",
+                    claim.name, first.namespace, first.name
+                )));
+            }
             others.extend(claims.iter().cloned());
         }
         let kept: BTreeSet<ObjectKey> =
             chosen.iter().flat_map(|claim| list_member(self.saved, claim)).collect();
         Ok(&others - &kept)
+    }
+
+    /// Returns which replica of a StatefulSet has a claim.
+    fn find_replica(&self, claim: &ObjectKey) -> Option<u64> {
+        let mut sets =
+            self.saved.iter().filter(|(key, _)| key.resource == resources::STATEFUL_SETS);
+        sets.find_map(|(_, set)| workload::find_replica(set, claim))
     }
 
     /// Describes each workload whose members would run on data from different times. `left_out` are the claims whose
@@ -72,7 +88,7 @@ impl<'a> Workloads<'a> {
                 continue;
             };
             let restore_alone = format!(
-                "To restore the primary alone, and let the others start empty, add --only-member {}/CLAIM",
+                "To restore only the primary, or the first pod of a StatefulSet, and let the others start empty, add --only-member {}/CLAIM",
                 claim.namespace
             );
             let (difference, advice) = if let Some(other) = remaining.first() {
@@ -204,6 +220,26 @@ mod tests {
         assert!(warn(&root, &saved, |_| true).contains(
             "database/db in shop get no data from one instant: they were captured up to 11 s"
         ));
+    }
+
+    #[test]
+    fn stateful_set_needs_its_first_member() {
+        let set = json!({"metadata": {"namespace": "shop", "name": "db"}, "spec": {"volumeClaimTemplates": [{"metadata": {"name": "data"}}]}});
+        let mut saved =
+            Objects::from([(ObjectKey::new(resources::STATEFUL_SETS, "shop", "db"), set)]);
+        saved.extend(["data-db-0", "data-db-1"].map(|name| (claim(name), json!({}))));
+        let workloads = Workloads::read(&saved);
+        assert!(
+            workloads
+                .list_others(&[claim("data-db-1")])
+                .unwrap_err()
+                .to_string()
+                .contains("choose shop/data-db-0")
+        );
+        assert_eq!(
+            workloads.list_others(&[claim("data-db-0")]).unwrap(),
+            BTreeSet::from([claim("data-db-1")])
+        );
     }
 
     #[test]

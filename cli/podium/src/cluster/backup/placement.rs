@@ -22,6 +22,8 @@ pub(super) struct Consumer<'a> {
     pub(super) namespace: String,
     pub(super) template: &'a Value,
     pub(super) volumes: Vec<&'a Volume>,
+    /// Whether its machine is certain. It is simulated only because it may keep other pods off that machine.
+    pub(super) is_settled: bool,
 }
 
 impl Consumer<'_> {
@@ -45,8 +47,13 @@ pub(super) fn list_consumers<'a>(
             let name = format!("{}/{}{suffix}", object::namespace(user), object::name(user));
             let template = podium_restore::workload::find_template(user);
             let namespace = claim.namespace.clone();
-            let consumer =
-                Consumer { name: name.clone(), namespace, template, volumes: Vec::new() };
+            let consumer = Consumer {
+                name: name.clone(),
+                namespace,
+                template,
+                volumes: Vec::new(),
+                is_settled: false,
+            };
             consumers.entry(name).or_insert(consumer).volumes.push(*volume);
         }
     }
@@ -118,6 +125,7 @@ impl Placer<'_> {
                 Ok(node) => chosen.extend(
                     consumer.volumes.iter().map(|volume| (volume.handle.clone(), node.clone())),
                 ),
+                Err(_) if consumer.is_settled => {}
                 Err(reason) => stranded.push(format!("{}: {reason}", consumer.name)),
             }
         }

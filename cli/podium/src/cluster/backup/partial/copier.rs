@@ -169,7 +169,7 @@ impl VolumeCopier<'_> {
         let mut nodes = list_nodes(self.api)?;
         nodes.retain(|node| space.contains_key(node.name()) && !node.spec.unschedulable);
         let mut requested = Places::new();
-        let mut unproven = Vec::new();
+        let (mut settled, mut unproven) = (Vec::new(), Vec::new());
         let mut pods = BTreeMap::new();
         for &(item, volume) in volumes {
             let mut flags = self.arguments.place.iter();
@@ -180,6 +180,7 @@ impl VolumeCopier<'_> {
                 .map_or_else(|| self.find_present_machine(item, &nodes), |it| Ok(Some(it)))?
             {
                 requested.insert(volume.handle.clone(), machine);
+                settled.push((item.new_key(), volume));
             } else {
                 unproven.push((item.new_key(), item, volume));
             }
@@ -209,12 +210,31 @@ impl VolumeCopier<'_> {
             }
             users
         };
-        let claims: Vec<_> = unproven.iter().map(|(key, _, volume)| (key, *volume)).collect();
+        // A pod that has its node is in the simulation already.
+        let lacks_pod = |claim: &ObjectKey| {
+            let has_node = |pod: &Value| {
+                workload::uses(pod, claim)
+                    && workload::is_lasting(pod)
+                    && pod["spec"]["nodeName"].is_string()
+            };
+            pods.get(claim.namespace.as_str()).is_some_and(|pods| !pods.iter().any(has_node))
+        };
+        let neighbours = settled
+            .iter()
+            .filter(|(claim, _)| lacks_pod(claim))
+            .map(|(key, volume)| (key, *volume));
+        let claims: Vec<_> =
+            unproven.iter().map(|(key, _, volume)| (key, *volume)).chain(neighbours).collect();
+        let mut consumers = list_consumers(&claims, list_users);
+        for consumer in &mut consumers {
+            consumer.is_settled =
+                consumer.volumes.iter().all(|volume| requested.contains_key(&volume.handle));
+        }
         let first_replica = self.sender.first_replica();
         let placer =
             Placer { api: self.api, manifest: &manifest, space, first_replica, node_patches: &[] };
         let placement = placer
-            .choose(&requested, &list_consumers(&claims, list_users))
+            .choose(&requested, &consumers)
             .map_err(|error| anyhow::anyhow!("{error:#}. {NO_SPACE}"))?;
         let old_machine = unproven.first().map_or("OLD", |(.., volume)| &volume.node);
         ensure!(
