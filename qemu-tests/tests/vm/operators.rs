@@ -130,7 +130,10 @@ fn pod_volumes_are_in_the_kubelet_directory(rig: &mut Rig) -> anyhow::Result<()>
 }
 
 /// The first member's volume stays on its machine, and its pod does not run.
-fn members_that_exclude_each_other_do_not_get_one_machine(rig: &mut Rig, desk: &Desk) -> anyhow::Result<()> {
+fn members_that_exclude_each_other_do_not_get_one_machine(
+    rig: &mut Rig,
+    desk: &Desk,
+) -> anyhow::Result<()> {
     let set = "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: pair}, spec: {replicas: 2, selector: {matchLabels: {app: pair}},
         volumeClaimTemplates: [{metadata: {name: data}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}],
         template: {metadata: {labels: {app: pair}}, spec: {terminationGracePeriodSeconds: 0,
