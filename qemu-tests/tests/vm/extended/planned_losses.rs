@@ -95,8 +95,9 @@ fn lasting_connection_failures_are_a_warning_until_they_end() -> anyhow::Result<
     let why = ["why", "deployment/front"];
     let wait_for_warning = |rig: &mut Rig| {
         rig.until("a warning", |rig| {
-            let report = rig.podium(&why).err().map(|error| format!("{error:#}"));
-            Ok(report.filter(|report| report.contains("Warning: DependencyFailing")))
+            let report = rig.podium_output(&why)?;
+            anyhow::ensure!(report.contains("Warning: DependencyFailing"), "{report}");
+            Ok(rig.podium(&why).is_err().then_some(report))
         })
     };
     let report = wait_for_warning(&mut rig)?;
