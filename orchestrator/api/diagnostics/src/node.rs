@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use podium_remedy::{Remedy, remedy};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::volume_driver;
 use podium_types::{LabelSelector, VoterEligibility, object, trash};
 use serde_json::Value;
 
@@ -272,7 +273,7 @@ fn has_local_volumes(cache: &ObjectCache<'_>, node: &str) -> bool {
     let is_in_use = |allotment: &Value| {
         let spec = &allotment["spec"];
         spec["nodeName"] == node
-            && spec["nfs"].is_null()
+            && volume_driver::of_allotment(allotment).is_on_disks()
             && spec["snapshot"] != true
             && object::label(allotment, trash::VOLUME_LABEL).is_none()
     };

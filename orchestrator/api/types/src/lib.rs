@@ -57,6 +57,7 @@ pub mod time;
 pub mod trash;
 pub mod validation;
 pub mod version_gate;
+pub mod volume_driver;
 mod workload;
 
 pub use k8s_openapi as k8s;

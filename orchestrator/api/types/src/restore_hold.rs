@@ -8,9 +8,8 @@
 use serde_json::{Value, json};
 
 use crate::kind::resources;
-use crate::kinds::podium::allotment::LOCAL_DRIVER;
-use crate::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use crate::object::{self, at, list_at, str_at};
+use crate::volume_driver;
 use crate::{GroupResource, storage};
 
 /// The label that marks an object as on hold after a restore; also the name of a held pod's scheduling gate. The
@@ -42,14 +41,15 @@ pub fn is_held(object: &Value) -> bool {
 /// Whether the object refers to storage or addresses outside the cluster, or will create objects that do.
 #[must_use]
 pub fn is_external(resource: &GroupResource, object: &Value) -> bool {
-    let is_external_driver = |driver: Option<&str>| {
-        driver.is_some_and(|driver| driver != LOCAL_DRIVER && driver != REPLICATED_DRIVER)
-    };
+    let is_external_driver =
+        |driver: Option<&str>| driver.is_some_and(|driver| !volume_driver::is_on_disks(driver));
     let spec = &object["spec"];
     match (&*resource.group, &*resource.resource) {
         ("podium.dev", "addresspools") => true,
-        ("podium.dev", "allotments") | ("", "persistentvolumes") => {
-            spec["nfs"].is_object() || is_external_driver(str_at(spec, &["csi", "driver"]))
+        ("podium.dev", "allotments") => !volume_driver::of_allotment(object).is_on_disks(),
+        ("", "persistentvolumes") => {
+            let built_in = volume_driver::of_volume(object).map(|driver| driver.name);
+            is_external_driver(built_in.or(str_at(spec, &["csi", "driver"])))
         }
         ("", "persistentvolumeclaims") => {
             is_external_driver(object::annotation(object, storage::PROVISIONER))

@@ -7,9 +7,8 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::kind::resources;
-use crate::kinds::podium::allotment::LOCAL_DRIVER;
-use crate::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use crate::object::{self, list_at, str_at};
+use crate::volume_driver;
 use crate::{GroupResource, ObjectKey, time};
 
 /// GET lists the entries, and DELETE purges all. Below it, `/ID` has the objects of one entry. `/contents/ID,ID` has
@@ -181,12 +180,9 @@ pub fn has_finished(resource: &GroupResource, object: &Value) -> bool {
 /// Returns the key of the Allotment or ReplicatedVolume that has a PersistentVolume's data on the machines' disks.
 #[must_use]
 pub fn find_storage(volume: &Value) -> Option<ObjectKey> {
-    let resource = match str_at(volume, &["spec", "csi", "driver"])? {
-        LOCAL_DRIVER => resources::ALLOTMENTS,
-        REPLICATED_DRIVER => resources::REPLICATED_VOLUMES,
-        _ => return None,
-    };
-    Some(ObjectKey::new(resource, "", str_at(volume, &["spec", "csi", "volumeHandle"])?))
+    let driver = volume_driver::of_volume(volume).filter(|driver| driver.is_on_disks())?;
+    let handle = str_at(volume, &["spec", "csi", "volumeHandle"])?;
+    Some(ObjectKey::new(driver.storage_resource(), "", handle))
 }
 
 /// Returns the storage on the machines' disks that the reclaim policy of a PersistentVolume erases, and that the trash

@@ -112,7 +112,7 @@ fn select_allotment(
 ) -> Option<Candidate> {
     let is_backup_snapshot = metadata.labels.iter().any(|labels| labels.contains_key(LABEL));
     if !status.was_created()
-        || spec.nfs.is_some()
+        || !spec.is_on_node()
         || spec.erase
         || is_backup_snapshot
         || is_in_trash(view, &metadata)

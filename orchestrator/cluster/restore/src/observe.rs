@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use podium_types::kind::resources;
 use podium_types::object::{self, OwnerReference};
 use podium_types::reservation::{self, Reservations};
+use podium_types::volume_driver;
 use podium_types::{GroupResource, ObjectKey, trash};
 use serde_json::Value;
 
@@ -101,7 +102,7 @@ async fn list_absent_nodes(
     let allotments = observed.list(&resources::ALLOTMENTS).map(|(_, allotment)| allotment);
     let trashed = allotments.filter(|allotment| {
         object::label(allotment, trash::VOLUME_LABEL).is_some_and(|uid| claim_uids.contains(uid))
-            && allotment["spec"]["nfs"].is_null()
+            && volume_driver::of_allotment(allotment).is_on_disks()
     });
     let names: BTreeSet<&str> = trashed.filter_map(|it| it["spec"]["nodeName"].as_str()).collect();
     let requests: Vec<_> =

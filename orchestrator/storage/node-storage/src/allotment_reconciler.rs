@@ -71,7 +71,7 @@ enum WorkClass {
 impl WorkClass {
     fn of(allotment: &Allotment) -> Self {
         let spec = &allotment.spec;
-        if spec.nfs.is_some() {
+        if !spec.is_on_node() {
             Self::Server
         } else if spec.source.is_empty() || spec.erase || allotment.status.was_created() {
             Self::Plain
@@ -213,7 +213,7 @@ impl AllotmentReconciler {
     /// missing.
     fn task(&self, allotment: &Allotment) -> Option<Task> {
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
-        let is_missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
+        let is_missing = allotment.spec.is_on_node() && matches!(self.disks.size(name), Ok(None));
         let task = node_task::task(allotment, !is_missing)?;
         if allotment.spec.source.starts_with(REMOTE_PREFIX) && task == Task::Create && is_missing {
             return None;

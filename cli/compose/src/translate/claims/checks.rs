@@ -1,7 +1,7 @@
 //! Refuses changes after which services would lose sight of their data.
 
-use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
 use podium_types::storage::{PROVISIONER, SELECTED_NODE};
+use podium_types::volume_driver::{self, DataLocation};
 
 use super::{Claims, find_existing, name_anonymous, read_annotation};
 use crate::error::ErrorKind;
@@ -46,7 +46,8 @@ impl Claims {
 
 fn find_node<'a>(context: &Context<'a>, claim: &str) -> Option<&'a str> {
     let claim = find_existing(context, claim)?;
-    if read_annotation(claim, PROVISIONER)? != LOCAL_DRIVER {
+    let driver = volume_driver::named(read_annotation(claim, PROVISIONER)?)?;
+    if driver.location != DataLocation::OneMachine {
         return None;
     }
     read_annotation(claim, SELECTED_NODE)

@@ -33,7 +33,7 @@ impl Impact {
         for allotment in api.items("/apis/podium.dev/v1/allotments")?.into_iter().filter(is_live) {
             let Allotment { spec, status, .. } =
                 serde_json::from_value(allotment).context("cannot parse an Allotment")?;
-            if spec.node_name == name && spec.nfs.is_none() && status.was_created() {
+            if spec.node_name == name && spec.is_on_node() && status.was_created() {
                 let claims =
                     if spec.snapshot { &mut impact.snapshots } else { &mut impact.only_copies };
                 claims.push(spec.claim);

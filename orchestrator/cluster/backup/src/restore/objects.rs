@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, REPAIR_REQUEST};
+use podium_types::kinds::podium::allotment::REPAIR_REQUEST;
 use podium_types::kinds::podium::replicated_volume::FIRST_COPY;
 use podium_types::object::{self, at};
 use podium_types::storage::SELECTED_NODE;
 use podium_types::time::print_time;
+use podium_types::volume_driver::{self, DataLocation};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
@@ -48,11 +49,6 @@ struct PhaseStatus {
 struct CsiSource {
     driver: Option<String>,
     volume_handle: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-struct AllotmentSpec {
-    nfs: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -171,7 +167,8 @@ impl<'a> ObjectRewriter<'a> {
     /// Points the node affinity of a local volume at its target machine.
     fn rewrite_persistent_volume(&self, mut volume: Value) -> Rewritten {
         let csi: CsiSource = read_field(&volume, &["spec", "csi"])?;
-        if csi.driver.as_deref() == Some(LOCAL_DRIVER)
+        let driver = csi.driver.as_deref().and_then(volume_driver::named);
+        if driver.is_some_and(|driver| driver.location == DataLocation::OneMachine)
             && let Some(handle) = csi.volume_handle.as_deref()
             && let Some((_, machine)) = self.volumes.get(handle)
         {
@@ -186,10 +183,10 @@ impl<'a> ObjectRewriter<'a> {
     /// Rewrites an Allotment (a volume's storage allocation). An unprovisioned one is dropped, and its owner recreates
     /// it. One without data in the backup is marked Lost, never recreated empty.
     fn rewrite_allotment(&self, mut allotment: Value) -> Rewritten {
-        let spec: AllotmentSpec = read_field(&allotment, &["spec"])?;
+        let _checked: BTreeMap<String, IgnoredAny> = read_field(&allotment, &["spec"])?;
         let status: PhaseStatus = read_field(&allotment, &["status"])?;
         let is_backup_snapshot = object::label(&allotment, crate::wire::LABEL).is_some();
-        if spec.nfs.is_some() {
+        if !volume_driver::of_allotment(&allotment).is_on_disks() {
             return Ok(vec![allotment]);
         } else if is_backup_snapshot || !matches!(status.phase.as_deref(), Some("Ready" | "Lost")) {
             return Ok(Vec::new());
@@ -210,7 +207,7 @@ impl<'a> ObjectRewriter<'a> {
     /// Restores a replicated volume with one replica, or marks its replicas as lost if the backup has no data for it.
     /// If that replica is cloned, also returns the Allotment (storage allocation) of the snapshot that is its source.
     fn rewrite_replicated_volume(&self, mut record: Value) -> Rewritten {
-        remove_fields(&mut record["spec"], &["snapshot", "acceptedLoss"]);
+        remove_fields(&mut record["spec"], &["snapshot", "acceptedLoss", "export"]);
         let Some(&(volume, machine)) = self.volumes.get(object::name(&record)) else {
             return mark_replicas_lost(record);
         };

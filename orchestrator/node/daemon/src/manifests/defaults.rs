@@ -1,8 +1,7 @@
 //! Default storage objects: the StorageClasses `local` and `replicated`, and CSIDrivers for the built-in drivers. They
 //! are created once, and users may change or delete them.
 
-use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, NFS_DRIVER};
-use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+use podium_types::volume_driver::{self, BuiltInDriver};
 use podium_types::{object, storage};
 use serde_json::{Value, json};
 
@@ -24,39 +23,37 @@ pub(super) fn default_class<'a>(
 
 /// The objects for the `local` StorageClass and NFS. The config's manifests take precedence.
 pub(super) fn documents(config: &[Value], default: Option<&str>) -> Vec<Value> {
-    let [driver, class, snapshots] = build_disk_class(LOCAL, LOCAL_DRIVER, default);
-    let nfs = csi_driver(NFS_DRIVER, &json!({"attachRequired": false, "fsGroupPolicy": "None"}));
+    let [driver, class, snapshots] = build_disk_class(LOCAL, &volume_driver::LOCAL, default);
+    let nfs = volume_driver::NFS.to_csi_driver();
     without_overridden(config, vec![driver, nfs, class, snapshots])
 }
 
 /// The objects for the `replicated` StorageClass. The config's manifests take precedence.
 pub(super) fn replicated(config: &[Value], default: Option<&str>) -> Vec<Value> {
-    without_overridden(config, build_disk_class(REPLICATED, REPLICATED_DRIVER, default).into())
+    without_overridden(
+        config,
+        build_disk_class(REPLICATED, &volume_driver::REPLICATED, default).into(),
+    )
 }
 
 /// The CSIDriver, StorageClass and VolumeSnapshotClass for a driver that stores volumes as files on node disks.
-fn build_disk_class(class: &str, driver: &str, default: Option<&str>) -> [Value; 3] {
-    let spec = json!({"attachRequired": false, "storageCapacity": true, "fsGroupPolicy": "File"});
+fn build_disk_class(class: &str, driver: &BuiltInDriver, default: Option<&str>) -> [Value; 3] {
     let mut storage_class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": class},
-        "provisioner": driver, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
+        "provisioner": driver.name, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
     });
     if default == Some(class) {
         object::set_annotation(&mut storage_class, storage::DEFAULT_CLASS, Some("true"));
     }
     [
-        csi_driver(driver, &spec),
+        driver.to_csi_driver(),
         storage_class,
         json!({
             "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshotClass",
             "metadata": {"name": class, "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}},
-            "driver": driver, "deletionPolicy": "Delete",
+            "driver": driver.name, "deletionPolicy": "Delete",
         }),
     ]
-}
-
-fn csi_driver(name: &str, spec: &Value) -> Value {
-    json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSIDriver", "metadata": {"name": name}, "spec": spec})
 }
 
 /// Removes the objects that the config overrides by kind and name.

@@ -8,8 +8,7 @@ use podium_diagnostics::plan::PlanRequest;
 use podium_remedy::remedy;
 use podium_restore::{Item, State, VolumePlan, format_key, remove_fields, workload};
 use podium_types::kind::resources;
-use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
-use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+use podium_types::volume_driver;
 use podium_types::{ObjectKey, object, storage, trash};
 use serde_json::{Value, json};
 
@@ -139,9 +138,7 @@ impl Space {
             if name.is_empty() { storage::is_default(class) } else { object::name(class) == name }
         });
         let class: Option<StorageClass> = class.map(decode).transpose()?;
-        let is_built_in = class.is_some_and(|class| {
-            [LOCAL_DRIVER, REPLICATED_DRIVER].contains(&class.provisioner.as_str())
-        });
+        let is_built_in = class.is_some_and(|class| volume_driver::is_on_disks(&class.provisioner));
         if claim.state == State::Created
             || !is_built_in
             || decode::<Claim>(&claim.object)?.spec.volume_name.is_some()

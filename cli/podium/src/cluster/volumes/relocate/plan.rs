@@ -402,7 +402,7 @@ impl Planner<'_> {
             let Some(volume) = claim["spec"]["volumeName"].as_str() else { continue };
             let allotment =
                 self.api.find_as::<Allotment>(&format!("{ALLOTMENTS}/{}", escaped(volume)))?;
-            if let Some(Allotment { spec, .. }) = allotment.filter(|it| it.spec.nfs.is_none()) {
+            if let Some(Allotment { spec, .. }) = allotment.filter(|it| it.spec.is_on_node()) {
                 ensure!(
                     spec.node_name == node.name(),
                     "it also uses the claim {} on {}; name that too",

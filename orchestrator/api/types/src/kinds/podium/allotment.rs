@@ -83,6 +83,14 @@ pub struct AllotmentSpec {
     pub erase: bool,
 }
 
+impl AllotmentSpec {
+    /// Whether the data is a file on [`Self::node_name`], and so is lost with that machine.
+    #[must_use]
+    pub fn is_on_node(&self) -> bool {
+        self.nfs.is_none()
+    }
+}
+
 /// An export of an NFS server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -75,7 +75,7 @@ pub(super) fn find_only_copy(cache: &Cache, name: &str) -> Option<String> {
         .filter(|allotment| is_live(&allotment.metadata));
     let local_volume = allotments.find(|allotment| {
         allotment.spec.node_name == name
-            && allotment.spec.nfs.is_none()
+            && allotment.spec.is_on_node()
             && !allotment.spec.snapshot
             && allotment.status.was_created()
     })?;

@@ -124,7 +124,7 @@ impl Removal<'_> {
         let stored = allotments.filter(|allotment| {
             is_live(&allotment.metadata)
                 && allotment.spec.node_name == name
-                && allotment.spec.nfs.is_none()
+                && allotment.spec.is_on_node()
                 && allotment.status.was_created()
         });
         let mut lost: Vec<String> = stored

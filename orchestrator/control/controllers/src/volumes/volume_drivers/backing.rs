@@ -47,7 +47,7 @@ impl<'a> BackingVolume<'a> {
             has_error: !message.is_empty() && phase != Some(AllotmentPhase::Lost),
         };
         match self {
-            Self::Single(allotment) if allotment.spec.nfs.is_some() => Vec::new(),
+            Self::Single(allotment) if !allotment.spec.is_on_node() => Vec::new(),
             Self::Single(Allotment { spec, status, .. }) => vec![describe(
                 &spec.node_name,
                 &spec.disk,
@@ -145,7 +145,7 @@ impl<'a> BackingVolume<'a> {
         let erased = Some(AllotmentPhase::Erased);
         match self {
             Self::Single(Allotment { spec, status, .. }) => {
-                status.phase == erased || (spec.nfs.is_none() && has_left(cache, &spec.node_name))
+                status.phase == erased || (spec.is_on_node() && has_left(cache, &spec.node_name))
             }
             Self::Replicated(ReplicatedVolume { spec, status, .. }) => {
                 spec.copies.iter().all(|replica| {

@@ -223,7 +223,7 @@ fn resolve_handle<'a>(
 ) -> Result<DataSource, SourceProblem<'a>> {
     match BackingVolume::named(cache, handle) {
         Some((object, BackingVolume::Single(Allotment { spec, status, .. })))
-            if spec.nfs.is_none() =>
+            if spec.is_on_node() =>
         {
             let exists = cache.node(&spec.node_name).is_some() && !object.terminating();
             if !exists || status.phase != Some(AllotmentPhase::Ready) {

@@ -126,7 +126,7 @@ fn reassign_nfs_work(cache: &Cache, object: &Object, storage: BackingVolume<'_>)
     let BackingVolume::Single(Allotment { spec, status, .. }) = storage else { return None };
     let has_work = spec.erase || !status.was_created() || status.bytes < spec.bytes;
     let is_ready = cache.node(&spec.node_name).is_some_and(|node| filter::ready(node));
-    if spec.nfs.is_none() || !has_work || is_ready {
+    if spec.is_on_node() || !has_work || is_ready {
         return None;
     }
     Some(object.patch(None, json!({"spec": {"nodeName": nfs_provisioning_node(cache)?}})))

@@ -84,7 +84,7 @@ impl Controller for Resizer {
 /// Reports an Allotment whose machine has left the cluster, or whose node reports its data as lost.
 fn check_lost(cache: &Cache, Allotment { spec, status, .. }: &Allotment) -> Option<Condition> {
     let node = &spec.node_name;
-    if spec.nfs.is_none() && cache.node(node).is_none() {
+    if spec.is_on_node() && cache.node(node).is_none() {
         return Some((
             LOST,
             format!("the volume's data is on machine {node}, which has left the cluster"),

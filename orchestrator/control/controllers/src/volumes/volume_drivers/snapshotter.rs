@@ -161,7 +161,7 @@ fn build_snapshot_spec<'a>(
 ) -> Result<AllotmentSpec, SnapshotError<'a>> {
     match BackingVolume::named(cache, handle).filter(|(object, _)| !object.terminating()) {
         Some((_, BackingVolume::Single(volume)))
-            if volume.status.was_created() && volume.spec.nfs.is_none() =>
+            if volume.status.was_created() && volume.spec.is_on_node() =>
         {
             Ok(AllotmentSpec {
                 snapshot: true,
