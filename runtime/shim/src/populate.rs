@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! VOLUME/data                 what containers mount
+//! VOLUME/.podium/lock         locked by the pod that populates the volume
 //! VOLUME/.podium/partial      an incomplete copy, which the next attempt discards
 //! VOLUME/.podium/ready        a complete, synced copy, whose entries are being moved to `data`
 //! VOLUME/.podium/populated    `data` has had content, and is never populated again
@@ -33,6 +34,7 @@ use thiserror::Error;
 use self::tree_writer::TreeWriter;
 
 const STATE: &str = ".podium";
+const LOCK: &str = "lock";
 const PARTIAL: &str = "partial";
 const READY: &str = "ready";
 const POPULATED: &str = "populated";
@@ -66,7 +68,7 @@ pub(crate) fn populate(path: &Path, source: &Source) -> Result<(), PopulateError
     if volume.has(POPULATED).map_err(PopulateError::Open)? {
         return Ok(());
     }
-    volume.lock()?;
+    let _lock = volume.lock()?;
     volume.stage(source).map_err(PopulateError::Copy)?;
     volume.commit().map_err(PopulateError::Commit)
 }
@@ -94,12 +96,15 @@ impl Volume {
         }
     }
 
-    /// Excludes the node's other pods until `self` is dropped.
-    fn lock(&self) -> Result<(), PopulateError> {
+    /// Excludes other pods until the result is dropped. NFS would lock a directory only on this node.
+    fn lock(&self) -> Result<OwnedFd, PopulateError> {
+        let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = openat(&self.state, LOCK, flags, Mode::RUSR | Mode::WUSR)
+            .map_err(|error| PopulateError::Open(error.into()))?;
         let started = Instant::now();
         loop {
-            match flock(&self.state, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => return Ok(()),
+            match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+                Ok(()) => return Ok(file),
                 Err(Errno::WOULDBLOCK) if started.elapsed() < LOCK_TIMEOUT => {
                     std::thread::sleep(LOCK_INTERVAL);
                 }
