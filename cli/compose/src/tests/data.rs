@@ -186,6 +186,27 @@ fn claims_that_services_connect_are_bound_together() {
 }
 
 #[test]
+fn shared_volume_binds_no_services_together_and_keeps_its_mode() {
+    let compose = |definition| {
+        format!(
+            "services:\n  a: {{image: a, volumes: ['x:/x', 'y:/y']}}\n  b: {{image: a, volumes: ['x:/x', 'z:/z']}}\n\
+             volumes: {{x: {definition}, y: , z: }}"
+        )
+    };
+    let mut fixture = Fixture::new(&compose("{x-podium: {shared: true}}"));
+    for definition in ["{x-podium: {shared: true}}", "{}"] {
+        fixture = fixture.with("compose.yaml", &compose(definition));
+        let stack = fixture.deploy();
+        let spec = &stack.find(CLAIM, "x")["spec"];
+        assert_eq!(spec["accessModes"], json!(["ReadWriteMany"]));
+        assert_eq!(spec["storageClassName"], "replicated");
+        assert_eq!(stack.pod("a")["spec"]["volumes"].as_array().unwrap().len(), 2);
+    }
+    fixture = fixture.with("compose.yaml", &compose("{x-podium: {shared: false}}"));
+    assert!(fixture.error().contains("another access mode"));
+}
+
+#[test]
 fn large_directory_is_refused_rather_than_left_empty() {
     let fixture = Fixture::new(&mounting("'./db:/db'")).with("db/table", &"x".repeat(17 << 20));
     assert!(fixture.error().contains("has more than 16 MiB"));

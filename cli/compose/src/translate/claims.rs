@@ -31,6 +31,9 @@ use crate::files::{FileInfo, FileKind, path_text, read_error};
 
 /// The directory of a stack's claim that has the data. The node keeps the state of its population next to it.
 pub(super) const DATA: &str = "data";
+const SHARED: &str = "ReadWriteMany";
+/// The class of a shared volume that names none. The default class may be `local`.
+const SHARED_CLASS: &str = "replicated";
 
 pub(super) struct Claim {
     pub(super) name: String,
@@ -176,11 +179,11 @@ impl Claims {
     /// Records that the PVCs of one service's mounts must be on one machine, and merges all groups that share one of
     /// them.
     fn group_on_one_machine(&mut self, mounts: &[Mount]) {
-        // An external claim, which has no `object`, is left out: it may be reachable from all machines.
+        // A shared claim is reachable from all machines, and an external one, which has no `object`, may be.
         let used = mounts
             .iter()
             .flat_map(|mount| self.list_claim_mounts(mount))
-            .filter(|mount| mount.claim.object.is_some());
+            .filter(|mount| mount.claim.object.is_some() && !mount.claim.is_shared());
         let mut group: BTreeSet<String> = used.map(|mount| mount.claim.name.clone()).collect();
         let (overlapping, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.groups)
             .into_iter()
@@ -390,6 +393,12 @@ impl Claim {
         ClaimMount { claim: self, target, sub_path: (!sub_path.is_empty()).then_some(sub_path) }
     }
 
+    /// Whether the stack's PVC has the access mode `ReadWriteMany`.
+    pub(super) fn is_shared(&self) -> bool {
+        let spec = self.object.as_ref().and_then(|object| object.spec.as_ref());
+        spec.and_then(|spec| spec.access_modes.as_ref()).is_some_and(|modes| modes == &[SHARED])
+    }
+
     fn annotate(&mut self, key: &str, value: String) {
         if let Some(object) = &mut self.object {
             object.metadata.annotations.get_or_insert_default().insert(key.to_owned(), value);
@@ -402,14 +411,21 @@ impl Claim {
         self.annotate(names::SEED, self.seed.join(","));
     }
 
-    /// Applies the `size` and `storage_class` of a volume's `x-podium` to its PVC. An existing PVC can only grow.
+    /// Applies the `size`, `shared` and `storage_class` of a volume's `x-podium` to its PVC. An existing PVC can only grow.
     fn configure(&mut self, extension: &Section<'_>) {
         let size_bytes = extension.bytes("size");
         let class = extension.text("storage_class");
+        let is_shared = extension.flag("shared");
+        if !self.is_new && is_shared.is_some_and(|is_shared| is_shared != self.is_shared()) {
+            extension.refuse("shared", "the claim exists with another access mode, which cannot change; copy the data to a new volume");
+        }
         let Some(spec) = self.object.as_mut().and_then(|object| object.spec.as_mut()) else {
             return;
         };
-        if self.is_new {
+        if self.is_new && is_shared == Some(true) {
+            spec.access_modes = Some(vec![SHARED.to_owned()]);
+            spec.storage_class_name = class.or(Some(SHARED_CLASS.to_owned()));
+        } else if self.is_new {
             spec.storage_class_name = class;
         } else if class.is_some() && class != spec.storage_class_name {
             extension.refuse("storage_class", "the claim exists with another class, which cannot change; copy the data to a new volume");
