@@ -65,7 +65,7 @@ const COMPARISONS: [Benchmark<Vec<comparison::Row>>; 12] = [
 ];
 
 /// The benchmarks that return Markdown tables.
-const SECTIONS: [Benchmark<String>; 13] = [
+const SECTIONS: [Benchmark<String>; 14] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", single_node::measure),
@@ -75,6 +75,7 @@ const SECTIONS: [Benchmark<String>; 13] = [
     ("wireguard", throughput::wireguard),
     ("upgrade", upgrade::measure),
     ("volumes", volumes::measure),
+    ("shared", volumes::shared::measure),
     ("copy", volume_copy::measure),
     ("undelete", undelete::measure),
     ("backups", backups::measure),

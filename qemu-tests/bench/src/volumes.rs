@@ -1,5 +1,7 @@
 //! fio and pgbench on both built-in volume classes in QEMU, beside a hostPath on the same disk and the rate of the network.
 
+pub(crate) mod shared;
+
 use std::collections::BTreeMap;
 use std::process::Command;
 
@@ -18,8 +20,7 @@ use super::statistics::{Table, spread};
 const ROUNDS: usize = 9;
 /// Each of these rounds needs a new backup, because only the first write to a chunk is copied.
 const SNAPSHOT_ROUNDS: usize = 3;
-/// The directories under test. The first is the peer of the others.
-const TARGETS: [&str; 3] = ["hostpath", "local", "replicated"];
+const TARGETS: Targets = ["hostpath", "local", "replicated"];
 /// A pod on each machine, in the host's network.
 const PODS: [&str; 2] = ["fio", "secondary"];
 /// The port of the database on each target.
@@ -50,6 +51,8 @@ const PACKAGES: &str = "fio libacl1 libaio1 libargon2-1 libblkid1 libboost-iostr
     libpmem1 libpmemblk1 librados2 librbd1 librdmacm1 libselinux1 libssl3 libstdc++6 libtasn1-6 libtirpc3 libudev1 \
     libunistring2 libuuid1 libxml2 libzstd1 zlib1g";
 
+/// The directories under test. The first is the peer of the others.
+type Targets = [&'static str; 3];
 /// The operations per second in each round, by workload label and target.
 type Rates = BTreeMap<(&'static str, &'static str), Vec<f64>>;
 
@@ -67,8 +70,8 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let costs = measure_costs(rig)?;
     let snapshot_rates = measure_with_snapshots(bench, rig)?;
     measure_databases(rig, &mut rates)?;
-    let with_snapshots = format_table("With a snapshot of both volumes", &snapshot_rates);
-    Ok(format_table("Without a snapshot", &rates) + &network + &costs + &with_snapshots)
+    let with_snapshots = format_table("With a snapshot of both volumes", TARGETS, &snapshot_rates);
+    Ok(format_table("Without a snapshot", TARGETS, &rates) + &network + &costs + &with_snapshots)
 }
 
 /// Counts what the machines' disks receive for each synced write, including the idle cluster's own writes.
@@ -188,7 +191,7 @@ fn measure_with_snapshots(bench: &Bench, rig: &mut Rig) -> anyhow::Result<Rates>
     Ok(rates)
 }
 
-fn prepare_targets(rig: &mut Rig) -> anyhow::Result<()> {
+fn push_fio(rig: &mut Rig) -> anyhow::Result<()> {
     let cache = rig.cluster.layout().cache();
     let packages: Vec<&str> = PACKAGES.split_whitespace().collect();
     let tree = debian::unpack(&cache, "fio", &packages)?;
@@ -197,24 +200,42 @@ fn prepare_targets(rig: &mut Rig) -> anyhow::Result<()> {
     for path in ["usr/bin/fio", "usr/lib/x86_64-linux-gnu/ceph"] {
         image = image.with(path, &tree.join(path))?;
     }
-    rig.cluster.registry().context("the rig has no registry")?.push(&image)?;
+    rig.cluster.registry().context("the rig has no registry")?.push(&image)
+}
+
+fn prepare_targets(rig: &mut Rig) -> anyhow::Result<()> {
+    push_fio(rig)?;
     for class in ["local", "replicated"] {
         rig.apply(&claim(class, class, "512Mi", ""))?;
     }
     rig.apply(include_str!("volumes.yaml"))?;
     rig.wait_for_pods("default", &PODS)?;
-    let jobs = TARGETS
+    fill_files(rig, TARGETS)?;
+    verify_replicas(rig)
+}
+
+fn fill_files(rig: &Rig, targets: Targets) -> anyhow::Result<()> {
+    let jobs = targets
         .map(|target| format!("--name={target} --stonewall --filename=/{target}/file"))
         .join(" ");
     let fill =
         format!("fio --thread --direct=1 --rw=write --bs=1m --size=96m --end_fsync=1 {jobs}; sync");
-    rig.strict_shell("default", "fio", &fill)?;
+    rig.strict_shell("default", "fio", &fill).map(drop)
+}
+
+fn run_round(rig: &Rig, round: usize, flags: &str, rates: &mut Rates) -> anyhow::Result<()> {
+    run_workloads(rig, TARGETS, round, flags, rates)?;
     verify_replicas(rig)
 }
 
 /// Runs each workload on each target for up to a second. Odd rounds reverse the order of the targets.
-fn run_round(rig: &Rig, round: usize, flags: &str, rates: &mut Rates) -> anyhow::Result<()> {
-    let mut targets = TARGETS;
+fn run_workloads(
+    rig: &Rig,
+    mut targets: Targets,
+    round: usize,
+    flags: &str,
+    rates: &mut Rates,
+) -> anyhow::Result<()> {
     if round % 2 == 1 {
         targets.reverse();
     }
@@ -228,7 +249,7 @@ fn run_round(rig: &Rig, round: usize, flags: &str, rates: &mut Rates) -> anyhow:
     for (index, ((label, _, section, _), target)) in jobs.enumerate() {
         rates.entry((label, target)).or_default().push(read_rate(&output, index, section)?);
     }
-    verify_replicas(rig)
+    Ok(())
 }
 
 /// Reads the operations per second of one job from fio's report.
@@ -244,14 +265,14 @@ fn verify_replicas(rig: &Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn format_table(title: &str, rates: &Rates) -> String {
-    let columns =
-        ["min / **median** / max", "hostpath", "local ÷ hostpath", "replicated ÷ hostpath"];
-    let mut table = Table::new(title, &columns);
+fn format_table(title: &str, targets: Targets, rates: &Rates) -> String {
+    let [peer, second, third] = targets;
+    let ratios = [second, third].map(|target| format!("{target} ÷ {peer}"));
+    let mut table = Table::new(title, &["min / **median** / max", peer, &ratios[0], &ratios[1]]);
     for label in WORKLOADS.map(|(label, ..)| label).into_iter().chain([PGBENCH]) {
-        let Some(peer_rates) = rates.get(&(label, TARGETS[0])) else { continue };
+        let Some(peer_rates) = rates.get(&(label, peer)) else { continue };
         let mut cells = vec![label.to_owned(), spread(peer_rates, 0)];
-        for target in &TARGETS[1..] {
+        for target in &targets[1..] {
             let pairs = rates[&(label, *target)].iter().zip(peer_rates);
             let ratios: Vec<f64> = pairs.map(|(rate, peer_rate)| rate / peer_rate).collect();
             cells.push(spread(&ratios, 2));
