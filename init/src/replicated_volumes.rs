@@ -19,6 +19,17 @@ pub const LINEAR: &str = "podium-linear-";
 pub const EXPORT_PREFIX: &str = "nqn.2026-12.dev.podium:";
 /// The kernel's NVMe target, in configfs.
 pub const TARGET: &str = "/sys/kernel/config/nvmet";
+/// The directory that has a subdirectory for the NFS server of each shared volume.
+pub const NFS_SERVERS: &str = "/run/podium/nfs/servers";
+
+/// Stops the threads of the NFS server in a subdirectory of [`NFS_SERVERS`], if it has any, which releases its volume.
+pub fn stop_nfs_threads(server: &Path) -> io::Result<()> {
+    match fs::File::options().write(true).open(server.join("control/threads")) {
+        Ok(mut threads) => io::Write::write_all(&mut threads, b"0\n"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+    }
+}
 
 /// Closes the connections to an exported replica and waits for its last write. Ignores parts that are already removed.
 pub fn close_export(name: &str) -> io::Result<()> {

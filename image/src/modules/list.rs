@@ -173,6 +173,7 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("nvmet-tcp", LoadStage::OnDemand, "NVMe/TCP target for volume replicas"),
     wanted("nfsv4", LoadStage::OnDemand, "requested by mount: NFS 4.0 to 4.2"),
     wanted("nfsv3", LoadStage::OnDemand, "requested by mount: NFS 3"),
+    wanted("nfsd", LoadStage::OnDemand, "NFS server of shared volumes"),
     wanted("iscsi_tcp", LoadStage::OnDemand, "disks over iSCSI"),
     wanted("rbd", LoadStage::OnDemand, "disks of Ceph"),
     wanted("ceph", LoadStage::OnDemand, "requested by mount: CephFS"),

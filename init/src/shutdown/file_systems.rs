@@ -31,6 +31,7 @@ struct Mount {
 
 /// Unmounts file systems in reverse mount order, and syncs those that are still busy.
 pub(super) fn close() {
+    with_timeout(super::replicated_volumes::stop_nfs_servers);
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let (remote, local): (Vec<_>, Vec<_>) = mounts(&table).partition(|mount| mount.remote);
     if !remote.is_empty() {

@@ -5,12 +5,16 @@ use std::path::Path;
 
 use podium_init::device_mapper::{DeviceMapper, ORIGIN, SNAPSHOT, list_devices};
 use podium_init::replicated_volumes::{
-    EXPORT_PREFIX, GATE, LINEAR, TARGET, close_export, named, stop_unused_arrays,
+    EXPORT_PREFIX, GATE, LINEAR, NFS_SERVERS, TARGET, close_export, named, stop_nfs_threads,
+    stop_unused_arrays,
 };
+use podium_link::NFS_LINK_PREFIX;
+use podium_link::netlink::Netlink;
 
 /// Releases all held I/O. Writes that a replica has missed are acknowledged from now on, so all processes must already
 /// have been killed.
 pub(super) fn release_gates() {
+    disconnect_nfs_servers();
     let Ok(mapper) = DeviceMapper::open() else { return };
     for device in [ORIGIN, LINEAR].into_iter().flat_map(list_devices) {
         // The node may have been killed during a snapshot or a rebuild.
@@ -19,6 +23,24 @@ pub(super) fn release_gates() {
     for gate in list_devices(GATE) {
         // An abandoned device rejects the message, but holds no I/O either.
         let _ = mapper.send_message(&gate, "fail_if_no_path");
+    }
+}
+
+/// Cuts the servers of shared volumes off, so that their clients get neither an error nor such an acknowledgement.
+fn disconnect_nfs_servers() {
+    let Ok(mut netlink) = Netlink::open() else { return };
+    for link in netlink.links().unwrap_or_default() {
+        if link.name.starts_with(NFS_LINK_PREFIX) {
+            let _ = netlink.delete_link(link.index);
+        }
+    }
+}
+
+/// Stops the servers of shared volumes, which keep them mounted.
+pub(super) fn stop_nfs_servers() {
+    let servers = Path::new(NFS_SERVERS);
+    for volume in named(servers, "") {
+        let _ = stop_nfs_threads(&servers.join(volume));
     }
 }
 

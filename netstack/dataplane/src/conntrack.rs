@@ -184,6 +184,14 @@ pub(crate) fn delete_stale(
     Ok(unanswered)
 }
 
+/// Deletes the entries of the IPv4 connections whose destinations before and after DNAT match.
+pub(crate) fn delete_translations(
+    socket: &NftSocket,
+    matches: impl Fn(Translation) -> bool,
+) -> Result<(), NftError> {
+    delete_matching(socket, Family::V4, Scan::All, |flow| flow.translation.is_some_and(&matches))
+}
+
 fn delete_matching(
     socket: &NftSocket,
     family: Family,

@@ -28,6 +28,7 @@ pub mod overlay;
 mod pods;
 mod service_proxy;
 mod services;
+pub mod shared_volumes;
 mod table_monitor;
 
 pub use conntrack::FlowCleaner;

@@ -167,6 +167,21 @@ pub(crate) fn attach(
     Ok(())
 }
 
+/// Connects a network namespace that is no pod's. It gets `address`, and `gateway` as its next hop.
+pub(crate) fn attach_namespace(
+    netlink: &mut Netlink,
+    (name, mtu_bytes): (&str, u32),
+    namespace: BorrowedFd<'_>,
+    (address, gateway): (IpAddr, IpAddr),
+) -> Result<(), DataplaneError> {
+    netlink.add_veth(name, POD_LINK, namespace, mtu_bytes)?;
+    let outside = find(netlink, name)?;
+    netlink.set_up(outside.index, true)?;
+    in_namespace(name, namespace, || configure_inside(&[(address, gateway)], &outside))?;
+    netlink.sync_carrier(outside.index)?;
+    Ok(netlink.replace_route(&route(host_prefix(address), None, outside.index, None))?)
+}
+
 /// Enables `route_localnet`, so that host ports work on 127.0.0.1. An nftables rule prevents the pod from exploiting
 /// it.
 fn enable_route_localnet(name: &str) -> Result<(), DataplaneError> {

@@ -26,3 +26,6 @@ pub mod sntp;
 pub mod tftp;
 
 pub use podium_std_ext::cidr::{Cidr, CidrError};
+
+/// The name prefix of the veths that lead to the NFS servers of shared volumes.
+pub const NFS_LINK_PREFIX: &str = "podium-nfs";

@@ -2,6 +2,7 @@
 //! ONLY=volume-failover` adds more failures and volatile disk caches.
 
 mod extended;
+mod shared;
 
 use anyhow::Context as _;
 use podium_local_cluster::write_cache::Rng;

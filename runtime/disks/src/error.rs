@@ -64,6 +64,8 @@ pub enum DiskError {
     Check(#[from] podium_init::ext4::CheckError),
     #[error("the NFS server {0} does not answer")]
     Silent(std::net::SocketAddr),
+    #[error("the NFS server has started without the records of its clients")]
+    UntrackedClients,
     /// A system call failed.
     #[error("cannot {action} {}", path.display())]
     Io {

@@ -6,7 +6,7 @@
 //!
 //! - [`Disks`] creates, expands, copies, deletes, opens and closes volume files.
 //! - [`replicated`] combines files on several machines into one volume.
-//! - [`nfs`] mounts exports, with a timeout.
+//! - [`nfs`] mounts exports, with a timeout, and runs the kernel's server for a shared volume.
 //!
 //! All calls block. This crate has no cluster state; callers decide what to create and delete.
 //!

@@ -72,6 +72,13 @@ pub(crate) fn each_option(options: &[String]) -> impl Iterator<Item = &str> {
     options.iter().flat_map(|list| list.split(',')).map(str::trim)
 }
 
+/// Keeps the options that belong to a mount, and not to its file system.
+pub(crate) fn keep_attributes(options: &[String]) -> impl Iterator<Item = &str> {
+    let is_attribute =
+        |option: &&str| ATTRIBUTES.iter().any(|(on, off, _)| [on, off].contains(&option));
+    each_option(options).filter(is_attribute)
+}
+
 /// Splits options into mount attributes and file system options. Of two conflicting attributes, the last one wins.
 fn split_options(options: &[String]) -> (MountAttrFlags, Vec<&str>) {
     let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;

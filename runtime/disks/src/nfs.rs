@@ -6,11 +6,14 @@
 //! - A server is probed with an RPC NULL call before the mount. A mount that times out continues on its own thread, and
 //!   until it ends no other mount of that server starts.
 //! - Each mount has its own superblock (`nosharecache`), so [`MountedExport::interrupt_if_silent`] affects only one
-//!   pod.
+//!   pod. The pods of a shared volume have one mount per node instead, so that they share its cache.
 //!
 //! Specifications: nfs(5), and RFC 5531 for the probe.
 
+mod client_records;
+mod client_tracking;
 mod directory;
+pub mod server;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::Duration;
 
+use nix::sched::{CloneFlags, unshare};
 use podium_std_ext::MutexExt as _;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -54,6 +58,8 @@ pub struct Export {
     pub path: String,
     /// nfs(5) options; each may be a comma-separated list.
     pub options: Vec<String>,
+    /// The name by which the server knows this client. By default it is the host name, which DHCP may change.
+    pub client_name: Option<String>,
 }
 
 /// Mounts NFS exports.
@@ -124,6 +130,23 @@ impl Client {
 }
 
 impl Export {
+    /// The export of a shared volume, as `node` reaches it. `options` are those of the volume's file system. The client
+    /// notices a lost connection after three times `timeout`, and then waits for the next server.
+    #[must_use]
+    pub fn of_shared_volume(
+        endpoint: SocketAddr,
+        node: &str,
+        timeout: Duration,
+        options: &[String],
+    ) -> Self {
+        let tenths = timeout.as_millis() / 100;
+        let port = endpoint.port();
+        let mut all = vec![format!("vers=4.2,sec=sys,hard,port={port},timeo={tenths},retrans=2")];
+        all.extend(mount::keep_attributes(options).map(str::to_owned));
+        let client_name = Some(node.to_owned());
+        Self { address: endpoint.ip(), path: "/".to_owned(), options: all, client_name }
+    }
+
     fn source(&self) -> String {
         match self.address {
             IpAddr::V4(address) => format!("{address}:{}", self.path),
@@ -167,6 +190,9 @@ impl Export {
     /// Mounts the export with the first NFS version that the server accepts. NFSv3 has different export paths than
     /// NFSv4, so it is tried after any rejection. If all fail, the first rejection is reported.
     fn negotiate(&self) -> io::Result<OwnedFd> {
+        if let Some(name) = &self.client_name {
+            set_thread_hostname(name)?;
+        }
         let mut refusal = None;
         for version in self.versions() {
             if refusal.is_some() && version != "3" {
@@ -187,7 +213,9 @@ impl Export {
 pub struct MountedExport {
     /// The mount point.
     pub folder: PathBuf,
-    server: SocketAddr,
+    /// The device number of the superblock, which bind mounts share.
+    pub device: String,
+    pub server: SocketAddr,
 }
 
 impl MountedExport {
@@ -221,9 +249,16 @@ impl MountedExport {
             return None;
         }
         let address = option(&options, "addr")?.parse().ok()?;
-        let server = Export { address, path: String::new(), options }.server();
-        Some(Self { folder: mount_fields.split(' ').nth(4)?.into(), server })
+        let server = Export { address, path: String::new(), options, client_name: None }.server();
+        let field = |index| mount_fields.split(' ').nth(index);
+        Some(Self { folder: field(4)?.into(), device: field(2)?.to_owned(), server })
     }
+}
+
+/// Gives the calling thread a host name of its own, from which the kernel derives the identity of a client or a server.
+fn set_thread_hostname(name: &str) -> io::Result<()> {
+    unshare(CloneFlags::CLONE_NEWUTS)?;
+    Ok(rustix::system::sethostname(name.as_bytes())?)
 }
 
 fn option<'a>(options: &'a [String], name: &str) -> Option<&'a str> {
@@ -260,7 +295,12 @@ mod tests {
 
     fn export(address: &str, options: &[&str]) -> Export {
         let options = options.iter().map(|it| (*it).to_owned()).collect();
-        Export { address: address.parse().expect("an address"), path: "/a".into(), options }
+        Export {
+            address: address.parse().expect("an address"),
+            path: "/a".into(),
+            options,
+            client_name: None,
+        }
     }
 
     #[test]
@@ -280,12 +320,23 @@ mod tests {
     }
 
     #[test]
+    fn client_of_a_shared_volume_gets_no_option_of_ext4() {
+        let endpoint = "10.244.0.1:61440".parse().expect("an address");
+        let options = ["noexec,commit=9".to_owned()];
+        let export = Export::of_shared_volume(endpoint, "n1", Duration::from_secs(2), &options);
+        assert_eq!(
+            export.options_for("4.2").join(","),
+            "vers=4.2,addr=10.244.0.1,sec=sys,hard,port=61440,timeo=20,retrans=2,noexec,nosharecache"
+        );
+    }
+
+    #[test]
     fn only_nosharecache_mounts_can_be_interrupted() {
         let line = "9 2 0:50 / /var/a rw shared:3 - nfs4 10.0.0.1:/x rw,nosharecache,port=7,clientaddr=10.0.0.2,addr=10.0.0.1";
         let server = "10.0.0.1:7".parse().expect("an address");
         assert_eq!(
             MountedExport::parse(line),
-            Some(MountedExport { folder: "/var/a".into(), server })
+            Some(MountedExport { folder: "/var/a".into(), device: "0:50".into(), server })
         );
         assert_eq!(MountedExport::parse(&line.replace("nosharecache,", "")), None);
     }

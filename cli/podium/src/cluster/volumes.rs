@@ -272,7 +272,12 @@ fn format_report(VolumeReport { volumes, machines }: &VolumeReport<'_>, now: Tim
 impl Volume<'_> {
     fn format(&self, now: Timestamp) -> String {
         let Self { claim, state, wanted, .. } = self;
-        let heading = format!("{claim}  {}  {wanted} replicas  {state:?}\n", size(self.bytes));
+        let summary = match (wanted, state) {
+            (1, VolumeHealth::Protected) => "1 replica  Unprotected".to_owned(),
+            (1, _) => format!("1 replica  {state:?}"),
+            _ => format!("{wanted} replicas  {state:?}"),
+        };
+        let heading = format!("{claim}  {}  {summary}\n", size(self.bytes));
         let line = |copy: &Replica<'_>| {
             let role = if self.writer == Some(copy.node) { ", primary" } else { "" };
             format!("  {:8} {}{role}\n", copy.node, copy.describe(now))

@@ -33,7 +33,7 @@ use crate::nft::message::Kind;
 use crate::nft::transaction::{DataType, Hook, SetType, Transaction, Value, data_type};
 use crate::overlay::{OverlayMode, VXLAN_PORT};
 use crate::pods::LINK_PREFIX;
-use crate::{Family, NODE_LINK, Protocol, dns_source_address, node_address};
+use crate::{Family, NODE_LINK, Protocol, dns_source_address, node_address, shared_volumes};
 
 /// The set of valid pairs of pod interface and source address.
 pub(super) const LINKS: &str = "links";
@@ -69,6 +69,11 @@ const METADATA_PORTS: [Ports; 2] = [
 
 /// The NVMe/TCP port on which a node exports volume replicas, at its own address in its pod CIDR.
 const REPLICA_PORT: u16 = 4420;
+/// The ports at that address which only nodes may reach.
+const VOLUME_PORTS: [Ports; 2] = [
+    Ports { protocol: Protocol::Tcp, first: REPLICA_PORT, last: REPLICA_PORT },
+    Ports { protocol: Protocol::Tcp, first: shared_volumes::FIRST_PORT, last: u16::MAX },
+];
 
 /// A builder for the fixed part of one IP family's table.
 pub(super) struct BaseChains<'a> {
@@ -168,9 +173,11 @@ impl BaseChains<'_> {
         chain.then(Verdict::Accept, |rule| {
             rule.marked(generation);
         });
-        chain.then(Verdict::Jump("to-copies"), |rule| {
-            rule.destination_port(Protocol::Tcp, REPLICA_PORT);
-        });
+        for ports in VOLUME_PORTS {
+            chain.then(Verdict::Jump("to-copies"), |rule| {
+                rule.destination_ports(ports);
+            });
+        }
         for service in metadata_services {
             chain.then(Verdict::Jump("to-metadata"), |rule| {
                 rule.address(AddressField::Server, Equal, &octets(service));
@@ -321,20 +328,26 @@ impl BaseChains<'_> {
                 rule.neighbour_discovery();
             });
         }
-        chain.then(Verdict::Jump("to-copies"), |rule| {
-            rule.destination_port(Protocol::Tcp, REPLICA_PORT);
-        });
+        for ports in VOLUME_PORTS {
+            chain.then(Verdict::Jump("to-copies"), |rule| {
+                rule.destination_ports(ports);
+            });
+        }
         chain.otherwise(Verdict::Jump("sender"));
         chain.otherwise(Verdict::Goto("judged"));
     }
 
-    /// Blocks pod access to the volume replica port on the source node, after DNAT. The destination node could not tell
+    /// Blocks pod access to the ports of volumes on the source node, after DNAT. The destination node could not tell
     /// a masqueraded packet from node traffic.
     fn block_replica_port(&mut self) {
         let Self { networks, family, .. } = *self;
         let node_pods = self.node_pods();
         let mut chain = self.new_chain("to-copies");
         let Some(node_pods) = node_pods else { return };
+        // The client of a NodePort gets a node's address, and keeps its own port.
+        chain.then(Verdict::Return, |rule| {
+            rule.reply_direction();
+        });
         for range in of_family(&networks.cluster_pods, family) {
             chain.then(DropReason::Copies.verdict(), |rule| {
                 rule.address_in_range(AddressField::Destination, range)

@@ -43,7 +43,7 @@ pub enum DropReason {
     Tunnel = 5,
     /// The destination was a cloud metadata service.
     Metadata = 6,
-    /// The destination was a node's volume replica port.
+    /// The destination was a node's port for volume replicas or for a shared volume.
     Copies = 7,
 }
 

@@ -9,6 +9,7 @@ use podium_types::kind::resources;
 use podium_types::kinds::core::node::WITNESS;
 use podium_types::kinds::podium::allotment::pending_repair;
 use podium_types::kinds::podium::backup_plan::BACKUP_ANNOTATION;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::object;
 use podium_types::problem::{AttachFailure, DataSourceEvent};
 use podium_types::reservation::{self, Reservations};
@@ -122,6 +123,7 @@ fn check_pod_volume(view: &NamespaceView<'_>, pod: &Pod, volume: &Volume) -> Opt
         .check_loss()
         .or_else(|| claim.check_replicas())
         .or_else(|| claim.check_damage())
+        .or_else(|| claim.check_export())
     {
         Some(finding) => ("is unavailable", finding),
         None => ("is not bound", claim.check_binding()?),
@@ -220,7 +222,9 @@ impl ClaimView<'_, '_> {
             ("is not bound", finding)
         } else if let Some(finding) = self.check_loss() {
             ("has lost its data", finding)
-        } else if let Some(finding) = self.check_replicas().or_else(|| self.check_damage()) {
+        } else if let Some(finding) =
+            self.check_replicas().or_else(|| self.check_damage()).or_else(|| self.check_export())
+        {
             ("is unavailable", finding)
         } else if let Some(finding) = self.check_comparison() {
             ("may be damaged", finding)
@@ -387,6 +391,24 @@ impl ClaimView<'_, '_> {
         };
         let finding = Finding::new(Reason::VolumeClosed, quote(&report.message), next);
         Some(finding.with_severity(Severity::Critical))
+    }
+
+    /// Diagnoses a shared volume whose server reports that it cannot start.
+    fn check_export(self) -> Option<Finding> {
+        if !storage::is_shared(&self.object.json) {
+            return None;
+        }
+        let volume: ReplicatedVolume = object::from_value(&self.find_storage()?.json).ok()?;
+        let machine = volume.spec.export.as_ref()?.server_name()?;
+        let error = &volume.status.copy(volume.spec.copy_on(machine)?.id).export_error;
+        if error.is_empty() {
+            return None;
+        }
+        let because =
+            format!("{} cannot serve it, so its pods wait: {}", shell_safe(machine), quote(error));
+        let next =
+            remedy!("The machine keeps trying; `podium logs {machine}` has the details", machine);
+        Some(Finding::new(Reason::ExportFailed, because, next).with_severity(Severity::Critical))
     }
 
     fn is_reserved(self) -> bool {

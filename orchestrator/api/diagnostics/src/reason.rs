@@ -127,6 +127,8 @@ reasons! {
     VolumeLost,
     /// No available machine has an in-sync replica of a replicated volume.
     VolumeClosed,
+    /// The server of a shared volume cannot start.
+    ExportFailed,
     /// A volume has no free space or inodes.
     VolumeFull,
     /// A volume is nearly full.

@@ -199,7 +199,8 @@ pub(crate) fn check_manifest(
     let drivers = check_drivers(manifest, &machine.drivers);
     let space = bytes.and_then(|bytes| check_space(bytes, machine));
     let gateway = check_gateway(image_version, &machine.usage);
-    [version, architecture, bios, config, store, gateway, drivers, space]
+    let volumes = check_volumes(image_version, &machine.usage);
+    [version, architecture, bios, config, store, gateway, volumes, drivers, space]
         .into_iter()
         .flatten()
         .collect()
@@ -215,6 +216,18 @@ fn check_gateway(version: OsVersion, usage: &Usage) -> Option<OsRefusal> {
         "gateway",
         format!("{version} would ignore {protection}, and serve its routes to everyone"),
         advice,
+    ))
+}
+
+/// Rejects a release whose machines would take a shared volume from each other.
+fn check_volumes(version: OsVersion, usage: &Usage) -> Option<OsRefusal> {
+    let is_earlier = Version::parse(&version.to_string())
+        .is_some_and(|version| version < Version::SHARED_VOLUMES);
+    let claim = usage.shared_claim.as_ref().filter(|_| is_earlier)?;
+    Some(refusal(
+        "volumes",
+        format!("{version} cannot share the volume of PVC {claim} between nodes"),
+        "copy its files to a ReadWriteOnce claim and delete it, or use a later version",
     ))
 }
 

@@ -1,4 +1,5 @@
-//! Detection of the kernel modules and container runtimes that a machine depends on, and of the routes that depend on its release.
+//! Detection of the kernel modules and container runtimes that a machine depends on, and of the routes and
+//! volumes that depend on its release.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,6 +10,7 @@ use podium_store::View;
 use podium_types::gateway::rollback;
 use podium_types::k8s::api::node::v1::RuntimeClass;
 use podium_types::kind::resources;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::version_gate::Version;
 use podium_types::{GroupResource, ObjectKey, object};
 use serde_json::Value;
@@ -22,6 +24,8 @@ pub(crate) struct Usage {
     pub(crate) runtimes: BTreeMap<String, String>,
     /// A protection that a release before 0.5.0 would ignore, unless a machine already runs one.
     pub(crate) protected_route: Option<String>,
+    /// The `namespace/name` of the claim of a shared volume.
+    pub(crate) shared_claim: Option<String>,
 }
 
 impl Usage {
@@ -33,6 +37,7 @@ impl Usage {
             modules,
             runtimes: list_handlers(state),
             protected_route: find_protected_route(state),
+            shared_claim: find_shared_claim(state),
         }
     }
 }
@@ -105,6 +110,14 @@ fn find_protected_route(state: &View) -> Option<String> {
         return None;
     }
     rollback::find_protected(list)
+}
+
+fn find_shared_claim(state: &View) -> Option<String> {
+    let prefix = ObjectKey::prefix(&resources::REPLICATED_VOLUMES, None);
+    let volumes = state
+        .range(&prefix)
+        .filter_map(|record| serde_json::from_slice::<ReplicatedVolume>(&record.value).ok());
+    volumes.filter(|volume| volume.spec.export.is_some()).map(|volume| volume.spec.claim).next()
 }
 
 fn list_directory(path: &Path) -> Vec<PathBuf> {

@@ -199,6 +199,7 @@ pub fn controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         Box::new(volume_drivers::ReplicaRebalancer),
         Box::new(volume_drivers::SnapshotRequests),
         Box::new(volume_drivers::FailoverController),
+        Box::new(volume_drivers::ExportController),
         Box::new(SnapshotController),
         Box::new(SnapshotProtection),
         Box::new(DaemonSetController),

@@ -401,8 +401,7 @@ impl NodeContext {
             None => self.start_api_proxy(api_closed).await?,
         };
         let grace = self.wait_for_shutdown(&close_api).await?;
-        let pods_left = agent.shutdown(grace.saturating_sub(SHUTDOWN_TIMEOUT)).await;
-        tracing::info!(left = pods_left, "pod shutdown finished");
+        self.stop_pods(&agent, grace.saturating_sub(SHUTDOWN_TIMEOUT)).await;
         announcer_handover.await;
         close_api.send_replace(true);
         // Process exit closes any remaining connections.
@@ -412,6 +411,15 @@ impl NodeContext {
             voter.store.shutdown().await;
         }
         Ok(())
+    }
+
+    /// Stops the pods, and then the clients of shared volumes.
+    async fn stop_pods(&self, agent: &Agent, limit: Duration) {
+        let started = tokio::time::Instant::now();
+        let pods_left = agent.shutdown(limit).await;
+        tracing::info!(left = pods_left, "pod shutdown finished");
+        let remaining = limit.saturating_sub(started.elapsed());
+        podium_node_storage::release_shared_volumes(&self.name, self.ranges.node, remaining).await;
     }
 
     /// Waits for a shutdown or an expulsion, and returns the pods' grace period.
@@ -581,7 +589,7 @@ impl NodeContext {
         };
         let built_in =
             BuiltInImage::new(config.shim.clone(), Path::new(STATE).join("built-in-image"));
-        let (drivers, start_volume_tasks) = self.build_volume_drivers();
+        let (drivers, start_volume_tasks) = self.build_volume_drivers(&config);
         let env = AgentEnv {
             drivers,
             storage: Arc::new(podium_node_storage::pvc_client::Storage::new(&store, &self.client)),

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The reconciler writes Allotment statuses and `Machine.status.room`. Replicated volumes have their own objects and
-//! reconcile loops: [`replicated`].
+//! reconcile loops: [`replicated`]. The module `shared` serves and mounts those that several nodes use.
 //!
 //! Provisioning decisions are in `podium_controllers::volumes::volume_drivers`, and disk operations are in
 //! `podium_disks`.
@@ -21,6 +21,7 @@ mod nfs;
 pub mod pvc_client;
 mod repair;
 mod replicated;
+mod shared;
 
 use std::path::Path;
 
@@ -36,6 +37,7 @@ pub use repair::RepairReporter;
 pub use replicated::{
     Reachability, ReplicatedDriver, Replicator, mark_store_rolled_back, read_history,
 };
+pub use shared::{NodeSettings, SharedVolumes, release_shared_volumes};
 
 /// The directory on the machine's persistent partition (STATE) that holds volume files, and the mount points of all
 /// volumes.

@@ -3,6 +3,7 @@
 //! Each pod has its own mount. While the server is unreachable, I/O blocks without data loss. Pending calls are failed
 //! only after the pod is deleted and its grace period has expired, so that it can terminate.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::Path;
 use std::sync::Arc;
@@ -47,7 +48,8 @@ enum ResolveError {
 pub struct NfsDriver {
     state: Arc<dyn StoreHandle>,
     pub(super) client: Client,
-    mounted: Notify,
+    /// Wakes [`Self::release_overdue`].
+    pub(super) mounted: Notify,
 }
 
 impl NfsDriver {
@@ -84,7 +86,7 @@ impl NfsDriver {
         let address = resolve(&self.state.local(), server)
             .map_err(|error| DriverError::new(error.to_string()))?;
         nfs::MODULES.into_iter().try_for_each(ensure_module)?;
-        Ok(Export { address, path, options })
+        Ok(Export { address, path, options, client_name: None })
     }
 }
 
@@ -133,16 +135,21 @@ impl VolumeDriver for NfsDriver {
     }
 
     fn unpublish(&self, _: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
-        let directory = target.to_owned();
-        match nfs::within(UNMOUNT_TIMEOUT, move || unmount_all(&directory)) {
-            Some(result) => result,
-            None if !is_mount_point(target)? => Ok(()),
-            None => Err(DriverError::new(format!("{} is still being unmounted", target.display()))),
-        }
+        detach(target)
     }
 
     fn unstage(&self, _: &VolumeLocation) -> Result<(), DriverError> {
         Ok(())
+    }
+}
+
+/// Unmounts an NFS file system without waiting for its server.
+pub(super) fn detach(target: &Path) -> Result<(), DriverError> {
+    let directory = target.to_owned();
+    match nfs::within(UNMOUNT_TIMEOUT, move || unmount_all(&directory)) {
+        Some(result) => result,
+        None if !is_mount_point(target)? => Ok(()),
+        None => Err(DriverError::new(format!("{} is still being unmounted", target.display()))),
     }
 }
 
@@ -152,12 +159,17 @@ fn read_object(state: &View, key: &ObjectKey) -> Option<Value> {
 
 fn interrupt_overdue(mounts: &[MountedExport], pods: &[PodRef], state: &View) {
     let now = Timestamp::now();
+    // A mount of each superblock, and whether all of its pods are overdue. The pods of a shared volume have the same one.
+    let mut superblocks: BTreeMap<&str, (&MountedExport, bool)> = BTreeMap::new();
     for mount in mounts {
         let owner =
             pods.iter().find(|pod| mount.folder.iter().any(|component| *component == *pod.uid));
-        if owner.is_some_and(|pod| is_overdue(state, pod, now)) {
-            mount.interrupt_if_silent();
-        }
+        let Some(pod) = owner else { continue };
+        let (_, are_overdue) = superblocks.entry(&mount.device).or_insert((mount, true));
+        *are_overdue &= is_overdue(state, pod, now);
+    }
+    for (mount, _) in superblocks.into_values().filter(|(_, are_overdue)| *are_overdue) {
+        mount.interrupt_if_silent();
     }
 }
 

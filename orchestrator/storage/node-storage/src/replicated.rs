@@ -37,7 +37,7 @@ use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_uplink::informer::{Informer, InformerEvent, objects};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::{RepairReporter, driver_error};
+use super::{RepairReporter, SharedVolumes, driver_error};
 pub use failure_detector::Reachability;
 pub use history::{mark_store_rolled_back, read_history};
 use reconciler::{MountWaiter, Task, TaskMessage};
@@ -53,6 +53,7 @@ pub struct Replicator {
     pub disks: Arc<Disks>,
     pub repairs: RepairReporter,
     pub reachability: Arc<Reachability>,
+    pub shared_volumes: Arc<SharedVolumes>,
     /// The node agent. Set before any volume is reconciled.
     pub agent: OnceLock<Agent>,
     /// The channel to each volume's reconcile task, by volume handle.
@@ -75,10 +76,16 @@ impl Replicator {
             let mut informer = Informer::new(Arc::clone(&self.state), prefix);
             loop {
                 let event = informer.next().await;
-                if matches!(event, InformerEvent::All(_)) {
+                let is_complete = matches!(event, InformerEvent::All(_));
+                if is_complete {
                     self.tasks().values().for_each(|task| drop(task.send(TaskMessage::Changed)));
                 }
-                for ((_, handle), volume) in objects::<ReplicatedVolume>(&event) {
+                let volumes = objects::<ReplicatedVolume>(&event);
+                let exports = volumes.iter().map(|((_, handle), volume)| {
+                    (handle.as_str(), volume.as_ref().and_then(|it| it.spec.export.as_ref()))
+                });
+                self.shared_volumes.observe(exports, is_complete);
+                for ((_, handle), volume) in volumes {
                     let is_here = volume
                         .is_some_and(|volume| volume.spec.copy_on(&self.local_node.node).is_some());
                     if is_here || self.tasks().contains_key(&handle) {
@@ -122,16 +129,27 @@ impl ReplicatedDriver {
 
 impl VolumeDriver for ReplicatedDriver {
     /// Takes the volume over from its current primary node. Nothing is mounted at the staging path, because such a
-    /// mount would keep the volume from being closed after it is fenced.
+    /// mount would keep the volume from being closed after it is fenced. A shared volume is mounted there over NFS
+    /// instead, even on its primary.
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         self.0.disks.mirror(&volume.location.handle).map_err(driver_error)?;
+        if self.0.shared_volumes.is_shared(volume) {
+            return self.0.shared_volumes.mount(volume);
+        }
         self.request(MountRequest::Mount, volume).map(drop)
     }
 
     /// Requests the mount again, since the volume may have been fenced after staging. The agent has just rechecked that
     /// this node may use it.
     fn publish(&self, volume: &NodeVolume, request: &PublishRequest) -> Result<(), DriverError> {
-        bind_mount(&self.request(MountRequest::Mount, volume)?, &request.target, request.read_only)
+        self.0.disks.mirror(&volume.location.handle).map_err(driver_error)?;
+        let source = if SharedVolumes::is_client(&volume.location.handle) {
+            self.0.shared_volumes.mount(volume)?;
+            volume.location.staging.clone()
+        } else {
+            self.request(MountRequest::Mount, volume)?
+        };
+        bind_mount(&source, &request.target, request.read_only)
     }
 
     /// No-op: a PersistentVolume's capacity is updated only after the ReplicatedVolume has been expanded, whether or
@@ -146,6 +164,9 @@ impl VolumeDriver for ReplicatedDriver {
         if self.0.disks.mirror(&location.handle).is_err() {
             // No volume was ever opened under this handle.
             return Ok(());
+        }
+        if SharedVolumes::is_client(&location.handle) {
+            return self.0.shared_volumes.unmount(location);
         }
         let volume = NodeVolume { location: location.clone(), ..NodeVolume::default() };
         self.request(MountRequest::Unmount, &volume).map(drop)

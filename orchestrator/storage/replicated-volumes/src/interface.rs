@@ -94,6 +94,8 @@ pub struct ObservedVolume {
     pub export_name: Option<String>,
     /// Set if the volume is fully or partly open on this node.
     pub open_volume: Option<OpenVolume>,
+    /// Whether the volume's NFS server is running on this node.
+    pub has_nfs_server: bool,
 }
 
 /// The state of an open volume on its primary, the node that writes to it.
@@ -247,7 +249,7 @@ pub enum DiskOperation {
     Freeze,
     /// Thaw the filesystem.
     Thaw,
-    /// Make the volume available to pods.
+    /// Make the volume available to pods. For a shared volume, this includes starting its NFS server.
     Mount,
     /// Make the volume unavailable to pods.
     Unmount,
@@ -262,7 +264,8 @@ pub enum IoHoldOperation {
     Reconnect(CopyId, CopyOffer),
     /// Drop a member and continue without it.
     DropMember(CopyId),
-    /// Permanently terminate all pods that use the volume with SIGKILL, and report this reason.
+    /// Permanently terminate all pods that use the volume with SIGKILL, and report this reason. For a
+    /// shared volume, disconnect its NFS server instead.
     Kill(&'static str),
     /// Drop all RAID members.
     Abandon,

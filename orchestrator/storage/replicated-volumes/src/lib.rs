@@ -43,6 +43,9 @@
 //! nodes close the volume until one replica is proven to be the newest, or is chosen. A quorum recovery starts
 //! the same procedure, because the only nodes that have seen a newer record may be down.
 //!
+//! **9. Shared volumes.** The node that the record names as the NFS server mounts the volume, and no other does. Rule 5
+//! disconnects that server and kills no pod.
+//!
 //! The reconciler never acts on an older record than before. It reads the first one directly from the store, because
 //! the node's cache may predate a previous reconciler's actions. Otherwise its state may be lost at any time.
 //!

@@ -3,6 +3,7 @@
 //! In a [`ReconcilePass`], each submodule proposes operations and status changes. An operation starts only if none of
 //! its kind is in flight; the next pass derives the rest again.
 
+mod export;
 mod failover;
 mod hung_disk;
 mod primary;
@@ -55,6 +56,8 @@ pub struct VolumeReconciler {
     session: Session,
     request: Option<PendingRequest>,
     mount_result: Option<Result<(), String>>,
+    /// The error of the last attempt to serve a shared volume.
+    export_error: String,
     /// The earliest time at which this node may become the primary. A failed primary lets other nodes try first.
     takeover_at: Duration,
     is_done: bool,
@@ -65,6 +68,8 @@ struct PendingRequest {
     kind: MountRequest,
     /// The volume's epoch at the time the request was first processed.
     epoch: Option<u64>,
+    /// Whether the reconciler made the request itself, for a shared volume. No caller waits for its result.
+    is_for_export: bool,
 }
 
 #[derive(Debug, Default)]
@@ -174,6 +179,7 @@ impl VolumeReconciler {
             session: Session::default(),
             request: None,
             mount_result: None,
+            export_error: String::new(),
             takeover_at: Duration::ZERO,
             is_done: false,
         }
@@ -233,6 +239,7 @@ impl VolumeReconciler {
             (DiskOperation::Mount, Some(MountRequest::Mount))
                 if self.session.self_fence.is_none() =>
             {
+                self.export_error = outcome.clone().err().unwrap_or_default();
                 self.finish_request(outcome);
             }
             (DiskOperation::Unmount, Some(MountRequest::Unmount)) => self.finish_request(outcome),
@@ -265,7 +272,8 @@ impl VolumeReconciler {
         if request == Some(MountRequest::Unmount) {
             self.session.mount.cancel();
         }
-        self.request = request.map(|kind| PendingRequest { kind, epoch: None });
+        self.request =
+            request.map(|kind| PendingRequest { kind, epoch: None, is_for_export: false });
         self.mount_result = None;
     }
 
@@ -317,6 +325,7 @@ impl VolumeReconciler {
         let mut operations = PendingOperations::default();
         self.in_flight.backoffs.retain(|(_, until)| *until > now.monotonic);
         self.track_holds(observed, is_partitioned, now.monotonic);
+        self.follow_export(observed);
         let record = self.store.record.clone();
         // The record with this node's replica, if it has one.
         let local = record
@@ -380,8 +389,9 @@ impl VolumeReconciler {
     }
 
     fn finish_request(&mut self, outcome: Result<(), String>) {
-        self.request = None;
-        self.mount_result = Some(outcome);
+        if self.request.take().is_none_or(|request| !request.is_for_export) {
+            self.mount_result = Some(outcome);
+        }
     }
 
     fn is_requested(&self, request: MountRequest) -> bool {
@@ -572,6 +582,7 @@ impl ReconcilePass<'_> {
             None => self.reconcile_closed(),
         }
         self.reconcile_replica();
+        self.report_export_error();
         let spec = &self.volume.spec;
         let next = &mut self.next_status;
         if *next != self.volume.status {
@@ -585,7 +596,7 @@ impl ReconcilePass<'_> {
     /// volume for its pods in a later epoch than the request's. That node was authorized more recently.
     fn check_request(&mut self) {
         let status = &self.volume.status;
-        let Some(PendingRequest { kind: MountRequest::Mount, epoch }) =
+        let Some(PendingRequest { kind: MountRequest::Mount, epoch, .. }) =
             &mut self.reconciler.request
         else {
             return;

@@ -52,6 +52,7 @@ impl Simulation {
             bytes,
             export_name: bytes.and(machine.offer).map(|it| it.to_string()),
             open_volume: open,
+            has_nfs_server: false,
         }
     }
 

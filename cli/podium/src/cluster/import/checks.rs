@@ -12,6 +12,7 @@ use podium_types::gateway::{
 use podium_types::kind::resources;
 use podium_types::kinds::podium::address_pool;
 use podium_types::object::{items, text};
+use podium_types::volume_driver;
 use podium_types::{GroupResource, ObjectKey, kinds, namespace, object, trash};
 use serde_json::Value;
 
@@ -91,7 +92,7 @@ fn check_imported(contents: &Contents, existing: &Objects, findings: &mut Findin
             );
             findings.add(Verdict::CannotWork, key, detail);
         } else {
-            for problem in list_problems(object, existing) {
+            for problem in list_problems(object, &contents.objects, existing) {
                 findings.add(Verdict::CannotWork, key, problem);
             }
         }
@@ -246,7 +247,7 @@ fn check_add_on(key: &ObjectKey, object: &Value) -> Option<(Verdict, String)> {
 }
 
 /// Lists the host paths, annotations, addresses and access modes that an object will not get here.
-fn list_problems(object: &Value, existing: &Objects) -> Vec<String> {
+fn list_problems(object: &Value, imported: &Objects, existing: &Objects) -> Vec<String> {
     let template = workload::find_template(object);
     let host_paths = items(&template["spec"], "volumes")
         .iter()
@@ -266,12 +267,15 @@ fn list_problems(object: &Value, existing: &Objects) -> Vec<String> {
     }
     let mut modes = items(&object["spec"], "accessModes").iter().filter_map(Value::as_str);
     let is_shared = modes.any(|mode| mode.ends_with("Many"));
-    let exists = |resource, field| {
-        existing.contains_key(&ObjectKey::new(resource, "", text(&object["spec"], field)))
+    let key = |resource, field| ObjectKey::new(resource, "", text(&object["spec"], field));
+    let class_key = key(resources::STORAGE_CLASSES, "storageClassName");
+    let class = existing.get(&class_key).or(imported.get(&class_key));
+    let can_share = match class.and_then(|class| volume_driver::named(text(class, "provisioner"))) {
+        Some(driver) => driver.can_share,
+        None => existing.contains_key(&class_key),
     };
-    let has_class_or_volume = exists(resources::STORAGE_CLASSES, "storageClassName")
-        || exists(resources::PERSISTENT_VOLUMES, "volumeName");
-    if is_shared && !has_class_or_volume {
+    let has_volume = existing.contains_key(&key(resources::PERSISTENT_VOLUMES, "volumeName"));
+    if is_shared && !can_share && !has_volume {
         problems.push("for access from several nodes, first create its class with a driver that can share volumes".to_owned());
     }
     problems

@@ -1,5 +1,6 @@
 //! `podium machine reboot` and `shutdown`.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
@@ -393,11 +394,9 @@ impl Power<'_> {
             nodes.iter().any(|node| pod.spec.node_name == node.name() && node.is_ready())
         };
         let mut pods: Vec<WithJson<Pod>> = self.api.items_as(PODS)?;
-        pods.retain(|pod| {
-            is_on_ready_node(pod)
-                && drain::is_movable(pod)
-                && !storage::claims_of(&pod.json).is_empty()
-        });
+        pods.retain(|pod| !storage::claims_of(&pod.json).is_empty());
+        let (pods, staying): (Vec<_>, Vec<_>) =
+            pods.into_iter().partition(|pod| is_on_ready_node(pod) && drain::is_movable(pod));
         self.wait("stopping the pods with volumes", || {
             let mut remaining: Vec<Pod> = self.api.items_as(PODS)?;
             remaining.retain(|live| pods.iter().any(|pod| pod.metadata.uid == live.metadata.uid));
@@ -407,11 +406,8 @@ impl Power<'_> {
             }
             Ok(remaining.first().map(|pod| format!("pod {} still runs", pod.metadata.name)))
         })?;
-        let mut claims = Vec::new();
-        for pod in &pods {
-            let names = storage::claims_of(&pod.json).into_iter();
-            claims.extend(names.map(|claim| format!("{}/{claim}", pod.metadata.namespace)));
-        }
+        // A shared volume stays open for a DaemonSet's pods.
+        let claims = &list_claims(&pods) - &list_claims(&staying);
         self.wait("closing the replicated volumes", || {
             let volumes: Vec<Storage> = self.api.items_as(VOLUMES)?;
             let in_use = volumes
@@ -441,4 +437,14 @@ impl Power<'_> {
             Err(ExitReason::Late.because(format!("timed out: {obstacle}")))
         })
     }
+}
+
+/// Returns the `namespace/name` of the claims of the pods that have not finished.
+fn list_claims(pods: &[WithJson<Pod>]) -> BTreeSet<String> {
+    let mut claims = BTreeSet::new();
+    for pod in pods.iter().filter(|pod| !pod.has_terminated()) {
+        let names = storage::claims_of(&pod.json).into_iter();
+        claims.extend(names.map(|claim| format!("{}/{claim}", pod.metadata.namespace)));
+    }
+    claims
 }

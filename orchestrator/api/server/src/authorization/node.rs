@@ -23,7 +23,7 @@ use base64::engine::general_purpose::STANDARD;
 use podium_store::View;
 use podium_types::canonical::pick;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::replicated_volume::has_copy_on;
+use podium_types::kinds::podium::replicated_volume;
 use podium_types::node_scope::CLUSTER_WIDE;
 use podium_types::selector::FieldSelector;
 use podium_types::{ObjectKey, References, Resource, VoterEligibility, namespace, object};
@@ -156,9 +156,7 @@ pub(super) fn authorize(
     }
     if *resource == resources::REPLICATED_VOLUMES {
         return match (request.subresource, verb) {
-            ("", "get") | ("status", "update" | "patch") => {
-                allow_replica_holder(node, request, state)
-            }
+            ("", "get") | ("status", "update" | "patch") => allow_volume_node(node, request, state),
             _ => Err(Denial::NoRule),
         };
     }
@@ -238,12 +236,14 @@ fn allow_if_bound_to_node(
     allow_own(node, &key, state)
 }
 
-/// Allows reading a ReplicatedVolume that has a replica on the node or does not exist.
-fn allow_replica_holder(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
+/// Allows access to a ReplicatedVolume that has a replica or a client on the node, or does not exist. Admission rejects
+/// the status updates of a client.
+fn allow_volume_node(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
     let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", request.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
     let volume: Value = crate::stored::parse(record);
-    if has_copy_on(&volume, node) { Ok(()) } else { Err(Denial::Unrelated(node.to_owned())) }
+    let is_related = replicated_volume::list_nodes(&volume["spec"]).contains(node);
+    if is_related { Ok(()) } else { Err(Denial::Unrelated(node.to_owned())) }
 }
 
 /// Allows access to an object whose `spec.nodeName` is the node, or that does not exist.

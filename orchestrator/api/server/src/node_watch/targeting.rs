@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use podium_store::Record;
 use podium_types::canonical::fields;
 use podium_types::kind::resources;
-use podium_types::object::{list_at, str_at};
+use podium_types::kinds::podium::replicated_volume;
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::Value;
 
@@ -25,7 +25,7 @@ static PREFIXES: LazyLock<[(String, NodeTarget); 4]> =
 pub(super) enum NodeTarget {
     /// The object is assigned to the one node in `spec.nodeName`.
     NodeName,
-    /// The object is assigned to the node of each volume replica in `spec.copies`.
+    /// The object is assigned to the node of each volume replica, and to the clients of its export.
     Copies,
 }
 
@@ -51,8 +51,7 @@ impl NodeTarget {
             Self::Copies => {
                 // A malformed spec assigns the volume to no node.
                 let spec: Value = serde_json::from_str(spec).unwrap_or_default();
-                let copies = list_at(&spec, &["copies"]).iter();
-                copies.filter_map(|copy| str_at(copy, &["nodeName"])).map(str::to_owned).collect()
+                replicated_volume::list_nodes(&spec).into_iter().map(str::to_owned).collect()
             }
         }
     }

@@ -18,6 +18,7 @@ pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
         .chain(spec_schemas())
         .chain(status_schemas())
         .chain(rollback_schemas())
+        .chain(export_schemas())
 }
 
 fn spec_schemas() -> [(&'static str, Value); 4] {
@@ -32,6 +33,7 @@ fn spec_schemas() -> [(&'static str, Value); 4] {
         "madeFor": text("UID of that PVC, set while nothing else can use the volume."),
         "snapshot": own("SnapshotOrder", "Currently requested snapshot."),
         "acceptedLoss": own("AcceptedLoss", "An administrator's decision to continue from a stale replica."),
+        "export": own("NfsExport", "Set if several nodes may mount the volume."),
         "erase": flag("Requests erasure of all replicas. Irreversible."),
     });
     let copy = json!({
@@ -85,6 +87,7 @@ fn status_schemas() -> [(&'static str, Value); 6] {
         "phase": text("State of the replica's file: Ready, Refused (creation has failed so far), Lost (created but now missing) or Erased."),
         "bytes": number("int64", "Volume size that the replica's file can hold, in bytes."),
         "message": text("Error on the replica's node."),
+        "exportError": text("Reason why the replica's node cannot serve the shared volume."),
         "wanted": flag("Whether a pod on the replica's node is waiting for it to be in sync."),
         "reserved": number("int64", "The size of a pending expansion for which the replica's node has allocated space, or 0 if that has failed."),
         "sequence": number("int64", "Rises with each status update by the replica's node."),
@@ -162,5 +165,25 @@ fn rollback_schemas() -> [(&'static str, Value); 2] {
                 &history,
             ),
         ),
+    ]
+}
+
+fn export_schemas() -> [(&'static str, Value); 2] {
+    let export = json!({
+        "port": number("int32", "TCP port of the export, which no other volume has."),
+        "server": own("NfsNode", "Node that mounts and serves the volume."),
+        "clients": list(&own("NfsNode", "One client."), "Nodes to which the volume is attached."),
+        "mountOptions": list(&text("One option."), "Options of the file system on the server."),
+    });
+    let node = json!({
+        "nodeName": text("Name of the node."),
+        "address": text("Address of the node in the pod network."),
+    });
+    [
+        (
+            "NfsExport",
+            object("NfsExport is the desired NFS server of a volume, and its clients.", &export),
+        ),
+        ("NfsNode", object("NfsNode is the server or a client of an export.", &node)),
     ]
 }

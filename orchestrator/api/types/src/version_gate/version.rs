@@ -32,6 +32,15 @@ impl Version {
     /// The first release that enforces the access rules of routes, and gives a Gateway the address that it requests.
     pub const PROTECTED_ROUTES: Self = Self([0, 5, 0]);
 
+    /// The first release whose machines serve and mount shared volumes.
+    pub const SHARED_VOLUMES: Self = Self([0, 5, 0]);
+
+    /// Whether a machine that reports this version serves and mounts shared volumes.
+    #[must_use]
+    pub fn has_shared_volumes(reported: &str) -> bool {
+        Self::SHARED_VOLUMES.is_reached_by(reported)
+    }
+
     /// Whether a machine that reports this version takes copy-on-write snapshots. Test images, which report no release,
     /// do.
     #[must_use]

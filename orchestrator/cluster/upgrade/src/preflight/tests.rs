@@ -203,6 +203,17 @@ fn loss_of_a_used_module_is_refused_unless_accepted_or_a_rollback() {
 }
 
 #[test]
+fn release_without_shared_volumes_is_refused_while_one_exists() {
+    let mut upgrade = good();
+    upgrade.machine.usage.shared_claim = Some("shop/media".to_owned());
+    let finding = "0.2.0 cannot share the volume of PVC shop/media between nodes";
+    assert_eq!(refusals(&upgrade), [("volumes".to_owned(), finding.to_owned())]);
+    upgrade.version = "0.5.0";
+    upgrade.manifest.version = upgrade.version.parse().expect("a version");
+    assert_eq!(refusals(&upgrade), []);
+}
+
+#[test]
 fn release_that_would_open_a_protected_route_is_refused() {
     let mut upgrade = good();
     upgrade.machine.usage.protected_route = Some("the AccessPolicy shop/login".to_owned());

@@ -45,6 +45,7 @@ mod targets;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use fleet::is_shutting_down;
 pub use quorum::check_quorum_without;
 
 use fleet::{CORDONED_BY, Cordon, cordon, is_healthy, observe};

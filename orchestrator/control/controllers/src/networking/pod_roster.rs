@@ -110,7 +110,7 @@ fn is_listed(pod: &Pod) -> bool {
 }
 
 /// A node's pod CIDRs, which the node itself cannot change.
-fn pod_cidrs(node: &Node) -> &[String] {
+pub(crate) fn pod_cidrs(node: &Node) -> &[String] {
     let Some(spec) = &node.spec else { return &[] };
     spec.pod_cidrs.as_deref().unwrap_or(spec.pod_cidr.as_slice())
 }

@@ -65,7 +65,7 @@ struct ClaimRequirement<'a> {
     /// The nodes of other pods that use the PVC; empty if it is shareable.
     user_nodes: BTreeSet<&'a str>,
     state: State<'a>,
-    /// The ReplicatedVolume behind the PVC, if the volume is replicated.
+    /// The ReplicatedVolume behind the PVC, if it needs a replica on the pod's node.
     replicated_volume: Option<&'a ReplicatedVolume>,
 }
 
@@ -386,6 +386,7 @@ fn resolve_claim<'a, 'u>(
     };
     let is_shared = volume.is_some_and(|volume| volume.is_shared_by(claim));
     let user_nodes = if is_shared { BTreeSet::new() } else { find_user_nodes(cache, claim) };
+    let replicated_volume = replicated_volume.filter(|_| !is_shared);
     Ok(ClaimRequirement { claim, user_nodes, state, replicated_volume })
 }
 

@@ -36,8 +36,8 @@ mod snapshotter;
 mod trash;
 
 use podium_types::k8s::api::core::v1::Node;
-use podium_types::kinds::podium::allotment::{Allotment, LOCAL_DRIVER, NFS_DRIVER};
-use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::volume_driver::{self, is_on_disks};
 use podium_types::{Machine, ObjectKey, Quantity, Step};
 use serde::Serialize;
 use serde_json::json;
@@ -53,7 +53,9 @@ pub use deleter::Deleter;
 pub use lifecycle::VolumeLifecycle;
 pub use provisioner::Provisioner;
 pub(crate) use provisioner::check_supported;
-pub use replicated::{FailoverController, ReplicaController, ReplicaRebalancer, SnapshotRequests};
+pub use replicated::{
+    ExportController, FailoverController, ReplicaController, ReplicaRebalancer, SnapshotRequests,
+};
 pub use resizer::Resizer;
 pub use snapshotter::Snapshotter;
 pub use trash::TrashReclaimer;
@@ -61,7 +63,6 @@ pub(crate) use trash::measure_trash;
 
 use backing::BackingVolume;
 
-const DRIVERS: [&str; 3] = [LOCAL_DRIVER, REPLICATED_DRIVER, NFS_DRIVER];
 /// The finalizer that keeps an Allotment (the storage behind a built-in volume) until its data is erased.
 const BYTES_PROTECTION: &str = "podium.dev/bytes";
 /// Finalizer that keeps a PV until its reclaim policy has been applied. Same name as in Kubernetes'
@@ -69,12 +70,7 @@ const BYTES_PROTECTION: &str = "podium.dev/bytes";
 const POLICY_PROTECTION: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 
 pub(crate) fn is_built_in(driver: &str) -> bool {
-    DRIVERS.contains(&driver)
-}
-
-/// Whether a driver's volumes are files on the machines' disks.
-fn is_on_disks(driver: &str) -> bool {
-    [LOCAL_DRIVER, REPLICATED_DRIVER].contains(&driver)
+    volume_driver::named(driver).is_some()
 }
 
 /// The name and volume handle of the PV provisioned for a PVC.
@@ -110,7 +106,8 @@ fn volumes_of<'a>(cache: &'a Cache, handle: &'a str) -> impl Iterator<Item = &'a
 
 /// The names under which a Node's status may list the volume with this handle.
 fn unique_names(handle: &str) -> impl Iterator<Item = String> {
-    DRIVERS.into_iter().map(move |driver| format!("kubernetes.io/csi/{driver}^{handle}"))
+    let drivers = volume_driver::ALL.into_iter();
+    drivers.map(move |driver| format!("kubernetes.io/csi/{}^{handle}", driver.name))
 }
 
 /// The Allotments and ReplicatedVolumes (the storage behind built-in PVs) that a change may affect: the changed one, or
@@ -126,7 +123,7 @@ fn affected<'a>(cache: &'a Cache, change: &'a Change) -> Vec<(&'a str, BackingVo
     if is_machine_deleted || readiness_changed(change) {
         for (key, allotment) in cache.all::<Allotment>() {
             // Any node can take over an NFS Allotment.
-            if allotment.spec.node_name == name || allotment.spec.nfs.is_some() {
+            if allotment.spec.node_name == name || !allotment.spec.is_on_node() {
                 volumes.push((key.name.as_str(), BackingVolume::Single(allotment)));
             }
         }

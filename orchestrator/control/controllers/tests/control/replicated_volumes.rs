@@ -1,6 +1,8 @@
 //! Replicated volume tests with both the controllers and the node-side reconcilers. By default `n1` is the leader, runs no pods and has no
 //! free space.
 
+mod shared;
+
 use podium_controllers::volumes::volume_snapshot::{CLASSES, SNAPSHOTS};
 use podium_types::kind::resources::{ALLOTMENTS, MACHINES, PODS, REPLICATED_VOLUMES};
 use podium_types::kinds::podium::replicated_volume::{
@@ -131,7 +133,7 @@ fn unsatisfiable_storage_class_reports_reason() {
     let mut setup = machines(&["", ""]);
     for (class, parameters, why) in [
         ("three", json!({"copies": "3"}), "3 copies need as many machines"),
-        ("four", json!({"copies": "4"}), "parameters.copies must be 2 or 3"),
+        ("four", json!({"copies": "4"}), "parameters.copies must be 1, 2 or 3"),
         ("none", json!({"minInSyncCopies": "0"}), "minInSyncCopies must be between 1 and"),
         ("more", json!({"copies": "3", "minInSyncCopies": "4"}), "and parameters.copies (3)"),
         ("odd", json!({"colour": "red"}), "has no parameter"),

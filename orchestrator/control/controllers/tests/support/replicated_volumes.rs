@@ -27,7 +27,7 @@ pub struct ReplicatedCluster {
     pub cluster: Cluster,
     /// Whether resyncs never complete.
     pub is_slow: bool,
-    /// Nodes on which file creation fails.
+    /// Nodes on which file creation and mounting fail.
     pub broken: BTreeSet<String>,
     /// Nodes whose disks complete no writes, so that volumes are neither unstaged nor closed.
     pub hung: BTreeSet<String>,
@@ -153,7 +153,9 @@ impl ReplicatedCluster {
                 json!({"status": {"volumesInUse": in_use}}),
             );
         }
-        let wish = if is_used { MountRequest::Mount } else { MountRequest::Unmount };
+        let record = self.record(&(node.clone(), handle.clone()));
+        let is_shared = record.is_some_and(|record| record.volume.spec.export.is_some());
+        let wish = if is_used && !is_shared { MountRequest::Mount } else { MountRequest::Unmount };
         if wish != kept.wish {
             kept.wish = wish;
             kept.keeper.request(Some(wish));
@@ -176,6 +178,8 @@ impl ReplicatedCluster {
             kept.keeper.store_call_completed(self.record(place), now.monotonic);
         }
         if let Some(work) = plan.disk_operation {
+            kept.seen.has_nfs_server |=
+                work == DiskOperation::Mount && kept.keeper.served_export().is_some();
             let outcome = self.work(&place.0, work, &mut kept.seen);
             kept.keeper.disk_operation_completed(outcome, now.monotonic);
         }
@@ -224,7 +228,9 @@ impl ReplicatedCluster {
             completions: [None; 2],
         };
         match (work, &mut seen.open_volume) {
-            (DiskOperation::Make { .. }, _) if self.broken.contains(node) => {
+            (DiskOperation::Make { .. } | DiskOperation::Mount, _)
+                if self.broken.contains(node) =>
+            {
                 return Err("I/O error".to_owned());
             }
             (DiskOperation::Reserve(Some(bytes)) | DiskOperation::Enlarge(bytes), _)
@@ -254,7 +260,7 @@ impl ReplicatedCluster {
                     raid_members: legs.into(),
                 });
             }
-            (DiskOperation::Close, open) => *open = None,
+            (DiskOperation::Close, open) => (*open, seen.has_nfs_server) = (None, false),
             (DiskOperation::Join { leg: id, offer, .. }, Some(open)) => {
                 let joined =
                     leg(offer.map(|it| it.name), RaidMemberState::Syncing { left_bytes: 1 });
@@ -263,7 +269,9 @@ impl ReplicatedCluster {
             (DiskOperation::SetWidth(width), Some(open)) => open.raid_slots = width,
             (DiskOperation::Grow(bytes), Some(open)) => open.bytes = bytes,
             (DiskOperation::Mount, Some(open)) => open.mounted = true,
-            (DiskOperation::Unmount, Some(open)) => open.mounted = false,
+            (DiskOperation::Unmount, Some(open)) => {
+                (open.mounted, seen.has_nfs_server) = (false, false);
+            }
             (DiskOperation::Freeze | DiskOperation::Thaw | DiskOperation::Seed(_), _)
             | (_, None) => {}
         }

@@ -105,6 +105,8 @@ pub struct NodeVolume {
     pub mount_options: Vec<String>,
     /// The first of `spec.accessModes`, unless the PVC is read-only.
     pub access: AccessMode,
+    /// Whether the volume may be attached to several nodes for this PVC.
+    pub is_shared: bool,
     /// The source sets `readOnly`, so no pod may write.
     pub read_only: bool,
     /// `spec.capacity.storage`, or 0 for an inline volume.

@@ -209,6 +209,8 @@ impl Source {
             file_system: file_system.unwrap_or_default(),
             mount_options: list_at(spec, &["mountOptions"]).iter().filter_map(text).collect(),
             access: self.access(),
+            is_shared: self.is_read_only_many()
+                || list_at(spec, &["accessModes"]).iter().any(|mode| mode == "ReadWriteMany"),
             read_only: self.is_read_only(),
             capacity_bytes: self.capacity_bytes(),
             attributes,

@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use podium_agent::{Agent, BuiltInDrivers, DataDisks, VolumeDriver};
+use podium_agent::{Agent, AgentConfig, BuiltInDrivers, DataDisks, VolumeDriver};
 use podium_disks::{Disks, Layout};
 use podium_init::config::{MachineConfig, Storage};
 use podium_node_storage::{
-    AllotmentReconciler, LocalDriver, NfsDriver, Reachability, RepairReporter, ReplicatedDriver,
-    Replicator, VOLUMES_DIR,
+    AllotmentReconciler, LocalDriver, NfsDriver, NodeSettings, Reachability, RepairReporter,
+    ReplicatedDriver, Replicator, SharedVolumes, VOLUMES_DIR,
 };
 use podium_replicated_volumes::{Identity, Timings};
 use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, NFS_DRIVER};
@@ -50,6 +50,7 @@ impl NodeContext {
     /// Returns the drivers for the agent, and a closure that starts their background tasks once the agent exists.
     pub(super) fn build_volume_drivers(
         &self,
+        agent_config: &AgentConfig,
     ) -> (BuiltInDrivers, impl FnOnce(&Agent) + Send + use<>) {
         let disks = Arc::clone(&self.disks);
         let nfs = Arc::new(NfsDriver::new(Arc::clone(&self.state)));
@@ -61,7 +62,17 @@ impl NodeContext {
             runtime: tokio::runtime::Handle::current(),
         };
         let local = Arc::new(LocalDriver { disks: Arc::clone(&disks), repairs: repairs.clone() });
-        let replicator = Arc::new(self.replicator(Arc::clone(&disks), repairs.clone()));
+        let settings = NodeSettings {
+            name: self.name.clone(),
+            address: self.ranges.node,
+            pods_cgroup: agent_config
+                .cgroup_root
+                .join(agent_config.cgroup_parent.trim_matches('/')),
+            factor: self.config.timings.factor.max(1),
+        };
+        let shared = Arc::new(SharedVolumes::new(settings, Arc::clone(&nfs)));
+        let replicator = self.replicator(Arc::clone(&disks), repairs.clone(), Arc::clone(&shared));
+        let replicator = Arc::new(replicator);
         let replicated = Arc::new(ReplicatedDriver(Arc::clone(&replicator)));
         let drivers = BuiltInDrivers::from([
             (LOCAL_DRIVER.into(), local as Arc<dyn VolumeDriver>),
@@ -82,10 +93,16 @@ impl NodeContext {
             replicator.agent.get_or_init(|| agent.clone());
             podium_tasks::spawn(Arc::clone(&replicator).compare_replicas());
             podium_tasks::spawn(replicator.run());
+            podium_tasks::spawn(shared.run());
         })
     }
 
-    fn replicator(&self, disks: Arc<Disks>, repairs: RepairReporter) -> Replicator {
+    fn replicator(
+        &self,
+        disks: Arc<Disks>,
+        repairs: RepairReporter,
+        shared_volumes: Arc<SharedVolumes>,
+    ) -> Replicator {
         let address = self.ranges.node;
         Replicator {
             local_node: Identity {
@@ -105,6 +122,7 @@ impl NodeContext {
             client: Arc::clone(&self.client),
             disks,
             repairs,
+            shared_volumes,
             agent: OnceLock::new(),
             tasks: Mutex::default(),
         }

@@ -12,11 +12,12 @@ use podium_disks::replicated::{self, MODULES, MirroredVolume, ReplicaLocation, R
 use podium_replicated_volumes::{
     DiskOperation, IoHoldOperation, ObservedVolume, OpenVolume, RaidMember, RaidMemberState,
 };
+use podium_types::kinds::podium::replicated_volume::export::NfsExport;
 use podium_types::kinds::podium::replicated_volume::{CopyOffer, REPLICATED_DRIVER};
 
 use super::Replicator;
 use super::reconciler::key;
-use crate::{driver_error, ensure_module};
+use crate::{SharedVolumes, driver_error, ensure_module};
 
 /// The directory with a marker file for each raw block volume that pods may be using. The kernel shows such use only
 /// for filesystem volumes.
@@ -30,6 +31,8 @@ const SEED_STEP: Duration = Duration::from_millis(500);
 pub(super) struct MountOptions {
     pub(super) block: bool,
     pub(super) options: Vec<String>,
+    /// The export to serve once the volume is mounted.
+    pub(super) export: Option<NfsExport>,
 }
 
 impl Replicator {
@@ -47,7 +50,12 @@ impl Replicator {
                 .map(|(id, member)| (id, convert_member(member)))
                 .collect(),
         });
-        Ok(ObservedVolume { bytes: observed.bytes, export_name: observed.offer, open_volume: open })
+        Ok(ObservedVolume {
+            bytes: observed.bytes,
+            export_name: observed.offer,
+            open_volume: open,
+            has_nfs_server: self.shared_volumes.has_server(handle),
+        })
     }
 
     /// Runs a disk operation. For [`DiskOperation::Mount`], returns the mount directory or the device.
@@ -60,6 +68,13 @@ impl Replicator {
         let disks = &self.disks;
         let mirror = disks.mirror(handle).map_err(driver_error)?;
         prepare(handle, operation)?;
+        match operation {
+            DiskOperation::Open { .. } => self.shared_volumes.end_fence(handle),
+            DiskOperation::Unmount | DiskOperation::Close => {
+                self.shared_volumes.stop_server(handle)?;
+            }
+            _ => {}
+        }
         let plain = FileSpec {
             name: handle,
             bytes: 0,
@@ -102,18 +117,29 @@ impl Replicator {
             DiskOperation::Grow(bytes) => mirror.grow(*bytes),
             DiskOperation::Freeze => mirror.freeze(),
             DiskOperation::Thaw => mirror.thaw(),
-            DiskOperation::Mount if mount_options.block => {
-                return publish(&mirror, handle).map(Some);
-            }
-            DiskOperation::Mount => {
-                let mounted =
-                    self.repairs.mount(key(handle), || mirror.mount(&mount_options.options));
-                return mounted.map(Some).map_err(driver_error);
-            }
+            DiskOperation::Mount => return self.mount(&mirror, handle, mount_options).map(Some),
             DiskOperation::Unmount => mirror.unmount(),
             DiskOperation::Close => mirror.close(),
         };
         result.map(|()| None).map_err(driver_error)
+    }
+
+    /// Returns the device of a block volume. Otherwise mounts the file system, and serves it if it is shared.
+    fn mount(
+        &self,
+        mirror: &MirroredVolume<'_>,
+        handle: &str,
+        MountOptions { block, options, export }: &MountOptions,
+    ) -> Result<PathBuf, DriverError> {
+        if *block {
+            return publish(mirror, handle);
+        }
+        let root =
+            self.repairs.mount(key(handle), || mirror.mount(options)).map_err(driver_error)?;
+        if let Some(export) = export {
+            self.shared_volumes.start_server(handle, &root, export)?;
+        }
+        Ok(root)
     }
 
     /// Runs an operation that resolves I/O which is queued for a failed replica: reconnects or drops RAID members, or
@@ -131,6 +157,10 @@ impl Replicator {
             IoHoldOperation::DropMember(replica) => mirror.give_up(*replica).map_err(driver_error),
             IoHoldOperation::Abandon => mirror.abandon().map_err(driver_error),
             IoHoldOperation::Kill(reason) => {
+                self.shared_volumes.fence_server(handle)?;
+                if SharedVolumes::is_client(handle) {
+                    return Ok(());
+                }
                 let agent = self.agent.get();
                 let agent = agent.ok_or_else(|| {
                     DriverError::new(

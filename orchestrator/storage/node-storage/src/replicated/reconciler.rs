@@ -214,12 +214,7 @@ impl Task {
         if let Some(operation) = work {
             let (shared, handle) = clone_context();
             let for_thread = operation.clone();
-            let options = match &self.caller {
-                Some((caller, _)) => {
-                    MountOptions { block: caller.block, options: caller.options.clone() }
-                }
-                None => MountOptions::default(),
-            };
+            let options = self.mount_options();
             let outcome =
                 run_on_thread(move || shared.run_disk_operation(&handle, &for_thread, &options));
             self.in_flight
@@ -233,6 +228,19 @@ impl Task {
                 .push(outcome.map(|outcome| Completion::IoHold(operation, outcome)).boxed());
         }
         pause
+    }
+
+    fn mount_options(&self) -> MountOptions {
+        let export = self.reconciler.served_export().cloned();
+        match (&export, &self.caller) {
+            (Some(served), _) => {
+                MountOptions { block: false, options: served.mount_options.clone(), export }
+            }
+            (None, Some((caller, _))) => {
+                MountOptions { block: caller.block, options: caller.options.clone(), export }
+            }
+            (None, None) => MountOptions::default(),
+        }
     }
 
     /// Logs the result of a completed operation, and passes it to the volume's state machine.

@@ -17,6 +17,7 @@
 //! [`transition`] defines the legal status changes, `podium_replicated_volumes` makes them, `podium_controllers` writes
 //! the spec, and `podium_disks::replicated` drives the kernel.
 
+pub mod export;
 pub mod health;
 pub mod rollback;
 pub mod transition;
@@ -98,6 +99,9 @@ pub struct ReplicatedVolumeSpec {
     /// An administrator's decision to continue from a stale replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub accepted_loss: Option<AcceptedLoss>,
+    /// Set if several nodes may mount the volume.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub export: Option<export::NfsExport>,
     /// Requests erasure of all replicas.
     pub erase: bool,
 }
@@ -195,6 +199,9 @@ pub struct CopyStatus {
     /// The error on the replica's node, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// Why the replica's node cannot serve the shared volume, while it is to do so.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub export_error: String,
     /// Whether a pod on the replica's node is waiting for the replica to be in sync.
     pub wanted: bool,
     /// Whether the replica's disk hangs while its node has the volume open. The node's pods cannot exit, so the leader
@@ -277,6 +284,7 @@ static EMPTY_STATUS: CopyStatus = CopyStatus {
     phase: None,
     bytes: 0,
     message: String::new(),
+    export_error: String::new(),
     wanted: false,
     hung: false,
     reserved: None,
@@ -413,11 +421,12 @@ impl ReplicatedVolume {
     }
 }
 
-/// Whether a node has a replica of the volume, including one that is waiting to be erased. A node receives only the
-/// ReplicatedVolumes for which this is true.
+/// Lists the nodes that may read the ReplicatedVolume with this spec: those with a replica, including one that is waiting
+/// to be erased, and the clients of its export.
 #[must_use]
-pub fn has_copy_on(volume: &Value, node: &str) -> bool {
-    list_at(volume, &["spec", "copies"]).iter().any(|copy| copy["nodeName"] == node)
+pub fn list_nodes(spec: &Value) -> BTreeSet<&str> {
+    let entries = list_at(spec, &["copies"]).iter().chain(list_at(spec, &["export", "clients"]));
+    entries.filter_map(|entry| entry["nodeName"].as_str()).collect()
 }
 
 pub(in crate::kinds) fn definition() -> ResourceDefinition {

@@ -94,7 +94,7 @@ fn observe_machine<'a>(
     }
 }
 
-pub(super) fn is_shutting_down(machine: &Machine) -> bool {
+pub(crate) fn is_shutting_down(machine: &Machine) -> bool {
     machine.status.as_ref().is_some_and(|status| {
         status.shutting_down == Some(true)
             && status.version.as_deref().is_none_or(Version::has_shutdown_and_key_status)

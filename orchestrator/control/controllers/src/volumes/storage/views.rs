@@ -109,6 +109,7 @@ pub struct Volume {
     pub(crate) has_delete_policy: bool,
     /// The CSI driver name and volume handle.
     pub(crate) csi: Option<(String, String)>,
+    pub(crate) mount_options: Vec<String>,
     /// The volume's name in a Node's `volumesAttached`; see [`storage::unique_name`].
     pub(crate) unique_name: Option<String>,
     /// The node affinity terms; empty for all nodes.
@@ -214,6 +215,7 @@ type DecodeResult<T> = Result<T, serde_json::Error>;
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct VolumeSpec {
+    mount_options: Option<Vec<String>>,
     claim_ref: Option<ObjectReference>,
     csi: Option<CSIPersistentVolumeSource>,
     node_affinity: Option<VolumeNodeAffinity>,
@@ -360,6 +362,7 @@ impl Volume {
             was_provisioned: object::annotation(object, storage::PROVISIONED_BY).is_some(),
             has_delete_policy: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
             csi: csi.map(|csi| (csi.driver, csi.volume_handle)),
+            mount_options: spec.mount_options.unwrap_or_default(),
             unique_name: storage::unique_name(object),
             node_affinity: node_selector.node_selector_terms,
             phase: text(object, &["status", "phase"]).unwrap_or_default(),

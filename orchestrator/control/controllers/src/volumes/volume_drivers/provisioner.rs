@@ -13,12 +13,14 @@ use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::{
-    Allotment, AllotmentPhase, AllotmentServer, AllotmentSpec, LOCAL_DRIVER, NFS_DRIVER,
+    Allotment, AllotmentPhase, AllotmentServer, AllotmentSpec, NFS_DRIVER,
 };
 use podium_types::kinds::podium::replicated_volume::{
     CopyOrder, FIRST_COPY, MIN_IN_SYNC, REPLICATED_DRIVER, ReplicatedVolume, ReplicatedVolumeSpec,
 };
 use podium_types::storage::{PROVISIONED_BY, SELECTED_NODE};
+use podium_types::version_gate::Version;
+use podium_types::volume_driver::{self, BuiltInDriver};
 use podium_types::{Machine, Now, ObjectKey, Propagation, Quantity, Severity, Step};
 use serde_json::{Value, json};
 
@@ -26,7 +28,7 @@ use super::data_source::{self, DataSource, DataSourceError};
 use super::replicated::{self, ParameterError, Policy, TooFewMachines};
 use super::{
     BackingVolume, POLICY_PROTECTION, affected, bytes, capacity, handle_for, is_built_in,
-    is_on_disks, nfs_provisioning_node, quantity, request_backing, trash,
+    nfs_provisioning_node, quantity, request_backing, trash,
 };
 use crate::cache::{Cache, Change, HOSTNAME};
 use crate::controller::Controller;
@@ -71,6 +73,11 @@ enum ProvisionError<'a> {
     DataSource(DataSourceError<'a>),
     #[error(transparent)]
     Placement(TooFewMachines),
+    #[error(
+        "spec.accessModes for several nodes need Podium {} on every machine; upgrade {machine}",
+        Version::SHARED_VOLUMES
+    )]
+    CannotShare { machine: &'a str },
     #[error("no machine has {0} of free space")]
     NoSpace(Quantity),
     #[error("on {node}: {message}")]
@@ -116,6 +123,7 @@ impl Controller for Provisioner {
                 .contains(resource)
                 || replicated::placement_changed(change)
                 || capacity::capacity_changed(change)
+                || lacks_sharing(change.before()) != lacks_sharing(change.after())
                 || !trash::find_changed_nodes(cache, change).is_empty();
         let may_be_source = *resource == Allotment::RESOURCE
             || replicated::sync_changed(change)
@@ -155,23 +163,21 @@ impl Controller for Provisioner {
 /// Checks that the class's built-in driver supports the class's parameters and the PVC's spec. Always succeeds for
 /// other drivers.
 pub(crate) fn check_supported<'a>(claim: &Claim, class: &'a Class) -> Result<(), Unsupported<'a>> {
-    let Some(driver) = driver_of(class) else { return Ok(()) };
-    let is_local = is_on_disks(driver);
-    let supported: &[&str] = match driver {
-        LOCAL_DRIVER => &["disk"],
-        REPLICATED_DRIVER => &replicated::PARAMETERS,
-        _ => &["server", "share"],
-    };
+    let Some(description) = driver_of(class).and_then(volume_driver::named) else { return Ok(()) };
+    let BuiltInDriver { name: driver, parameters: supported, can_share, .. } = *description;
+    let is_on_disks = description.is_on_disks();
+    let is_block = claim.properties.is_block;
     let mut parameters = class.settings.parameters.keys();
     if let Some(name) = parameters.find(|name| !supported.contains(&name.as_str())) {
         return Err(Unsupported::UnknownParameter { driver, name, supported });
     }
     Policy::parse(class).map_err(Unsupported::InvalidParameter)?;
-    let is_shared = claim.properties.modes.iter().any(|mode| mode.ends_with("Many"));
+    let is_shared = asks_for_sharing(claim);
     let unsupported_features = [
-        (is_local && is_shared, "spec.accessModes for several nodes; use NFS instead"),
-        (!is_local && claim.properties.is_block, "spec.volumeMode Block"),
-        (!is_local && claim.source.is_some(), "spec.dataSource"),
+        (is_shared && !can_share, "spec.accessModes for several nodes; use the class replicated"),
+        (is_block && !is_on_disks, "spec.volumeMode Block"),
+        (is_block && is_shared, "spec.volumeMode Block with spec.accessModes for several nodes"),
+        (claim.source.is_some() && !is_on_disks, "spec.dataSource"),
         (claim.selector.is_some(), "spec.selector"),
         (claim.properties.attributes_class.is_some(), "spec.volumeAttributesClassName"),
     ];
@@ -179,6 +185,20 @@ pub(crate) fn check_supported<'a>(claim: &Claim, class: &'a Class) -> Result<(),
         Some((_, feature)) => Err(Unsupported::Feature { driver, feature }),
         None => Ok(()),
     }
+}
+
+fn asks_for_sharing(claim: &Claim) -> bool {
+    claim.properties.modes.iter().any(|mode| mode.ends_with("Many"))
+}
+
+fn find_machine_without_sharing(cache: &Cache) -> Option<&str> {
+    let (key, _) = cache.all::<Machine>().find(|(_, machine)| lacks_sharing(Some(machine)))?;
+    Some(&key.name)
+}
+
+fn lacks_sharing(machine: Option<&Arc<Machine>>) -> bool {
+    let status = machine.and_then(|machine| machine.status.as_ref());
+    !status.and_then(|status| status.version.as_deref()).is_none_or(Version::has_shared_volumes)
 }
 
 fn driver_of(class: &Class) -> Option<&str> {
@@ -313,6 +333,11 @@ impl<'a> ProvisionRequest<'a> {
         first_node: Option<&str>,
     ) -> Result<Step, ProvisionError<'a>> {
         let AllotmentSpec { bytes, block, source, claim, made_for, .. } = template;
+        if asks_for_sharing(self.claim)
+            && let Some(machine) = find_machine_without_sharing(self.cache)
+        {
+            return Err(ProvisionError::CannotShare { machine });
+        }
         let Policy { copies: replicas, min_in_sync, .. } =
             Policy::parse(self.class).map_err(ProvisionError::InvalidParameter)?;
         let copies =
@@ -378,9 +403,9 @@ impl<'a> ProvisionRequest<'a> {
         let node = &spec.node_name;
         let selected = self.claim.provisioning.node.as_ref();
         // An NFS volume is on no node, and a clone stays on the node that has its source or a copy of it.
-        let is_movable = spec.nfs.is_none() && spec.source.is_empty();
+        let is_movable = spec.is_on_node() && spec.source.is_empty();
         let recreate = Plan::from_steps(vec![object.delete(Propagation::Background)]);
-        let is_node_gone = spec.nfs.is_none() && self.cache.node(node).is_none();
+        let is_node_gone = spec.is_on_node() && self.cache.node(node).is_none();
         if is_node_gone || (is_movable && selected.is_some_and(|selected| selected != node)) {
             return Ok(recreate);
         }

@@ -5,6 +5,7 @@
 //! - [`ReplicaRebalancer`], with a single key: moves a replica to a zone that has none, or to a less loaded machine.
 //! - [`SnapshotRequests`], keyed by volume: has the nodes take the requested snapshots, one at a time.
 //! - [`FailoverController`], keyed by node: removes pods from a lost node if their volumes can be opened elsewhere.
+//! - [`ExportController`], keyed by volume: names the NFS server and the clients of a shared volume.
 //!
 //! Data safety does not depend on these controllers. The nodes agree on the primary and the in-sync set in the volume's
 //! status, and the API server rejects removal of the last in-sync replica. A bug here costs only time or space.
@@ -17,6 +18,7 @@
 //! - **A machine rebuilds at most two replicas at a time**, and is the source for at most two.
 
 mod condition;
+mod exports;
 mod failover;
 mod placement;
 mod rebalancer;
@@ -41,6 +43,7 @@ use crate::scheduler::filter;
 use crate::volumes::storage::{Claim, Class, IndexKey, Volume, claim_key, claims_of};
 
 pub(super) use condition::{CLOSED, DEGRADED, closed, degraded, space_shortage};
+pub use exports::ExportController;
 pub use failover::FailoverController;
 pub(crate) use failover::{has_hung_disk, is_failover_due, list_hung_nodes};
 pub(super) use placement::{TooFewMachines, place_new_volume};
@@ -49,10 +52,6 @@ pub use replicas::ReplicaController;
 pub(super) use replicas::family;
 pub use snapshots::SnapshotRequests;
 pub(super) use snapshots::{NoReplicaAvailable, build_snapshot_spec};
-
-/// The supported StorageClass parameters.
-pub(super) const PARAMETERS: [&str; 4] =
-    ["copies", "disk", "minInSyncCopies", "rebuildAfterSeconds"];
 
 /// The replication settings of a StorageClass.
 #[derive(Debug, Clone, Copy)]
@@ -74,7 +73,7 @@ impl Default for Policy {
 /// An invalid StorageClass parameter.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ParameterError<'a> {
-    #[error("parameters.copies must be 2 or 3, not {value:?}")]
+    #[error("parameters.copies must be 1, 2 or 3, not {value:?}")]
     Copies { value: &'a str },
     #[error(
         "parameters.minInSyncCopies must be between 1 and parameters.copies ({copies}), not {value:?}"
@@ -91,6 +90,7 @@ impl Policy {
         let mut policy = Self::default();
         match parameter("copies") {
             None => {}
+            Some("1") => policy.copies = 1,
             Some("2") => policy.copies = 2,
             Some("3") => policy.copies = 3,
             Some(value) => return Err(ParameterError::Copies { value }),
@@ -223,12 +223,18 @@ fn volume_of<'a>(cache: &'a Cache, claim: &Claim) -> Option<&'a ReplicatedVolume
     }
 }
 
-/// The replicated volumes of all of a pod's PVCs.
+/// Whether pods reach a volume over NFS, and so need no replica on their nodes.
+fn is_shared(cache: &Cache, volume: &ReplicatedVolume) -> bool {
+    volume.spec.export.is_some() || exports::find_shared_pv(cache, volume).is_some()
+}
+
+/// The replicated volumes that need a replica on the pod's node.
 fn volumes_of_pod<'a>(
     cache: &'a Cache,
     pod: &'a Pod,
 ) -> impl Iterator<Item = &'a ReplicatedVolume> {
-    claims_of(cache, pod).filter_map(|claim| volume_of(cache, claim))
+    let volumes = claims_of(cache, pod).filter_map(|claim| volume_of(cache, claim));
+    volumes.filter(|volume| !is_shared(cache, volume))
 }
 
 /// The active pods that use or wait for a PVC.

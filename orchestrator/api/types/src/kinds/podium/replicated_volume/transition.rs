@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use super::{
     CopyId, CopyStatus, ReplicatedVolume, ReplicatedVolumeSpec, ReplicatedVolumeStatus,
-    SnapshotPhase,
+    SnapshotPhase, export,
 };
 use crate::kinds::podium::allotment::AllotmentPhase;
 
@@ -73,6 +73,10 @@ pub enum SpecError {
     ReplicaChanged,
     #[error("the last in-sync replica may not be removed")]
     RemovesLastInSync,
+    #[error("must be between {} and {}", export::PORTS.start(), export::PORTS.end())]
+    PortOutOfRange,
+    #[error("a block volume cannot be exported")]
+    ExportsBlockVolume,
 }
 
 impl SpecError {
@@ -83,6 +87,8 @@ impl SpecError {
             Self::Shrinks => "bytes",
             Self::LastCopyLowered => "lastCopy",
             Self::EraseUnset => "erase",
+            Self::PortOutOfRange => "export.port",
+            Self::ExportsBlockVolume => "export",
             Self::IdOutOfRange
             | Self::DuplicateReplica
             | Self::ReplicaChanged
@@ -140,7 +146,13 @@ pub fn check_spec(
         ids.len() == new.copies.len() && nodes.len() == ids.len() && !nodes.contains("");
     require(are_ids_in_range, SpecError::IdOutOfRange)?;
     require(are_distinct, SpecError::DuplicateReplica)?;
+    let port = new.export.as_ref().map(|export| export.port);
+    require(port.is_none_or(|port| export::PORTS.contains(&port)), SpecError::PortOutOfRange)?;
+    require(port.is_none() || !new.block, SpecError::ExportsBlockVolume)?;
     let Some(old) = old else { return Ok(()) };
+    let old_port = old.spec.export.as_ref().map(|export| export.port);
+    let keeps_port = old_port.zip(port).is_none_or(|(old_port, port)| old_port == port);
+    require(keeps_port, SpecError::Immutable { field: "export.port" })?;
     require(new.block == old.spec.block, SpecError::Immutable { field: "block" })?;
     require(new.source == old.spec.source, SpecError::Immutable { field: "source" })?;
     require(new.bytes >= old.spec.bytes.min(old.committed_bytes()), SpecError::Shrinks)?;
@@ -289,5 +301,6 @@ impl Transition<'_> {
 
 /// The status fields that only a replica's own node may set.
 fn self_reported(copy: &CopyStatus) -> impl PartialEq {
-    (copy.phase, copy.bytes, copy.reserved, &copy.message, copy.wanted, copy.hung, &copy.boot)
+    let errors = (&copy.message, &copy.export_error);
+    (copy.phase, copy.bytes, copy.reserved, errors, copy.wanted, copy.hung, &copy.boot)
 }

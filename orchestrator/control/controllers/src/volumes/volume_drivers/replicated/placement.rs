@@ -11,7 +11,7 @@ use podium_types::kinds::podium::replicated_volume::{CopyOrder, FIRST_COPY, Repl
 use podium_types::{Machine, Quantity};
 
 use super::{
-    available_replicas, claim_of, is_node_available, name_of, pods_of, volumes_of_pod,
+    available_replicas, claim_of, is_node_available, is_shared, name_of, pods_of, volumes_of_pod,
     volumes_on_node,
 };
 use crate::cache::{Cache, NodeInfo, ZONE};
@@ -30,6 +30,7 @@ pub(super) struct PlacementConstraints<'a> {
     pub(super) class: Option<&'a Class>,
     pub(super) disk: &'a str,
     bytes: u64,
+    /// The pods that need a replica on their node.
     pub(super) pods: Vec<&'a Pod>,
     /// The other replicated volumes of the pods that use this volume.
     pub(super) siblings: Vec<&'a ReplicatedVolume>,
@@ -62,7 +63,7 @@ impl<'a> PlacementConstraints<'a> {
         let claim = claim_of(cache, volume);
         let pv_shape = volumes_of(cache, name_of(volume)).next().map(|pv| &pv.properties);
         let shape = pv_shape.or(claim.map(|claim| &claim.properties));
-        let pods = pods_of(cache, claim);
+        let pods = if is_shared(cache, volume) { Vec::new() } else { pods_of(cache, claim) };
         Self {
             cache,
             class: shape

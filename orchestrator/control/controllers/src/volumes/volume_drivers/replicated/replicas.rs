@@ -21,6 +21,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::AllotmentPhase;
+use podium_types::kinds::podium::replicated_volume::export::NfsExport;
 use podium_types::kinds::podium::replicated_volume::health::ReplicaHealth;
 use podium_types::kinds::podium::replicated_volume::{CopyId, CopyOrder, ReplicatedVolume};
 use podium_types::{Machine, Now, ObjectKey, Severity, Step};
@@ -140,6 +141,8 @@ impl<'a> VolumeSync<'a> {
         {
             pinned.push(&primary.node_name);
         }
+        let server = volume.spec.export.as_ref().and_then(NfsExport::server_name);
+        pinned.extend(server.filter(|node| is_node_available(cache, node)));
         let snapshots = waiting_allotments(cache, name_of(volume));
         pinned.extend(snapshots.map(|(_, snapshot)| snapshot.spec.node_name.as_str()));
         Self { cache, object, volume, constraints, now, pinned, pod_node }
@@ -249,7 +252,10 @@ impl<'a> VolumeSync<'a> {
             }
             ReplicaHealth::Refused | ReplicaHealth::Lost | ReplicaHealth::Erasing => false,
         };
-        if !is_healthy || self.pinned.contains(&copy.node_name.as_str()) {
+        // A server leaves its machine only once another replica can take over.
+        let is_server = self.volume.spec.export.as_ref().and_then(NfsExport::server_name)
+            == Some(&copy.node_name);
+        if !is_healthy || (self.pinned.contains(&copy.node_name.as_str()) && !is_server) {
             return is_healthy;
         }
         let machine = self.cache.named::<Machine>("", &copy.node_name);
