@@ -39,7 +39,7 @@ enum EventSource {
 
 /// Handles events until the machine shuts down.
 pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> ! {
-    crate::devices::block::refresh();
+    init.devices.block.start();
     attached_drives::refresh(&mut init);
     init.screen.start();
     loop {
@@ -77,6 +77,7 @@ fn tick(init: &mut Init) {
     init.network.tick();
     init.recorder.tick();
     init.guest_agent.tick();
+    init.devices.block.tick();
     init.devices.trim.tick(uptime(), init.state.is_mounted() && init.shutdown.is_none());
     init.step_assessment(boot_assessment::Event::Tick);
     init.feed_watchdog();
@@ -92,6 +93,7 @@ fn next_wake(init: &Init) -> Option<Duration> {
         init.network.next_wake(),
         init.recorder.next_wake(),
         init.guest_agent.next_wake(),
+        init.devices.block.next_wake(),
         init.screen.next_wake(),
         Some(init.devices.trim.next_wake()),
         init.config.next_wake(),

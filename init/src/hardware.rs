@@ -171,9 +171,23 @@ pub fn drives() -> Vec<Drive> {
     entries("/sys/block").iter().filter_map(|folder| drive(folder)).collect()
 }
 
-/// Returns true for an NVMe/TCP device, such as a remote volume replica. It may become unresponsive, and its partition
-/// names are untrusted. `device` is the controller, or a subsystem that links to it.
+/// Returns true for a disk that a volume driver has attached over the network. It may become unresponsive, its
+/// partition names are untrusted, and it must not be formatted even if it is blank.
 fn is_remote(folder: &Path) -> bool {
+    file_name(folder).starts_with("rbd") || is_nvme_over_tcp(folder) || is_iscsi_over_tcp(folder)
+}
+
+/// Returns true for a LUN of the kernel's software initiator. A machine can boot from that of an iSCSI adapter.
+pub fn is_iscsi_over_tcp(folder: &Path) -> bool {
+    let Ok(device) = fs::canonicalize(folder) else { return false };
+    let driver_of =
+        |host: &Path| text(&host.join("scsi_host").join(file_name(host)).join("proc_name"));
+    let mut hosts = device.ancestors().filter(|parent| file_name(parent).starts_with("host"));
+    hosts.any(|host| driver_of(host) == "iscsi_tcp")
+}
+
+/// `device` is the controller, or a subsystem that links to it.
+fn is_nvme_over_tcp(folder: &Path) -> bool {
     let device = folder.join("device");
     let below = fs::read_dir(&device).into_iter().flatten().flatten().map(|entry| entry.path());
     below.chain([device]).any(|directory| text(&directory.join("transport")) == "tcp")
@@ -343,6 +357,26 @@ mod tests {
         let (pattern, text) = ("*a".repeat(40), "a".repeat(80));
         assert!(matches(&pattern, &text) && !matches(&format!("{pattern}b"), &text));
         assert!(matches(&"*".repeat(1 << 20), "") && matches("*ab*[b-d]?", "aabxcbx"));
+    }
+
+    #[test]
+    fn disks_that_volume_drivers_attach_are_no_drives() -> std::io::Result<()> {
+        let sysfs = tempfile::tempdir()?;
+        for (disk, attribute, value, is_drive) in [
+            ("host0/session1/sda", "host0/scsi_host/host0/proc_name", "iscsi_tcp", false),
+            ("host1/session2/sdb", "host1/scsi_host/host1/proc_name", "qla4xxx", true),
+            ("nvme0n1", "nvme0n1/device/transport", "pcie", true),
+            ("nvme1n1", "nvme1n1/device/transport", "tcp", false),
+            ("rbd0", "rbd0/device/pool", "rbd", false),
+        ] {
+            let (disk, attribute) = (sysfs.path().join(disk), sysfs.path().join(attribute));
+            fs::create_dir_all(disk.join("device"))?;
+            fs::write(disk.join("size"), "8")?;
+            fs::create_dir_all(attribute.with_file_name(""))?;
+            fs::write(attribute, value)?;
+            assert_eq!(drive(&disk).is_some(), is_drive, "{}", disk.display());
+        }
+        Ok(())
     }
 
     #[test]

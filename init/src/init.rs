@@ -227,6 +227,7 @@ impl Init {
                 self.network.stop();
                 self.recorder.stop();
                 self.guest_agent.stop();
+                self.devices.block.stop();
                 self.screen.stop();
                 shutdown::signal_all(Signal::SIGTERM);
             }

@@ -1,11 +1,11 @@
 //! Podium's init system (PID 1, in place of systemd) and its helper processes.
 //!
-//! One binary has nine roles. As PID 1 it boots the machine and then handles events until shutdown. `init net`
+//! One binary has ten roles. As PID 1 it boots the machine and then handles events until shutdown. `init net`
 //! configures the network ([`network::child`]), `init modules` loads kernel modules ([`modules::child`]), `init record`
 //! saves logs ([`recorder_supervisor`]), and `init install` installs Podium to a disk ([`install::child`]).
 //! `init console` draws the status screen ([`console_screen`]), and `init guest-agent` answers the hypervisor
 //! ([`guest_agent`]). As `modprobe` it serves the kernel's requests ([`modules::modprobe`]).
-//! `init trim` trims the disks ([`disk::trim`]).
+//! `init trim` trims the disks ([`disk::trim`]), and `init udev` describes them to storage drivers ([`devices::block`]).
 //!
 //! Layers of PID 1. No module depends on one above it:
 //!
@@ -88,6 +88,7 @@ fn main() -> ExitCode {
         Some("install") => install::child::run(),
         Some(console_screen::ROLE) => console_screen::child::run(),
         Some(guest_agent::ROLE) => guest_agent::child::run(),
+        Some(devices::block::ROLE) => devices::block::child::run(),
         Some(disk::trim::ROLE) => disk::trim::child::run(),
         Some(native::PROBE_ARGUMENT) => ExitCode::SUCCESS,
         Some(_) | None if std::process::id() == 1 => process_1(),

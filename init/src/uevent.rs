@@ -28,6 +28,8 @@ pub struct Uevent {
     pub added: bool,
     /// Kernel subsystem, such as `block`.
     pub subsystem: String,
+    /// The name of the device's directory in sysfs, such as `sda1`.
+    pub kernel_name: String,
     /// Device identifier used to select a kernel module.
     pub modalias: Option<String>,
     /// Whether the device has a node in `/dev`.
@@ -84,6 +86,9 @@ fn parse(message: &[u8]) -> Uevent {
         match text.split_once('=') {
             Some(("ACTION", action)) => event.added = action == "add" || action == "bind",
             Some(("SUBSYSTEM", subsystem)) => event.subsystem = subsystem.to_owned(),
+            Some(("DEVPATH", path)) => {
+                event.kernel_name = path.rsplit('/').next().unwrap_or_default().to_owned();
+            }
             Some(("MODALIAS", modalias)) => event.modalias = Some(modalias.to_owned()),
             Some(("DEVNAME", _)) => event.has_node = true,
             Some(_) | None => {}
@@ -102,7 +107,13 @@ mod tests {
         let modalias = Some("virtio:d1v2".to_owned());
         assert_eq!(
             event,
-            Uevent { added: true, subsystem: "virtio".to_owned(), modalias, has_node: false }
+            Uevent {
+                added: true,
+                subsystem: "virtio".to_owned(),
+                kernel_name: "x".to_owned(),
+                modalias,
+                has_node: false
+            }
         );
         assert!(parse(b"remove@/devices/x\0ACTION=remove\0DEVNAME=ttyUSB0\0").has_node);
         assert_eq!(parse(b"remove@/devices/x\0ACTION=remove\0"), Uevent::default());
@@ -132,12 +143,8 @@ mod tests {
     fn burst_of_events_is_kept_until_it_is_read() {
         let notifications = receive_after_burst(None);
         assert!(!notifications.contains(&Notification::Overrun));
-        let added = Notification::Device(Uevent {
-            added: true,
-            subsystem: "net".to_owned(),
-            ..Uevent::default()
-        });
-        assert_eq!(notifications.iter().filter(|it| **it == added).count(), 300);
+        let is_new_interface = |notification: &&Notification| matches!(notification, Notification::Device(it) if it.added && it.subsystem == "net");
+        assert_eq!(notifications.iter().filter(is_new_interface).count(), 300);
     }
 
     #[test]

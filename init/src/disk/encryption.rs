@@ -21,7 +21,7 @@ use crate::modules::{ModuleList, ModuleLoader};
 #[cfg(test)]
 mod tests;
 
-const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
+pub(crate) const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
 const HEADER_BYTES: usize = 512;
 const BACKUP_HEADER_AT: u64 = (1 << 20) - 4096;
 /// Offset of the file system in the partition.

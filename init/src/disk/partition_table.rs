@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use podium_init::slots::{SectorSize, grub};
 
@@ -133,7 +134,24 @@ pub(crate) fn write(path: &str, table: &Table, disk_bytes: u64) -> io::Result<()
             Region::Sync => disk.sync_all()?,
         }
     }
-    ioctl::reread_partitions(&disk)
+    reread_partitions(&disk)
+}
+
+/// Retries while a partition is open, because the block device manager reads each device that was written to.
+fn reread_partitions(disk: &File) -> io::Result<()> {
+    const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
+    let began = Instant::now();
+    loop {
+        match ioctl::reread_partitions(disk) {
+            Err(error)
+                if error.kind() == io::ErrorKind::ResourceBusy
+                    && began.elapsed() < BUSY_TIMEOUT =>
+            {
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            result => return result,
+        }
+    }
 }
 
 /// Zeroes both ends of a disk or partition, so that [`super::selection`] treats it as blank. The data in between is

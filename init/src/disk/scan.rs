@@ -18,9 +18,9 @@ use crate::hardware_wait;
 /// ZFS and common file systems.
 pub(super) const END_BYTES: u64 = 1 << 20;
 /// Bytes at each end of a disk that hold a copy of the GPT.
-const TABLE_BYTES: u64 = 32 << 10;
+pub(crate) const TABLE_BYTES: u64 = 32 << 10;
 /// The unit of sizes in sysfs and in device mapper tables, on every disk.
-pub(super) const KERNEL_SECTOR_BYTES: u64 = 512;
+pub(crate) const KERNEL_SECTOR_BYTES: u64 = 512;
 const BLOCK: &str = "/sys/class/block";
 
 /// Returns the disks that may hold STATE: those of [`drives`], and a removable one to which a disk image was written.
@@ -132,7 +132,7 @@ pub(crate) fn bytes_of(device: &Path) -> u64 {
 }
 
 /// Returns the device and UUID of each GPT partition of a drive. Linux 6.12 does not show the UUIDs in sysfs.
-pub(crate) fn read_partition_ids(drive: &Drive) -> io::Result<Vec<(PathBuf, Guid)>> {
+fn read_partition_ids(drive: &Drive) -> io::Result<Vec<(PathBuf, Guid)>> {
     let Ok(sector_size) = sector_size(drive) else { return Ok(Vec::new()) };
     let (head, tail) = match read_ends(&drive.path, drive.bytes, TABLE_BYTES) {
         // Default VMs have an empty CD drive.

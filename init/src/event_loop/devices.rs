@@ -70,9 +70,6 @@ pub(super) fn handle_uevents(init: &mut Init) {
     if changes.may_affect(guest_agent::SUBSYSTEM) && init.shutdown.is_none() {
         init.guest_agent.start();
     }
-    if changes.may_affect("block") {
-        crate::devices::block::refresh();
-    }
     let has_new_disk = changes.may_have_new_disk();
     // A late disk may hold STATE or a config. Disks found during boot are reported again here.
     if has_new_disk && init.shutdown.is_none() && init.state.should_retry(init.config.is_missing())
@@ -100,7 +97,7 @@ mod tests {
 
     fn event(added: bool, subsystem: &str, modalias: Option<&str>) -> Notification {
         let (subsystem, modalias) = (subsystem.to_owned(), modalias.map(str::to_owned));
-        Notification::Device(Uevent { added, subsystem, modalias, has_node: false })
+        Notification::Device(Uevent { added, subsystem, modalias, ..Uevent::default() })
     }
 
     #[test]

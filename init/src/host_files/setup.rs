@@ -11,8 +11,9 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use super::{WRITABLE, WRITABLE_ROOT};
 
 const MACHINE_ID: &str = "/var/lib/podium/machine/machine-id";
+const INITIATOR_NAME: &str = "etc/iscsi/initiatorname.iscsi";
 
-/// Creates the writable directories and `/etc/machine-id`. STATE must be mounted.
+/// Creates the writable directories, `/etc/machine-id` and the iSCSI initiator name. STATE must be mounted.
 pub fn create() -> io::Result<()> {
     ["/run/lock", "/run/udev"].into_iter().try_for_each(fs::create_dir_all)?;
     for (target, link) in [("../run", "/var/run"), ("../run/lock", "/var/lock")] {
@@ -22,9 +23,24 @@ pub fn create() -> io::Result<()> {
             symlink(target, link)?;
         }
     }
-    publish("machine-id", &machine_id(MACHINE_ID.as_ref())?)?;
+    let machine_id = machine_id(MACHINE_ID.as_ref())?;
+    publish("machine-id", &machine_id)?;
     let root = Path::new("/").join(WRITABLE_ROOT);
-    WRITABLE.into_iter().try_for_each(|path| fs::create_dir_all(root.join(path)))
+    WRITABLE.into_iter().try_for_each(|path| fs::create_dir_all(root.join(path)))?;
+    name_initiator(&root.join(INITIATOR_NAME), &machine_id)
+}
+
+/// Gives the machine an iSCSI qualified name (RFC 7143, 4.2.7.4), unless the file already has one. Targets grant access
+/// by that name. The write needs no sync, because the next boot would derive the same name.
+fn name_initiator(path: &Path, machine_id: &str) -> io::Result<()> {
+    let stored = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        stored => stored?,
+    };
+    if stored.iter().any(|byte| *byte != 0) {
+        return Ok(());
+    }
+    fs::write(path, format!("InitiatorName=iqn.2026-12.dev.podium:{machine_id}\n"))
 }
 
 /// Makes `line` the content of the read-only file `/etc/<name>`.
@@ -58,6 +74,18 @@ fn machine_id(path: &Path) -> io::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn initiator_name_derives_from_the_machine_id_unless_one_is_set() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let path = directory.path().join("name");
+        name_initiator(&path, "1f")?;
+        assert_eq!(fs::read_to_string(&path)?, "InitiatorName=iqn.2026-12.dev.podium:1f\n");
+        fs::write(&path, "InitiatorName=iqn.2026-01.org.example:n1\n")?;
+        name_initiator(&path, "1f")?;
+        assert_eq!(fs::read_to_string(&path)?, "InitiatorName=iqn.2026-01.org.example:n1\n");
+        Ok(())
+    }
 
     #[test]
     fn machine_id_persists_unless_its_file_is_damaged() {
