@@ -3,6 +3,9 @@
 //!
 //! The header contains no key, only the data needed to recover it ([`podium_init::sealing`]). It is a single sector, so
 //! updates are atomic on power loss. A second copy precedes the file system, because the data is lost with the header.
+//!
+//! blkid does not know the header, and tools such as ceph-volume would take the partition for a blank one. It therefore
+//! also has a [marker](build_blkid_marker), which Podium never reads.
 
 use std::fs::File;
 use std::io;
@@ -14,6 +17,7 @@ use podium_init::device_mapper::{DeviceMapper, Target};
 use podium_init::sealing;
 use serde::{Deserialize, Serialize};
 
+use super::gpt::STATE_NAME;
 use super::scan::{self, KERNEL_SECTOR_BYTES};
 use crate::devices::tpm::{SealedSecret, Tpm, TpmError};
 use crate::modules::{ModuleList, ModuleLoader};
@@ -24,6 +28,8 @@ mod tests;
 pub(crate) const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
 const HEADER_BYTES: usize = 512;
 const BACKUP_HEADER_AT: u64 = (1 << 20) - 4096;
+/// The offset of a secondary LUKS2 header.
+const BLKID_MARKER_AT: u64 = 0x4000;
 /// Offset of the file system in the partition.
 const OFFSET_SECTORS: u64 = 2048;
 
@@ -104,22 +110,17 @@ impl EncryptionHeader {
         header.transpose().map_err(io::Error::other)
     }
 
-    /// Writes the copies that differ from this header.
+    /// Writes the copies that differ from this header, and the marker for blkid.
     pub(crate) fn write(&self, device: &Path) -> Result<(), VaultError> {
-        let mut offsets = [0, BACKUP_HEADER_AT].into_iter();
-        offsets.try_for_each(|offset| self.write_at(device, offset)).map_err(VaultError::Header)
+        self.write_sectors(device).map_err(VaultError::Header)
     }
 
-    fn write_at(&self, device: &Path, offset: u64) -> io::Result<()> {
+    fn write_sectors(&self, device: &Path) -> io::Result<()> {
         let mut sector = [0; HEADER_BYTES];
         postcard::to_slice(&(MAGIC, self), &mut sector).map_err(io::Error::other)?;
-        let file = File::options().read(true).write(true).open(device)?;
-        let mut stored = [0; HEADER_BYTES];
-        if file.read_exact_at(&mut stored, offset).is_ok() && stored == sector {
-            return Ok(());
-        }
-        file.write_all_at(&sector, offset)?;
-        file.sync_all()
+        write_if_changed(device, 0, &sector)?;
+        write_if_changed(device, BACKUP_HEADER_AT, &sector)?;
+        write_if_changed(device, BLKID_MARKER_AT, &build_blkid_marker())
     }
 
     pub(crate) fn verifies(&self, secret: &Secret) -> bool {
@@ -140,6 +141,29 @@ impl EncryptionHeader {
         }
         Ok(())
     }
+}
+
+fn write_if_changed(device: &Path, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    let file = File::options().read(true).write(true).open(device)?;
+    let mut stored = vec![0; bytes.len()];
+    if file.read_exact_at(&mut stored, offset).is_ok() && stored == bytes {
+        return Ok(());
+    }
+    file.write_all_at(bytes, offset)?;
+    file.sync_all()
+}
+
+/// Returns the fields by which blkid recognizes a secondary LUKS2 header: its magic number, version, label and offset.
+/// There is no checksum, so cryptsetup rejects it.
+fn build_blkid_marker() -> Vec<u8> {
+    const LABEL_AT: usize = 24;
+    const OFFSET_AT: usize = 256;
+    let mut marker = b"SKUL\xba\xbe\0\x02".to_vec();
+    marker.resize(LABEL_AT, 0);
+    marker.extend(STATE_NAME.as_bytes());
+    marker.resize(OFFSET_AT, 0);
+    marker.extend(BLKID_MARKER_AT.to_be_bytes());
+    marker
 }
 
 /// Sets up dm-crypt and returns the path of the decrypted device.

@@ -4,9 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::description::Description;
+use super::partitions;
 use super::reader::Reader;
+use super::signatures::{self, Signature};
 use super::sysfs::{self, BlockDevice};
-use super::{partitions, signatures};
 
 #[derive(Debug)]
 pub(super) struct Probe {
@@ -36,7 +37,7 @@ impl Probe {
         let signature = signatures::find(&device)?;
         drop(device);
         let partition_number = sysfs::read_partition_number(&self.sysfs_directory);
-        let has_boot_sector = signature.as_ref().is_some_and(|found| found.has_boot_sector());
+        let has_boot_sector = signature.as_ref().is_some_and(Signature::has_boot_sector);
         let mut description = signature.map(|found| found.describe()).unwrap_or_default();
         if partition_number.is_some() || !has_boot_sector {
             description.merge(self.describe_partition_table(partition_number)?);

@@ -105,3 +105,13 @@ fn backup_header_replaces_a_damaged_one_but_not_a_reset() {
     assert_eq!(read_after(&[9; 4096]), Some([1; 32]));
     assert_eq!(read_after(podium_init::ext4::UNFORMATTED), None);
 }
+
+#[test]
+fn blkid_does_not_take_encrypted_state_for_blank() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(2 << 20).unwrap();
+    header().write(file.path()).unwrap();
+    let mut blkid = Command::new("/usr/sbin/blkid");
+    blkid.args(["--probe", "--match-tag", "TYPE", "--output", "value"]).arg(file.path());
+    assert_eq!(blkid.output().expect("util-linux is installed").stdout, b"crypto_LUKS\n");
+}

@@ -23,10 +23,12 @@ pub(super) const FORMATS: &[Format] = &[
     ),
     format("stratis", Raid, &[(At(516), b"!Stra0tis\x86\xff\x02^\x41rh")]),
     format("VMFS_volume_member", Raid, &[(At(1 << 20), b"\x0d\xd0\x01\xc0")]),
-    format("podium_encrypted", Crypto, &[(At(0), encryption::MAGIC)]),
     format("crypto_LUKS", Crypto, &[(At(0), b"LUKS\xba\xbe\0\x02")]).uuid(Text(168)).label(24, 48),
     format("crypto_LUKS", Crypto, &[(At(0), b"LUKS\xba\xbe")]).uuid(Text(168)),
-    format("crypto_LUKS", Crypto, &[(At(0x4000), b"SKUL\xba\xbe")]).uuid(Text(0x4000 + 168)),
+    format("crypto_LUKS", Crypto, &[(At(0x4000), b"SKUL\xba\xbe")])
+        .uuid(Text(0x40a8))
+        .label(0x4018, 48),
+    format("podium_encrypted", Crypto, &[(At(0), encryption::MAGIC)]),
     format("BitLocker", Crypto, &[(At(3), b"-FVE-FS-")]),
     format("DM_integrity", Crypto, &[(At(0), b"integrt\0")]),
     format("DM_verity_hash", Crypto, &[(At(0), b"verity\0\0")]).uuid(Binary(16)),
