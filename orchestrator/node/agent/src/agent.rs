@@ -35,6 +35,7 @@ use crate::pod::spec;
 use crate::pods::Pods;
 use crate::pods::adopt::{self, RecoveredPod};
 use crate::probes::dial::DialError;
+use crate::shutdown;
 use crate::stats::StatsCollector;
 use crate::stats::inventory::PodInventory;
 use crate::streams::port_forward;
@@ -181,10 +182,7 @@ impl Agent {
     /// Stops all pods in order, with grace periods capped at `limit`. Returns the number of pods that have still not
     /// stopped shortly after the limit. The Pod objects remain, and the pods restart with the node.
     pub async fn shutdown(&self, limit: Duration) -> usize {
-        const SLACK: Duration = Duration::from_secs(10);
-        self.pods.decide(|node, now, out| node.stop(now, limit, out));
-        self.host.volume_manager.stop();
-        let still_running = self.pods.wait_until_stopped(limit.saturating_add(SLACK)).await;
+        let still_running = shutdown::stop_pods(&self.host, &self.pods, limit).await;
         for pod in &still_running {
             tracing::warn!(%pod, "the pod did not stop in time");
         }

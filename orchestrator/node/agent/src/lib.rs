@@ -43,6 +43,7 @@ mod pods;
 mod probes;
 mod sandbox;
 mod shim;
+mod shutdown;
 mod stats;
 mod streams;
 mod termination_message;

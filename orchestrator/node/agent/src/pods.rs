@@ -154,10 +154,16 @@ impl Pods {
         table.node.is_complete().then(|| images.collect())
     }
 
-    /// Waits until all pods have stopped for node shutdown. Returns those still running after `limit`.
-    pub(crate) async fn wait_until_stopped(&self, limit: Duration) -> Vec<PodRef> {
+    /// Waits until the selected pods have stopped for node shutdown. Returns those still running after `limit`.
+    pub(crate) async fn wait_until_stopped(
+        &self,
+        limit: Duration,
+        is_selected: impl Fn(&Pod) -> bool,
+    ) -> Vec<PodRef> {
         let restless = || -> Vec<PodRef> {
-            self.table().node.unstopped().map(|pod| PodRef::from_pod(pod)).collect()
+            let table = self.table();
+            let selected = table.node.unstopped().filter(|pod| is_selected(pod));
+            selected.map(|pod| PodRef::from_pod(pod)).collect()
         };
         let mut decided = self.decided.subscribe();
         let resting = decided.wait_for(|()| restless().is_empty());

@@ -16,7 +16,8 @@
 //!   until it is unstaged. An entry without a volume is [removed](stale_entries).
 //! - A volume is written to its [`record`] before it is listed, staged or published.
 //! - A pod starts only after a pending expansion of its volumes has finished, or the driver has ruled it out.
-//! - An unresponsive driver blocks one thread and that volume's pods, but never an async runtime thread or shutdown.
+//! - An unresponsive driver blocks one thread and that volume's pods, but never an async runtime thread. It delays a
+//!   [shutdown](crate::shutdown) by a limited time.
 //! - A running pod keeps its volumes across a process restart without contacting the API or a driver.
 
 pub(crate) mod bind_mount;
@@ -230,6 +231,41 @@ impl VolumeManager {
     /// Stops all pods from waiting for their volumes, because the node is shutting down.
     pub(crate) fn stop(&self) {
         self.progress.send_replace(true);
+    }
+
+    /// Returns the UIDs of the pods that use a persistent volume of a CSI driver.
+    pub(crate) fn list_csi_users(&self) -> BTreeSet<String> {
+        let table = self.table();
+        let records = table.volumes.values().map(|entry| &entry.volume_state.record);
+        let of_csi = records.filter(|record| self.is_persistent_csi(record));
+        of_csi.flat_map(|record| record.users.keys().cloned()).collect()
+    }
+
+    /// Unpublishes and unstages the persistent CSI volumes of pods that have stopped for node shutdown, and waits for
+    /// that without a timeout. The pods request them again in the next boot.
+    pub(crate) async fn unmount_csi_volumes(&self, uids: &BTreeSet<String>) {
+        let mut progress = self.progress.subscribe();
+        for entry in self.table().volumes.values_mut() {
+            if self.is_persistent_csi(&entry.volume_state.record) {
+                uids.iter().for_each(|uid| entry.volume_state.release(uid));
+                entry.wake.notify_one();
+            }
+        }
+        let is_pending = |entry: &Entry| {
+            let record = &entry.volume_state.record;
+            let is_published = record.users.keys().any(|uid| uids.contains(uid));
+            let awaits_unstaging = record.staged && entry.volume_state.is_unused();
+            self.is_persistent_csi(record) && (is_published || awaits_unstaging)
+        };
+        while self.table().volumes.values().any(is_pending) {
+            // `self` owns the sender.
+            let _never_closed = progress.changed().await;
+        }
+    }
+
+    /// An inline volume has no staging path. Unpublishing it would delete its data.
+    fn is_persistent_csi(&self, record: &Record) -> bool {
+        record.staging.is_some() && self.built_in(&record.id.driver).is_none()
     }
 
     /// Resolves a volume in a pod spec to its record: the one that the pod already uses, or else a new one built from

@@ -223,7 +223,9 @@ fn priority(pod: &Pod) -> i32 {
     pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0)
 }
 
-fn is_critical(pod: &Pod) -> bool {
+/// Whether a pod has the priority of `system-cluster-critical` or a higher one.
+#[must_use]
+pub fn is_critical(pod: &Pod) -> bool {
     priority(pod) >= CRITICAL_PRIORITY
 }
 

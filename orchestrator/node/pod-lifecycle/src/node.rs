@@ -217,10 +217,18 @@ impl NodePods {
         });
     }
 
-    /// Stops all pods, with grace periods capped at `limit`, and accepts no new ones.
-    pub fn stop(&mut self, now: Now, limit: Duration, out: &mut Vec<NodeCommand>) {
+    /// Stops the selected pods, with grace periods capped at `limit`, and accepts no new pods.
+    pub fn stop(
+        &mut self,
+        now: Now,
+        limit: Duration,
+        is_selected: impl Fn(&Pod) -> bool,
+        out: &mut Vec<NodeCommand>,
+    ) {
         self.stopping = true;
-        self.step_all(now, &PodEvent::NodeStopping { limit }, out, |_| true);
+        self.step_all(now, &PodEvent::NodeStopping { limit }, out, |entry| {
+            is_selected(entry.lifecycle.pod())
+        });
     }
 
     /// The monotonic time by which [`Self::tick`] is due.

@@ -7,6 +7,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -413,6 +414,48 @@ fn inline_csi_volume_gets_pod_info_and_is_republished() {
             driver.last_request("NodeUnpublishVolume").is_some()
                 && driver.last_request("NodeStageVolume").is_none()
         );
+    });
+    runtime.shutdown_background();
+}
+
+#[test]
+fn shutdown_unstages_volumes_before_it_stops_privileged_pods() {
+    let machine = build_attached_node();
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        let driver = Driver::start(&machine, &[1]);
+        run(&machine, &agent, "user", claiming("pv")).await;
+        for (uid, privileged) in [("plugin", true), ("other", false)] {
+            let context = json!({"privileged": privileged});
+            let container = json!({"name": "c", "image": "redis:1", "securityContext": context});
+            run(&machine, &agent, uid, json!({"containers": [container]})).await;
+        }
+        driver.fail("NodeUnstageVolume", Code::Internal);
+        let check_order = async {
+            machine.wait("the call", |_| driver.was_called("NodeUnstageVolume")).await;
+            machine.wait("the other pod", |known| !known.attached.contains("other")).await;
+            assert_eq!(machine.shims.signals(&machine.shim_dir("plugin")), []);
+            driver.recover();
+        };
+        let (running, ()) = tokio::join!(agent.shutdown(Duration::from_secs(90)), check_order);
+        assert_eq!(running, 0);
+        assert!(machine.known(|known| known.attached.is_empty() && known.deleted.is_empty()));
+        machine.wait("the release", |_| machine.storage.in_use().is_empty()).await;
+    });
+    runtime.shutdown_background();
+}
+
+#[test]
+fn failing_driver_delays_shutdown_only_for_a_limited_time() {
+    let machine = build_attached_node();
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        let driver = Driver::start(&machine, &[1]);
+        run(&machine, &agent, "user", claiming("pv")).await;
+        driver.fail("NodeUnpublishVolume", Code::Internal);
+        assert_eq!(agent.shutdown(Duration::from_secs(6)).await, 0);
+        assert!(driver.was_called("NodeUnpublishVolume"));
+        assert!(!machine.storage.in_use().is_empty());
     });
     runtime.shutdown_background();
 }

@@ -210,7 +210,7 @@ fn pod_that_is_not_in_a_later_list_is_removed() {
 fn stopping_node_accepts_no_pods_and_waits_for_record_writes() {
     let mut node = Node::new();
     node.desire(&pod("u", "p", requesting(100)));
-    node.decide(|node, now, out| node.stop(now, Duration::from_secs(5), out));
+    node.decide(|node, now, out| node.stop(now, Duration::from_secs(5), |_| true, out));
     node.desire(&pod("v", "v", requesting(100)));
     assert!(node.pods.get("v").is_none());
     node.answer("u", prepares, Some(PodEvent::VolumesReady));
@@ -224,7 +224,7 @@ fn stopping_node_accepts_no_pods_and_waits_for_record_writes() {
 fn failed_record_write_is_retried() {
     let mut node = Node::new();
     node.desire(&pod("u", "p", requesting(100)));
-    node.decide(|node, now, out| node.stop(now, Duration::from_secs(5), out));
+    node.decide(|node, now, out| node.stop(now, Duration::from_secs(5), |_| true, out));
     node.answer("u", prepares, Some(PodEvent::VolumesReady));
     node.end_sandbox("u");
     node.answer("u", persists, Some(PodEvent::PersistFailed));
