@@ -1,9 +1,11 @@
 //! Areas that only `make long` tests.
 
+mod block_devices;
 mod bundle;
 mod compose;
 mod disks;
 mod fault_injection;
+mod iscsi;
 mod planned_changes;
 mod planned_losses;
 mod recovery;
