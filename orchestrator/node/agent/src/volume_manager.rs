@@ -308,9 +308,14 @@ impl VolumeManager {
     ) -> &'a mut Entry {
         table.volumes.entry(record.id.clone()).or_insert_with_key(|id| {
             let wake = Arc::new(Notify::new());
-            podium_tasks::spawn(
-                VolumeReconciler::new(Arc::clone(self), id.clone()).run(Arc::clone(&wake)),
-            );
+            let reconcile =
+                VolumeReconciler::new(Arc::clone(self), id.clone()).run(Arc::clone(&wake));
+            let progress = self.progress.clone();
+            podium_tasks::spawn(async move {
+                reconcile.await;
+                // A shutdown waits for the volume's teardown.
+                progress.send_modify(|_| {});
+            });
             let dependencies = BTreeSet::from([storage_api::driver_key(&id.driver)]);
             Entry {
                 volume_state: VolumeState::new(record, done),

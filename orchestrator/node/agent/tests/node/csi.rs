@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
@@ -437,8 +437,10 @@ fn shutdown_unstages_volumes_before_it_stops_privileged_pods() {
             assert_eq!(machine.shims.signals(&machine.shim_dir("plugin")), []);
             driver.recover();
         };
+        let began = Instant::now();
         let (running, ()) = tokio::join!(agent.shutdown(Duration::from_secs(90)), check_order);
         assert_eq!(running, 0);
+        assert!(began.elapsed() < Duration::from_secs(10), "the wait for the driver timed out");
         assert!(machine.known(|known| known.attached.is_empty() && known.deleted.is_empty()));
         machine.wait("the release", |_| machine.storage.in_use().is_empty()).await;
     });
