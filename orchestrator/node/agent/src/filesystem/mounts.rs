@@ -39,12 +39,26 @@ pub(crate) fn is_mounted(mount: &Mount) -> io::Result<bool> {
 
 /// The options of the topmost mount at a path, if any. Never accesses the mount itself, because its server may be down.
 pub(crate) fn options_at(path: &Path) -> io::Result<Option<String>> {
+    Ok(find_topmost(path)?.map(|entry| entry.options))
+}
+
+/// Whether a path is the mount point of a network or FUSE file system, or may be. Never accesses the mount itself.
+pub(crate) fn may_be_remote(path: &Path) -> bool {
+    let Ok(entry) = find_topmost(path) else { return true };
+    entry.is_some_and(|entry| is_remote(&entry.mount.file_system))
+}
+
+fn is_remote(file_system: &str) -> bool {
+    ["nfs", "ceph", "cifs", "smb", "fuse"].iter().any(|prefix| file_system.starts_with(prefix))
+}
+
+fn find_topmost(path: &Path) -> io::Result<Option<Entry>> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(None) };
     let path = match folder.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         folder => folder?.join(name),
     };
-    Ok(table()?.into_iter().rfind(|entry| entry.mount.path == path).map(|entry| entry.options))
+    Ok(table()?.into_iter().rfind(|entry| entry.mount.path == path))
 }
 
 /// Lists the mounts at or under a directory.
@@ -157,6 +171,7 @@ mod tests {
             (entry.mount.file_system.as_str(), entry.mount.source.as_str()),
             ("nfs4", "host:/x")
         );
+        assert!(super::is_remote(&entry.mount.file_system) && !super::is_remote("ext4"));
         assert!(parse(b"").is_none());
     }
 }

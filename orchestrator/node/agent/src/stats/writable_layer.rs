@@ -8,12 +8,12 @@ use rustix::fs::FileType;
 
 use super::StatsCollector;
 use crate::container::InstancePaths;
-use crate::filesystem::disk_usage;
+use crate::filesystem::{disk_usage, mounts};
 use crate::interface::PodRef;
 use crate::pod::spec;
 use crate::volume_manager::usage::PodVolumeUsage;
 
-/// A volume that uses more inodes is not empty, and is not read. That also spares network file systems, which may hang.
+/// A volume that uses more inodes is not empty, and is not read.
 const EMPTY_INODES_MAX: u64 = 64;
 /// Less than a new SQLite database with a few tables, and more than generated configuration.
 const DATA_BYTES_MIN: u64 = 32 << 10;
@@ -102,7 +102,8 @@ fn find_empty_claim<'a>(container: &Container, volumes: &[&'a PodVolumeUsage]) -
 }
 
 fn has_only_directories(volume: &PodVolumeUsage) -> bool {
-    if !(1..=EMPTY_INODES_MAX).contains(&volume.usage.inodes.used) {
+    // Reading a network file system blocks while its server is down.
+    if !(1..=EMPTY_INODES_MAX).contains(&volume.usage.inodes.used) || mounts::may_be_remote(&volume.target) {
         return false;
     }
     let mut has_file = false;
