@@ -143,7 +143,10 @@ mod tests {
     fn burst_of_events_is_kept_until_it_is_read() {
         let notifications = receive_after_burst(None);
         assert!(!notifications.contains(&Notification::Overrun));
-        let is_new_interface = |notification: &&Notification| matches!(notification, Notification::Device(it) if it.added && it.subsystem == "net");
+        let is_new_interface = |notification: &&Notification| match notification {
+            Notification::Device(event) => event.added && event.subsystem == "net",
+            Notification::Overrun => false,
+        };
         assert_eq!(notifications.iter().filter(is_new_interface).count(), 300);
     }
 
