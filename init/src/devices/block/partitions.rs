@@ -62,7 +62,8 @@ fn describe_gpt(table: &Table, partition_number: Option<u32>) -> Description {
     if let Some(partition) = partition {
         description.merge(describe_entry("gpt", partition.number, &partition.id.to_string()));
         description.set("ID_PART_ENTRY_TYPE", partition.kind.to_string());
-        let name = String::from_utf16_lossy(&partition.name);
+        let units = partition.name.split(|unit| *unit == 0).next().unwrap_or_default();
+        let name = String::from_utf16_lossy(units);
         description.set("ID_PART_ENTRY_NAME", encode(name.as_bytes()));
     }
     description

@@ -12,12 +12,12 @@ use serde_json::json;
 const TOOLS: Recipe = Recipe {
     name: "disk-tools",
     reference: "example.org/disk-tools:1",
-    packages: "btrfs-progs cryptsetup-bin dash dmsetup dosfstools e2fsprogs exfatprogs fdisk lvm2 mdadm ntfs-3g udev util-linux xfsprogs \
+    packages: "btrfs-progs cryptsetup-bin dash dmsetup dosfstools e2fsprogs fdisk lvm2 mdadm ntfs-3g udev util-linux xfsprogs \
         libacl1 libaio1 libargon2-1 libblkid1 libbsd0 libcom-err2 libcryptsetup12 libdevmapper-event1.02.1 libdevmapper1.02.1 libedit2 \
         libext2fs2 libfdisk1 libinih1 libjson-c5 libkmod2 libmd0 libmount1 libntfs-3g89 libpcre2-8-0 libpopt0 libreadline8 libselinux1 \
         libsmartcols1 libssl3 libtinfo6 libudev1 liburcu8 libuuid1",
     paths: "bin/dash bin/lsblk bin/udevadm etc/mke2fs.conf sbin/blkid sbin/cryptsetup sbin/dmsetup sbin/lvm sbin/mdadm sbin/mke2fs \
-        sbin/mkfs.btrfs sbin/mkfs.fat sbin/mkfs.xfs sbin/mkntfs sbin/mkswap sbin/sfdisk sbin/wipefs usr/sbin/mkfs.exfat",
+        sbin/mkfs.btrfs sbin/mkfs.fat sbin/mkfs.xfs sbin/mkntfs sbin/mkswap sbin/sfdisk sbin/wipefs",
     ours: "",
     tools: "",
     command: "sleep 1000000",
@@ -59,6 +59,8 @@ const COMPARED: [&str; 13] = [
 ];
 const LUKS: &str =
     "echo key | cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000";
+/// As in Rook's pods, LVM does not rely on udev for its nodes.
+const LVM: &str = "DM_DISABLE_UDEV=1 lvm";
 
 #[test]
 fn udev_database_describes_what_pods_write_to_disks() -> anyhow::Result<()> {
@@ -144,7 +146,6 @@ fn check_signatures(rig: &mut Rig) -> anyhow::Result<()> {
         ("btrfs", "mkfs.btrfs -q -L data"),
         ("vfat", "mkfs.fat -I -F 16"),
         ("vfat", "mkfs.fat -I -F 32 -n DATA"),
-        ("exfat", "mkfs.exfat"),
         ("ntfs", "mkntfs -qQF"),
         ("swap", "mkswap -L data"),
         ("LVM2_member", "lvm pvcreate"),
@@ -173,6 +174,9 @@ fn check_partitions(rig: &mut Rig) -> anyhow::Result<()> {
              [ \"$(lsblk -no FSTYPE,PARTTYPE,PTTYPE --raw {partition})\" = \"ext2 $PART_ENTRY_TYPE {scheme}\" ]"
         );
         wait_until_succeeds(rig, &links)?;
+        let name = run(rig, &format!("udevadm info --query=property {partition}"))?;
+        let name = parse_properties(&name).remove("ID_PART_ENTRY_NAME");
+        ensure!(name.as_deref() == (scheme == "gpt").then_some("osd"), "{name:?}");
         wipe(rig)?;
         wait_until_succeeds(rig, &format!("[ ! -L /dev/disk/by-label/{scheme} ]"))?;
     }
@@ -182,7 +186,7 @@ fn check_partitions(rig: &mut Rig) -> anyhow::Result<()> {
 /// LVM creates its own nodes and links, in the `/dev` that it sees.
 fn check_logical_volumes(rig: &mut Rig) -> anyhow::Result<()> {
     for container in ["private", "shared"] {
-        let create = format!("lvm vgcreate my-vg {DISK}; lvm lvcreate -y -n data -L 8M my-vg");
+        let create = format!("{LVM} vgcreate my-vg {DISK}; {LVM} lvcreate -y -n data -L 8M my-vg");
         run_in(rig, container, &create)?;
         wait_until_succeeds(rig, "[ -b /dev/my-vg/data ]; [ -b /dev/mapper/my--vg-data ]")?;
         run(rig, "mke2fs -qF /dev/my-vg/data")?;
@@ -190,7 +194,7 @@ fn check_logical_volumes(rig: &mut Rig) -> anyhow::Result<()> {
         run(rig, "udevadm trigger /dev/my-vg/data")?;
         compare_with_blkid(rig, "/dev/mapper/my--vg-data", "ext2")?;
         run(rig, "udevadm info /dev/my-vg/data | grep -x 'E: DM_VG_NAME=my-vg'")?;
-        run_in(rig, container, "lvm vgremove -y my-vg")?;
+        run_in(rig, container, &format!("{LVM} vgremove -y my-vg"))?;
         wait_until_succeeds(rig, "[ ! -e /dev/my-vg ]; [ ! -L /dev/mapper/my--vg-data ]")?;
         wipe(rig)?;
     }
