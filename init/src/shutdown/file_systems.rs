@@ -11,6 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use podium_init::config::Storage;
+use podium_init::hardware::is_iscsi_over_tcp;
 use podium_init::replicated_volumes::ARRAY;
 use rustix::mount::{MountFlags, UnmountFlags, mount_remount, unmount};
 
@@ -33,7 +34,8 @@ struct Mount {
 pub(super) fn close() {
     with_timeout(super::replicated_volumes::stop_nfs_servers);
     let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let (remote, local): (Vec<_>, Vec<_>) = mounts(&table).partition(|mount| mount.remote);
+    let is_lun = |number: &str| is_iscsi_over_tcp(&Path::new("/sys/dev/block").join(number));
+    let (remote, local): (Vec<_>, Vec<_>) = mounts(&table, is_lun).partition(|mount| mount.remote);
     if !remote.is_empty() {
         with_timeout(move || {
             for mount in remote {
@@ -74,16 +76,18 @@ pub(super) fn sync() {
     }
 }
 
-/// Parses a proc_pid_mountinfo(5) table, newest mount first.
-fn mounts(table: &str) -> impl Iterator<Item = Mount> {
-    table.lines().rev().filter_map(|line| {
+/// Parses a proc_pid_mountinfo(5) table, newest mount first. `is_lun` tells whether a device number
+/// (`major:minor`) belongs to an iSCSI LUN.
+fn mounts(table: &str, is_lun: impl Fn(&str) -> bool) -> impl Iterator<Item = Mount> {
+    table.lines().rev().filter_map(move |line| {
         let (mount_fields, source_fields) = line.split_once(" - ")?;
         let target =
             mount_fields.split(' ').nth(4).filter(|target| target.starts_with(MOUNT_POINT))?;
         let is_on = |device: &str| source_fields.contains(&format!(" /dev/{device}"));
         let remote = REMOTE.iter().any(|prefix| source_fields.starts_with(prefix))
             || is_on("rbd")
-            || is_on(ARRAY);
+            || is_on(ARRAY)
+            || mount_fields.split(' ').nth(2).is_some_and(&is_lun);
         Some(Mount { target: target.replace("\\040", " "), remote })
     })
 }
@@ -108,9 +112,11 @@ mod tests {
         let table = "1 0 0:2 / / rw - rootfs rootfs rw\n\
             2 1 254:2 / /var rw shared:1 - ext4 /dev/vda2 rw\n\
             3 2 0:50 / /var/a\\040b rw - nfs4 10.0.0.1:/x rw\n\
-            4 2 252:0 / /var/c rw - ext4 /dev/rbd0 rw\n";
-        let found: Vec<_> = mounts(table).map(|it| (it.target, it.remote)).collect();
-        let expected = [("/var/c", true), ("/var/a b", true), ("/var", false)];
+            4 2 252:0 / /var/c rw - ext4 /dev/rbd0 rw\n\
+            5 2 8:16 / /var/d rw - ext4 /dev/sdb rw\n";
+        let found: Vec<_> =
+            mounts(table, |number| number == "8:16").map(|it| (it.target, it.remote)).collect();
+        let expected = [("/var/d", true), ("/var/c", true), ("/var/a b", true), ("/var", false)];
         assert_eq!(found, expected.map(|(target, remote)| (target.to_owned(), remote)));
     }
 }
