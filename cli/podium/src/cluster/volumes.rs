@@ -355,6 +355,14 @@ mod tests {
     }
 
     #[test]
+    fn only_replica_is_not_called_protected() {
+        let mut state = state(&["n1", "n2"]);
+        state.volumes[1].spec.replicas = 1;
+        let report = format_report(&state.build_report(), now());
+        assert!(report.starts_with("shop/db  1Gi  1 replica  Unprotected\n"), "{report}");
+    }
+
+    #[test]
     fn volume_in_the_trash_is_not_reported() {
         let mut state = state(&["n1", "n2"]);
         let labels = [(trash::VOLUME_LABEL.to_owned(), "true".to_owned())];

@@ -58,6 +58,7 @@ fn start(options: &ClusterOptions) -> anyhow::Result<(Rig, Writers)> {
 fn writers_survive_power_losses_and_an_upgrade() -> anyhow::Result<()> {
     let options = ClusterOptions {
         machines: 3,
+        registry: true,
         edit_config: Database::machines("vm-shared-power")?.edit_config,
         ..crate::boot_slots::options("vm-shared-power")?
     };

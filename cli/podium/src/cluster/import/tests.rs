@@ -55,6 +55,20 @@ fn import_with(source: &[&str], existing: &str, choices: ImportChoices<'_>) -> (
 }
 
 #[test]
+fn shared_claim_can_work_only_with_a_class_that_shares() {
+    let replicated =
+        "storageclasses.storage.k8s.io /replicated: {provisioner: replicated.podium.dev}
+storageclasses.storage.k8s.io /local: {provisioner: local.podium.dev}";
+    for (class, can_work) in [("longhorn", true), ("replicated", true), ("local", false)] {
+        let claim = format!(
+            "persistentvolumeclaims shop/media: {{spec: {{storageClassName: {class}, accessModes: [ReadWriteMany]}}}}"
+        );
+        let (_, report) = import(&[&claim], replicated);
+        assert_eq!(!report.contains("several nodes"), can_work, "{class}: {report}");
+    }
+}
+
+#[test]
 fn lost_protection_is_found_in_any_namespace() {
     let cases: [&[&str]; 14] = [
         &[INGRESS, NGINX, "ciliumnetworkpolicies.cilium.io edge/lan: {kind: CiliumNetworkPolicy}"],

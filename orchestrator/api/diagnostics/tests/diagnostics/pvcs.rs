@@ -104,6 +104,29 @@ fn pod_reports_volume_attached_to_another_node() {
 }
 
 #[test]
+fn shared_volume_reports_only_the_error_of_its_current_server() {
+    let mut world = unplaced("0/3 nodes are available.");
+    let mut bound = claim("late", "Bound");
+    bound["spec"]["volumeName"] = json!("pv");
+    bound["spec"]["accessModes"] = json!(["ReadWriteMany"]);
+    world.put(CLAIMS, "shop/data", bound);
+    let csi = json!({"driver": "replicated.podium.dev", "volumeHandle": "handle"});
+    world.put(resources::PERSISTENT_VOLUMES, "pv", json!({"spec": {"csi": csi}}));
+    let served_by = |node| {
+        let copies = json!([{"id": 1, "nodeName": "n1"}, {"id": 2, "nodeName": "n2"}]);
+        let export = json!({"server": {"nodeName": node, "address": "10.244.0.1"}});
+        let status = json!({"copies": [{"id": 2, "exportError": "cannot load nfsd"}]});
+        json!({"spec": {"copies": copies, "export": export}, "status": status})
+    };
+    world.put(resources::REPLICATED_VOLUMES, "handle", served_by("n2"));
+    for subject in ["pod.a", DATA] {
+        says(&world.at(subject), Reason::ExportFailed, "cannot load nfsd", "podium logs n2");
+    }
+    world.put(resources::REPLICATED_VOLUMES, "handle", served_by("n1"));
+    says(&world.at(DATA), Reason::Fine, "is bound to volume pv", "");
+}
+
+#[test]
 fn damaged_volume_names_the_commands_that_help() {
     let mut world = unplaced("0/3 nodes are available.");
     let mut bound = claim("late", "Bound");

@@ -325,6 +325,9 @@ mod tests {
             let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", name).storage_key().into();
             operations.push(Operation::Put { key, value: volume.to_string().into_bytes().into() });
         }
+        let mounted = json!({"spec": {"export": {"clients": [{"nodeName": "n1"}]}}});
+        let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", "mounted").storage_key().into();
+        operations.push(Operation::Put { key, value: mounted.to_string().into_bytes().into() });
         operations.push(put(&resources::RESOURCE_SLICES, "own", &pod));
         operations.push(put(&resources::RESOURCE_SLICES, "other", &other));
         operations.push(put(&resources::ALLOTMENTS, "own", &pod));
@@ -456,7 +459,7 @@ mod tests {
     #[test]
     fn node_updates_replicated_volumes_that_it_hosts() {
         let ask = |verb, path| ask(verb, "ReplicatedVolume", path);
-        assert!(ask("get", "own") && ask("update", "own/status"));
+        assert!(ask("get", "own") && ask("update", "own/status") && ask("get", "mounted"));
         assert!(!ask("get", "other") && !ask("update", "other/status"));
         for (verb, path) in [("update", "own"), ("delete", "own"), ("create", ""), ("list", "")] {
             assert!(!ask(verb, path), "{verb} {path}");

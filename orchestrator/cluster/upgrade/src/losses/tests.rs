@@ -15,6 +15,7 @@ fn usage() -> Usage {
     let modules = json!({"tcp_bbr": "machine.modules", "i915": "the device 0000:00:02.0"});
     Usage {
         protected_route: None,
+        shared_claim: None,
         modules: serde_json::from_value(modules).expect("a map"),
         runtimes: [("runsc".to_owned(), "the RuntimeClass gvisor".to_owned())].into(),
     }

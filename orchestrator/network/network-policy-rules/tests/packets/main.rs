@@ -9,3 +9,4 @@ mod model;
 #[path = "../../../../../netstack/dataplane/tests/kernel/namespace.rs"]
 mod namespace;
 mod node;
+mod shared_volumes;

@@ -1,5 +1,5 @@
 use podium_types::GroupResource;
-use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, LOCAL_DRIVER};
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 
 use super::*;
