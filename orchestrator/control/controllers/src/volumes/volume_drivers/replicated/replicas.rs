@@ -252,9 +252,12 @@ impl<'a> VolumeSync<'a> {
             }
             ReplicaHealth::Refused | ReplicaHealth::Lost | ReplicaHealth::Erasing => false,
         };
-        // A server leaves its machine only once another replica can take over.
-        let is_server = self.volume.spec.export.as_ref().and_then(NfsExport::server_name)
-            == Some(&copy.node_name);
+        // A server leaves its machine only once another replica can take over. While it stops, the export names no server,
+        // and counting its replica again would erase that successor.
+        let is_server = self.volume.spec.export.as_ref().is_some_and(|export| {
+            export.server_name() == Some(&copy.node_name)
+                || self.volume.status.writer == Some(copy.id)
+        });
         if !is_healthy || (self.pinned.contains(&copy.node_name.as_str()) && !is_server) {
             return is_healthy;
         }
