@@ -22,8 +22,10 @@ use crate::nft::socket::NftSocket;
 use crate::nft::transaction::{Hook, TableId, Transaction};
 use crate::{DataplaneError, Family, Protocol, conntrack, pods};
 
-/// The exports have this port and all above it.
-pub const FIRST_PORT: u16 = 61_440;
+/// The lowest port of an export.
+pub const FIRST_PORT: u16 = 28_672;
+/// The highest port of an export.
+pub const LAST_PORT: u16 = 29_695;
 /// The source address that a server sees for all of its clients.
 pub const CLIENT_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 239, 254);
 /// The port on which a server listens in its network namespace.
@@ -102,7 +104,7 @@ impl ExportRules {
         conntrack::delete_translations(&socket, |(requested, reached)| {
             let is_export = requested.address == self.node
                 && requested.protocol == Protocol::Tcp
-                && requested.port >= FIRST_PORT;
+                && (FIRST_PORT..=LAST_PORT).contains(&requested.port);
             let leads_to = |target: SocketAddrV4| {
                 reached.address == *target.ip() && reached.port == target.port()
             };

@@ -321,12 +321,12 @@ mod tests {
 
     #[test]
     fn client_of_a_shared_volume_gets_no_option_of_ext4() {
-        let endpoint = "10.244.0.1:61440".parse().expect("an address");
+        let endpoint = "10.244.0.1:28672".parse().expect("an address");
         let options = ["noexec,commit=9".to_owned()];
         let export = Export::of_shared_volume(endpoint, "n1", Duration::from_secs(2), &options);
         assert_eq!(
             export.options_for("4.2").join(","),
-            "vers=4.2,addr=10.244.0.1,sec=sys,hard,port=61440,timeo=20,retrans=2,noexec,nosharecache"
+            "vers=4.2,addr=10.244.0.1,sec=sys,hard,port=28672,timeo=20,retrans=2,noexec,nosharecache"
         );
     }
 

@@ -16,7 +16,7 @@ const PERMANENT_DIRECTORIES: [&str; 7] = [
     "mapper",
 ];
 
-/// The links that this process has created. As with udev, those of others stay unless their name is wanted.
+/// The links that this process has created. As with udev, any other link stays unless a device needs its name.
 pub(super) struct Links {
     dev: PathBuf,
     /// The targets, by path relative to `dev`.

@@ -72,7 +72,11 @@ const REPLICA_PORT: u16 = 4420;
 /// The ports at that address which only nodes may reach.
 const VOLUME_PORTS: [Ports; 2] = [
     Ports { protocol: Protocol::Tcp, first: REPLICA_PORT, last: REPLICA_PORT },
-    Ports { protocol: Protocol::Tcp, first: shared_volumes::FIRST_PORT, last: u16::MAX },
+    Ports {
+        protocol: Protocol::Tcp,
+        first: shared_volumes::FIRST_PORT,
+        last: shared_volumes::LAST_PORT,
+    },
 ];
 
 /// A builder for the fixed part of one IP family's table.

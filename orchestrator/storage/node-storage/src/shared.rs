@@ -219,11 +219,11 @@ mod tests {
             serde_json::from_value(export).expect("an export")
         };
         let exports = BTreeMap::from([
-            ("remote".to_owned(), export(61_440, 2, &[1, 3])),
-            ("local".to_owned(), export(61_441, 1, &[3])),
-            ("successor".to_owned(), export(61_442, 2, &[1])),
+            ("remote".to_owned(), export(28_672, 2, &[1, 3])),
+            ("local".to_owned(), export(28_673, 1, &[3])),
+            ("successor".to_owned(), export(28_674, 2, &[1])),
         ]);
-        let mounted = [("remote", 61_440), ("local", 61_441), ("deleted", 61_442)];
+        let mounted = [("remote", 28_672), ("local", 28_673), ("deleted", 28_674)];
         let mounted = mounted.map(|(handle, port)| (handle.to_owned(), port)).into();
         let address = |number| Ipv4Addr::new(10, 244, number, 1);
         let node = NodeSettings {
@@ -233,13 +233,14 @@ mod tests {
             factor: 1,
         };
         let rules = build_rules(&node, 7, &exports, &mounted);
-        assert_eq!(rules.mounted, [(61_440, address(2))].into());
-        assert_eq!(rules.served, [(61_441, [address(3)].into())].into());
+        assert_eq!(rules.mounted, [(28_672, address(2))].into());
+        assert_eq!(rules.served, [(28_673, [address(3)].into())].into());
     }
 
     #[test]
     fn dataplane_guards_the_ports_that_the_api_allows() {
+        use podium_dataplane::shared_volumes::{FIRST_PORT, LAST_PORT};
         use podium_types::kinds::podium::replicated_volume::export::PORTS;
-        assert_eq!(PORTS, podium_dataplane::shared_volumes::FIRST_PORT..=u16::MAX);
+        assert_eq!(PORTS, FIRST_PORT..=LAST_PORT);
     }
 }

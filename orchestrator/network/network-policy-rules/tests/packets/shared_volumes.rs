@@ -4,7 +4,8 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
 use podium_dataplane::shared_volumes::{
-    CLIENT_ADDRESS, ExportRules, FIRST_PORT, SERVER_PORT, connect_server, disconnect_server,
+    CLIENT_ADDRESS, ExportRules, FIRST_PORT, LAST_PORT, SERVER_PORT, connect_server,
+    disconnect_server,
 };
 use podium_dataplane::{Endpoint, Protocol, ServiceAddress, ServiceTable};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -146,7 +147,8 @@ fn ports_of_exports_are_closed_to_pods_only_at_the_addresses_of_nodes() {
     let (pod, other) = (&lan.pods[0], &lan.pods[3]);
     let to_node =
         |port| connects(&lan, &pod.namespace, &lan.nodes[1].namespace, (address(1), port).into());
-    assert_eq!([FIRST_PORT - 1, FIRST_PORT, u16::MAX].map(to_node), [true, false, false]);
+    let ports = [FIRST_PORT - 1, FIRST_PORT, LAST_PORT, LAST_PORT + 1];
+    assert_eq!(ports.map(to_node), [true, false, false, true]);
     let at_pod: (IpAddr, u16) = (other.addresses[0], PORT);
     assert!(connects(&lan, &pod.namespace, &other.namespace, at_pod.into()));
 }

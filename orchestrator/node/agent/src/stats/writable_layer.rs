@@ -103,7 +103,9 @@ fn find_empty_claim<'a>(container: &Container, volumes: &[&'a PodVolumeUsage]) -
 
 fn has_only_directories(volume: &PodVolumeUsage) -> bool {
     // Reading a network file system blocks while its server is down.
-    if !(1..=EMPTY_INODES_MAX).contains(&volume.usage.inodes.used) || mounts::may_be_remote(&volume.target) {
+    if !(1..=EMPTY_INODES_MAX).contains(&volume.usage.inodes.used)
+        || mounts::may_be_remote(&volume.target)
+    {
         return false;
     }
     let mut has_file = false;

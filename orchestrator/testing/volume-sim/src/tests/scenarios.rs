@@ -277,7 +277,7 @@ fn spec_cannot_drop_last_in_sync_replica_or_reuse_id() {
         assert_eq!(check(|it| it.copies[1].id = 3), Err("copies"));
         assert_eq!(check(|it| it.bytes -= 1), Err("bytes"));
         assert_eq!(check(|it| it.export.get_or_insert_default().port = 2049), Err("export.port"));
-        assert_eq!(check(|it| it.export.get_or_insert_default().port = 61_440), Ok(()));
+        assert_eq!(check(|it| it.export.get_or_insert_default().port = 28_672), Ok(()));
         assert_eq!(check(|it| it.copies[1].erase = true), Ok(()));
         assert_eq!(check(|it| it.erase = true), Ok(()));
     });

@@ -124,10 +124,13 @@ fn only_replica_moves_off_a_cordoned_machine_while_it_serves() {
     let mut setup = with_pod_ranges();
     setup.class("one", &json!({"copies": "1", "rebuildAfterSeconds": "5"}));
     setup.share("files", "one");
-    setup.run_on("n4");
+    setup.run_on("n2");
     setup.until(20, |it| it.mounted() == ["n2"]);
+    setup.run_on("n4");
     setup.cluster.respec(&node_key("n2"), json!({"unschedulable": true}));
-    setup.until(30, |it| it.copies("files") == ["n3"] && it.mounted() == ["n3"]);
+    setup.cluster.delete(&pod_key("default", "on-n2"), Propagation::Background);
+    setup.until(60, |it| it.copies("files") == ["n3"] && it.mounted() == ["n3"]);
+    assert_eq!(setup.clients(), ["n4"]);
 }
 
 #[test]
@@ -150,7 +153,7 @@ fn each_volume_gets_a_port_of_its_own() {
     setup.until(20, |it| names.iter().all(|name| it.export(name).port != 0));
     let mut ports = names.map(|name| setup.export(name).port);
     ports.sort_unstable();
-    assert_eq!(ports, [61_440, 61_441, 61_442]);
+    assert_eq!(ports, [28_672, 28_673, 28_674]);
 }
 
 #[test]

@@ -8,8 +8,9 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-/// The TCP ports of the exports, at a node's own address in its pod CIDR. They are above Linux's ephemeral ports.
-pub const PORTS: RangeInclusive<u16> = 61_440..=65_535;
+/// The TCP ports of the exports, at a node's own address in its pod CIDR. All higher ports belong to Services, to
+/// Linux's ephemeral range or to Gateways.
+pub const PORTS: RangeInclusive<u16> = 28_672..=29_695;
 
 /// The desired NFS server of a volume, and the nodes that may use it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

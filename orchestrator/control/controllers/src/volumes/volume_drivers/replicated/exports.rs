@@ -142,7 +142,7 @@ fn allocate_port(cache: &Cache) -> Option<u16> {
     let exports = cache.all::<ReplicatedVolume>().filter_map(|(_, it)| it.spec.export.as_ref());
     let used: BTreeSet<u16> = exports.map(|export| export.port).collect();
     let after_highest = used.last().and_then(|port| port.checked_add(1));
-    after_highest.or_else(|| PORTS.into_iter().find(|port| !used.contains(port)))
+    after_highest.into_iter().chain(PORTS).find(|port| PORTS.contains(port) && !used.contains(port))
 }
 
 /// Chooses the node that should serve the volume now. The current one stays unless it has failed, or is about to stop
