@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::os::fd::AsFd as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use podium_dataplane::{
     Dataplane, DataplaneConfig, Endpoint, Family, FamilyConfig, NODE_LINK, PodLink, Protocol,
@@ -20,7 +20,7 @@ use podium_dataplane::{
 use podium_link::Cidr;
 use podium_link::netlink::Netlink;
 
-use crate::namespace::{Namespace, route_packets, write_setting};
+use crate::namespace::{LIMIT, Namespace, route_packets, write_setting};
 
 pub(crate) const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 pub(crate) const OUTSIDE: [u8; 4] = [192, 0, 2, 9];
@@ -152,6 +152,26 @@ fn stall_dad() {
     write_setting("ipv6/conf/default/dad_transmits", "200");
 }
 
+/// Waits until this namespace accepts packets for its new IPv6 address. Even without duplicate address detection, the
+/// kernel adds the local route from a work queue, and drops the packets that arrive earlier.
+fn wait_for_local_route(address: [u8; 4]) {
+    const RTF_LOCAL: u32 = 0x8000_0000;
+    let IpAddr::V6(address) = at(Family::V6, address) else { unreachable!() };
+    let destination = format!("{:032x}", address.to_bits());
+    let is_local_route = |line: &str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let flags = u32::from_str_radix(fields[8], 16).expect("flags");
+        fields[0] == destination && flags & RTF_LOCAL != 0
+    };
+    let read_routes =
+        || std::fs::read_to_string("/proc/thread-self/net/ipv6_route").expect("routes");
+    let began = Instant::now();
+    while !read_routes().lines().any(is_local_route) {
+        assert!(began.elapsed() < LIMIT, "{address} has no local route");
+        std::thread::yield_now();
+    }
+}
+
 fn attach(
     node: &Namespace,
     dataplane: &mut Dataplane,
@@ -163,6 +183,7 @@ fn attach(
     let (link, addresses) = (format!("veth{name}"), FAMILIES.map(|family| at(family, address)));
     let link = PodLink { name: &link, namespace: pod.as_fd(), addresses: &addresses };
     node.run(|| dataplane.attach_pod(&link)).expect("attach");
+    pod.run(|| wait_for_local_route(address));
     pod.serve(PORT, name);
     pod
 }
@@ -179,6 +200,7 @@ fn cable(name: &str, ends: [(&Namespace, [u8; 4]); 2]) {
             for family in FAMILIES {
                 netlink.add_address(link, range(family, address, 24)).expect("an address");
             }
+            wait_for_local_route(address);
         });
     }
 }
