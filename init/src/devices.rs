@@ -9,7 +9,6 @@ pub(crate) mod watchdog;
 use podium_init::uevent::Uevents;
 
 use crate::disk::trim::TrimTimer;
-use block::BlockDeviceManager;
 use power::PowerButton;
 use watchdog::Watchdog;
 
@@ -21,5 +20,4 @@ pub(crate) struct Devices {
     pub(crate) power_buttons: Vec<PowerButton>,
     pub(crate) watchdog: Option<Watchdog>,
     pub(crate) trim: TrimTimer,
-    pub(crate) block: BlockDeviceManager,
 }

@@ -39,7 +39,10 @@ enum EventSource {
 
 /// Handles events until the machine shuts down.
 pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> ! {
-    init.devices.block.start();
+    // The devices of a native machine are those of its host.
+    if !podium_init::native::is_native() {
+        init.block_device_manager.start();
+    }
     attached_drives::refresh(&mut init);
     init.screen.start();
     loop {
@@ -77,7 +80,7 @@ fn tick(init: &mut Init) {
     init.network.tick();
     init.recorder.tick();
     init.guest_agent.tick();
-    init.devices.block.tick();
+    init.block_device_manager.tick();
     init.devices.trim.tick(uptime(), init.state.is_mounted() && init.shutdown.is_none());
     init.step_assessment(boot_assessment::Event::Tick);
     init.feed_watchdog();
@@ -93,7 +96,7 @@ fn next_wake(init: &Init) -> Option<Duration> {
         init.network.next_wake(),
         init.recorder.next_wake(),
         init.guest_agent.next_wake(),
-        init.devices.block.next_wake(),
+        init.block_device_manager.next_wake(),
         init.screen.next_wake(),
         Some(init.devices.trim.next_wake()),
         init.config.next_wake(),

@@ -25,8 +25,8 @@ use crate::install::Installer;
 use crate::modules::Modules;
 use crate::network::NetworkSupervisor;
 use crate::node_supervisor::NodeSupervisor;
-use crate::recorder_supervisor::RecorderSupervisor;
 use crate::release::Release;
+use crate::role_supervisor::RoleSupervisor;
 use crate::settings::Settings;
 use crate::shutdown::{self, Shutdown};
 
@@ -70,7 +70,8 @@ pub(crate) struct Init {
     pub(crate) settings: Settings,
     pub(crate) network: NetworkSupervisor,
     pub(crate) node: NodeSupervisor,
-    pub(crate) recorder: RecorderSupervisor,
+    pub(crate) recorder: RoleSupervisor,
+    pub(crate) block_device_manager: RoleSupervisor,
     pub(crate) guest_agent: GuestAgent,
     pub(crate) screen: ConsoleScreen,
     /// Set once the boot has opened the control socket.
@@ -99,7 +100,11 @@ impl Init {
             settings: Settings::new(),
             network: NetworkSupervisor::new(),
             node: NodeSupervisor::new(),
-            recorder: RecorderSupervisor::new(),
+            recorder: RoleSupervisor::new(crate::recorder_supervisor::ROLE, "the recorder"),
+            block_device_manager: RoleSupervisor::new(
+                crate::devices::block::ROLE,
+                "the block device manager",
+            ),
             guest_agent: GuestAgent::new(),
             screen: ConsoleScreen::new(),
             control: None,
@@ -227,7 +232,7 @@ impl Init {
                 self.network.stop();
                 self.recorder.stop();
                 self.guest_agent.stop();
-                self.devices.block.stop();
+                self.block_device_manager.stop();
                 self.screen.stop();
                 shutdown::signal_all(Signal::SIGTERM);
             }

@@ -60,6 +60,7 @@ mod network;
 mod node_supervisor;
 mod recorder_supervisor;
 mod release;
+mod role_supervisor;
 mod settings;
 mod shutdown;
 mod spawn;
@@ -84,7 +85,7 @@ fn main() -> ExitCode {
     match role.as_deref() {
         Some("net") => network::child::run(),
         Some("modules") => modules::child::run(),
-        Some("record") => recorder_supervisor::run(),
+        Some(recorder_supervisor::ROLE) => recorder_supervisor::run(),
         Some("install") => install::child::run(),
         Some(console_screen::ROLE) => console_screen::child::run(),
         Some(guest_agent::ROLE) => guest_agent::child::run(),

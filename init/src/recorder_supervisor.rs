@@ -8,8 +8,8 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
-use std::time::{Duration, SystemTime};
+use std::process::ExitCode;
+use std::time::SystemTime;
 
 use podium_init::flight_recorder::kmsg::Reader;
 use podium_init::flight_recorder::{self, BOOTS, BootInfo, FOLDER, RecordedBoot, Writer};
@@ -19,55 +19,11 @@ use rustix::thread::CapabilitySet;
 use crate::hardware_wait;
 use crate::init::Init;
 use crate::release::Release;
-use crate::supervisor::{Event, Supervisor};
 
+/// The argument of `init` that selects [`run`].
+pub(crate) const ROLE: &str = "record";
 /// Mount point of pstore, which exposes the panic logs saved in firmware.
 const PSTORE: &str = "/sys/fs/pstore";
-
-/// Keeps the recorder process running.
-#[derive(Debug)]
-pub(crate) struct RecorderSupervisor {
-    supervisor: Supervisor,
-}
-
-impl RecorderSupervisor {
-    /// Creates the supervisor without starting the process.
-    pub(crate) fn new() -> Self {
-        Self { supervisor: Supervisor::new() }
-    }
-
-    /// Disables restarts.
-    pub(crate) fn stop(&mut self) {
-        self.step(Event::Stop);
-    }
-
-    /// Handles the exit of the recorder process.
-    pub(crate) fn exited(&mut self, pid: u32) {
-        self.step(Event::Exited(pid));
-    }
-
-    /// Restarts the process if its backoff has expired.
-    pub(crate) fn tick(&mut self) {
-        self.step(Event::Tick);
-    }
-
-    pub(crate) fn pid(&self) -> Option<u32> {
-        self.supervisor.pid()
-    }
-
-    /// Time of the next required call to [`RecorderSupervisor::tick`].
-    pub(crate) fn next_wake(&self) -> Option<Duration> {
-        self.supervisor.next_wake()
-    }
-
-    fn step(&mut self, event: Event) {
-        self.supervisor.drive(event, "the recorder", || {
-            let mut command = Command::new("/init");
-            command.arg("record").env_clear().stdin(Stdio::null());
-            Ok(crate::spawn::spawn(&mut command)?.id())
-        });
-    }
-}
 
 /// Error starting the flight recorder.
 #[derive(Debug, thiserror::Error)]
@@ -98,7 +54,7 @@ pub(crate) fn start(init: &mut Init) -> Result<String, RecorderError> {
     init.previous_boot_end = flight_recorder::boots(root).first().map(RecordedBoot::cause);
     // Create the boot's directory here, so that a shutdown reason can be stored even if the child never runs.
     Writer::begin(root, &about(&init.release), BOOTS).map_err(RecorderError::Begin)?;
-    init.recorder.step(Event::Start);
+    init.recorder.start();
     if let Some(build) = init.release.build {
         flight_recorder::record_build(root, build).map_err(RecorderError::BuildId)?;
     }
@@ -205,6 +161,8 @@ fn record() -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -229,7 +229,7 @@ fn signature(file: &Path) -> Option<Vec<u8>> {
     struct SignedPolicy {
         sig: String,
     }
-    let banks: PcrBanks = serde_saphyr::from_str(&fs::read_to_string(file).ok()?).ok()?;
+    let banks: PcrBanks = serde_json::from_str(&fs::read_to_string(file).ok()?).ok()?;
     STANDARD.decode(&banks.sha256.first()?.sig).ok()
 }
 

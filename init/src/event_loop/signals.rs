@@ -77,8 +77,8 @@ fn handle_exit(init: &mut Init, pid: Pid, code: Option<i32>, description: String
         init.network.exited(pid);
     } else if init.recorder.pid() == Some(pid) {
         init.recorder.exited(pid);
-    } else if init.devices.block.pid() == Some(pid) {
-        init.devices.block.exited(pid);
+    } else if init.block_device_manager.pid() == Some(pid) {
+        init.block_device_manager.exited(pid);
     } else if init.devices.trim.pid() == Some(pid) {
         init.devices.trim.exited();
     } else if init.installer.pid() == Some(pid) {
