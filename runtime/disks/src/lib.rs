@@ -34,6 +34,7 @@ mod mapper;
 mod mount;
 pub mod nfs;
 mod origin;
+mod private_node;
 mod repair;
 pub mod replicated;
 mod snapshot;

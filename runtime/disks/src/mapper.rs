@@ -81,7 +81,7 @@ impl MappedDevice {
     pub(crate) fn list_lower_devices(&self, prefix: &str) -> Result<Vec<PathBuf>, DiskError> {
         let Some(status) = self.status()? else { return Ok(Vec::new()) };
         let names = named(&sysfs_directory(status.device).join("slaves"), prefix);
-        Ok(names.into_iter().map(|name| Path::new("/dev").join(name)).collect())
+        Ok(names.into_iter().map(|name| crate::private_node::locate(&name)).collect())
     }
 
     fn call<T>(

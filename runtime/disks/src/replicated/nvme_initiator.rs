@@ -14,6 +14,7 @@ use rustix::io::Errno;
 use super::sysfs::{self, retry_on};
 use super::{PORT, digest};
 use crate::error::{DiskError, check_name, failed};
+use crate::private_node;
 
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
@@ -118,7 +119,7 @@ impl Connection {
     fn device(&self) -> io::Result<PathBuf> {
         let subsystem = self.find_in(SUBSYSTEMS).ok_or(io::ErrorKind::NotFound)?;
         let name = named(&subsystem, "nvme").into_iter().find(|name| name.ends_with("n1"));
-        let path = Path::new("/dev").join(name.ok_or(io::ErrorKind::NotFound)?);
+        let path = private_node::hide(&name.ok_or(io::ErrorKind::NotFound)?)?;
         // The device node and its size appear shortly before the device can be opened.
         match File::open(&path) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => {

@@ -16,6 +16,7 @@ use super::ioctl;
 use super::superblock::{self, ArrayGeometry, MEMBERS_MAX};
 use super::sysfs::{self, retry_on};
 use crate::error::{DiskError, failed};
+use crate::private_node;
 
 const NEW_ARRAY: &str = "/sys/module/md_mod/parameters/new_array";
 /// The resync rate below which md does not yield to the volume's pods. md's default of 1 MB/s would leave 100 GiB
@@ -45,7 +46,7 @@ impl RaidArray {
     }
 
     pub(super) fn device(&self) -> PathBuf {
-        Path::new("/dev").join(&self.0)
+        private_node::locate(&self.0)
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -100,7 +101,7 @@ impl RaidArray {
             superblock::write_first(&open(&hold.path())?, geometry)?;
             // A stopped array of the same name disappears asynchronously.
             retry_on(ErrorKind::AlreadyExists, || sysfs::put(Path::new(NEW_ARRAY), &self.0))?;
-            let array = open(&self.device())?;
+            let array = open(&private_node::hide(&self.0)?)?;
             ioctl::expect_superblocks(&array)?;
             ioctl::add(&array, hold.device, 0, 0)?;
             ioctl::run(&array)
@@ -200,12 +201,12 @@ impl RaidArray {
     }
 
     pub(super) fn stop(&self) -> Result<(), DiskError> {
-        match retry_on(ErrorKind::ResourceBusy, || {
-            sysfs::put(&self.attribute_path("array_state"), "clear")
-        }) {
-            Err(_) if !self.attribute_path("array_state").exists() => Ok(()),
-            stopped => stopped.map_err(failed("stop", &self.device())),
+        let state = self.attribute_path("array_state");
+        match retry_on(ErrorKind::ResourceBusy, || sysfs::put(&state, "clear")) {
+            Err(_) if !state.exists() => {}
+            stopped => stopped.map_err(failed("stop", &self.device()))?,
         }
+        private_node::remove(&self.0).map_err(failed("remove", &self.device()))
     }
 
     /// Merges a joining replica's dirty bits into the array's bitmap before md overwrites them. They cover writes that

@@ -189,3 +189,18 @@ fn shutdown_recognizes_the_mount_and_stops_the_array_once_it_is_unmounted() {
     stop_unused_arrays();
     wait_until("the array's removal", || named(Path::new("/sys/block"), ARRAY).is_empty());
 }
+
+#[test]
+fn array_and_remote_replica_have_no_file_under_their_kernel_name() {
+    let [a, b] = machines(true);
+    a.open(&[&b]);
+    a.write(0, 1);
+    let devices = Path::new("/sys/block");
+    let layers = [named(devices, ARRAY), named(devices, "nvme")];
+    assert!(layers.iter().all(|names| !names.is_empty()), "{layers:?}");
+    for name in layers.concat() {
+        assert!(!Path::new("/dev").join(&name).exists(), "{name}");
+    }
+    a.mirror().close().unwrap();
+    assert_eq!(named(Path::new("/dev"), ARRAY), [""; 0]);
+}
