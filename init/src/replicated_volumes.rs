@@ -5,6 +5,8 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use podium_link::NFS_MOUNTS_ADDRESS;
+
 #[cfg(target_os = "linux")]
 use crate::device_mapper::{DeviceMapper, list_devices};
 

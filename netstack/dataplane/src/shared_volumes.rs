@@ -1,19 +1,22 @@
 //! The network path between the NFS clients and servers of shared volumes, in the nftables table `podium-volumes`.
 //!
 //! ```text
-//! client ── own address:port ── DNAT ──► server's address:port ── DNAT, SNAT ──► veth ──► the server's network namespace
+//! the client's network namespace ──► veth ── DNAT, SNAT ──► server's address:port ── DNAT, SNAT ──► veth ──► the server's namespace
 //! ```
 //!
 //! A client mounts its own node's address, so its mount outlasts a move of the server. The addresses are those that the
 //! nodes have in their pod CIDRs, so the overlay carries the traffic. NFS trusts its clients, and therefore only the
 //! listed nodes reach a server. Every packet is checked, so a node that leaves the list is cut off at once.
+//!
+//! The node firewall closes these ports to the host's own network namespace. That has the pods with `hostNetwork`, and
+//! the mounts of pods' `nfs` volumes, whose servers can refer them to any other server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::os::fd::BorrowedFd;
 
-use podium_link::NFS_LINK_PREFIX;
 use podium_link::netlink::Netlink;
+use podium_link::{NFS_LINK_PREFIX, NFS_MOUNTS_ADDRESS};
 
 use crate::nft::expression::Operator::{Equal, NotEqual};
 use crate::nft::expression::{Expressions, Header, Register, Verdict, ct};
@@ -28,6 +31,8 @@ pub const FIRST_PORT: u16 = 28_672;
 pub const LAST_PORT: u16 = 29_695;
 /// The source address that a server sees for all of its clients.
 pub const CLIENT_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 239, 254);
+/// The veth that leads to the network namespace of the node's mounts.
+pub(crate) const MOUNTS_LINK: &str = "podium-mounts";
 /// The port on which a server listens in its network namespace.
 pub const SERVER_PORT: u16 = 2049;
 /// The MTU of a server's link. It limits the segments in both directions to a size that every path carries.
@@ -38,6 +43,7 @@ const BEFORE_SERVICES: i32 = -110;
 const BEFORE_MASQUERADE: i32 = 80;
 const FIRST: Register = Register(0);
 const SECOND: Register = Register(1);
+const META_IIFNAME: u32 = 6;
 const META_OIFNAME: u32 = 7;
 
 /// The desired paths on one node, by the port of each export.
@@ -45,8 +51,6 @@ const META_OIFNAME: u32 = 7;
 pub struct ExportRules {
     /// The node's own address in its pod CIDR.
     pub node: Ipv4Addr,
-    /// The ID of the top-level cgroup of all pods. Those in the host's network would otherwise pass for the node.
-    pub pods_cgroup: u64,
     /// The exports that this node mounts, each with the address of its server's node.
     pub mounted: BTreeMap<u16, Ipv4Addr>,
     /// The exports that this node serves, each with the addresses of its clients.
@@ -59,13 +63,23 @@ pub fn connect_server(
     namespace: BorrowedFd<'_>,
     node: Ipv4Addr,
 ) -> Result<(), DataplaneError> {
-    let addresses = (IpAddr::V4(*server_endpoint(port).ip()), IpAddr::V4(node));
-    pods::attach_namespace(
-        &mut Netlink::open()?,
-        (&link_name(port), MTU_BYTES),
-        namespace,
-        addresses,
-    )
+    connect(&link_name(port), namespace, *server_endpoint(port).ip(), node)
+}
+
+/// Connects the network namespace of the node's mounts. Completes an interrupted call, and changes nothing after a
+/// complete one.
+pub fn connect_mounts(namespace: BorrowedFd<'_>, node: Ipv4Addr) -> Result<(), DataplaneError> {
+    connect(MOUNTS_LINK, namespace, NFS_MOUNTS_ADDRESS, node)
+}
+
+fn connect(
+    link: &str,
+    namespace: BorrowedFd<'_>,
+    address: Ipv4Addr,
+    node: Ipv4Addr,
+) -> Result<(), DataplaneError> {
+    let addresses = (IpAddr::V4(address), IpAddr::V4(node));
+    pods::attach_namespace(&mut Netlink::open()?, (link, MTU_BYTES), namespace, addresses)
 }
 
 /// Cuts an export's server off from all clients, if it is connected. On return, no further reply leaves it.
@@ -97,8 +111,11 @@ impl ExportRules {
         change.delete_table();
         if !self.mounted.is_empty() || !self.served.is_empty() {
             change.table();
-            self.write_client_rules(&mut change);
+            change.base_chain("prerouting", "nat", Hook::Prerouting, BEFORE_SERVICES);
+            change.base_chain("postrouting", "nat", Hook::Postrouting, BEFORE_MASQUERADE);
+            // The source translation of the servers' links must precede that of the mounts.
             self.write_server_rules(&mut change);
+            self.write_client_rules(&mut change);
         }
         change.commit(&socket).map_err(failed("update the rules of shared volumes"))?;
         conntrack::delete_translations(&socket, |(requested, reached)| {
@@ -121,56 +138,42 @@ impl ExportRules {
         self.mounted.get(&port).map(|server| SocketAddrV4::new(*server, port))
     }
 
-    /// Sends the connections of the node's mounts to the servers, and drops all others, such as those of pods in the
-    /// host's network.
+    /// Sends the connections of the node's mounts to the servers.
     fn write_client_rules(&self, change: &mut Transaction) {
-        change.base_chain("output", "nat", Hook::Output, BEFORE_SERVICES);
         for &port in self.mounted.keys() {
             let Some(target) = self.find_target(port) else { continue };
-            change.rule("output", |rule| {
+            change.rule("prerouting", |rule| {
+                match_from_mounts(rule);
                 match_requested(rule, self.node, port);
                 translate_destination(rule, target);
             });
         }
-        change.base_chain("leaving", "filter", Hook::Output, 0);
-        for (&port, server) in &self.mounted {
-            change.rule("leaving", |rule| {
-                match_requested(rule, self.node, port);
-                rule.socket_cgroup(FIRST, 1).compare(FIRST, Equal, &self.pods_cgroup.to_ne_bytes());
-                rule.verdict(Verdict::Drop);
-            });
-            change.rule("leaving", |rule| {
-                match_requested(rule, self.node, port);
-                rule.verdict(Verdict::Accept);
-            });
-            // The node also mounts the `nfs` volumes of pods, whose server may be a Service with any endpoint.
-            change.rule("leaving", |rule| {
-                rule.connection(FIRST, ct::PROTO_SRC, Some(ct::REPLY));
-                rule.compare(FIRST, Equal, &port.to_be_bytes());
-                rule.connection(FIRST, ct::SRC_IP, Some(ct::REPLY));
-                rule.compare(FIRST, Equal, &server.octets()).verdict(Verdict::Drop);
-            });
-        }
+        change.rule("postrouting", |rule| {
+            match_from_mounts(rule);
+            rule.constant(FIRST, &self.node.octets()).source(Family::V4.number(), FIRST);
+        });
     }
 
     /// Sends the clients' connections to the servers of this node, and drops all other packets to those.
     fn write_server_rules(&self, change: &mut Transaction) {
-        change.base_chain("prerouting", "nat", Hook::Prerouting, BEFORE_SERVICES);
-        change.base_chain("postrouting", "nat", Hook::Postrouting, BEFORE_MASQUERADE);
         change.base_chain("departing", "filter", Hook::Postrouting, 0);
         change.chain("to-servers");
         for (&port, clients) in &self.served {
             let server = server_endpoint(port);
-            for client in clients {
+            for &client in clients {
+                let is_local = client == self.node;
+                let source = if is_local { NFS_MOUNTS_ADDRESS } else { client };
                 let match_connection = |rule: &mut Expressions<'_>| {
                     match_requested(rule, self.node, port);
                     rule.connection(FIRST, ct::SRC_IP, Some(ct::ORIGINAL));
-                    rule.compare(FIRST, Equal, &client.octets());
+                    rule.compare(FIRST, Equal, &source.octets());
                 };
-                change.rule("prerouting", |rule| {
-                    match_connection(rule);
-                    translate_destination(rule, server);
-                });
+                if !is_local {
+                    change.rule("prerouting", |rule| {
+                        match_connection(rule);
+                        translate_destination(rule, server);
+                    });
+                }
                 change.rule("to-servers", |rule| {
                     match_connection(rule);
                     rule.verdict(Verdict::Accept);
@@ -204,6 +207,10 @@ fn match_requested(rule: &mut Expressions<'_>, address: Ipv4Addr, port: u16) {
     rule.compare(FIRST, Equal, &port.to_be_bytes());
     rule.connection(FIRST, ct::DST_IP, Some(ct::ORIGINAL)).compare(FIRST, Equal, &address.octets());
     rule.connection(FIRST, ct::PROTOCOL, None).compare(FIRST, Equal, &[Protocol::Tcp.number()]);
+}
+
+fn match_from_mounts(rule: &mut Expressions<'_>) {
+    rule.meta(FIRST, META_IIFNAME).compare(FIRST, Equal, MOUNTS_LINK.as_bytes());
 }
 
 fn match_server_link(rule: &mut Expressions<'_>) {

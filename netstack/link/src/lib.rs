@@ -29,3 +29,5 @@ pub use podium_std_ext::cidr::{Cidr, CidrError};
 
 /// The name prefix of the veths that lead to the NFS servers of shared volumes.
 pub const NFS_LINK_PREFIX: &str = "podium-nfs";
+/// The address inside the network namespace in which a node mounts shared volumes.
+pub const NFS_MOUNTS_ADDRESS: std::net::Ipv4Addr = std::net::Ipv4Addr::new(169, 254, 239, 253);

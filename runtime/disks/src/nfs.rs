@@ -13,6 +13,7 @@
 mod client_records;
 mod client_tracking;
 mod directory;
+mod namespace;
 pub mod server;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use std::sync::{Arc, Mutex, Weak, mpsc};
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
+use podium_init::replicated_volumes::NFS_MOUNTS_ADDRESS;
 use podium_std_ext::MutexExt as _;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
@@ -32,6 +34,8 @@ use rustix::mount::{UnmountFlags, unmount};
 
 use crate::error::{DiskError, check_name, failed};
 use crate::mount;
+pub use namespace::open_mounts_namespace;
+use namespace::{enter_mounts_namespace, on_own_thread};
 
 /// The kernel modules that [`Client`] needs.
 pub const MODULES: [&str; 2] = ["nfsv4", "nfsv3"];
@@ -58,7 +62,8 @@ pub struct Export {
     pub path: String,
     /// nfs(5) options; each may be a comma-separated list.
     pub options: Vec<String>,
-    /// The name by which the server knows this client. By default it is the host name, which DHCP may change.
+    /// For a shared volume, the name by which the server knows this client. The default would be the host name, which
+    /// DHCP may change. Such an export is mounted in the namespace of [`open_mounts_namespace`].
     pub client_name: Option<String>,
 }
 
@@ -114,7 +119,7 @@ impl Client {
         // A background mount owns the only strong reference to its export, so this forgets those that have ended.
         timed_out().retain(|_, export| export.strong_count() > 0);
         let is_still_mounting = timed_out().contains_key(&server);
-        if is_still_mounting || probe(server).is_err() {
+        if is_still_mounting || export.probe().is_err() {
             return Err(DiskError::Silent(server));
         }
         let export = Arc::new(export);
@@ -142,6 +147,7 @@ impl Export {
         let tenths = timeout.as_millis() / 100;
         let port = endpoint.port();
         let mut all = vec![format!("vers=4.2,sec=sys,hard,port={port},timeo={tenths},retrans=2")];
+        all.push(format!("clientaddr={NFS_MOUNTS_ADDRESS}"));
         all.extend(mount::keep_attributes(options).map(str::to_owned));
         let client_name = Some(node.to_owned());
         Self { address: endpoint.ip(), path: "/".to_owned(), options: all, client_name }
@@ -158,6 +164,14 @@ impl Export {
         // The kernel rejects the mount if the port is not a number.
         let port = self.option("port").and_then(|port| port.parse().ok());
         SocketAddr::new(self.address, port.filter(|port| *port != 0).unwrap_or(PORT))
+    }
+
+    fn probe(&self) -> io::Result<()> {
+        if self.client_name.is_some() {
+            probe_shared_volume(self.server())
+        } else {
+            probe(self.server())
+        }
     }
 
     fn option(&self, name: &str) -> Option<&str> {
@@ -192,6 +206,7 @@ impl Export {
     fn negotiate(&self) -> io::Result<OwnedFd> {
         if let Some(name) = &self.client_name {
             set_thread_hostname(name)?;
+            enter_mounts_namespace()?;
         }
         let mut refusal = None;
         for version in self.versions() {
@@ -216,6 +231,7 @@ pub struct MountedExport {
     /// The device number of the superblock, which bind mounts share.
     pub device: String,
     pub server: SocketAddr,
+    pub is_shared_volume: bool,
 }
 
 impl MountedExport {
@@ -230,7 +246,12 @@ impl MountedExport {
     ///
     /// A killed process waits uninterruptibly to close its files, so this is the only way to let it exit.
     pub fn interrupt_if_silent(&self) {
-        if probe(self.server).is_ok() {
+        let answer = if self.is_shared_volume {
+            probe_shared_volume(self.server)
+        } else {
+            probe(self.server)
+        };
+        if answer.is_ok() {
             return;
         }
         // The open descriptor makes the unmount itself fail. Neither call contacts the server.
@@ -249,9 +270,16 @@ impl MountedExport {
             return None;
         }
         let address = option(&options, "addr")?.parse().ok()?;
+        let client_address = option(&options, "clientaddr").and_then(|text| text.parse().ok());
+        let is_shared_volume = client_address == Some(NFS_MOUNTS_ADDRESS);
         let server = Export { address, path: String::new(), options, client_name: None }.server();
         let field = |index| mount_fields.split(' ').nth(index);
-        Some(Self { folder: field(4)?.into(), device: field(2)?.to_owned(), server })
+        Some(Self {
+            folder: field(4)?.into(),
+            device: field(2)?.to_owned(),
+            server,
+            is_shared_volume,
+        })
     }
 }
 
@@ -285,6 +313,10 @@ fn probe(server: SocketAddr) -> io::Result<()> {
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     stream.write_all(NULL_CALL.map(u32::to_be_bytes).as_flattened())?;
     stream.read_exact(&mut [0; 4])
+}
+
+fn probe_shared_volume(server: SocketAddr) -> io::Result<()> {
+    on_own_thread(|| enter_mounts_namespace().and_then(|()| probe(server)))
 }
 
 #[cfg(test)]
@@ -326,7 +358,7 @@ mod tests {
         let export = Export::of_shared_volume(endpoint, "n1", Duration::from_secs(2), &options);
         assert_eq!(
             export.options_for("4.2").join(","),
-            "vers=4.2,addr=10.244.0.1,sec=sys,hard,port=28672,timeo=20,retrans=2,noexec,nosharecache"
+            "vers=4.2,addr=10.244.0.1,sec=sys,hard,port=28672,timeo=20,retrans=2,clientaddr=169.254.239.253,noexec,nosharecache"
         );
     }
 
@@ -336,8 +368,15 @@ mod tests {
         let server = "10.0.0.1:7".parse().expect("an address");
         assert_eq!(
             MountedExport::parse(line),
-            Some(MountedExport { folder: "/var/a".into(), device: "0:50".into(), server })
+            Some(MountedExport {
+                folder: "/var/a".into(),
+                device: "0:50".into(),
+                server,
+                is_shared_volume: false
+            })
         );
+        let shared = MountedExport::parse(&line.replace("10.0.0.2", "169.254.239.253"));
+        assert!(shared.is_some_and(|mount| mount.is_shared_volume));
         assert_eq!(MountedExport::parse(&line.replace("nosharecache,", "")), None);
     }
 

@@ -6,8 +6,8 @@
 //! arriving (before conntrack)  pod interface . source not in "links" → drop;  node-to-node tunnel traffic is untracked
 //! entering (before DNAT)       to a pod or cluster IP → "inward": not from a pod, tunnel or node → drop
 //! input                        VXLAN not from a node → drop;  initiated by a pod → replica port, "sender";  "judged"
-//! forward                      marked → accept;  replica port;  metadata;  "client";  "server";  "judged"
-//! output                       tunnel traffic to a pod address → drop
+//! forward                      marked, or a mount of a shared volume → accept;  replica port;  metadata;  "client";  "server";  "judged"
+//! output                       tunnel traffic to a pod address → drop;  port of a shared volume → drop
 //!                              from the gateway, or from DNS to a local pod → "gateway"
 //! gateway                      marked → accept;  replica port;  metadata;  "server";  "judged"
 //! departing                    to a pod address → "to-pods": not through a pod, tunnel or local interface → drop
@@ -33,6 +33,7 @@ use crate::nft::message::Kind;
 use crate::nft::transaction::{DataType, Hook, SetType, Transaction, Value, data_type};
 use crate::overlay::{OverlayMode, VXLAN_PORT};
 use crate::pods::LINK_PREFIX;
+use crate::shared_volumes::MOUNTS_LINK;
 use crate::{Family, NODE_LINK, Protocol, dns_source_address, node_address, shared_volumes};
 
 /// The set of valid pairs of pod interface and source address.
@@ -69,15 +70,15 @@ const METADATA_PORTS: [Ports; 2] = [
 
 /// The NVMe/TCP port on which a node exports volume replicas, at its own address in its pod CIDR.
 const REPLICA_PORT: u16 = 4420;
-/// The ports at that address which only nodes may reach.
-const VOLUME_PORTS: [Ports; 2] = [
-    Ports { protocol: Protocol::Tcp, first: REPLICA_PORT, last: REPLICA_PORT },
-    Ports {
-        protocol: Protocol::Tcp,
-        first: shared_volumes::FIRST_PORT,
-        last: shared_volumes::LAST_PORT,
-    },
-];
+/// The ports of shared volumes at that address, which only the nodes' mounts of such volumes may reach.
+const EXPORT_PORTS: Ports = Ports {
+    protocol: Protocol::Tcp,
+    first: shared_volumes::FIRST_PORT,
+    last: shared_volumes::LAST_PORT,
+};
+/// The ports at that address which no pod may reach.
+const VOLUME_PORTS: [Ports; 2] =
+    [Ports { protocol: Protocol::Tcp, first: REPLICA_PORT, last: REPLICA_PORT }, EXPORT_PORTS];
 
 /// A builder for the fixed part of one IP family's table.
 pub(super) struct BaseChains<'a> {
@@ -177,6 +178,12 @@ impl BaseChains<'_> {
         chain.then(Verdict::Accept, |rule| {
             rule.marked(generation);
         });
+        chain.then(Verdict::Accept, |rule| {
+            rule.input_interface(Equal, MOUNTS_LINK);
+        });
+        chain.then(Verdict::Accept, |rule| {
+            rule.output_interface(MOUNTS_LINK).reply_direction();
+        });
         for ports in VOLUME_PORTS {
             chain.then(Verdict::Jump("to-copies"), |rule| {
                 rule.destination_ports(ports);
@@ -254,7 +261,7 @@ impl BaseChains<'_> {
             rule.in_state(ConntrackState::Known);
         });
         let tunnel = networks.overlay.link();
-        for link in [LINK_PREFIX, "lo\0"].into_iter().chain(tunnel) {
+        for link in [LINK_PREFIX, "lo\0", MOUNTS_LINK].into_iter().chain(tunnel) {
             chain.then(Verdict::Accept, |rule| {
                 rule.input_interface(Equal, link);
             });
@@ -288,7 +295,7 @@ impl BaseChains<'_> {
         let Self { networks, family, .. } = *self;
         let Some(tunnel) = networks.overlay.link() else { return };
         let mut chain = self.new_chain("to-pods");
-        for link in [LINK_PREFIX, tunnel, "lo\0", NODE_LINK] {
+        for link in [LINK_PREFIX, tunnel, "lo\0", NODE_LINK, MOUNTS_LINK] {
             chain.then(Verdict::Accept, |rule| {
                 rule.output_interface(link);
             });
@@ -403,6 +410,9 @@ impl BaseChains<'_> {
         // Replies to a pod are covered by the evaluation of the pod's own packets.
         chain.then(Verdict::Accept, |rule| {
             rule.reply_direction();
+        });
+        chain.then(Verdict::Jump("to-copies"), |rule| {
+            rule.destination_ports(EXPORT_PORTS);
         });
         chain.then(Verdict::Goto("gateway"), |rule| {
             rule.sent_by(networks.gateway_user);

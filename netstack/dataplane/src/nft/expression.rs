@@ -159,15 +159,6 @@ impl Expressions<'_> {
         })
     }
 
-    /// Loads the ID of the cgroup at `level` above the sending socket. Stops the rule for a socket of the kernel, which is
-    /// in the root cgroup. The attributes are those of `nft_socket_attributes`: 1 key, 2 register, 3 level.
-    pub(crate) fn socket_cgroup(&mut self, to: Register, level: u32) -> &mut Self {
-        const CGROUP_V2: u32 = 3;
-        self.push("socket", |attributes| {
-            attributes.number(1, CGROUP_V2).number(2, to.number()).number(3, level);
-        })
-    }
-
     /// Loads a conntrack value (`nft_ct_keys`) into a register. Stops the rule if the packet has no entry.
     pub(crate) fn connection(
         &mut self,

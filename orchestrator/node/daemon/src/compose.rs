@@ -419,7 +419,7 @@ impl NodeContext {
         let pods_left = agent.shutdown(limit).await;
         tracing::info!(left = pods_left, "pod shutdown finished");
         let remaining = limit.saturating_sub(started.elapsed());
-        podium_node_storage::release_shared_volumes(&self.name, self.ranges.node, remaining).await;
+        podium_node_storage::release_shared_volumes(&self.name, remaining).await;
     }
 
     /// Waits for a shutdown or an expulsion, and returns the pods' grace period.
@@ -589,7 +589,7 @@ impl NodeContext {
         };
         let built_in =
             BuiltInImage::new(config.shim.clone(), Path::new(STATE).join("built-in-image"));
-        let (drivers, start_volume_tasks) = self.build_volume_drivers(&config);
+        let (drivers, start_volume_tasks) = self.build_volume_drivers();
         let env = AgentEnv {
             drivers,
             storage: Arc::new(podium_node_storage::pvc_client::Storage::new(&store, &self.client)),

@@ -15,8 +15,7 @@ mod shutdown;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::Ipv4Addr;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -42,8 +41,6 @@ pub struct NodeSettings {
     pub name: String,
     /// The node's own address in its pod CIDR.
     pub address: Ipv4Addr,
-    /// The directory of the cgroup that contains all pods.
-    pub pods_cgroup: PathBuf,
     /// The multiplier of all timeouts.
     pub factor: u32,
 }
@@ -128,9 +125,7 @@ impl SharedVolumes {
             return Ok(());
         }
         fs::create_dir_all(directory).map_err(DriverError::from_io("create", directory))?;
-        let cgroup = &self.node.pods_cgroup;
-        let cgroup_id = fs::metadata(cgroup).map_err(DriverError::from_io("find", cgroup))?.ino();
-        let rules = build_rules(&self.node, cgroup_id, &exports, &MOUNTED.list());
+        let rules = build_rules(&self.node, &exports, &MOUNTED.list());
         if applied.as_ref() != Some(&rules) {
             *applied = None;
             rules.apply().map_err(network_error)?;
@@ -143,7 +138,6 @@ impl SharedVolumes {
 /// Derives the node's rules. A mount leads only to the server of its own volume, even if its port has gone to another.
 fn build_rules(
     node: &NodeSettings,
-    pods_cgroup: u64,
     exports: &BTreeMap<String, NfsExport>,
     mounted_ports: &BTreeMap<String, u16>,
 ) -> ExportRules {
@@ -159,7 +153,7 @@ fn build_rules(
             served.insert(export.port, clients);
         }
     }
-    ExportRules { node: node.address, pods_cgroup, mounted, served }
+    ExportRules { node: node.address, mounted, served }
 }
 
 impl PortFiles {
@@ -226,13 +220,8 @@ mod tests {
         let mounted = [("remote", 28_672), ("local", 28_673), ("deleted", 28_674)];
         let mounted = mounted.map(|(handle, port)| (handle.to_owned(), port)).into();
         let address = |number| Ipv4Addr::new(10, 244, number, 1);
-        let node = NodeSettings {
-            name: "n1".to_owned(),
-            address: address(1),
-            pods_cgroup: PathBuf::new(),
-            factor: 1,
-        };
-        let rules = build_rules(&node, 7, &exports, &mounted);
+        let node = NodeSettings { name: "n1".to_owned(), address: address(1), factor: 1 };
+        let rules = build_rules(&node, &exports, &mounted);
         assert_eq!(rules.mounted, [(28_672, address(2))].into());
         assert_eq!(rules.served, [(28_673, [address(3)].into())].into());
     }

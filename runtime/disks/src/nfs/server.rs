@@ -16,13 +16,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use nix::sched::{CloneFlags, unshare};
 use podium_init::replicated_volumes::{NFS_SERVERS, named, stop_nfs_threads};
-use rustix::mount::{UnmountFlags, mount_bind, unmount};
+use rustix::mount::{UnmountFlags, unmount};
 use sha2::{Digest as _, Sha256};
 
 use super::client_records::ClientId;
 use super::client_tracking::Tracker;
+use super::namespace::{create_and_enter, on_own_thread};
 use super::set_thread_hostname;
 use crate::disk::create_directory;
 use crate::error::{DiskError, check_name, failed, ignore_not_found};
@@ -161,11 +161,7 @@ impl Server {
             export(settings)?;
             self.start_threads(tracker)
         };
-        thread::scope(|scope| {
-            let builder = thread::Builder::new().spawn_scoped(scope, build);
-            let built = builder.map_err(failed("start", &self.directory))?.join();
-            built.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })?;
+        on_own_thread(|| Ok(build())).map_err(failed("start", &self.directory))??;
         let started = self.directory.join(STARTED);
         fs::write(&started, "").map_err(failed("create", &started))
     }
@@ -175,9 +171,7 @@ impl Server {
         let namespace = self.directory.join(NAMESPACE);
         let enter = || -> io::Result<()> {
             set_thread_hostname(&self.name)?;
-            unshare(CloneFlags::CLONE_NEWNET)?;
-            File::create(&namespace)?;
-            Ok(mount_bind("/proc/thread-self/ns/net", &namespace)?)
+            create_and_enter(&namespace)
         };
         enter().map_err(failed("create", &namespace))?;
         for (kind, part) in [("nfsd", CONTROL), ("rpc_pipefs", PIPES)] {

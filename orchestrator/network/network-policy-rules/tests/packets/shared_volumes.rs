@@ -4,8 +4,8 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 
 use podium_dataplane::shared_volumes::{
-    CLIENT_ADDRESS, ExportRules, FIRST_PORT, LAST_PORT, SERVER_PORT, connect_server,
-    disconnect_server,
+    CLIENT_ADDRESS, ExportRules, FIRST_PORT, LAST_PORT, SERVER_PORT, connect_mounts,
+    connect_server, disconnect_server,
 };
 use podium_dataplane::{Endpoint, Protocol, ServiceAddress, ServiceTable};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
@@ -49,9 +49,21 @@ impl Server {
         Some([client, accepted])
     }
 
-    fn is_reached_by_node(&self, lan: &Lan, node: usize) -> bool {
-        self.connect(lan, &lan.nodes[node].namespace, (address(node), PORT).into()).is_some()
+    /// Returns both ends of a connection from the mounts of a node, if it is established.
+    fn mount(&self, lan: &Lan, mounts: &[Namespace; 2], node: usize) -> Option<[TcpStream; 2]> {
+        self.connect(lan, &mounts[node], (address(node), PORT).into())
     }
+}
+
+/// Creates the namespace of each node's mounts.
+fn create_mounts(lan: &Lan) -> [Namespace; 2] {
+    [0, 1].map(|node| {
+        let namespace = Namespace::new();
+        let connect = || connect_mounts(namespace.as_fd(), address(node));
+        // Each mount of a volume repeats the call.
+        (0..2).for_each(|_| lan.nodes[node].namespace.run(connect).expect("a link"));
+        namespace
+    })
 }
 
 /// Both nodes mount the export, and `server` admits `clients`.
@@ -60,7 +72,6 @@ fn program(lan: &Lan, server: usize, clients: &[usize]) {
         let admitted = (PORT, clients.iter().map(|client| address(*client)).collect());
         let rules = ExportRules {
             node: address(number),
-            pods_cgroup: u64::MAX,
             mounted: [(PORT, address(server))].into(),
             served: (number == server).then_some(admitted).into_iter().collect(),
         };
@@ -72,8 +83,9 @@ fn program(lan: &Lan, server: usize, clients: &[usize]) {
 fn only_the_mounts_of_admitted_nodes_reach_a_server() {
     let mut lan = Lan::new();
     let server = Server::start(&lan, 0);
+    let mounts = create_mounts(&lan);
     program(&lan, 0, &[0, 1]);
-    assert!(server.is_reached_by_node(&lan, 0) && server.is_reached_by_node(&lan, 1));
+    assert!(server.mount(&lan, &mounts, 0).is_some() && server.mount(&lan, &mounts, 1).is_some());
 
     let service =
         ServiceAddress { address: [10, 96, 0, 50].into(), protocol: Protocol::Tcp, port: 2049 };
@@ -83,26 +95,24 @@ fn only_the_mounts_of_admitted_nodes_reach_a_server() {
         namespace.run(|| dataplane.apply_services(&services)).expect("services");
     }
     let through_service = SocketAddr::new(service.address, service.port);
-    let link_local = SocketAddr::from(([169, 254, 240, 7], SERVER_PORT));
+    let link_local = SocketAddr::from(([169, 254, 112, 7], SERVER_PORT));
     let [at_server, at_client] = [0, 1].map(|node| SocketAddr::from((address(node), PORT)));
-    for pod in [&lan.pods[0], &lan.pods[3]] {
+    // The host's own namespace has the pods in its network, and the mounts of `nfs` volumes.
+    let hosts = lan.nodes.iter().map(|node| &node.namespace);
+    for from in hosts.chain([&lan.pods[0].namespace, &lan.pods[3].namespace]) {
         for target in [at_server, at_client, through_service, link_local] {
-            assert!(server.connect(&lan, &pod.namespace, target).is_none(), "{target}");
+            assert!(server.connect(&lan, from, target).is_none(), "{target}");
         }
     }
-    for (node, target) in
-        [(0, through_service), (1, through_service), (0, link_local), (1, at_server)]
-    {
-        assert!(server.connect(&lan, &lan.nodes[node].namespace, target).is_none(), "{target}");
-    }
     program(&lan, 0, &[0]);
-    assert!(server.is_reached_by_node(&lan, 0) && !server.is_reached_by_node(&lan, 1));
+    assert!(server.mount(&lan, &mounts, 0).is_some() && server.mount(&lan, &mounts, 1).is_none());
 }
 
 #[test]
 fn open_connection_is_cut_with_its_client_or_its_server() {
     let lan = Lan::new();
     let server = Server::start(&lan, 0);
+    let mounts = create_mounts(&lan);
     program(&lan, 0, &[0, 1]);
     let delivers = |[client, accepted]: &mut [TcpStream; 2]| {
         client.write_all(b"x").expect("a write");
@@ -110,10 +120,8 @@ fn open_connection_is_cut_with_its_client_or_its_server() {
         accepted.set_nonblocking(true).expect("without waiting");
         accepted.read(&mut [0]).is_ok()
     };
-    let [mut local, mut remote] = [0, 1].map(|node| {
-        let target = (address(node), PORT).into();
-        server.connect(&lan, &lan.nodes[node].namespace, target).expect("a connection")
-    });
+    let [mut local, mut remote] =
+        [0, 1].map(|node| server.mount(&lan, &mounts, node).expect("a connection"));
     assert!(delivers(&mut local) && delivers(&mut remote));
     program(&lan, 0, &[0]);
     assert!(delivers(&mut local) && !delivers(&mut remote));
@@ -125,11 +133,9 @@ fn open_connection_is_cut_with_its_client_or_its_server() {
 fn client_of_a_silent_server_is_reset_by_the_next_one() {
     let lan = Lan::new();
     let (old, new) = (Server::start(&lan, 0), Server::start(&lan, 1));
+    let mounts = create_mounts(&lan);
     program(&lan, 0, &[0, 1]);
-    let connections = [0, 1].map(|node| {
-        let target = (address(node), PORT).into();
-        old.connect(&lan, &lan.nodes[node].namespace, target).expect("a connection")
-    });
+    let connections = [0, 1].map(|node| old.mount(&lan, &mounts, node).expect("a connection"));
     lan.nodes[0].namespace.run(|| disconnect_server(PORT)).expect("no link");
     program(&lan, 1, &[0, 1]);
     for [mut client, _accepted] in connections {
@@ -138,7 +144,7 @@ fn client_of_a_silent_server_is_reset_by_the_next_one() {
         let answer = client.write_all(b"x").and_then(|()| client.read(&mut [0]));
         assert_eq!(answer.map_err(|error| error.kind()), Err(ErrorKind::ConnectionReset));
     }
-    assert!(new.is_reached_by_node(&lan, 0) && new.is_reached_by_node(&lan, 1));
+    assert!(new.mount(&lan, &mounts, 0).is_some() && new.mount(&lan, &mounts, 1).is_some());
 }
 
 #[test]

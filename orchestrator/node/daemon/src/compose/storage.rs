@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use podium_agent::{Agent, AgentConfig, BuiltInDrivers, DataDisks, VolumeDriver};
+use podium_agent::{Agent, BuiltInDrivers, DataDisks, VolumeDriver};
 use podium_disks::{Disks, Layout};
 use podium_init::config::{MachineConfig, Storage};
 use podium_node_storage::{
@@ -50,7 +50,6 @@ impl NodeContext {
     /// Returns the drivers for the agent, and a closure that starts their background tasks once the agent exists.
     pub(super) fn build_volume_drivers(
         &self,
-        agent_config: &AgentConfig,
     ) -> (BuiltInDrivers, impl FnOnce(&Agent) + Send + use<>) {
         let disks = Arc::clone(&self.disks);
         let nfs = Arc::new(NfsDriver::new(Arc::clone(&self.state)));
@@ -65,9 +64,6 @@ impl NodeContext {
         let settings = NodeSettings {
             name: self.name.clone(),
             address: self.ranges.node,
-            pods_cgroup: agent_config
-                .cgroup_root
-                .join(agent_config.cgroup_parent.trim_matches('/')),
             factor: self.config.timings.factor.max(1),
         };
         let shared = Arc::new(SharedVolumes::new(settings, Arc::clone(&nfs)));

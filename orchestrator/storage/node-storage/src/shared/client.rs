@@ -2,18 +2,20 @@
 
 use std::fs::File;
 use std::net::SocketAddr;
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use podium_agent::{DriverError, NodeVolume, VolumeLocation, is_mount_point};
+use podium_dataplane::shared_volumes::connect_mounts;
 use podium_disks::DiskError;
 use podium_disks::nfs::{self, Export, MountedExport};
 use podium_std_ext::MutexExt as _;
 use podium_types::kinds::podium::replicated_volume::export::NfsExport;
 
-use super::{MOUNTED, SharedVolumes};
+use super::{MOUNTED, SharedVolumes, network_error};
 use crate::{driver_error, ensure_module};
 
 /// A client gives up a connection that has been silent for three times this long, and connects again.
@@ -52,6 +54,8 @@ impl SharedVolumes {
     /// Mounts a volume at its staging path, once it has a server that answers.
     pub(crate) fn mount(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         nfs::MODULES.into_iter().try_for_each(ensure_module)?;
+        let namespace = nfs::open_mounts_namespace().map_err(driver_error)?;
+        connect_mounts(namespace.as_fd(), self.node.address).map_err(network_error)?;
         let started = Instant::now();
         loop {
             match self.try_mount(volume) {

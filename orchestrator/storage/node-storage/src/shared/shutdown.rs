@@ -1,13 +1,11 @@
 //! The end of shared volumes on a machine that shuts down: first its own mounts, then its servers' other clients. A
 //! server needs `node` to let a client go, so this cannot be left to PID 1.
 
-use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use podium_agent::unmount_all;
 use podium_disks::nfs::server::Server;
 use podium_disks::nfs::{self, MountedExport};
-use podium_types::kinds::podium::replicated_volume::export::PORTS;
 
 /// The longest wait for the machine's own unmounts.
 const UNMOUNT_WAIT: Duration = Duration::from_secs(5);
@@ -17,9 +15,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Unmounts the shared volumes of a node whose pods have stopped. Then waits until its servers have moved, or the other
 /// nodes have unmounted their volumes too. Takes no longer than `limit`.
-pub async fn release_shared_volumes(node: &str, address: Ipv4Addr, limit: Duration) {
+pub async fn release_shared_volumes(node: &str, limit: Duration) {
     let release = async {
-        let unmounted = podium_tasks::spawn_blocking(move || unmount(address)).await;
+        let unmounted = podium_tasks::spawn_blocking(unmount).await;
         if !unmounted.unwrap_or_default() {
             tracing::warn!("cannot unmount a shared volume; its unsynced writes may be lost");
         }
@@ -33,9 +31,9 @@ pub async fn release_shared_volumes(node: &str, address: Ipv4Addr, limit: Durati
 }
 
 /// Returns whether all shared volumes were unmounted in time.
-fn unmount(address: Ipv4Addr) -> bool {
+fn unmount() -> bool {
     let mut mounts = MountedExport::all();
-    mounts.retain(|mount| mount.server.ip() == address && PORTS.contains(&mount.server.port()));
+    mounts.retain(|mount| mount.is_shared_volume);
     let unmount_each = move || mounts.iter().rev().all(|mount| unmount_all(&mount.folder).is_ok());
     nfs::within(UNMOUNT_WAIT, unmount_each).unwrap_or_default()
 }
