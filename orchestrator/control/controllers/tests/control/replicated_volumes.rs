@@ -270,6 +270,16 @@ fn replicas_rebalance_to_new_machine_one_at_a_time() {
 }
 
 #[test]
+fn only_replica_stays_on_its_machine() {
+    let mut setup = machines(&[""]);
+    setup.class("now", &json!({"copies": "1"}));
+    let names = setup.three_used_claims();
+    setup.add("n3", "");
+    setup.run(40);
+    assert_eq!(names.map(|name| setup.copies(name)), [["n2"]; 3]);
+}
+
+#[test]
 fn machine_rebuilds_at_most_two_replicas_at_once() {
     let mut setup = machines(&["", ""]);
     setup.class("now", &json!({"rebuildAfterSeconds": "1"}));

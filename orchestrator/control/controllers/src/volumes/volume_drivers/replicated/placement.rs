@@ -49,7 +49,8 @@ pub(super) struct PlacementScore {
 /// Too few machines are eligible for the replicas of a new volume.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{required} copies need as many machines that are Ready, not cordoned and have room for {size}; there are {found}"
+    "{required} copies need as many machines that are Ready, not cordoned and have room for {size}; there are {found}{}",
+    if *found == 1 { ". A StorageClass with the parameter copies: \"1\" needs only one" } else { "" }
 )]
 pub(in crate::volumes::volume_drivers) struct TooFewMachines {
     required: u32,

@@ -4,7 +4,7 @@
 //! spread the volume over more zones, or keep the number of zones and go to a machine with at least two fewer replicas.
 //! Every move is thus an improvement, so rebalancing terminates. The replica on the node of the volume's pod is never
 //! moved. If a pod has several volumes, their replicas move only to gain a zone, because the pod needs them on the same
-//! node.
+//! node. A volume's only replica stays too, because its owner has chosen the machine that the data depends on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,7 +53,8 @@ impl Controller for ReplicaRebalancer {
             return plan;
         }
         let targets = list_targets(cache, now, &mut plan);
-        let mut at_rest = list_volumes(cache).filter(|(_, volume)| is_at_rest(cache, volume));
+        let mut at_rest = list_volumes(cache)
+            .filter(|(_, volume)| volume.spec.replicas > 1 && is_at_rest(cache, volume));
         at_rest.find_map(|volume| find_move(cache, volume, &targets, now)).unwrap_or(plan)
     }
 
