@@ -111,7 +111,16 @@ impl<'a> Flow<'a> {
     /// Returns whether a new flow would be translated differently, assuming that only Services use DNAT.
     fn is_stale(&self, services: &ServiceTable) -> bool {
         self.translation.is_some_and(|(service, endpoint)| {
-            services.get(&service).map_or(self.is_rewritten(), |row| !row.leads_to(&endpoint))
+            if let Some(row) = services.get(&service) {
+                return !row.leads_to(&endpoint);
+            }
+            match services.get(&ServiceAddress::any_port(service.address)) {
+                Some(row) => {
+                    endpoint.port != service.port
+                        || !row.leads_to(&Endpoint { port: 0, ..endpoint })
+                }
+                None => self.is_rewritten(),
+            }
         })
     }
 

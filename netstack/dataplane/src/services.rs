@@ -42,6 +42,19 @@ pub struct ServiceAddress {
     pub port: u16,
 }
 
+impl ServiceAddress {
+    /// The frontend for every packet to `address` that no other frontend matches, of any protocol. Its endpoints have
+    /// the port 0, and packets keep their own. It counts as UDP, whose flows need the most cleanup.
+    #[must_use]
+    pub fn any_port(address: IpAddr) -> Self {
+        Self { address, protocol: Protocol::Udp, port: 0 }
+    }
+
+    pub(crate) fn is_any_port(self) -> bool {
+        self == Self::any_port(self.address)
+    }
+}
+
 /// A Service backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Endpoint {

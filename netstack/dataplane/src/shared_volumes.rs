@@ -219,5 +219,5 @@ fn match_server_link(rule: &mut Expressions<'_>) {
 
 fn translate_destination(rule: &mut Expressions<'_>, target: SocketAddrV4) {
     rule.constant(FIRST, &target.ip().octets()).constant(SECOND, &target.port().to_be_bytes());
-    rule.destination(Family::V4.number(), FIRST, SECOND);
+    rule.destination(Family::V4.number(), FIRST, Some(SECOND));
 }

@@ -31,4 +31,4 @@ pub use forward::Upstreams;
 pub use resolver::DnsResolver;
 pub use server::{Server, ServerError};
 pub use stats::{DnsStats, Outcome, Source, Upstream};
-pub use zone::{Backend, CustomNames, Port, Service, ServiceKind, Zone};
+pub use zone::{Backend, CustomNames, Membership, Port, Service, ServiceKind, Zone};

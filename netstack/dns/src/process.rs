@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 
 use crate::{
-    CustomNames, DnsResolver, Outcome, Server, Service, Source, Upstream, Upstreams, Zone,
+    CustomNames, DnsResolver, Membership, Outcome, Server, Service, Source, Upstream, Upstreams,
+    Zone,
 };
 
 /// The first argument of the process.
@@ -43,6 +44,12 @@ pub enum Update {
         namespace: String,
         name: String,
         aliases: Vec<String>,
+    },
+    /// See [`Zone::set_membership`].
+    Membership {
+        namespace: String,
+        network: String,
+        membership: Option<Membership>,
     },
 }
 
@@ -136,6 +143,9 @@ impl Session {
             Update::Remove { namespace, name } => zone.remove(&namespace, &name),
             Update::Aliases { namespace, name, aliases } => {
                 zone.set_aliases(&namespace, &name, &aliases);
+            }
+            Update::Membership { namespace, network, membership } => {
+                zone.set_membership(&namespace, &network, membership);
             }
             Update::Custom(names) => zone.set_custom(names),
             Update::Ranges(ranges) => zone.set_ranges(ranges),

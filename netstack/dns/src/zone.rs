@@ -16,6 +16,7 @@
 
 mod aliases;
 mod custom;
+mod networks;
 mod reverse;
 mod service;
 
@@ -26,6 +27,8 @@ use std::sync::Arc;
 
 use self::aliases::Aliases;
 pub use self::custom::CustomNames;
+pub use self::networks::Membership;
+use self::networks::Networks;
 use self::service::Entry;
 pub use self::service::{Backend, Port, Service, ServiceKind};
 
@@ -97,6 +100,7 @@ pub struct Zone {
     ranges: Vec<(IpAddr, u8)>,
     custom: CustomNames,
     aliases: Aliases,
+    networks: Networks,
     server_addresses: Vec<IpAddr>,
     is_synced: bool,
 }
@@ -114,6 +118,7 @@ impl Zone {
             server_addresses: sorted(server_addresses.to_vec()),
             custom: CustomNames::default(),
             aliases: Aliases::default(),
+            networks: Networks::default(),
             is_synced: false,
         }
     }
@@ -144,6 +149,16 @@ impl Zone {
     /// Replaces a Service's aliases. They are independent of [`Self::replace`] and [`Self::remove`].
     pub fn set_aliases(&mut self, namespace: &str, name: &str, aliases: &[String]) {
         self.aliases.replace(namespace, name, aliases);
+    }
+
+    /// Sets or ends a namespace's membership in a network, whose name is one DNS label.
+    pub fn set_membership(
+        &mut self,
+        namespace: &str,
+        network: &str,
+        membership: Option<Membership>,
+    ) {
+        self.networks.set(namespace, network, membership);
     }
 
     /// Adds a Service, or replaces the Service with the same namespace and name.
@@ -232,12 +247,14 @@ impl Zone {
         }
     }
 
-    /// Looks up `alias.namespace`, which has the addresses of all Services with that alias.
+    /// Looks up `alias.namespace`, which has the addresses of all Services with that alias, also in the namespace's peers.
     fn lookup_alias(&self, rest: &str, kind: QueryType) -> Answer<'_> {
         /// Bounds the work per query. Tenants control the number of Services with one alias, and their endpoints.
         const COUNT_MAX: usize = 256;
-        let entries =
-            self.aliases.services(rest).take(COUNT_MAX).filter_map(|key| self.services.get(key));
+        let peer_aliases = self.networks.list_peer_aliases(rest).into_iter().flatten();
+        let of_peers = peer_aliases.take(COUNT_MAX).flat_map(|alias| self.aliases.services(&alias));
+        let keys = self.aliases.services(rest).chain(of_peers);
+        let entries = keys.take(COUNT_MAX).filter_map(|key| self.services.get(key));
         let mut addresses = entries.flat_map(Entry::addresses).copied().take(COUNT_MAX).peekable();
         if addresses.peek().is_none() {
             Answer::NoSuchName

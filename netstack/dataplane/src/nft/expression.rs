@@ -325,17 +325,20 @@ impl Expressions<'_> {
         })
     }
 
-    /// Rewrites the destination to the address and port in two registers.
+    /// Rewrites the destination to the address and, if there is one, the port in these registers.
     pub(crate) fn destination(
         &mut self,
         family: u8,
         address: Register,
-        port: Register,
+        port: Option<Register>,
     ) -> &mut Self {
         const DNAT: u32 = 1;
         self.push("nat", |attributes| {
             attributes.number(1, DNAT).number(2, u32::from(family));
-            attributes.number(3, address.number()).number(5, port.number());
+            attributes.number(3, address.number());
+            if let Some(port) = port {
+                attributes.number(5, port.number());
+            }
         })
     }
 

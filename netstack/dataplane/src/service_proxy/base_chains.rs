@@ -2,7 +2,7 @@
 //! Service. The table lists each chain and what it does.
 //!
 //! ```text
-//! prerouting, output (nat)     Service address and port → its endpoint chain
+//! prerouting, output (nat)     Service address and port, or else that address alone → its endpoint chain
 //! postrouting (nat)            hairpin traffic, or a client at 127.0.0.1 → SNAT to the node's pod address
 //!                              external client to a remote endpoint → SNAT to an address of this node
 //!                              pod to anything but a pod, the tunnel or the set "nodes" → masquerade
@@ -103,7 +103,9 @@ fn write_dnat(transaction: &mut Transaction, config: &FamilyConfig) {
                 go_to_endpoint_chain(rule, ClientScope::Outside);
             });
         }
-        transaction.rule(chain, |rule| go_to_endpoint_chain(rule, ClientScope::Any));
+        for scope in [ClientScope::Any, ClientScope::AnyPort] {
+            transaction.rule(chain, |rule| go_to_endpoint_chain(rule, scope));
+        }
     }
 }
 

@@ -20,6 +20,8 @@ pub(super) enum ClientScope {
     Any = 0,
     /// Clients that are neither a pod nor this node.
     Outside = 1,
+    /// All clients, for a [`ServiceAddress::any_port`].
+    AnyPort = 2,
 }
 
 impl ClientScope {
@@ -110,7 +112,8 @@ impl Elements {
         for (service, row) in
             rows.filter(|(service, _)| Family::from_address(service.address) == family)
         {
-            elements.add_endpoints(service, ClientScope::Any, row, &row.endpoints);
+            let scope = if service.is_any_port() { ClientScope::AnyPort } else { ClientScope::Any };
+            elements.add_endpoints(service, scope, row, &row.endpoints);
             if let Some(outside) = &row.external_endpoints {
                 elements.add_endpoints(service, ClientScope::Outside, row, outside);
             }

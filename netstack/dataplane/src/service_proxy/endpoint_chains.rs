@@ -57,7 +57,7 @@ impl EndpointChain {
 
     pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
         let word = |index: usize| bytes.get(4 * index..)?.first_chunk::<4>().copied();
-        let scope = [ClientScope::Any, ClientScope::Outside]
+        let scope = [ClientScope::Any, ClientScope::Outside, ClientScope::AnyPort]
             .into_iter()
             .find(|scope| word(0) == Some(scope.bytes()))?;
         Some(Self {
@@ -76,7 +76,7 @@ impl EndpointChain {
             (0, ClientScope::Outside) => transaction.rule(&chain, |rule| {
                 rule.verdict(Verdict::Drop);
             }),
-            (0, ClientScope::Any) => {
+            (0, ClientScope::Any | ClientScope::AnyPort) => {
                 transaction.rule(&chain, Packet::reset);
                 transaction.rule(&chain, |rule| {
                     rule.reject(family.number());
@@ -92,7 +92,7 @@ impl EndpointChain {
                     transaction.rule(&chain, |rule| {
                         packet.service(rule, self.scope);
                         choose_endpoint(rule, packet, choices);
-                        dnat_to_endpoint(rule, packet);
+                        dnat_to_endpoint(rule, packet, self.scope);
                     });
                 }
             }
@@ -106,7 +106,11 @@ impl EndpointChain {
     }
 
     fn chain(self) -> String {
-        let scope = if self.scope == ClientScope::Outside { "outside" } else { "any" };
+        let scope = match self.scope {
+            ClientScope::Any => "any",
+            ClientScope::Outside => "outside",
+            ClientScope::AnyPort => "ports",
+        };
         format!("{scope}-to-{}-for-{}", self.count, self.affinity_seconds)
     }
 
@@ -130,7 +134,7 @@ impl EndpointChain {
             load_key(rule);
             rule.value_by_map(CLIENTS, key, endpoint).in_set(Set::Members.name(), packet.key());
             rule.update_map(CLIENTS, (key, endpoint), timeout);
-            dnat_to_endpoint(rule, packet);
+            dnat_to_endpoint(rule, packet, self.scope);
         });
         // The stored endpoint was removed.
         transaction.rule(&chain, |rule| {
@@ -142,7 +146,7 @@ impl EndpointChain {
             load_key(rule);
             choose_endpoint(rule, packet, self.count);
             rule.update_map(CLIENTS, (key, endpoint), timeout).value_by_map(CLIENTS, key, endpoint);
-            dnat_to_endpoint(rule, packet);
+            dnat_to_endpoint(rule, packet, self.scope);
         });
     }
 }
@@ -157,7 +161,8 @@ fn choose_endpoint(rule: &mut Expressions<'_>, packet: Packet, count: u32) {
 }
 
 /// Applies DNAT to the endpoint in the registers after the Service key.
-fn dnat_to_endpoint(rule: &mut Expressions<'_>, packet: Packet) {
+fn dnat_to_endpoint(rule: &mut Expressions<'_>, packet: Packet, scope: ClientScope) {
     let address = packet.tail();
-    rule.destination(packet.0.number(), address, Register(address.0 + packet.address_registers()));
+    let port = Register(address.0 + packet.address_registers());
+    rule.destination(packet.0.number(), address, (scope != ClientScope::AnyPort).then_some(port));
 }

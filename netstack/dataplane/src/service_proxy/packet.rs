@@ -84,12 +84,12 @@ impl Packet {
     pub(super) fn service(self, rule: &mut Expressions<'_>, scope: ClientScope) {
         let after_address = 2 * self.address_registers();
         self.address(rule, AddressField::Destination, self.key());
-        rule.protocol(Register(after_address)).payload(
-            Register(after_address + 1),
-            Header::Transport,
-            2,
-            2,
-        );
+        let (protocol, port) = (Register(after_address), Register(after_address + 1));
+        if scope == ClientScope::AnyPort {
+            rule.constant(protocol, &[Protocol::Udp.number(), 0, 0, 0]).constant(port, &[0; 4]);
+        } else {
+            rule.protocol(protocol).payload(port, Header::Transport, 2, 2);
+        }
         rule.constant(Register(after_address + 2), &scope.bytes());
     }
 

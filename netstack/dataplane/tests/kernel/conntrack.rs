@@ -161,3 +161,31 @@ fn udp_reply_follows_the_address_of_the_latest_flow_in_both_families() {
         }
     }
 }
+
+#[test]
+fn address_for_any_port_keeps_ports_yields_to_listed_ones_and_moves_udp_flows() {
+    use podium_dataplane::{ServiceAddress, ServiceRow};
+
+    use crate::topology::PORT;
+
+    for family in FAMILIES {
+        let mut topology = Topology::new(3);
+        let address = at(family, CLUSTER_IP);
+        let any_port = ServiceAddress::any_port(address);
+        let to_pod = |number| {
+            ServiceRow::from_iter([Endpoint { address: at(family, pod(number)), port: 0 }])
+        };
+        topology.serve(any_port, to_pod(1));
+        topology.serve(tcp(family, CLUSTER_IP, 80), row(family, &[pod(2)]));
+        for (client, port, server) in [(0, PORT, "1"), (1, PORT, "1"), (0, 80, "2")] {
+            assert_eq!(topology.pods[client].ask(address, port).expect("an answer").0, server);
+        }
+        let [client, old, new] = [0, 1, 2].map(|number| bind(&topology.pods[number], SIP));
+        greet(&client, &old, address);
+        topology.serve(any_port, to_pod(2));
+        greet(&client, &new, address);
+        topology.serve(any_port, ServiceRow::default());
+        let refusal = topology.pods[0].ask(address, PORT).map_err(|error| error.kind());
+        assert_eq!(refusal, Err(std::io::ErrorKind::ConnectionRefused));
+    }
+}

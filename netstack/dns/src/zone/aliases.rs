@@ -38,7 +38,7 @@ impl Aliases {
     }
 
     /// Lists the keys of the Services that have `alias.namespace`.
-    pub(super) fn services(&self, alias: &str) -> impl Iterator<Item = &str> {
+    pub(super) fn services<'a>(&'a self, alias: &str) -> impl Iterator<Item = &'a str> + use<'a> {
         self.services.get(alias).into_iter().flatten().map(AsRef::as_ref)
     }
 }

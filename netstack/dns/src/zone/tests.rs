@@ -269,3 +269,30 @@ fn shared_alias_has_the_addresses_of_the_services_that_still_have_it() {
     zone.set_aliases("default", "redis", &[]);
     assert_eq!(zone, before);
 }
+
+#[test]
+fn alias_on_a_network_resolves_only_for_namespaces_that_accept_each_other() {
+    let member = |is_admitted, peers: &[&str]| {
+        Some(Membership {
+            is_admitted,
+            peers: peers.iter().map(|peer| (*peer).to_owned()).collect(),
+        })
+    };
+    for (owner, client, resolves) in [
+        (member(true, &[]), member(true, &[]), true),
+        (member(false, &["proxy"]), member(false, &["default"]), true),
+        (member(true, &["proxy"]), member(false, &["default"]), true),
+        (member(true, &[]), member(false, &["default"]), false),
+        (member(false, &["proxy"]), member(true, &[]), false),
+        (member(true, &["proxy"]), None, false),
+    ] {
+        let mut zone = zone(&[redis()]);
+        zone.set_aliases("default", "redis", &["cache.front".to_owned(), "cache.back".to_owned()]);
+        zone.set_membership("default", "front", owner);
+        zone.set_membership("proxy", "front", client);
+        let lookup = |name| zone.lookup(name, QueryType::V4);
+        let expected = if resolves { found(&[v4(7)]) } else { Answer::NoSuchName };
+        assert_eq!(lookup("cache.front.proxy.svc.cluster.local"), expected);
+        assert_eq!(lookup("cache.back.proxy.svc.cluster.local"), Answer::NoSuchName);
+    }
+}

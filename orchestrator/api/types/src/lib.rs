@@ -49,6 +49,7 @@ pub mod resource;
 pub mod restore_hold;
 pub mod schema;
 pub mod selector;
+pub mod stack_annotations;
 pub mod step;
 pub mod storage;
 pub mod strategy;

@@ -5,6 +5,7 @@
 //! Records and the protocol are in `podium_dns`. Pod resolver configuration is in `podium_agent`.
 
 mod index;
+mod networks;
 mod supervisor;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,7 @@ async fn sync_zone(
     let follow = |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
     let mut services = follow(resources::SERVICES);
     let mut slices = follow(resources::ENDPOINT_SLICES);
+    let mut namespaces = follow(resources::NAMESPACES);
     let mut ranges = follow(resources::SERVICE_CIDRS);
     let mut pod_networks = follow(resources::POD_NETWORKS);
     let mut stubs = follow(resources::STUB_DOMAINS);
@@ -79,6 +81,7 @@ async fn sync_zone(
                 updates
             }
             event = slices.next() => update_records(&dns_index.observe_slices(&event), &dns_index),
+            event = namespaces.next() => dns_index.networks.observe_namespaces(&event),
             event = ranges.next() => {
                 take(&mut known_ranges, &event, |object: Value| networks(&object));
                 vec![build_ranges_update(&known_ranges, ip_families::network(&store.local(), pod_cidr))]
@@ -105,6 +108,7 @@ async fn sync_zone(
         let progress = services
             .progress()
             .min(slices.progress())
+            .min(namespaces.progress())
             .min(stubs.progress())
             .min(custom_changes.progress());
         if !is_synced && initial_revision > Revision::ZERO && progress >= initial_revision {

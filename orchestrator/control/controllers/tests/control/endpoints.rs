@@ -207,3 +207,19 @@ fn service_without_selector_is_not_managed() {
     cluster.settle();
     assert_eq!(slices(&cluster), []);
 }
+
+#[test]
+fn service_for_all_ports_never_publishes_a_terminating_pod() {
+    let mut cluster = cluster(1);
+    let mut service = objects::service("web", "web");
+    service["metadata"]["annotations"] = json!({"podium.dev/all-ports": "true"});
+    cluster.make_with(service, json!({"publishNotReadyAddresses": true}));
+    cluster.put(objects::pod("a", "web", 10));
+    cluster.settle();
+    delete(&mut cluster, pod_key("default", "a"));
+    cluster.settle_controllers();
+    assert_eq!(
+        endpoints(&cluster).iter().map(conditions).collect::<Vec<_>>(),
+        [(false, true, true)]
+    );
+}

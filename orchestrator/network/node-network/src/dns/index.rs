@@ -8,6 +8,8 @@ use podium_dns::{Backend, Port, Service, ServiceKind};
 use podium_uplink::informer::{Id, InformerEvent, with_deletions};
 use serde::Deserialize;
 
+use super::networks::NetworkIndex;
+
 #[derive(Default)]
 pub(super) struct DnsIndex {
     /// The kind and ports of each Service.
@@ -18,7 +20,8 @@ pub(super) struct DnsIndex {
     owners: BTreeMap<Id, String>,
     /// The Services that have aliases.
     aliased: BTreeSet<Id>,
-    /// The changes of aliases that have not been sent yet.
+    pub(super) networks: NetworkIndex,
+    /// The changes of aliases and networks that have not been sent yet.
     pub(super) alias_updates: Vec<Update>,
 }
 
@@ -31,6 +34,8 @@ impl DnsIndex {
                 &id,
                 service.as_ref().map(StoredService::aliases).unwrap_or_default(),
             );
+            let peers = service.as_ref().and_then(StoredService::peers);
+            self.alias_updates.extend(self.networks.set_peers(&id, peers));
             match service.map(|stored| stored.spec.read()) {
                 Some(service) => drop(self.services.insert(id.clone(), service)),
                 None => drop(self.services.remove(&id)),
@@ -100,9 +105,15 @@ struct Annotations {
     /// Further names in the Service's namespace, separated by commas.
     #[serde(rename = "podium.dev/dns-aliases")]
     aliases: Option<String>,
+    #[serde(rename = "podium.dev/dns-peers")]
+    peers: Option<String>,
 }
 
 impl StoredService {
+    fn peers(&self) -> Option<&str> {
+        self.metadata.as_ref()?.annotations.as_ref()?.peers.as_deref()
+    }
+
     fn aliases(&self) -> Vec<String> {
         let annotations = self.metadata.iter().flat_map(|metadata| &metadata.annotations);
         let lists = annotations.flat_map(|annotations| &annotations.aliases);

@@ -212,3 +212,21 @@ async fn alias_follows_the_annotation() {
     node.service("db", spec).await;
     node.finds("sql.shop.svc.cluster.local.", A, &[ABSENT]).await;
 }
+
+#[tokio::test]
+async fn alias_of_another_namespace_resolves_while_both_are_admitted_to_its_network() {
+    let node = Node::start(DOMAIN).await;
+    let annotated = |key: &str, value: &str, address: &str| json!({"metadata": {"annotations": {key: value}}, "spec": {"clusterIP": address}});
+    let server = annotated("podium.dev/dns-aliases", "books.network-proxy", "10.96.0.9");
+    node.put(resources::SERVICES, "wiki", "server", server).await;
+    for namespace in ["shop", "wiki"] {
+        let network = annotated("podium.dev/dns-peers", "", "None");
+        node.put(resources::SERVICES, namespace, "network-proxy", network).await;
+        let admitted = json!({"metadata": {"labels": {"network.podium.dev/proxy": "true"}}});
+        node.put(resources::NAMESPACES, "", namespace, admitted).await;
+    }
+    let name = "books.network-proxy.shop.svc.cluster.local.";
+    node.finds(name, A, &["10.96.0.9"]).await;
+    node.put(resources::NAMESPACES, "", "wiki", json!({})).await;
+    node.finds(name, A, &[ABSENT]).await;
+}

@@ -15,6 +15,7 @@ use podium_types::k8s::api::core::v1::{Service, ServicePort, ServiceSpec};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::kinds::core::service::{SOURCE_RANGES, source_range};
 use podium_types::names::special_address;
+use podium_types::stack_annotations::{self, ALL_PORTS};
 use podium_uplink::informer::Id;
 
 use super::health_check_node_port::Check;
@@ -99,6 +100,7 @@ impl ServiceEntries<'_> {
         let mut reservations = Vec::new();
         let mut elements = 0;
         for cluster_ip in self.cluster_ips() {
+            reservations.extend(self.reserve_any_port(cluster_ip));
             for port in self.spec.ports.iter().flatten() {
                 let port_start = reservations.len();
                 self.add_port(cluster_ip, port, &mut reservations);
@@ -138,6 +140,26 @@ impl ServiceEntries<'_> {
     fn cluster_ips(&self) -> BTreeSet<IpAddr> {
         let listed = self.spec.cluster_ips.iter().flatten().chain(&self.spec.cluster_ip);
         listed.filter_map(|address| address.parse().ok()).collect()
+    }
+
+    /// Returns the entry for the ports that a Service with [`ALL_PORTS`] does not list. It leads to the endpoints of the
+    /// first port that it does list.
+    fn reserve_any_port(&self, cluster_ip: IpAddr) -> Option<Reservation> {
+        if !stack_annotations::is_true(&self.service.metadata, ALL_PORTS) {
+            return None;
+        }
+        let is_ipv6 = cluster_ip.is_ipv6();
+        let port = self.spec.ports.as_ref()?.first()?;
+        let backends = backends::for_port(self.slices.iter(), port, is_ipv6);
+        let listed =
+            self.build_row(&backends, self.spec.internal_traffic_policy.as_deref(), is_ipv6);
+        let endpoints = listed.endpoints.into_iter();
+        Some(Reservation {
+            address: ServiceAddress::any_port(cluster_ip),
+            kind: AddressKind::ClusterIp,
+            since: None,
+            row: endpoints.map(|endpoint| Endpoint { port: 0, ..endpoint }).collect(),
+        })
     }
 
     /// Appends the service table entries of one Service port in the family of `cluster_ip`: for the cluster IP, the

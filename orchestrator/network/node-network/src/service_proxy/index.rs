@@ -14,6 +14,7 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kind::resources;
 use podium_types::kinds::core::service::SOURCE_RANGES;
 use podium_types::kinds::podium::announcement::Announcement;
+use podium_types::stack_annotations::ALL_PORTS;
 use podium_uplink::informer::{Id, InformerEvent, with_deletions};
 use serde::Deserialize;
 
@@ -146,9 +147,9 @@ impl ServiceIndex {
         };
         let ObjectMeta { creation_timestamp, annotations, .. } =
             std::mem::take(&mut service.metadata);
-        let ranges =
-            annotations.and_then(|mut annotations| annotations.remove_entry(SOURCE_RANGES));
-        let annotations = ranges.map(|ranges| BTreeMap::from([ranges]));
+        let needed = annotations.into_iter().flatten();
+        let needed = needed.filter(|(key, _)| [SOURCE_RANGES, ALL_PORTS].contains(&key.as_str()));
+        let annotations = Some(needed.collect());
         service.metadata = ObjectMeta { annotations, creation_timestamp, ..ObjectMeta::default() };
         self.services.insert(id, Box::new(service));
     }

@@ -5,6 +5,7 @@
 
 use podium_types::k8s::api::core::v1::{ObjectReference, Service};
 use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointConditions, EndpointHints};
+use podium_types::stack_annotations::{self, ALL_PORTS};
 
 use super::topology_hints::TrafficDistribution;
 use crate::pod::Pod;
@@ -31,13 +32,16 @@ impl<'a> Backend<'a> {
         zone: Option<&'a str>,
     ) -> Self {
         let publish = service.spec.as_ref().and_then(|spec| spec.publish_not_ready_addresses);
+        // A terminating pod on a lost machine would otherwise keep its share of the connections.
+        let is_withdrawn =
+            pod.terminating() && stack_annotations::is_true(&service.metadata, ALL_PORTS);
         let network = &pod.network;
         let is_in_subdomain =
             network.subdomain.is_some() && network.subdomain == service.metadata.name;
         Self {
             pod,
             address,
-            ready: publish == Some(true) || (pod.ready() && !pod.terminating()),
+            ready: (publish == Some(true) && !is_withdrawn) || (pod.ready() && !pod.terminating()),
             hostname: if is_in_subdomain { network.hostname.as_deref() } else { None },
             zone,
             traffic_distribution: TrafficDistribution::from_service(service),

@@ -285,3 +285,15 @@ fn service_ports_times_endpoints_is_limited() {
     assert_eq!(fixture.table.len(), 1000);
     assert_eq!(fixture.behind("10.96.0.7:1000/6").len(), 99);
 }
+
+#[test]
+fn annotated_service_forwards_all_ports_to_its_ready_endpoints() {
+    const ANY_PORT: &str = "10.96.0.7:0/17";
+    let mut fixture = Fixture::with_web(json!({"metadata": {"annotations": {ALL_PORTS: "true"}}}));
+    assert_eq!(fixture.behind(ANY_PORT), [NEAR, FAR]);
+    let unready = json!({"addresses": [FAR], "conditions": {"ready": false}});
+    fixture.slice("web-1", "IPv4", json!([on(NEAR, "n1"), unready]));
+    assert_eq!(fixture.behind(ANY_PORT), [NEAR]);
+    fixture.service("web", json!({}));
+    assert!(!fixture.table.contains_key(ANY_PORT));
+}
