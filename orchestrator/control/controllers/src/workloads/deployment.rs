@@ -20,7 +20,7 @@
 //! Pods are counted in the controller cache, because ReplicaSet statuses lag.
 //!
 //! `replica_sets` holds the ReplicaSets of one plan, `rollout` computes replica counts, `revision` assigns names and
-//! revisions, and `status` writes the status. `rollback` is a separate controller for automatic rollback.
+//! revisions, and `status` writes the status. `completion` handles pods that may finish. `rollback` is a separate controller for automatic rollback.
 
 use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
@@ -34,6 +34,7 @@ use crate::pod::Pod;
 use crate::selector;
 use crate::workload::ownership::{Owner, claimants};
 
+pub(super) mod completion;
 mod replica_sets;
 mod revision;
 mod rollback;
@@ -93,6 +94,13 @@ fn plan(cache: &Cache, object: &Object, deployment: &Deployment, now: Now) -> Pl
     let owned = Owner { object, selector: &deployment.spec.selector }.objects::<ReplicaSet>(cache);
     let mut plan = Plan::from_steps(owned.steps);
     let mut sets = ReplicaSets::new(cache, deployment, &owned.objects, now);
+    let completion_steps = completion::plan(cache, object, deployment, &sets);
+    if !completion_steps.is_empty() {
+        for step in completion_steps {
+            plan.push(step);
+        }
+        return plan;
+    }
     let mut new_collision_count = None;
     let mut expired_sets = Vec::new();
     if !object.terminating() {

@@ -17,6 +17,7 @@ use podium_types::k8s::api::apps::v1::{
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
 use podium_types::{EventRecord, Now, ObjectKey, Step};
 
+use super::deployment::completion::list_finished;
 use crate::cache::{Cache, Change, PodCounts};
 use crate::controller::Controller;
 use crate::object::{Object, ReplicationController, Typed};
@@ -125,14 +126,16 @@ fn scale(
     let desired = usize::try_from(set.spec.replicas.unwrap_or(1)).unwrap_or_default();
     let active: usize = pod_groups.iter().map(|(_, group_counts)| group_counts.active).sum();
     let workload = workload(object);
-    if active < desired {
+    let finished = if active < desired { list_finished(cache, set).len() } else { 0 };
+    let missing = desired.saturating_sub(active + finished);
+    if missing > 0 {
         let template = set.spec.template.as_ref();
         let Some(template) = template.and_then(|template| podium_types::to_value(template).ok())
         else {
             return;
         };
         let names = workload.fresh_names(cache, &object.key.name, workload.fingerprint(cache));
-        for name in names.take((desired - active).min(max_pods_per_plan(&template))) {
+        for name in names.take(missing.min(max_pods_per_plan(&template))) {
             workload.create(&template, &name, plan);
         }
     } else if active > desired {

@@ -283,3 +283,33 @@ fn pod_with_second_owner_survives_foreground_deletion() {
     cluster.settle();
     assert_eq!((cluster.api.get(&controller), cluster.active()), (None, vec![shared]));
 }
+
+#[test]
+fn deployment_that_may_finish_stays_finished_until_it_is_scaled_up() {
+    let mut cluster = cluster(1);
+    let mut deployment = objects::deployment("seed", 2, "seed");
+    deployment["spec"]["template"]["metadata"]["annotations"] =
+        json!({"podium.dev/finish-on-success": "true"});
+    let key = cluster.make_with(deployment, json!({}));
+    cluster.settle();
+    let first = names(&cluster);
+    cluster.delete_pod(&first[0]);
+    cluster.exit(&first[0], 0);
+    cluster.exit(&first[1], 1);
+    cluster.settle();
+    let second = names(&cluster);
+    assert_eq!(second.len(), 2, "a stopped pod and a failed one are replaced");
+    cluster.exit(&second[0], 0);
+    cluster.settle();
+    assert_eq!(names(&cluster), second[1..]);
+    cluster.exit(&second[1], 0);
+    cluster.settle();
+    cluster.delete_pod(&second[0]);
+    cluster.settle();
+    assert_eq!(names(&cluster), [""; 0]);
+    assert_eq!(cluster.api.get(&key).expect("a Deployment")["spec"]["replicas"], 0);
+    cluster.respec(&key, json!({"replicas": 1}));
+    cluster.settle();
+    assert_eq!(names(&cluster).len(), 1);
+    assert_at_rest(&cluster);
+}
