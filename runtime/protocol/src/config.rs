@@ -314,6 +314,8 @@ pub struct Stdio {
     pub stdin: bool,
     /// Close standard input when the first attached client that wrote to it disconnects.
     pub stdin_once: bool,
+    /// Keep the output for the first client that attaches. Until then, the container blocks when its pipes are full.
+    pub awaits_attach: bool,
 }
 
 /// A terminal's size in characters.

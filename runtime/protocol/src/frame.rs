@@ -15,7 +15,7 @@ use thiserror::Error;
 
 /// The protocol's version. The agent and the shim always come from the same OS image, because an upgrade reboots the
 /// machine.
-pub const VERSION: u16 = 6;
+pub const VERSION: u16 = 7;
 
 /// The maximum frame length. A container's environment may contain several ConfigMaps of 1 MiB.
 pub const FRAME_BYTES_MAX: usize = 16 << 20;

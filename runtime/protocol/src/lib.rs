@@ -37,6 +37,7 @@ pub mod cgroup;
 #[cfg(target_os = "linux")]
 pub mod client;
 mod config;
+pub mod exec_overrides;
 #[cfg(target_os = "linux")]
 pub mod frame;
 pub mod paths;

@@ -67,7 +67,9 @@ pub(crate) struct Container {
     /// `None` if the container cannot have devices.
     pub(crate) hotplug: Option<Hotplug>,
     pub(crate) attachments: Vec<Attachment>,
-    /// Whether output is paused for a slow attached client.
+    /// The output so far, while the container awaits its first attached client.
+    pub(crate) early_output: Option<Vec<(Stream, Vec<u8>)>>,
+    /// Whether output is paused for a slow or awaited client.
     pub(crate) is_output_paused: bool,
 }
 
@@ -112,6 +114,7 @@ impl Container {
             terminal: None,
             hotplug: None,
             attachments: Vec::new(),
+            early_output: config.stdio.awaits_attach.then(Vec::new),
             is_output_paused: false,
         }
     }
@@ -260,6 +263,9 @@ impl Container {
             return false;
         };
         self.log.write(stream, bytes, now);
+        if let Some(early_output) = &mut self.early_output {
+            early_output.push((stream, bytes.to_vec()));
+        }
         for attachment in &mut self.attachments {
             attachment.copy(stream, bytes);
         }

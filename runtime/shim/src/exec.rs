@@ -12,6 +12,8 @@
 //! privileges than its own.
 #![allow(unsafe_code)]
 
+mod overrides;
+
 use std::error::Error;
 use std::io::{self, Read as _, Write as _};
 use std::os::fd::{AsFd as _, AsRawFd as _, IntoRawFd as _, OwnedFd, RawFd};
@@ -27,6 +29,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::{Gid, Pid};
 use oci_spec::runtime::{Process, Spec};
+use podium_shim_protocol::exec_overrides::ExecOverrides;
 use podium_shim_protocol::{ExecConfig, Failure, FailureKind};
 use rustix::process::{PidfdFlags, pidfd_open};
 
@@ -71,6 +74,10 @@ pub(crate) fn start(
         return Err(failure::new(FailureKind::InvalidConfig, message));
     }
     if let Runtime::External(sandboxed) = &container.runtime {
+        if !ExecOverrides::split(&config.args).is_ok_and(|(overrides, _)| overrides.is_empty()) {
+            let message = "the container's runtime cannot change the user, directory or variables of a command";
+            return Err(failure::new(FailureKind::InvalidConfig, message));
+        }
         return sandboxed
             .exec(config, &container.group, stdio)
             .map_err(|error| failure::of_runtime(&error));
@@ -109,7 +116,9 @@ impl ExecProcess {
         let folder = ContainerDir::new(pod, &config.container);
         let mut spec: Spec = serde_json::from_slice(&std::fs::read(folder.specification())?)?;
         let mut process = spec.process().clone().ok_or("the container has no process")?;
-        process.set_args(Some(config.args.clone())).set_terminal(Some(config.terminal.is_some()));
+        let (overrides, command) = ExecOverrides::split(&config.args)?;
+        overrides::apply(&overrides, init_pid, &mut process)?;
+        process.set_args(Some(command.to_vec())).set_terminal(Some(config.terminal.is_some()));
         let mut env = process.env().clone().unwrap_or_default();
         if config.terminal.is_some() && !env.iter().any(|variable| variable.starts_with("TERM=")) {
             env.push("TERM=xterm".to_owned());

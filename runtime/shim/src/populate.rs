@@ -156,7 +156,11 @@ impl Volume {
             self.discard(READY)?;
         }
         if !is_empty(&self.data)? {
-            ensure_directory(&self.state, POPULATED, Mode::RWXU)?;
+            match ensure_directory(&self.state, POPULATED, Mode::RWXU) {
+                // A full volume must not keep its application from starting. Its content protects it until the next start.
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {}
+                marked => drop(marked?),
+            }
         }
         Ok(fsync(&self.state)?)
     }

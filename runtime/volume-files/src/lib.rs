@@ -3,6 +3,7 @@
 //! `podium volume cp`, `podium backup cp` and `podium cluster import` use it. Equal trees give equal streams on any file
 //! system, so a digest of the stream verifies a copy. A stream is not trusted: nothing in it leads outside its target.
 
+pub mod digest;
 pub mod ext4;
 mod pack;
 pub mod program;
@@ -14,7 +15,7 @@ use std::io;
 use std::path::PathBuf;
 
 pub use pack::{Packer, clear_attributes};
-pub use space::fits;
+pub use space::{fits, fits_selected};
 pub use stream::WINDOW_BYTES;
 pub use unpack::{InvalidOwner, Owner, Root, Summary, UnpackOptions, unpack};
 

@@ -1,6 +1,6 @@
 //! Writes the stream of a directory or a file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, Metadata};
 use std::io::{self, Write};
@@ -25,6 +25,8 @@ pub struct Packer<W> {
     links: BTreeMap<(u64, u64), Name>,
     buffer: Vec<u8>,
     skipped: Option<PathBuf>,
+    /// The only entries to send, if not all.
+    selected: Option<BTreeSet<PathBuf>>,
 }
 
 /// What has been read of a file before anything about it is sent.
@@ -38,13 +40,27 @@ enum Content {
 impl<W: Write> Packer<W> {
     pub fn new(output: W) -> Self {
         let buffer = vec![0; WINDOW_BYTES];
-        Self { sender: Sender(output), links: BTreeMap::new(), buffer, skipped: None }
+        Self {
+            sender: Sender(output),
+            links: BTreeMap::new(),
+            buffer,
+            skipped: None,
+            selected: None,
+        }
     }
 
     /// Leaves out the file or directory with this full path.
     #[must_use]
     pub fn skip(self, path: PathBuf) -> Self {
         Self { skipped: Some(path), ..self }
+    }
+
+    /// Sends only these entries, by their paths from the source directory. The directories above them keep the attributes
+    /// that they have in the target, unless they are selected too.
+    #[must_use]
+    pub fn select(self, paths: BTreeSet<PathBuf>) -> Self {
+        let in_stream = paths.into_iter().map(|path| Path::new(".").join(path));
+        Self { selected: Some(in_stream.collect()), ..self }
     }
 
     /// Writes the whole stream. Only `source` itself is followed if it is a symbolic link.
@@ -88,11 +104,18 @@ impl<W: Write> Packer<W> {
         if !metadata.is_dir() && metadata.nlink() > 1 {
             self.links.insert(inode, path.into());
         }
+        let is_root = path.iter().count() == 1;
+        if !is_root && self.selected.as_ref().is_some_and(|selected| !selected.contains(path)) {
+            return Ok(());
+        }
         self.sender.send(&Message::Attributes(path.into(), attributes))
     }
 
     fn add_child(&mut self, full_path: &Path, path: &Path) -> Result<(), FilesError> {
-        if self.skipped.as_deref() == Some(full_path) {
+        let leads_to_selected = self.selected.as_ref().is_none_or(|selected| {
+            selected.range(path.to_owned()..).next().is_some_and(|next| next.starts_with(path))
+        });
+        if !leads_to_selected || self.skipped.as_deref() == Some(full_path) {
             return Ok(());
         }
         match self.add_tree(full_path, path) {

@@ -1,35 +1,51 @@
 //! The program in the temporary pod of `podium volume cp`. Every machine has it as a [built-in image](IMAGE), so the pod
 //! needs no registry, and the CLI may run on any platform.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::fs;
-use std::io::{self, BufReader, BufWriter, Write as _};
+use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
 use std::os::fd::AsFd as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use crate::{FilesError, Packer, Summary, UnpackOptions, WINDOW_BYTES, space, unpack};
+use crate::{
+    FilesError, Packer, Root, Summary, UnpackOptions, WINDOW_BYTES, digest, space, unpack,
+};
 
 /// The repository of the image. No registry is asked for it.
 pub const IMAGE: &str = "podium.dev/volume-files";
 /// The executable's name in the image, and the first argument that makes `shim` run this program.
 pub const EXECUTABLE: &str = "shim";
 pub const FLAG: &str = "--volume-files";
+/// The executable's path in the pod.
+pub const PROGRAM: &str = "/shim";
 /// Where the pod mounts the volume.
 pub const VOLUME: &str = "/data";
 /// The pod ends by itself after this time without a command, in case the CLI was killed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs `wait`, `room PATH`, `pack PATH` or `unpack PATH [UID:GID]`. The last prints the numbers of its [`Summary`].
+/// What `digests` prints for a path that does not exist.
+pub const ABSENT: &str = "absent";
+
+/// Runs `wait`, `room PATH`, `digests PATH`, `remove PATH`, `pack PATH` or `unpack PATH [UID:GID]`. The last prints the numbers of its [`Summary`].
+/// `unpack-with-root` also sets the attributes of an existing target.
 #[must_use]
 pub fn run(arguments: &[OsString]) -> ExitCode {
     let words: Vec<&str> = arguments.iter().filter_map(|argument| argument.to_str()).collect();
     let result = match words[..] {
         ["wait"] => wait_until_idle(),
         ["room", path] => print_room(Path::new(path)),
+        ["digests", path] => print_digests(Path::new(path)),
+        ["remove", path] => remove(Path::new(path)),
         ["pack", path] => pack(Path::new(path)),
-        ["unpack", path, ref owner @ ..] => receive(Path::new(path), owner.first().copied()),
+        ["unpack", path, ref owner @ ..] => {
+            receive(Path::new(path), owner.first().copied(), Root::IfNew)
+        }
+        ["unpack-with-root", path, ref owner @ ..] => {
+            receive(Path::new(path), owner.first().copied(), Root::Always)
+        }
         _ => return ExitCode::from(2),
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
@@ -54,6 +70,40 @@ fn print_room(target: &Path) -> Result<(), FilesError> {
     writeln!(io::stdout(), "{bytes}").map_err(FilesError::Send)
 }
 
+/// Reads paths below `directory`, each of which ends with a NUL.
+fn read_paths(directory: &Path) -> Result<Vec<PathBuf>, FilesError> {
+    // An empty path would add a slash, which only a directory's path may have.
+    let join = |path: Vec<u8>| directory.join(OsStr::from_bytes(&path)).components().collect();
+    let paths: io::Result<_> = io::stdin().lock().split(0).map(|path| path.map(join)).collect();
+    paths.map_err(FilesError::Receive)
+}
+
+/// Deletes the files and empty directories of [`read_paths`], in their order.
+fn remove(directory: &Path) -> Result<(), FilesError> {
+    for path in read_paths(directory)? {
+        let is_directory = fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir());
+        match if is_directory { fs::remove_dir(&path) } else { fs::remove_file(&path) } {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::DirectoryNotEmpty
+                ) => {}
+            result => result.map_err(|error| FilesError::Write(path, error))?,
+        }
+    }
+    Ok(())
+}
+
+/// Prints one line with the [`digest`] of each of [`read_paths`].
+fn print_digests(directory: &Path) -> Result<(), FilesError> {
+    let mut output = io::stdout().lock();
+    for path in read_paths(directory)? {
+        let digest = digest::of_path(&path).map_err(|error| FilesError::Read(path, error))?;
+        writeln!(output, "{}", digest.as_deref().unwrap_or(ABSENT)).map_err(FilesError::Send)?;
+    }
+    Ok(())
+}
+
 fn pack(source: &Path) -> Result<(), FilesError> {
     // Rust's own standard output would search the data for line ends.
     let output = io::stdout().as_fd().try_clone_to_owned().map_err(FilesError::Send)?;
@@ -64,11 +114,11 @@ fn pack(source: &Path) -> Result<(), FilesError> {
     if has_files { packer.pack(source) } else { packer.skip(recovered).pack(source) }
 }
 
-fn receive(target: &Path, owner: Option<&str>) -> Result<(), FilesError> {
+fn receive(target: &Path, owner: Option<&str>, root: Root) -> Result<(), FilesError> {
     let owner = owner.map(str::parse).transpose().map_err(|_| FilesError::Damaged)?;
     let input = BufReader::with_capacity(WINDOW_BYTES, io::stdin().lock());
     let Summary { files, other_owners, omissions } =
-        unpack(target, input, UnpackOptions { owner, ..UnpackOptions::default() })?;
+        unpack(target, input, UnpackOptions { owner, root })?;
     writeln!(io::stdout(), "{files} {other_owners} {omissions}").map_err(FilesError::Send)
 }
 

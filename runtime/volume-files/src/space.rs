@@ -1,9 +1,10 @@
 //! Finds out before a copy that it cannot fit.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::{FilesError, Packer};
 
@@ -13,7 +14,20 @@ pub fn fits(source: &Path, limit: u64) -> Result<bool, FilesError> {
     if allocated.is_ok_and(|bytes| bytes <= limit) {
         return Ok(true);
     }
-    match Packer::new(Allowance(limit)).pack(source) {
+    is_complete(Packer::new(Allowance(limit)).pack(source))
+}
+
+/// Like [`fits`], for the entries that [`Packer::select`] would send. It reads their data.
+pub fn fits_selected(
+    source: &Path,
+    paths: BTreeSet<PathBuf>,
+    limit: u64,
+) -> Result<bool, FilesError> {
+    is_complete(Packer::new(Allowance(limit)).select(paths).pack(source))
+}
+
+fn is_complete(packed: Result<(), FilesError>) -> Result<bool, FilesError> {
+    match packed {
         Ok(()) => Ok(true),
         Err(FilesError::Send(_)) => Ok(false),
         Err(error) => Err(error),

@@ -19,6 +19,7 @@ use podium_types::k8s::apimachinery::pkg::api::resource::Quantity as Text;
 use podium_types::object::list_at;
 use podium_types::quantity::Quantity;
 use podium_types::requirements::RequirementKind;
+use podium_types::stack_annotations::{self, AWAIT_ATTACH};
 use serde_json::Value;
 
 use crate::config::AgentConfig;
@@ -188,6 +189,7 @@ pub(crate) fn container_config(
             terminal: container.tty == Some(true),
             stdin: container.stdin == Some(true),
             stdin_once: container.stdin_once == Some(true),
+            awaits_attach: stack_annotations::is_true(&pod.metadata, AWAIT_ATTACH),
         },
         log_path: log_path(instance),
         pid_namespace_of: None,

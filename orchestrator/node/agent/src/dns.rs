@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use podium_types::k8s::api::core::v1::{Pod, PodSpec};
+use podium_types::stack_annotations::{DNS_NETWORKS, HOST_NAMES, HostNames, is_host_name};
+
+use crate::container::annotations;
 
 /// The kernel's hostname length limit, excluding the terminating NUL.
 const HOSTNAME_BYTES_MAX: usize = 63;
@@ -111,7 +114,12 @@ pub(crate) fn resolv_conf(
         if policy == "None" { Resolver::default() } else { Resolver::parse(node_resolv_conf) };
     if uses_cluster_dns {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let searches = [format!("{namespace}.svc."), "svc.".to_owned(), String::new()];
+        // The networks precede `svc`, because a namespace of the same name would end the search of musl.
+        let networks = annotations::find(pod, DNS_NETWORKS).unwrap_or_default().split(',');
+        let networks = networks.filter(|network| is_host_name(network));
+        let searches = std::iter::once(format!("{namespace}.svc."))
+            .chain(networks.map(|network| format!("{network}.{namespace}.svc.")))
+            .chain(["svc.".to_owned(), String::new()]);
         resolver.nameservers = cluster_dns.iter().map(ToString::to_string).collect();
         resolver.searches.splice(0..0, searches.map(|prefix| format!("{prefix}{cluster_domain}")));
         resolver.set_option("ndots:5");
@@ -134,7 +142,7 @@ pub(crate) fn names(pod: &Pod, cluster_domain: &str) -> (String, Option<String>)
     if let Some(name) = non_empty(spec.and_then(|spec| spec.hostname_override.as_ref())) {
         return (name, None);
     }
-    if let Some(name) = crate::container::annotations::hostname(pod) {
+    if let Some(name) = annotations::hostname(pod) {
         return (name.to_owned(), None);
     }
     // A `hostNetwork` pod gets the node's hostname from the kernel.
@@ -171,7 +179,12 @@ pub(crate) fn check_hostname(pod: &Pod, cluster_domain: &str) -> Result<(), Host
 
 /// Generates a pod's `/etc/hosts`. The first line matches the kubelet's, because applications and tests recognize the
 /// file by it.
-pub(crate) fn hosts(pod: &Pod, addresses: &[IpAddr], cluster_domain: &str) -> String {
+pub(crate) fn hosts(
+    pod: &Pod,
+    addresses: &[IpAddr],
+    node_addresses: &[IpAddr],
+    cluster_domain: &str,
+) -> String {
     let on_host = pod.spec.as_ref().and_then(|spec| spec.host_network) == Some(true);
     let mut text = String::from(if on_host {
         "# Kubernetes-managed hosts file (host network).\n"
@@ -187,6 +200,14 @@ pub(crate) fn hosts(pod: &Pod, addresses: &[IpAddr], cluster_domain: &str) -> St
         match &domain {
             Some(domain) => text.push_str(&format!("{address}\t{name}.{domain}\t{name}\n")),
             None => text.push_str(&format!("{address}\t{name}\n")),
+        }
+    }
+    let requested =
+        annotations::find(pod, HOST_NAMES).and_then(|json| serde_json::from_str(json).ok());
+    let HostNames { pod: pod_names, node: node_names } = requested.unwrap_or_default();
+    for (names, addresses) in [(pod_names, addresses), (node_names, node_addresses)] {
+        for name in names.iter().filter(|name| is_host_name(name)) {
+            text.extend(addresses.iter().map(|address| format!("{address}\t{name}\n")));
         }
     }
     text.push_str(&aliases(pod.spec.as_ref()));
@@ -279,6 +300,21 @@ mod tests {
     }
 
     #[test]
+    fn annotations_add_search_domains_and_host_names_but_no_other_text() {
+        let mut pod = pod(&json!({}));
+        let names = json!({"pod": ["My_db", "a\n1.1.1.1 b"], "node": ["host.docker.internal"]});
+        let annotations = json!({"podium.dev/dns-networks": "network-a,b c", "podium.dev/host-names": names.to_string()});
+        pod.metadata.annotations = serde_json::from_value(annotations).expect("annotations");
+        let searches = "search shop.svc.local network-a.shop.svc.local svc.local local\n";
+        assert!(resolv_conf(&pod, &[], "local", "").starts_with(searches));
+        let text = hosts(&pod, &[[10, 244, 0, 9].into()], &[[192, 0, 2, 1].into()], "local");
+        assert!(
+            text.ends_with("web-0\n10.244.0.9\tMy_db\n192.0.2.1\thost.docker.internal\n"),
+            "{text}"
+        );
+    }
+
+    #[test]
     fn overlong_fqdn_hostname_is_rejected() {
         let check = |letters: usize| {
             let spec = json!({"subdomain": "a".repeat(letters), "setHostnameAsFQDN": true});
@@ -293,7 +329,7 @@ mod tests {
         let spec = json!({"hostname": "web", "subdomain": "front",
             "hostAliases": [{"ip": "10.1.2.3", "hostnames": ["db", "db.lan"]}]});
         let addresses: Vec<IpAddr> = vec!["10.244.0.9".parse().expect("an address")];
-        let text = hosts(&pod(&spec), &addresses, "cluster.local");
+        let text = hosts(&pod(&spec), &addresses, &[], "cluster.local");
         assert!(
             text.starts_with("# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n"),
             "{text}"
@@ -307,7 +343,7 @@ mod tests {
 
     #[test]
     fn hosts_file_header_marks_host_network() {
-        let text = hosts(&pod(&json!({"hostNetwork": true})), &[], "cluster.local");
+        let text = hosts(&pod(&json!({"hostNetwork": true})), &[], &[], "cluster.local");
         assert!(text.starts_with("# Kubernetes-managed hosts file (host network).\n"), "{text}");
     }
 

@@ -63,7 +63,8 @@ impl Server {
     /// Applies backpressure: pauses reading while an attached client is behind, so that it loses no output.
     fn apply_backpressure(&mut self, index: usize) {
         let container = &mut self.containers[index];
-        let mut is_paused = false;
+        let mut is_paused =
+            container.early_output.as_ref().is_some_and(|output| !output.is_empty());
         for attachment in &mut container.attachments {
             is_paused |= attachment.watch(&mut self.poll);
         }
@@ -152,8 +153,15 @@ impl Server {
                 .map(|poll_number| (poll_number, stdin));
         }
         let container = self.container(id)?;
-        container.attachments.push(Attachment::new(client, watched, stdout, stderr));
+        let mut attachment = Attachment::new(client, watched, stdout, stderr);
+        for (stream, bytes) in container.early_output.take().unwrap_or_default() {
+            attachment.copy(stream, &bytes);
+        }
+        container.attachments.push(attachment);
         self.set_mode(client, Mode::Attached(number));
+        if let Some(index) = self.index(number) {
+            self.apply_backpressure(index);
+        }
         Ok(Reply::Done)
     }
 

@@ -104,7 +104,7 @@ fn terminal_works_with_the_longest_container_id() {
     let pod = TestPod::start();
     let id = "n".repeat(64);
     let mut config = pod.container(&id, "tty; read line");
-    config.stdio = Stdio { terminal: true, stdin: true, stdin_once: false };
+    config.stdio = Stdio { terminal: true, stdin: true, stdin_once: false, awaits_attach: false };
     pod.run(config);
     pod.wait_for_log(&id, "/dev/pts/0");
     let size = TerminalSize { columns: 80, rows: 25 };
@@ -132,7 +132,7 @@ fn exec_process_is_killed_when_its_connection_closes() {
 fn attach_forwards_input_and_output_and_still_logs() {
     let pod = TestPod::start();
     let mut config = pod.container("a", "read line; echo got $line; cat; echo end");
-    config.stdio = Stdio { stdin: true, stdin_once: true, terminal: false };
+    config.stdio = Stdio { stdin: true, stdin_once: true, terminal: false, awaits_attach: false };
     pod.client().create(config).unwrap();
     let (stdin, mut typed) = std::io::pipe().unwrap();
     let (mut read, stdout) = std::io::pipe().unwrap();
@@ -160,7 +160,7 @@ fn attach_forwards_input_and_output_and_still_logs() {
 fn slow_client_loses_nothing_and_closed_client_does_not_block() {
     let pod = TestPod::start();
     let mut config = pod.container("a", "seq 1 100000; echo end");
-    config.stdio = Stdio { stdin: true, stdin_once: true, terminal: false };
+    config.stdio = Stdio { stdin: true, stdin_once: true, terminal: false, awaits_attach: false };
     pod.client().create(config).unwrap();
     let (mut read, stdout) = std::io::pipe().unwrap();
     let null = fs::File::options().read(true).write(true).open("/dev/null").unwrap();
@@ -188,7 +188,7 @@ fn container_terminal_is_logged_and_can_be_resized() {
         "a",
         "tty; echo $TERM; until [ \"$(stty size 2>/dev/null)\" = '40 100' ]; do sleep 0.02; done; echo big",
     );
-    config.stdio = Stdio { terminal: true, stdin: true, stdin_once: false };
+    config.stdio = Stdio { terminal: true, stdin: true, stdin_once: false, awaits_attach: false };
     pod.run(config);
     pod.wait_for_log("a", "xterm");
     pod.client().resize("a", TerminalSize { columns: 100, rows: 40 }).unwrap();
@@ -200,4 +200,22 @@ fn container_terminal_is_logged_and_can_be_resized() {
 fn closed_stdin_reads_as_end_of_file() {
     let pod = TestPod::start();
     assert_eq!(pod.run_to_end(pod.container("a", "cat; echo end")).1.stdout, "end\n");
+}
+
+#[test]
+fn awaited_client_gets_the_output_from_its_start() {
+    let pod = TestPod::start();
+    let mut config = pod.container("a", "echo first; head -c 300000 /dev/zero");
+    config.stdio = Stdio { awaits_attach: true, ..Stdio::default() };
+    pod.client().create(config).unwrap();
+    pod.client().start("a").unwrap();
+    assert!(pod.exec("a", "until pidof head; do :; done", "").stdout.ends_with('\n'));
+    let (stdin, _typed) = std::io::pipe().unwrap();
+    let (mut read, stdout) = std::io::pipe().unwrap();
+    let _attachment =
+        pod.client().attach("a", [stdin.as_fd(), stdout.as_fd(), stdout.as_fd()]).unwrap();
+    drop(stdout);
+    let mut output = String::new();
+    read.read_to_string(&mut output).unwrap();
+    assert!(output == format!("first\n{}", "\0".repeat(300_000)), "{} bytes came", output.len());
 }

@@ -157,3 +157,21 @@ fn other_owner_takes_away_the_set_id_bits() {
         ["", "root", "1:", "-1:1", "4294967295"].iter().all(|text| text.parse::<Owner>().is_err())
     );
 }
+
+#[test]
+fn selection_leaves_other_files_and_the_attributes_of_its_parents() {
+    let [source, target] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    for (root, content, mode) in [(&source, "new", 0o755), (&target, "old", 0o750)] {
+        fs::create_dir(root.path().join("conf")).unwrap();
+        fs::set_permissions(root.path().join("conf"), Permissions::from_mode(mode)).unwrap();
+        for name in ["conf/a", "conf/ab", "conf.d"] {
+            fs::write(root.path().join(name), content).unwrap();
+        }
+    }
+    let mut stream = Vec::new();
+    Packer::new(&mut stream).select(["conf/ab".into()].into()).pack(source.path()).unwrap();
+    assert_eq!(unpack(target.path(), &stream[..], UnpackOptions::default()).unwrap().files, 1);
+    let read = |name| fs::read_to_string(target.path().join(name)).unwrap();
+    assert_eq!(["conf/a", "conf/ab", "conf.d"].map(read), ["old", "new", "old"]);
+    assert_eq!(read_mode(&target.path().join("conf")), 0o750);
+}

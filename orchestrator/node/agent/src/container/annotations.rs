@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use podium_shim_protocol::{InitialContent, Population};
 use podium_types::image_volumes::{self, IMAGE_VOLUMES, Mismatch};
 use podium_types::k8s::api::core::v1::{Container, Pod, Volume};
+use podium_types::stack_annotations::is_host_name;
 
 use crate::volumes::PublishedVolumes;
 
@@ -49,9 +50,8 @@ pub(crate) fn user<'a>(pod: &'a Pod, container: &Container) -> Option<&'a str> {
 
 pub(crate) fn hostname(pod: &Pod) -> Option<&str> {
     let name = find(pod, HOSTNAME)?;
-    let is_valid = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     let is_on_host = pod.spec.as_ref()?.host_network == Some(true);
-    (is_valid && !name.is_empty() && !is_on_host).then_some(name)
+    (is_host_name(name) && !is_on_host).then_some(name)
 }
 
 /// Lists the initial content for the volumes that `container` mounts. The [`POPULATE`] annotation maps a volume's name

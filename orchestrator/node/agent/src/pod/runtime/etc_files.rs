@@ -42,7 +42,9 @@ impl PodRuntime {
     }
 
     pub(super) fn write_hosts(&self, addresses: &[IpAddr]) -> Result<(), EtcFileError> {
-        let hosts = dns::hosts(&self.pod(), addresses, &self.host.config.cluster_domain);
+        let node_addresses = self.host.addresses.borrow().clone();
+        let hosts =
+            dns::hosts(&self.pod(), addresses, &node_addresses, &self.host.config.cluster_domain);
         self.write_etc_file("hosts", &hosts)
     }
 
