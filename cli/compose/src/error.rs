@@ -51,6 +51,9 @@ pub enum ErrorKind {
     /// Podium cannot honour the value. The text gives the reason and the advice.
     #[error("{0}")]
     Unsupported(&'static str),
+    /// The application would not work as in Docker. The text gives the reason and the advice.
+    #[error("{0}")]
+    Incompatible(String),
     #[error("the external {kind} {name} does not exist in the stack's namespace; {advice}")]
     MissingExternal { kind: &'static str, name: String, advice: String },
     #[error(
@@ -89,8 +92,7 @@ pub enum ErrorKind {
     )]
     SeparateMachines { first: String, second: String },
     #[error(
-        "{} has more than {mebibytes} MiB, which is too much to copy to the cluster. Build it into the image; or move it aside, deploy without `:ro`, \
-         and copy it in with `podium volume cp DIRECTORY CLAIM:/data -n STACK --allow-running`; or set `x-podium: {{host_path: true}}` on the mount if it is on the machines", path.display()
+        "{} has more than {mebibytes} MiB, which is too much for Secrets. Only a bind mount of a deployed stack can be larger", path.display()
     )]
     TooLarge { path: PathBuf, mebibytes: u64 },
 }

@@ -16,7 +16,8 @@ mod translate;
 pub use error::{Error, ErrorKind, Location, Warning};
 pub use files::{FileInfo, FileKind, Files};
 pub use load::{LoadOptions, Project, load};
+pub use scalars::parse_bytes;
 pub use translate::{
-    Build, Condition, Existing, ExternalNetwork, Object, PublishedPort, Settings, Stack, Workload,
-    names, translate,
+    BindMount, Build, Condition, Existing, ExternalNetwork, Object, PublishedPort, RequestedImage,
+    ResolvedImage, Settings, Stack, UsedSource, Workload, escape, names, translate,
 };

@@ -59,7 +59,8 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 }
 
 /// Parses a size such as `512m`, `1.5GB` or `10Gi`. All units are powers of 1024.
-pub(crate) fn parse_bytes(text: &str) -> Option<u64> {
+#[must_use]
+pub fn parse_bytes(text: &str) -> Option<u64> {
     let (number, unit) = split_number(text)?;
     let unit = unit.trim_start().to_ascii_lowercase();
     let unit = unit.strip_suffix('b').unwrap_or(&unit);

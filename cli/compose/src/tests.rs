@@ -2,6 +2,7 @@
 
 mod data;
 mod loading;
+mod neighbours;
 mod translation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +44,12 @@ impl Fixture {
 
     fn with(mut self, name: &str, content: &str) -> Self {
         self.files.insert(self.options.working_directory.join(name), content.into());
+        self
+    }
+
+    /// Treats the stack as one that 0.4.0 has deployed.
+    fn of_first_release(mut self) -> Self {
+        self.settings.existing.as_mut().unwrap().is_from_first_release = true;
         self
     }
 

@@ -13,7 +13,7 @@ pub(crate) mod bootstrap;
 mod dashboard;
 pub(crate) mod expulsion;
 pub(crate) mod generate;
-mod helper_pod;
+pub(crate) mod helper_pod;
 pub(crate) mod import;
 mod kubeconfig;
 pub(crate) mod load_image;
@@ -38,7 +38,7 @@ mod trash;
 mod upgrade;
 mod user;
 mod version;
-mod volumes;
+pub(crate) mod volumes;
 pub(crate) mod voters;
 mod why;
 

@@ -24,7 +24,8 @@ static IS_REPORTING: AtomicBool = AtomicBool::new(false);
 
 /// Sets one of the details of the operation whose progress is being shown.
 pub(crate) fn set_detail(topic: &'static str, detail: &str) {
-    lock_details().insert(topic, format!("; {}", sanitize(detail)));
+    let separator = if detail.is_empty() { "" } else { "; " };
+    lock_details().insert(topic, format!("{separator}{}", sanitize(detail)));
 }
 
 fn lock_details() -> MutexGuard<'static, BTreeMap<&'static str, String>> {

@@ -93,6 +93,12 @@ impl Session {
         Ok(socket.set_write_timeout(timeout)?)
     }
 
+    /// Returns the socket, with which an upgraded connection can be polled.
+    #[must_use]
+    pub fn socket(&self) -> &TcpStream {
+        &self.transport.stream.sock
+    }
+
     /// Returns a handle that closes this session from another thread, to interrupt a read that has no timeout.
     pub fn breaker(&self) -> anyhow::Result<AbortHandle> {
         Ok(AbortHandle(self.transport.stream.sock.try_clone()?))

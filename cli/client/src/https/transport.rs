@@ -122,7 +122,20 @@ impl Transport {
 impl Read for Transport {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let unread = &mut self.buffers.lock().input;
-        if unread.is_empty() { self.stream.read(buffer) } else { unread.read(buffer) }
+        if !unread.is_empty() {
+            return unread.read(buffer);
+        }
+        // The stream's own `read` would first wait for unsent data, which a peer that is itself blocked does not take.
+        let StreamOwned { conn, sock } = &mut self.stream;
+        loop {
+            match conn.reader().read(buffer) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                result => return result,
+            }
+            conn.read_tls(sock)?;
+            conn.process_new_packets()
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        }
     }
 }
 

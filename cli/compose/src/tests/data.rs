@@ -55,15 +55,43 @@ fn volume_is_populated_from_the_image_and_has_one_writer() {
 }
 
 #[test]
-fn writable_directory_is_copied_only_once() {
+fn writable_directory_is_left_to_the_deployment_with_its_users() {
+    let compose = "services:\n  web: {image: app, volumes: ['./site:/site']}\n  tls: {image: app, volumes: ['./site/a.pem:/a.pem:ro']}";
+    let stack = Fixture::new(compose).with("site/a.pem", "key").deploy();
+    let [mount] = &stack.bind_mounts[..] else { panic!("one bind mount") };
+    assert_eq!((mount.path.to_str(), mount.target.as_str()), (Some("/project/site"), "data"));
+    assert_eq!(json!(mount.users), json!({"tls": ["a.pem"], "web": [""]}));
+    assert_eq!((stack.all("Secret").len(), stack.warnings()), (0, String::new()));
+}
+
+#[test]
+fn restricted_namespace_and_manifests_get_the_initial_content_in_secrets() {
     let mut fixture = Fixture::new(&mounting("'./site:/site'")).with("site/index.html", "old");
-    let first = fixture.deploy();
-    assert_eq!(first.all("Secret").len(), 1);
-    assert_eq!(fixture.deploy().warnings(), "");
-    let second = fixture.with("site/index.html", "new").deploy();
-    assert_eq!(second.pod("web"), first.pod("web"));
-    assert_eq!(second.all("Secret").len(), 0);
-    assert!(second.warnings().contains("your changes to ./site are not deployed"));
+    fixture.settings.is_restricted = true;
+    assert_eq!(fixture.translate().unwrap().bind_mounts[0].seed.len(), 1);
+    fixture.settings.is_restricted = false;
+    fixture.settings.existing = None;
+    assert_eq!(fixture.translate().unwrap().all("Secret").len(), 1);
+}
+
+#[test]
+fn bind_mount_has_its_own_size_and_class() {
+    let mount = "{type: bind, source: ./photos, target: /photos, x-podium: {size: 500g, storage_class: slow}}";
+    let spec = &Fixture::new(&mounting(mount)).deploy().all(CLAIM)[0]["spec"];
+    assert_eq!(
+        json!([spec["resources"]["requests"]["storage"], spec["storageClassName"]]),
+        json!(["500Gi", "slow"])
+    );
+}
+
+#[test]
+fn text_file_of_a_stack_from_the_first_release_stays_read_only() {
+    let stack = Fixture::new(&mounting("'./a.conf:/a.conf'"))
+        .with("a.conf", "text")
+        .of_first_release()
+        .deploy();
+    assert_eq!(find_claim(&stack, "/a.conf"), None);
+    assert!(stack.warnings().contains("mounted read-only"));
 }
 
 #[test]
@@ -83,13 +111,13 @@ fn read_only_directory_follows_the_project() {
 }
 
 #[test]
-fn database_file_gets_a_claim_and_keeps_it_when_the_local_file_changes() {
+fn writable_file_gets_a_claim_and_keeps_it_when_the_local_file_changes() {
     let mut fixture = Fixture::new(&mounting("'./app.db:/app.db', './app.conf:/app.conf'"))
         .with("app.db", "")
         .with("app.conf", "text");
     let first = fixture.deploy();
     assert!(find_claim(&first, "/app.db").unwrap().ends_with(" data/file"));
-    assert_eq!(find_claim(&first, "/app.conf"), None);
+    assert!(find_claim(&first, "/app.conf").unwrap().ends_with(" data/file"));
     assert_eq!(fixture.with("app.db", "text").deploy().pod("web"), first.pod("web"));
 }
 
@@ -207,9 +235,20 @@ fn shared_volume_binds_no_services_together_and_keeps_its_mode() {
 }
 
 #[test]
-fn large_directory_is_refused_rather_than_left_empty() {
-    let fixture = Fixture::new(&mounting("'./db:/db'")).with("db/table", &"x".repeat(17 << 20));
-    assert!(fixture.error().contains("has more than 16 MiB"));
+fn large_directory_gets_a_claim_that_holds_it_even_if_it_is_read_only() {
+    for mount in ["'./db:/db'", "'./db:/db:ro'"] {
+        let mut fixture = Fixture::new(&mounting(mount)).with("db/table", &"x".repeat(17 << 20));
+        fixture.settings.volume_size_bytes = 16 << 20;
+        for _ in 0..2 {
+            let stack = fixture.deploy();
+            assert_eq!(stack.all(CLAIM)[0]["spec"]["resources"]["requests"]["storage"], "128Mi");
+            assert_eq!(stack.bind_mounts.len(), 1);
+        }
+        let existing = fixture.settings.existing.take();
+        assert!(fixture.error().contains("has more than 16 MiB"));
+        fixture.settings.existing = existing;
+        assert_eq!(fixture.with("db/table", "small").deploy().bind_mounts.len(), 1);
+    }
 }
 
 #[test]
@@ -327,15 +366,12 @@ fn volume_of_an_inactive_service_is_not_taken_for_a_renamed_one() {
 }
 
 #[test]
-fn file_in_a_written_directory_follows_the_writer_until_the_user_edits_it() {
-    let mut fixture = Fixture::new(&mounting("'./certs:/certs', './certs/site.pem:/site.pem:ro'"))
-        .with("certs/site.pem", "first");
-    for _ in 0..2 {
+fn file_in_a_written_directory_comes_from_its_claim() {
+    let mut fixture = Fixture::new(&mounting("'./certs:/certs', './certs/site.pem:/site.pem:ro'"));
+    for content in ["first", "second"] {
+        fixture = fixture.with("certs/site.pem", content);
         assert!(find_claim(&fixture.deploy(), "/site.pem").unwrap().ends_with(" data/site.pem"));
     }
-    let edited = fixture.with("certs/site.pem", "second").deploy();
-    assert_eq!(find_claim(&edited, "/site.pem"), None);
-    assert!(edited.warnings().contains("comes from the project"));
 }
 
 #[test]
@@ -423,18 +459,11 @@ fn invalid_targets_are_refused_until_they_are_removed() {
 }
 
 #[test]
-fn invalid_source_or_file_hashes_do_not_replace_data_with_the_projects_files() {
-    let shared = "'./certs:/certs', './certs/site.pem:/site.pem:ro'";
-    for (key, volumes) in
-        [("podium.dev/stack-files", shared), ("podium.dev/stack-source", "'./certs:/certs:ro'")]
-    {
-        let mut fixture = Fixture::new(&mounting(shared)).with("certs/site.pem", "first");
-        fixture.deploy();
-        let claim = annotate_claim(&mut fixture, key, Some("damaged"));
-        let error = fixture.with("compose.yaml", &mounting(volumes)).error();
-        assert!(
-            error.contains(&format!("claim {claim} has an invalid annotation {key}")),
-            "{error}"
-        );
-    }
+fn invalid_source_does_not_replace_data_with_the_projects_files() {
+    const KEY: &str = "podium.dev/stack-source";
+    let mut fixture = Fixture::new(&mounting("'./certs:/certs'")).with("certs/site.pem", "first");
+    fixture.deploy();
+    let claim = annotate_claim(&mut fixture, KEY, Some("damaged"));
+    let error = fixture.with("compose.yaml", &mounting("'./certs:/certs:ro'")).error();
+    assert!(error.contains(&format!("claim {claim} has an invalid annotation {KEY}")), "{error}");
 }

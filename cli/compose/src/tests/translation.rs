@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::Fixture;
-use crate::Condition;
+use crate::{Condition, ResolvedImage};
 
 #[test]
 fn every_key_that_is_not_honoured_is_reported_with_its_line() {
@@ -23,24 +23,69 @@ fn every_key_that_is_not_honoured_is_reported_with_its_line() {
 #[test]
 fn command_and_environment_escape_kubernetes_expansion() {
     let container = Fixture::service(
-        "entrypoint: sh -c, command: ['echo $$(A) $$$$'], environment: {A: '$$(B)'}",
+        "entrypoint: sh -c, command: ['echo $$(A) $$$$'], environment: {'A[0]': '$$(B)'}",
     )
     .translate()
     .unwrap()
     .container("web");
     assert_eq!(container["command"], json!(["sh", "-c"]));
     assert_eq!(container["args"], json!(["echo $$(A) $$$$"]));
-    assert_eq!(container["env"], json!([{"name": "A", "value": "$$(B)"}]));
+    assert_eq!(container["env"], json!([{"name": "A[0]", "value": "$$(B)"}]));
+}
+
+#[test]
+fn environment_is_in_a_secret_except_for_the_names_of_services() {
+    let stack =
+        Fixture::service("environment: {PASSWORD: a$$b, DB_HOST: db, DB_URL: 'pg://u:p@db'}")
+            .deploy();
+    assert_eq!(stack.container("web")["env"], json!([{"name": "DB_HOST", "value": "db"}]));
+    let secret = &stack.all("Secret")[0];
+    assert_eq!(secret["data"], json!({"PASSWORD": "YSRi", "DB_URL": "cGc6Ly91OnBAZGI="}));
+    assert_eq!(
+        stack.container("web")["envFrom"][0]["secretRef"]["name"],
+        secret["metadata"]["name"]
+    );
+}
+
+#[test]
+fn name_has_a_cluster_ip_unless_the_endpoint_mode_is_dnsrr() {
+    let describe = |keys| -> Vec<_> {
+        let services = Fixture::service(keys).deploy().all("Service");
+        assert!(
+            services.iter().all(|service| service["spec"]["publishNotReadyAddresses"].is_null())
+        );
+        let has_tasks = |service: &serde_json::Value| {
+            service["metadata"]["annotations"].to_string().contains("tasks.web")
+        };
+        services
+            .iter()
+            .map(|service| (service["spec"]["clusterIP"] == "None", has_tasks(service)))
+            .collect()
+    };
+    assert_eq!(describe(""), [(false, false), (true, true)]);
+    assert_eq!(describe("deploy: {endpoint_mode: dnsrr}"), [(true, true)]);
+}
+
+#[test]
+fn service_may_finish_unless_it_is_always_restarted() {
+    for (keys, may_finish) in
+        [("", true), ("restart: on-failure", true), ("restart: unless-stopped", false)]
+    {
+        let stack = Fixture::service(keys).deploy();
+        let annotations =
+            &stack.find("Deployment", "web")["spec"]["template"]["metadata"]["annotations"];
+        assert_eq!(annotations["podium.dev/finish-on-success"] == "true", may_finish, "{keys}");
+    }
 }
 
 #[test]
 fn service_without_ports_resolves_by_all_its_names() {
     let compose = "services:\n  my_db: {image: a, container_name: Main, networks: {default: {aliases: [db.local]}}}\n  web: {image: a, links: ['my_db:sql']}";
     let service = Fixture::new(compose).translate().unwrap().find("Service", "my-db");
-    assert_eq!(service["spec"]["clusterIP"], "None");
+    assert_eq!(service["metadata"]["annotations"]["podium.dev/all-ports"], "true");
     assert_eq!(
         service["metadata"]["annotations"]["podium.dev/dns-aliases"],
-        "db.local,main,my_db,my_db.shop_default,shop_my_db,sql,tasks.my_db"
+        "db.local,main,my_db,my_db.shop_default,shop_my_db,sql"
     );
 }
 
@@ -51,8 +96,8 @@ fn generated_names_give_way_to_those_of_the_file() {
     let aliases = |name| {
         stack.find("Service", name)["metadata"]["annotations"]["podium.dev/dns-aliases"].clone()
     };
-    assert_eq!(aliases("web"), "shop-web-1,tasks.web,web.shop_default");
-    assert_eq!(aliases("old"), "old.shop_default,shop_old,shop_web,tasks.old");
+    assert_eq!(aliases("web"), "shop-web-1,web.shop_default");
+    assert_eq!(aliases("old"), "old.shop_default,shop_old,shop_web");
 }
 
 #[test]
@@ -212,7 +257,7 @@ fn deploy_sets_replicas_placement_resources_and_rollback() {
     );
     assert_eq!(
         deployment["metadata"]["annotations"],
-        json!({"podium.dev/roll-back": "true", "podium.dev/roll-back-monitor": "60s"})
+        json!({"podium.dev/roll-back": "true", "podium.dev/roll-back-monitor": "60s", "podium.dev/stack-object": "web"})
     );
     assert_eq!(
         stack.container("web")["resources"],
@@ -270,23 +315,28 @@ fn policy_of_old_pods_is_not_replaced_when_networks_change() {
 }
 
 #[test]
-fn moved_tag_changes_the_pods_once() {
+fn image_keeps_its_digest_until_a_node_reports_another() {
     let mut fixture = Fixture::service("pull_policy: always");
-    let first = fixture.deploy().pod("web");
-    fixture.settings.moved_tags.insert("web".to_owned(), "old new".to_owned());
-    let second = fixture.deploy().pod("web");
-    fixture.settings.moved_tags.clear();
-    assert_ne!(second, first);
-    assert_eq!(fixture.deploy().pod("web"), second);
+    for (reported, expected) in [(Some("1"), "app@1"), (None, "app@1"), (Some("2"), "app@2")] {
+        let resolved = reported
+            .map(|digest| ResolvedImage { digest: digest.to_owned(), node: "n1".to_owned() });
+        fixture.settings.resolved_images =
+            resolved.map(|image| ("web".to_owned(), image)).into_iter().collect();
+        let container = fixture.deploy().container("web");
+        assert_eq!(
+            json!([container["image"], container["imagePullPolicy"]]),
+            json!([expected, "IfNotPresent"])
+        );
+    }
 }
 
 #[test]
 fn swarm_service_outlasts_any_number_of_evictions() {
     let policy = "restart_policy: {condition: on-failure, max_attempts: 3}";
-    for (mode, limit) in [("replicated", i32::MAX), ("replicated-job", 3)] {
-        let stack = Fixture::service(&format!("deploy: {{mode: {mode}, {policy}}}")).deploy();
-        assert_eq!(stack.find("Job", "web")["spec"]["backoffLimit"], limit);
-    }
+    let deploy =
+        |mode: &str| Fixture::service(&format!("deploy: {{mode: {mode}, {policy}}}")).deploy();
+    assert_eq!(deploy("replicated").all("Deployment").len(), 1);
+    assert_eq!(deploy("replicated-job").find("Job", "web")["spec"]["backoffLimit"], 3);
 }
 
 #[test]

@@ -2,38 +2,36 @@
 //!
 //! Volumes are claims, and so are local paths that a service may write. Invariants:
 //!
-//! - The project's files go into a claim only when it is created. Later changes to them are reported, and not applied.
 //! - A path that has a claim keeps it, even when a service starts to mount its parent or child.
 //! - A claim's spec never changes, except to grow to a size that the file asks for.
 //! - No new claim or directory takes the place of one that the project has stopped using, unless the user allows it.
 
 mod checks;
 mod external;
+mod local_paths;
 mod records;
-mod shared_files;
+mod storage;
 mod targets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use podium_remedy::remedy;
-use podium_types::Quantity;
 use podium_types::k8s::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, Secret};
 
 pub(super) use self::external::list_external;
-use super::archive::{self, Packer};
+pub use self::local_paths::BindMount;
+pub(super) use self::storage::StorageRequest;
+use super::archive;
 use super::mounts::{Mount, Mounts, Source};
 use super::placement::to_quantity;
 use super::section::Section;
 use super::{Context, Object, names};
 use crate::error::{ErrorKind, Location};
-use crate::files::{FileInfo, FileKind, path_text, read_error};
+use crate::files::path_text;
 
 /// The directory of a stack's claim that has the data. The node keeps the state of its population next to it.
 pub(super) const DATA: &str = "data";
 const SHARED: &str = "ReadWriteMany";
-/// The class of a shared volume that names none. The default class may be `local`.
-const SHARED_CLASS: &str = "replicated";
 
 pub(super) struct Claim {
     pub(super) name: String,
@@ -51,6 +49,8 @@ pub(super) struct Claim {
 /// A local path whose content is in a claim.
 struct ClaimedPath {
     path: PathBuf,
+    /// The path in a form that does not depend on where the project is checked out.
+    portable: String,
     is_file: bool,
     claim: String,
 }
@@ -68,8 +68,6 @@ pub(super) struct Claims {
     /// The claim of each named volume, by its key.
     volumes: BTreeMap<String, String>,
     claimed_paths: Vec<ClaimedPath>,
-    /// The files that read-only mounts take from the project, although their directory has a claim.
-    project_files: BTreeSet<PathBuf>,
     /// Sets of claims that must be on one machine, because services share some of them.
     groups: Vec<BTreeSet<String>>,
 }
@@ -99,12 +97,12 @@ impl Claims {
         claims.keep_local_path_claims(context, &all_mounts);
         claims.add_local_path_claims(context, &all_mounts);
         claims.record_targets(context, &all_mounts);
-        claims.find_project_files(context, &all_mounts);
         for mounts in mounts.values() {
             claims.group_on_one_machine(mounts);
         }
         claims.check_groups(context);
         claims.check_abandoned(context, &all_mounts);
+        checks::check_machine_paths(context, mounts);
         claims
     }
 
@@ -151,10 +149,6 @@ impl Claims {
             }
         }
         nested
-    }
-
-    pub(super) fn is_project_file(&self, path: &Path) -> bool {
-        self.project_files.contains(path)
     }
 
     /// Lists the claims that must be on the machine of `claim`, including itself.
@@ -208,7 +202,9 @@ impl Claims {
             let claim =
                 self.add(context, &name, &format!("volume {short_name}"), &volume.node.location);
             if let Some(extension) = volume.section("x-podium") {
-                claim.configure(&extension);
+                extension.flag("separate");
+                StorageRequest::read(&extension)
+                    .inspect(|request| claim.configure(context, request));
             }
         }
         self.volumes.insert(key.to_owned(), name);
@@ -254,125 +250,6 @@ impl Claims {
         };
         self.claims.entry(name.to_owned()).or_insert(claim)
     }
-
-    /// Keeps each existing PVC that was created for a local path and overlaps a mount, unless all such mounts are
-    /// read-only and the project has that path. Warns if the local content differs from what the PVC was first filled
-    /// with.
-    fn keep_local_path_claims(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
-        for existing in context.settings.existing.iter().flat_map(|existing| &existing.claims) {
-            let source = read_annotation(existing, names::SOURCE).unwrap_or_default();
-            let Some((kind @ ("directory" | "file"), portable_path)) = source.split_once(' ')
-            else {
-                continue;
-            };
-            let root = context.project.resolve(portable_path);
-            let overlapping = mounts.iter().find(|mount| {
-                let Source::Local { path, .. } = &mount.source else { return false };
-                let overlaps = path.starts_with(&root) || root.starts_with(path);
-                overlaps
-                    && (!mount.is_read_only
-                        || find_content(context, &root, &mount.location).is_none())
-            });
-            let (Some(mount), Some(name)) = (overlapping, &existing.metadata.name) else {
-                continue;
-            };
-            let claim = self.add(context, name, source, &mount.location);
-            let packer = Packer {
-                files: context.files,
-                location: &mount.location,
-                hidden: &[],
-                keeps_owners: true,
-            };
-            // The Secrets of an archive are named by its hash, so equal names mean equal content.
-            let is_initial_content = |packed: Vec<u8>| {
-                archive::list_names(&archive::split(context, name, &packed)) == claim.seed
-            };
-            if let Some(info) = find_content(context, &root, &mount.location)
-                && !packer.pack(&root, info).is_ok_and(is_initial_content)
-            {
-                let directory = if kind == "file" {
-                    format!("{DATA}/{}", archive::FILE)
-                } else {
-                    DATA.to_owned()
-                };
-                let advice = remedy!(
-                    "if the service only reads it, mount it with `:ro`; otherwise overwrite it with `podium volume cp {path} \
-                     {name}:/{directory} -n {namespace} --allow-running` and restart the service",
-                    path = path_text(&root),
-                    name,
-                    directory,
-                    namespace = context.project.name
-                );
-                let message = format!(
-                    "your changes to {portable_path} are not deployed, because the service's copy in claim {name} is never overwritten; {advice}"
-                );
-                context.report.warn(&mount.location, message);
-            }
-            self.claimed_paths.push(ClaimedPath {
-                path: root,
-                is_file: kind == "file",
-                claim: name.clone(),
-            });
-        }
-    }
-
-    /// Adds a PVC for each writable local path that none holds yet, with the path's current content as its initial
-    /// content. Text files are excepted: they are mounted read-only from the project.
-    fn add_local_path_claims(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
-        let mut writable: Vec<&&Mount> =
-            mounts.iter().filter(|mount| !mount.is_read_only).collect();
-        // A directory precedes what is in it.
-        writable.sort_by_key(|mount| {
-            if let Source::Local { path, .. } = &mount.source { Some(path.clone()) } else { None }
-        });
-        for mount in writable {
-            // `portable` is the path in a form that does not depend on where the project is checked out.
-            let Source::Local { path, portable, must_exist } = &mount.source else { continue };
-            let content = find_content(context, path, &mount.location);
-            let is_file = content.is_some_and(|info| info.kind != FileKind::Directory);
-            if self.find_claimed_path(path).is_some() || is_configuration_file(context, path) {
-                continue;
-            }
-            let is_missing = matches!(context.files.info(path), Ok(None));
-            if *must_exist && is_missing {
-                context
-                    .report
-                    .fail(read_error(&mount.location, path)(std::io::ErrorKind::NotFound.into()));
-            }
-            // `.` and `..` give no usable name.
-            let base_name = portable.rsplit('/').next().filter(|last| !last.ends_with('.'));
-            let name = names::hashed(base_name.unwrap_or("project"), portable.as_bytes());
-            let source = format!("{} {portable}", if is_file { "file" } else { "directory" });
-            let claim = self.add(context, &name, &source, &mount.location);
-            let packer = Packer {
-                files: context.files,
-                location: &mount.location,
-                hidden: &[],
-                keeps_owners: true,
-            };
-            match content.and_then(|info| context.report.check(packer.pack(path, info))) {
-                Some(packed) => {
-                    claim.set_seed(archive::split(context, &name, &packed));
-                    let message = format!(
-                        "{portable} is copied to claim {name} only this once; mount it with `:ro` to deploy later changes"
-                    );
-                    context.report.warn(&mount.location, message);
-                }
-                // The user may expect a path outside the project to be one on the machines.
-                None if !portable.starts_with('.') => {
-                    context.report.warn(&mount.location, format!("{portable} becomes the new, empty claim {name}, not a path on the machines"));
-                }
-                None if is_missing => {
-                    let message = format!(
-                        "{portable} does not exist, so it becomes an empty directory in the new claim {name}"
-                    );
-                    context.report.warn(&mount.location, message);
-                }
-                None => {}
-            }
-            self.claimed_paths.push(ClaimedPath { path: path.clone(), is_file, claim: name });
-        }
-    }
 }
 
 impl ClaimedPath {
@@ -410,36 +287,6 @@ impl Claim {
         self.new_secrets = secrets;
         self.annotate(names::SEED, self.seed.join(","));
     }
-
-    /// Applies the `size`, `shared` and `storage_class` of a volume's `x-podium` to its PVC. An existing PVC can only grow.
-    fn configure(&mut self, extension: &Section<'_>) {
-        let size_bytes = extension.bytes("size");
-        let class = extension.text("storage_class");
-        let is_shared = extension.flag("shared");
-        if !self.is_new && is_shared.is_some_and(|is_shared| is_shared != self.is_shared()) {
-            extension.refuse("shared", "the claim exists with another access mode, which cannot change; copy the data to a new volume");
-        }
-        let Some(spec) = self.object.as_mut().and_then(|object| object.spec.as_mut()) else {
-            return;
-        };
-        if self.is_new && is_shared == Some(true) {
-            spec.access_modes = Some(vec![SHARED.to_owned()]);
-            spec.storage_class_name = class.or(Some(SHARED_CLASS.to_owned()));
-        } else if self.is_new {
-            spec.storage_class_name = class;
-        } else if class.is_some() && class != spec.storage_class_name {
-            extension.refuse("storage_class", "the claim exists with another class, which cannot change; copy the data to a new volume");
-        }
-        let Some(size_bytes) = size_bytes else { return };
-        let requests = spec.resources.get_or_insert_default().requests.get_or_insert_default();
-        let current = requests.get("storage").and_then(|size| Quantity::parse(&size.0).ok());
-        if self.is_new || current.is_none_or(|current| current.value().unsigned_abs() <= size_bytes)
-        {
-            requests.insert("storage".to_owned(), to_quantity(size_bytes));
-        } else {
-            extension.warn("size", "the claim is larger already, and cannot shrink");
-        }
-    }
 }
 
 /// Removes the project's name from the name that Docker would give a volume.
@@ -473,29 +320,6 @@ fn find_existing<'a>(context: &Context<'a>, name: &str) -> Option<&'a Persistent
 
 fn read_annotation<'a>(claim: &'a PersistentVolumeClaim, key: &str) -> Option<&'a str> {
     claim.metadata.annotations.as_ref()?.get(key).map(String::as_str)
-}
-
-/// Describes a local path, unless it is missing or an empty directory.
-pub(super) fn find_content(
-    context: &Context<'_>,
-    path: &Path,
-    location: &Location,
-) -> Option<FileInfo> {
-    let info =
-        context.report.check(context.files.info(path).map_err(read_error(location, path)))??;
-    let is_empty = info.kind == FileKind::Directory
-        && context.files.list(path).is_ok_and(|entries| entries.is_empty());
-    (!is_empty).then_some(info)
-}
-
-/// Whether a path is a file with text, which the user maintains. An empty or binary file, such as a database, is the
-/// service's to write.
-fn is_configuration_file(context: &Context<'_>, path: &Path) -> bool {
-    let is_small_file = |info: FileInfo| info.kind == FileKind::File && info.size_bytes <= 16 << 20;
-    context.files.info(path).is_ok_and(|info| info.is_some_and(is_small_file))
-        && context.files.read(path).is_ok_and(|content| {
-            !content.contains(&0) && !matches!(content.trim_ascii(), b"" | b"{}" | b"[]")
-        })
 }
 
 /// Returns the names of the Secrets with an existing claim's initial content, or none if any of them has been deleted.

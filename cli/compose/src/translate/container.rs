@@ -1,27 +1,19 @@
-//! A service's process: image, command, environment, user, privileges, namespaces and hooks.
+//! A service's process: command, user, privileges, namespaces and hooks.
 
 use podium_types::k8s::api::core::v1::{
-    Capabilities, EnvVar, ExecAction, LifecycleHandler, LocalObjectReference, PodOS, SeccompProfile,
+    Capabilities, ExecAction, LifecycleHandler, PodOS, SeccompProfile,
 };
 use podium_types::names::qualified_name;
 
+use super::Context;
 use super::object::non_empty;
 use super::pod::PodBuilder;
 use super::section::Section;
-use super::{Build, Context, names};
 
-const USER: &str = "podium.dev/user";
 /// Docker's default for `stop_grace_period`.
 const GRACE_SECONDS: i32 = 10;
 
-pub(super) fn configure(
-    context: &Context<'_>,
-    service: &Section<'_>,
-    builds: &[Build],
-    pod: &mut PodBuilder<'_>,
-) {
-    set_image(context, service, builds, pod);
-    record_moved_tag(context, pod);
+pub(super) fn configure(context: &Context<'_>, service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     set_command(service, pod);
     set_labels(service, pod);
     set_user(service, pod);
@@ -33,69 +25,7 @@ pub(super) fn configure(
     }
 }
 
-/// Changes the pod template if the image's name leads to another image than the service runs, and otherwise keeps the
-/// last such change.
-fn record_moved_tag(context: &Context<'_>, pod: &mut PodBuilder<'_>) {
-    if let Some(change) = context.settings.moved_tags.get(&pod.name()) {
-        return pod.annotate(names::IMAGE, names::hash(change.as_bytes()));
-    }
-    let template =
-        context.settings.existing.as_ref().and_then(|existing| existing.templates.get(&pod.name()));
-    let annotations =
-        template.and_then(|template| template.metadata.as_ref()?.annotations.as_ref());
-    if let Some(last_change) = annotations.and_then(|annotations| annotations.get(names::IMAGE)) {
-        pod.annotate(names::IMAGE, last_change);
-    }
-}
-
-/// Sets the container's image, pull policy, pull secret and runtime class. An image that this or another service builds
-/// is never pulled.
-fn set_image(
-    context: &Context<'_>,
-    service: &Section<'_>,
-    builds: &[Build],
-    pod: &mut PodBuilder<'_>,
-) {
-    let image = service.text("image");
-    let own_build = builds.iter().find(|build| build.service == pod.service);
-    let build =
-        own_build.or_else(|| builds.iter().find(|build| image.is_some() && build.image == image));
-    let policy = match service.text("pull_policy").as_deref() {
-        _ if build.is_some() => "Never",
-        None | Some("missing" | "if_not_present" | "build") => "IfNotPresent",
-        Some("always") => "Always",
-        Some("never") => "Never",
-        Some(_) => {
-            service.refuse("pull_policy", "use `always`, `never`, `missing` or `build`");
-            "IfNotPresent"
-        }
-    };
-    pod.container.image_pull_policy = Some(policy.to_owned());
-    pod.container.image = match build {
-        Some(build) => Some(
-            context.settings.built_images.get(&build.service).unwrap_or(&build.repository).clone(),
-        ),
-        None => image,
-    };
-    match &pod.container.image {
-        None => service.refuse("image", "the image's name is empty; is a variable unset?"),
-        Some(image)
-            if image.ends_with(':')
-                || image.starts_with('/')
-                || image.contains(char::is_whitespace) =>
-        {
-            service.report.fail(
-                service.locate("image").invalid(image, "an image's name; is a variable unset?"),
-            );
-        }
-        Some(_) => {}
-    }
-    pod.spec.image_pull_secrets =
-        context.settings.pull_secret.clone().map(|name| vec![LocalObjectReference { name }]);
-    pod.spec.runtime_class_name = service.text("runtime").filter(|runtime| runtime != "runc");
-}
-
-/// Sets the container's command, arguments, environment, working directory and terminal.
+/// Sets the container's command, arguments, working directory and terminal.
 fn set_command(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     let words = |key| non_empty(service.texts(key).iter().map(|word| escape(word)).collect());
     pod.container.command = words("entrypoint");
@@ -107,20 +37,14 @@ fn set_command(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
             service.refuse("entrypoint", "an empty entrypoint needs a `command`");
         }
     }
-    let variables = service.pairs("environment").into_iter();
-    let variables = variables.map(|(name, value)| EnvVar {
-        name: name.to_owned(),
-        value: Some(escape(&value)),
-        value_from: None,
-    });
-    pod.container.env = non_empty(variables.collect());
     pod.container.working_dir = service.text("working_dir");
     pod.container.tty = service.is_true("tty").then_some(true);
     pod.container.stdin = service.is_true("stdin_open").then_some(true);
 }
 
 /// Protects `$(` and `$$` from Kubernetes' expansion of variables.
-fn escape(text: &str) -> String {
+#[must_use]
+pub fn escape(text: &str) -> String {
     if text.contains("$(") || text.contains("$$") {
         text.replace('$', "$$")
     } else {
@@ -132,9 +56,11 @@ fn escape(text: &str) -> String {
 fn set_labels(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     for key in ["labels", "annotations"] {
         for (name, value) in service.pairs(key) {
+            // `ingress` reports these.
             if name.starts_with("traefik.") {
-                service.warn(key, "Traefik's labels have no effect; create an Ingress");
-            } else if qualified_name(name).is_empty() {
+                continue;
+            }
+            if qualified_name(name).is_empty() {
                 // The validator has found no errors in the key.
                 pod.annotate(name, value);
             } else {
@@ -157,7 +83,7 @@ fn set_user(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
                 pod.security().run_as_user = Some(uid);
                 pod.security().run_as_group = gid.ok();
             }
-            _ => pod.annotate(USER, &text),
+            _ => pod.annotate(super::names::USER, &text),
         }
         if !group.is_empty() {
             // With an explicit group, Docker ignores the user's memberships in the image's /etc/group.

@@ -67,7 +67,8 @@ fn find_declared(
 
 fn runs_image(template: &PodTemplateSpec, image: &str) -> bool {
     let mut containers = template.spec.iter().flat_map(|spec| &spec.containers);
-    containers.any(|container| container.image.as_deref() == Some(image))
+    let is_same = |pinned: &str| pinned == image || pinned.split('@').next() == Some(image);
+    containers.any(|container| container.image.as_deref().is_some_and(is_same))
 }
 
 /// An invalid value can count as unknown, because the node starts no container whose `VOLUME`s lack their mounts.

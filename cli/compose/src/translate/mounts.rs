@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use super::claims::StorageRequest;
 use super::section::Section;
 use super::{Context, image_volumes};
 use crate::error::Location;
@@ -10,7 +11,7 @@ use crate::files::clean;
 use crate::load::PORTABLE_SOURCE;
 use crate::scalars::parse_bytes;
 
-pub(super) const NO_DOCKER: &str = "the machines run no Docker daemon; remove this service or mount. An Ingress replaces a proxy that reads Docker's labels";
+pub(super) const NO_DOCKER: &str = "the machines run no Docker daemon; remove this service or mount. `x-podium.ingress` replaces Traefik and other proxies that read labels, `podium dashboard` replaces Portainer and Dozzle, and a deployment with `pull_policy: always` replaces Watchtower";
 const DOCKER_PATHS: [&str; 6] = [
     "/var/run/docker.sock",
     "/run/docker.sock",
@@ -73,10 +74,16 @@ pub(super) enum Source {
         path: PathBuf,
         portable: String,
         must_exist: bool,
+        storage: Option<StorageRequest>,
+        /// `x-podium.separate`: the stack wants its own copy, although another uses the path.
+        is_separate: bool,
     },
     /// A path on the machine that runs the pod.
     Host {
         path: String,
+        /// It holds data, and is therefore not the same on all machines.
+        is_data: bool,
+        must_exist: bool,
         propagation: Option<&'static str>,
     },
     Memory {
@@ -149,11 +156,18 @@ pub(super) fn has_several_pods(service: &Section<'_>) -> bool {
     let deploy = service.node.get("deploy");
     let replicas =
         deploy.and_then(|deploy| deploy.text_at("replicas")).or(service.node.text_at("scale"));
-    let mode = deploy.and_then(|deploy| deploy.text_at("mode"));
     let order = deploy.and_then(|deploy| deploy.get("update_config")?.text_at("order"));
     replicas.is_some_and(|count| count != "0" && count != "1")
-        || mode.is_some_and(|mode| mode == "global")
+        || is_global(service)
         || order.is_some_and(|order| order == "start-first")
+}
+
+pub(super) fn is_global(service: &Section<'_>) -> bool {
+    service
+        .node
+        .get("deploy")
+        .and_then(|deploy| deploy.text_at("mode"))
+        .is_some_and(|mode| mode == "global")
 }
 
 fn read_volumes(name: &str, service: &Section<'_>) -> Vec<Mount> {
@@ -226,8 +240,9 @@ fn read_bind(mount: &Section<'_>, source: &str) -> Option<Source> {
             Some(_) | None => None,
         };
     }
-    let is_on_host =
-        mount.section("x-podium").is_some_and(|extension| extension.is_true("host_path"));
+    let extension = mount.section("x-podium");
+    let is_set = |key| extension.as_ref().is_some_and(|extension| extension.is_true(key));
+    let is_on_host = is_set("host_path");
     let is_absolute_and_below = |trees: &[&str]| {
         portable.starts_with('/') && trees.iter().any(|tree| path.starts_with(tree))
     };
@@ -242,16 +257,21 @@ fn read_bind(mount: &Section<'_>, source: &str) -> Option<Source> {
         );
         return None;
     }
-    if is_on_host
-        || is_absolute_and_below(&SYSTEM_TREES)
-        || SYSTEM_PATHS.contains(&portable.as_str())
-    {
-        return Some(Source::Host { path: source.to_owned(), propagation });
+    let is_system =
+        is_absolute_and_below(&SYSTEM_TREES) || SYSTEM_PATHS.contains(&portable.as_str());
+    if is_on_host || is_system {
+        return Some(Source::Host {
+            path: source.to_owned(),
+            is_data: !is_system,
+            must_exist,
+            propagation,
+        });
     }
     if propagation.is_some() {
         mount.refuse("source", "mounts propagate only through a path of the machine; set `x-podium: {host_path: true}` on the mount");
     }
-    Some(Source::Local { path, portable, must_exist })
+    let storage = extension.as_ref().and_then(StorageRequest::read);
+    Some(Source::Local { path, portable, must_exist, storage, is_separate: is_set("separate") })
 }
 
 /// Reads `tmpfs` (`TARGET[:OPTIONS]`) and `shm_size` as in-memory mounts.
@@ -291,7 +311,7 @@ fn read_device(service: &Section<'_>, device: &Section<'_>) -> Option<Mount> {
     }
     Some(Mount {
         target: device.text("target").unwrap_or_else(|| path.clone()),
-        source: Source::Host { path, propagation: None },
+        source: Source::Host { path, is_data: false, must_exist: false, propagation: None },
         is_read_only: false,
         is_for_image: false,
         location: device.node.location.clone(),

@@ -1,38 +1,44 @@
 //! Networks and names. A network is a pod label, and each service's NetworkPolicy admits the pods that share one of its
-//! labels.
-//!
-//! A policy is named after the service's networks and ports, and selects the pods by that name. Old pods therefore keep
-//! their own policy during an update, after a failed one and after a rollback.
+//! labels. [`services`] gives the names their addresses.
+
+mod policy;
+mod services;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use podium_types::k8s::api::core::v1::{HostAlias, PodDNSConfigOption, Service, ServiceSpec};
-use podium_types::k8s::api::networking::v1::{
-    NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
-    NetworkPolicyPort, NetworkPolicySpec,
+use podium_types::k8s::api::core::v1::{HostAlias, PodDNSConfigOption};
+use podium_types::names::{dns_label, dns_subdomain};
+use podium_types::stack_annotations::{
+    DNS_NETWORKS, HOST_NAMES, HostNames, NETWORK_LABEL_PREFIX, NETWORK_PREFIX, is_host_name,
 };
-use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
-use podium_types::names::dns_subdomain;
 
 use super::object::non_empty;
 use super::pod::PodBuilder;
-use super::ports::PublishedPort;
+use super::ports::ServicePorts;
 use super::section::Section;
 use super::{Context, names};
 use crate::error::{ErrorKind, Location};
 
-const HOSTNAME: &str = "podium.dev/hostname";
-/// The cluster DNS ignores further aliases of a Service.
-const ALIASES_MAX: usize = 64;
+/// The other stacks that a stack accepts on a network.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Peers {
+    /// Those whose namespace has the network's label, which only an administrator can set.
+    Admitted,
+    /// Those of `x-podium.stacks`.
+    Named(BTreeSet<String>),
+    /// The pods of any namespace, as in 0.4.0. Names resolve as for [`Peers::Admitted`].
+    Any,
+}
 
 #[derive(Clone)]
 struct Network {
+    /// Its key in the file.
+    key: String,
     name: String,
     label: String,
-    /// Pods of other namespaces can join.
-    is_external: bool,
+    /// `None` if the network belongs to this stack alone.
+    peers: Option<Peers>,
     /// It has no route to the outside.
     is_internal: bool,
 }
@@ -42,6 +48,8 @@ struct Network {
 pub struct ExternalNetwork {
     /// The label of its pods.
     pub label: String,
+    /// The stacks that the file names. With `None`, the namespace needs `label` too.
+    pub stacks: Option<BTreeSet<String>>,
     pub location: Location,
 }
 
@@ -97,10 +105,13 @@ impl<'a> Networks<'a> {
             Self { modes: BTreeMap::new(), aliases: Vec::new(), external: Vec::new() };
         let mut defined: BTreeMap<&str, Network> = BTreeMap::new();
         for (key, node) in context.project.root.entries_at("networks") {
-            let network = read_network(&Section::new("network", node, &context.report));
-            if network.is_external {
-                let label = network.label.clone();
-                networks.external.push(ExternalNetwork { label, location: node.location.clone() });
+            let network =
+                read_network(context, key, &Section::new("network", node, &context.report));
+            if let Some(peers) = &network.peers {
+                let stacks =
+                    if let Peers::Named(stacks) = peers { Some(stacks.clone()) } else { None };
+                let (label, location) = (network.label.clone(), node.location.clone());
+                networks.external.push(ExternalNetwork { label, stacks, location });
             }
             defined.insert(key, network);
         }
@@ -161,7 +172,7 @@ impl<'a> Networks<'a> {
     /// services on different networks.
     fn check_aliases(&self, context: &Context<'_>) {
         for alias in &self.aliases {
-            if !is_host_name(&alias.name) {
+            if !alias.name.is_empty() && !is_host_name(&alias.name) {
                 context.report.fail(alias.location.invalid(&alias.name, "a host name"));
             }
             if self.aliases.iter().any(|other| alias.conflicts_with(other)) {
@@ -184,16 +195,31 @@ impl<'a> Networks<'a> {
         }
     }
 
-    /// Sets a pod's DNS settings and hostname, and adds its headless Service. Unless it uses the host network, it also
-    /// gets a label for each of its networks, and a NetworkPolicy.
+    pub(super) fn is_on_host(&self, service: &str) -> bool {
+        matches!(self.modes[service], Mode::Host)
+    }
+
+    fn list_attached(&self, service: &str) -> &[Network] {
+        match &self.modes[service] {
+            Mode::Host => &[],
+            Mode::Attached(networks) => networks,
+        }
+    }
+
+    /// Sets a pod's DNS settings and hostname, and adds its Services. Unless it uses the host network, it also gets a
+    /// label for each of its networks, and a NetworkPolicy. `extension` is the service's `x-podium`.
     pub(super) fn configure(
         &self,
         context: &Context<'_>,
-        service: &Section<'_>,
-        ports: &[PublishedPort],
+        services: &BTreeMap<&str, Section<'_>>,
+        extension: Option<&Section<'_>>,
+        ports: &ServicePorts,
         pod: &mut PodBuilder<'_>,
     ) {
-        set_resolver(service, pod);
+        let service = &services[pod.service];
+        let node_names = set_resolver(service, pod);
+        let host_names = HostNames { pod: self.list_own_names(pod.service), node: node_names };
+        pod.annotate(HOST_NAMES, serde_json::json!(host_names).to_string());
         match &self.modes[pod.service] {
             Mode::Host => {
                 pod.spec.host_network = Some(true);
@@ -210,81 +236,34 @@ impl<'a> Networks<'a> {
                     Some(name) if dns_subdomain(&name).is_empty() => {
                         pod.spec.hostname_override = Some(name);
                     }
-                    Some(name) => pod.annotate(HOSTNAME, name),
+                    Some(name) => pod.annotate(names::HOSTNAME, name),
                     None => {}
                 }
                 pod.labels.extend(
                     networks.iter().map(|network| (network.label.clone(), "true".to_owned())),
                 );
-                let policy_name = name_policy(&pod.name(), networks, ports);
-                pod.objects.push(build_policy(context, &policy_name, networks, ports, pod).into());
-                pod.labels.insert(names::POLICY.to_owned(), policy_name);
+                policy::configure(context, networks, ports, pod);
+                let shared: Vec<String> =
+                    networks.iter().filter_map(Network::name_shared_service).collect();
+                if !shared.is_empty() {
+                    pod.annotate(DNS_NETWORKS, shared.join(","));
+                }
             }
         }
-        pod.objects.push(self.build_headless_service(context, service, pod).into());
-    }
-
-    /// Returns the further names that Compose or Swarm give a service, except those that the file uses itself.
-    fn generate_names(&self, stack: &str, name: &str, service: &Section<'_>) -> Vec<String> {
-        let Mode::Attached(networks) = &self.modes[name] else { return Vec::new() };
-        let mut generated = vec![format!("tasks.{name}"), format!("{stack}_{name}")];
-        if has_one_numbered_container(service) {
-            generated.push(format!("{stack}-{name}-1"));
-        }
-        generated.extend(networks.iter().map(|network| format!("{name}.{}", network.name)));
-        generated.retain(|name| {
-            is_host_name(name)
-                && !self.aliases.iter().any(|alias| alias.name.eq_ignore_ascii_case(name))
-        });
-        generated.iter().map(|name| name.to_ascii_lowercase()).collect()
-    }
-
-    /// Builds the headless Service that gives a Compose service its DNS name. An annotation lists its aliases: those
-    /// from the file, and then Docker's generated names up to the limit.
-    fn build_headless_service(
-        &self,
-        context: &Context<'_>,
-        service: &Section<'_>,
-        pod: &PodBuilder<'_>,
-    ) -> Service {
-        let own_aliases = self.aliases.iter().filter(|alias| alias.service == pod.service);
-        let mut aliases: BTreeSet<String> =
-            own_aliases.map(|alias| alias.name.to_ascii_lowercase()).collect();
-        aliases.remove(&pod.name());
-        if aliases.len() > ALIASES_MAX {
-            service.refuse("networks", "a service can have 64 aliases; remove some");
-        }
-        let generated = self.generate_names(&context.project.name, pod.service, service);
-        aliases.extend(generated.into_iter().take(ALIASES_MAX.saturating_sub(aliases.len())));
-        let mut metadata = context.service_metadata(&pod.name(), pod.service);
-        metadata.annotations = non_empty(aliases.into_iter().collect())
-            .map(|aliases| [(names::DNS_ALIASES.to_owned(), aliases.join(","))].into());
-        let spec = ServiceSpec {
-            cluster_ip: Some("None".to_owned()),
-            selector: Some(context.service_labels(pod.service)),
-            // A health check may use the service's own name.
-            publish_not_ready_addresses: Some(true),
-            ..ServiceSpec::default()
-        };
-        Service { metadata, spec: Some(spec), status: None }
+        self.add_services(context, services, extension, ports, pod);
     }
 }
 
-fn is_host_name(name: &str) -> bool {
-    name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-}
+impl Network {
+    fn new(name: String) -> Self {
+        let label = format!("{NETWORK_LABEL_PREFIX}{}", names::unique(&name));
+        Self { key: String::new(), name, label, peers: None, is_internal: false }
+    }
 
-/// Whether Compose would create exactly the container `PROJECT-SERVICE-1`.
-fn has_one_numbered_container(service: &Section<'_>) -> bool {
-    let deploy = service.node.get("deploy");
-    let is_scaled = ["replicas", "mode"]
-        .iter()
-        .any(|key| deploy.is_some_and(|deploy| deploy.get(key).is_some()));
-    !is_scaled && ["scale", "container_name"].iter().all(|key| service.node.get(key).is_none())
-}
-
-fn build_network_label(network: &str) -> String {
-    format!("network.podium.dev/{}", names::unique(network))
+    /// Returns the name of the Service that stands for a network which other stacks may be on.
+    fn name_shared_service(&self) -> Option<String> {
+        self.peers.as_ref().map(|_| format!("{NETWORK_PREFIX}{}", names::unique(&self.name)))
+    }
 }
 
 fn has_only_internal_networks(networks: &[Network]) -> bool {
@@ -292,7 +271,7 @@ fn has_only_internal_networks(networks: &[Network]) -> bool {
 }
 
 /// Reads a top-level network, and reports the settings that are not supported.
-fn read_network(network: &Section<'_>) -> Network {
+fn read_network(context: &Context<'_>, key: &str, network: &Section<'_>) -> Network {
     network.accept(&["attachable"]);
     let name = network.text("name").unwrap_or_default();
     let is_external = network.is_true("external");
@@ -307,26 +286,41 @@ fn read_network(network: &Section<'_>) -> Network {
     }
     if is_external && name == "host" {
         network.refuse("external", "use `network_mode: host`");
-    } else if is_external {
-        let message = "pods of any namespace can join this network; every stack on it must declare it as external, and its services have the name SERVICE.STACK";
-        network.warn("external", message);
     }
+    let peers = match read_stacks(network) {
+        Some(stacks) => Some(Peers::Named(stacks)),
+        None if is_external && context.is_from_first_release() => {
+            network.warn("external", "pods of any namespace can join this network, because 0.4.0 has deployed the stack first; name the other stacks with `x-podium: {stacks: [NAME]}`, here and in their files");
+            Some(Peers::Any)
+        }
+        None => is_external.then_some(Peers::Admitted),
+    };
     Network {
-        label: build_network_label(&name),
-        name,
-        is_external,
+        key: key.to_owned(),
+        peers,
         is_internal: network.is_true("internal"),
+        ..Network::new(name)
     }
+}
+
+/// Reads a network's `x-podium.stacks`.
+fn read_stacks(network: &Section<'_>) -> Option<BTreeSet<String>> {
+    let extension = network.section("x-podium")?;
+    extension.take("stacks")?;
+    let mut stacks = BTreeSet::new();
+    for (stack, location) in extension.located_texts("stacks") {
+        if !dns_label(&stack).is_empty() {
+            network.report.fail(location.invalid(&stack, "the name of a stack"));
+        }
+        stacks.insert(stack);
+    }
+    Some(stacks)
 }
 
 fn read_mode(service: &Section<'_>, attached: Vec<Network>) -> Mode {
     match service.text("network_mode").as_deref() {
         Some("host") => return Mode::Host,
-        Some("bridge" | "default") => {
-            let name = "bridge".to_owned();
-            let bridge = Network { label: build_network_label(&name), name, is_external: false, is_internal: false };
-            return Mode::Attached(vec![bridge]);
-        }
+        Some("bridge" | "default") => return Mode::Attached(vec![Network::new("bridge".to_owned())]),
         Some("none") | None => {}
         Some(_) => service.refuse(
             "network_mode",
@@ -336,12 +330,19 @@ fn read_mode(service: &Section<'_>, attached: Vec<Network>) -> Mode {
     Mode::Attached(attached)
 }
 
-/// Translates `extra_hosts`, `dns_search`, `dns_opt` and `domainname`.
-fn set_resolver(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
+/// Translates `extra_hosts`, `dns_search`, `dns_opt` and `domainname`. Returns the names that stand for the pod's machine.
+fn set_resolver(service: &Section<'_>, pod: &mut PodBuilder<'_>) -> BTreeSet<String> {
+    let mut node_names = BTreeSet::new();
     for (entry, location) in service.located_texts("extra_hosts") {
         let (name, address) = entry.split_once('=').unwrap_or_default();
+        if address == "host-gateway" && is_host_name(name) {
+            node_names.insert(name.to_owned());
+            continue;
+        }
         if address.parse::<IpAddr>().is_err() {
-            service.report.refuse(location, "give an IP address; `host-gateway` does not exist, because the machines run nothing but pods");
+            service
+                .report
+                .fail(location.invalid(&entry, "a host name with an IP address or `host-gateway`"));
         }
         let alias =
             HostAlias { ip: address.to_owned(), hostnames: Some(vec![name.to_ascii_lowercase()]) };
@@ -360,67 +361,5 @@ fn set_resolver(service: &Section<'_>, pod: &mut PodBuilder<'_>) {
     if let Some(domain) = service.text("domainname") {
         pod.add_sysctl("kernel.domainname", &domain);
     }
-}
-
-fn select(key: &str, value: &str) -> LabelSelector {
-    LabelSelector {
-        match_labels: Some([(key.to_owned(), value.to_owned())].into()),
-        match_expressions: None,
-    }
-}
-
-fn name_policy(workload: &str, networks: &[Network], ports: &[PublishedPort]) -> String {
-    let mut identity = vec![workload.to_owned()];
-    identity.extend(ports.iter().map(|port| format!("{}/{}", port.target, port.protocol)));
-    for Network { label, is_external, is_internal, .. } in networks {
-        identity.push(format!("{label} {is_external} {is_internal}"));
-    }
-    names::hashed(workload, identity.join("\n").as_bytes())
-}
-
-/// Builds a service's NetworkPolicy. It admits the pods on the service's networks, and any client on its published
-/// ports. If all its networks are internal, egress is limited to those pods and the cluster DNS.
-fn build_policy(
-    context: &Context<'_>,
-    name: &str,
-    networks: &[Network],
-    ports: &[PublishedPort],
-    pod: &PodBuilder<'_>,
-) -> NetworkPolicy {
-    let peers = networks.iter().map(|network| NetworkPolicyPeer {
-        pod_selector: Some(select(&network.label, "true")),
-        namespace_selector: network.is_external.then(LabelSelector::default),
-        ip_block: None,
-    });
-    let peers = non_empty(peers.collect());
-    let published_ports = ports.iter().map(|port| NetworkPolicyPort {
-        port: Some(IntOrString::Int(port.target)),
-        protocol: Some(port.protocol.clone()),
-        end_port: None,
-    });
-    let mut ingress = Vec::new();
-    if peers.is_some() {
-        ingress.push(NetworkPolicyIngressRule { from: peers.clone(), ports: None });
-    }
-    if let Some(ports) = non_empty(published_ports.collect()) {
-        ingress.push(NetworkPolicyIngressRule { from: None, ports: Some(ports) });
-    }
-    let mut spec = NetworkPolicySpec {
-        pod_selector: Some(select(names::POLICY, name)),
-        policy_types: Some(vec!["Ingress".to_owned()]),
-        ingress: non_empty(ingress),
-        egress: None,
-    };
-    if has_only_internal_networks(networks) {
-        let dns = NetworkPolicyPeer {
-            pod_selector: Some(select("k8s-app", "kube-dns")),
-            namespace_selector: Some(select("kubernetes.io/metadata.name", "kube-system")),
-            ip_block: None,
-        };
-        spec.policy_types.get_or_insert_default().push("Egress".to_owned());
-        spec.egress = peers.map(|peers| {
-            vec![NetworkPolicyEgressRule { to: Some([peers, vec![dns]].concat()), ports: None }]
-        });
-    }
-    NetworkPolicy { metadata: context.service_metadata(name, pod.service), spec: Some(spec) }
+    node_names
 }

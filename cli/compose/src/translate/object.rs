@@ -3,7 +3,7 @@
 use podium_types::k8s::api::apps::v1::{DaemonSet, Deployment};
 use podium_types::k8s::api::batch::v1::Job;
 use podium_types::k8s::api::core::v1::{ConfigMap, PersistentVolumeClaim, Secret, Service};
-use podium_types::k8s::api::networking::v1::NetworkPolicy;
+use podium_types::k8s::api::networking::v1::{Ingress, NetworkPolicy};
 use serde_json::Value;
 
 macro_rules! objects {
@@ -28,6 +28,13 @@ macro_rules! objects {
                 }
             }
 
+            pub(super) fn annotate(&mut self, key: &str, value: String) {
+                let metadata = match self {
+                    $(Self::$kind(object) => &mut object.metadata,)*
+                };
+                metadata.annotations.get_or_insert_default().insert(key.to_owned(), value);
+            }
+
             #[must_use]
             pub fn to_json(&self) -> Value {
                 match self {
@@ -48,6 +55,7 @@ objects!(
     ConfigMap,
     DaemonSet,
     Deployment,
+    Ingress,
     Job,
     NetworkPolicy,
     PersistentVolumeClaim,

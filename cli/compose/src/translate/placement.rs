@@ -13,7 +13,7 @@ use super::Context;
 use super::pod::PodBuilder;
 use super::section::Section;
 
-const HOSTNAME: &str = "kubernetes.io/hostname";
+pub(super) const HOSTNAME: &str = "kubernetes.io/hostname";
 const ARCHITECTURE: &str = "kubernetes.io/arch";
 const OPERATING_SYSTEM: &str = "kubernetes.io/os";
 const VOTER: &str = "node-role.kubernetes.io/control-plane";
@@ -82,6 +82,20 @@ pub(super) fn configure(
             ..NodeAffinity::default()
         });
     }
+}
+
+/// Whether a node with these labels meets a service's `deploy.placement.constraints`.
+pub(super) fn allows_node(service: &Section<'_>, labels: &BTreeMap<String, String>) -> bool {
+    let placement = service.node.get("deploy").and_then(|deploy| deploy.get("placement"));
+    let constraints =
+        placement.map(|placement| placement.items_at("constraints")).unwrap_or_default();
+    let mut requirements =
+        constraints.iter().filter_map(|constraint| parse_constraint(&constraint.as_text()?));
+    requirements.all(|NodeSelectorRequirement { key, operator, values }| {
+        let has_value =
+            labels.get(&key).is_some_and(|value| values.unwrap_or_default().contains(value));
+        has_value == (operator == "In")
+    })
 }
 
 /// Keeps a pod off a machine until the service's other pod there has terminated.

@@ -9,7 +9,7 @@ use podium_types::k8s::api::core::v1::{
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use super::section::Section;
-use super::{Context, Object, names};
+use super::{Context, Object, RequestedImage, names};
 
 pub(super) struct PodBuilder<'a> {
     /// The service's name in the file.
@@ -20,6 +20,11 @@ pub(super) struct PodBuilder<'a> {
     pub(super) container: Container,
     /// The pod can write to a claim.
     pub(super) writes_claim: bool,
+    /// The pod can write to data in a directory of its machine.
+    pub(super) writes_machine_path: bool,
+    pub(super) requested_image: RequestedImage,
+    /// The annotations of the workload itself, which restart no pod.
+    pub(super) workload_annotations: BTreeMap<&'static str, String>,
     /// See [`super::Workload::unhealthy_after`].
     pub(super) unhealthy_after: Option<Duration>,
     /// The other objects that the service needs.
@@ -41,6 +46,9 @@ impl<'a> PodBuilder<'a> {
             },
             container: Container { name: names::service(name), ..Container::default() },
             writes_claim: false,
+            writes_machine_path: false,
+            requested_image: RequestedImage::default(),
+            workload_annotations: BTreeMap::new(),
             unhealthy_after: None,
             objects: Vec::new(),
         }

@@ -108,18 +108,7 @@ impl VolumeBuilder<'_, '_> {
             Source::Named { copies: true, .. } | Source::Anonymous { copies: true, .. }
         );
         match (source, self.claims.find(mount)) {
-            // A local path is copied from the project if no PVC holds it, or if it is only read and the user has
-            // changed it since its directory's PVC was created.
-            (Source::Local { path, .. }, claim_mount)
-                if claim_mount.is_none()
-                    || (*is_read_only && self.claims.is_project_file(path)) =>
-            {
-                if claim_mount.is_some() {
-                    let message = "you have changed or added this mount's file, so it comes from the project, and does not follow the service that writes its directory; mount the directory for that";
-                    self.context.report.warn(&mount.location, message);
-                }
-                self.add_project_files(mount, path);
-            }
+            (Source::Local { path, .. }, None) => self.add_project_files(mount, path),
             (_, Some(claim_mount)) => {
                 // The node can populate a PVC only if it has the stack's layout, with the data in the directory `DATA`.
                 if copies_from_image && claim_mount.claim.data_path == DATA {
@@ -140,10 +129,13 @@ impl VolumeBuilder<'_, '_> {
                 self.add_volume(&name, build_empty_dir(Medium::Memory, *size_bytes));
                 self.mount(&name, target, None, *is_read_only);
             }
-            (Source::Host { path, propagation }, None) => {
-                // Kubernetes' default creates nothing, so that a mistyped path is an error instead of an empty
-                // directory.
-                let host_path = Some(HostPathVolumeSource { path: path.clone(), type_: None });
+            (Source::Host { path, is_data, must_exist, propagation }, None) => {
+                // Kubernetes has no type for a path that must exist as either.
+                let is_file = Path::new(path).extension().is_some_and(|extension| extension != "d");
+                let type_ = (*is_data && *must_exist)
+                    .then(|| if is_file { "File" } else { "Directory" }.to_owned());
+                let host_path = Some(HostPathVolumeSource { path: path.clone(), type_ });
+                self.pod.writes_machine_path |= *is_data && !*is_read_only;
                 self.add_volume(&name, Volume { host_path, ..Volume::default() });
                 self.mount(&name, target, None, *is_read_only).mount_propagation =
                     propagation.map(str::to_owned);
@@ -156,7 +148,7 @@ impl VolumeBuilder<'_, '_> {
                 self.add_volume(&name, Volume { image, ..Volume::default() });
                 self.mount(&name, target, sub_path.clone(), true);
             }
-            (Source::Named { .. } | Source::Local { .. }, None) => {
+            (Source::Named { .. }, None) => {
                 unreachable!("the loader defines every named volume")
             }
         }
@@ -218,7 +210,7 @@ impl VolumeBuilder<'_, '_> {
         let nested = self.claims.find_nested(mount);
         let hidden: Vec<&Path> = nested.iter().map(|(path, _)| *path).collect();
         if !mount.is_read_only {
-            report.warn(location, "the file is mounted read-only; if the service writes to it, mount its directory instead");
+            report.warn(location, "the file is mounted read-only; if the service writes to it, give the mount `x-podium: {size: 64m}`");
         }
         let Some(info) =
             report.check(self.context.files.info(path).map_err(read_error(location, path)))
@@ -242,7 +234,15 @@ impl VolumeBuilder<'_, '_> {
                 report.fail(read_error(location, path)(std::io::ErrorKind::NotFound.into()));
             }
             None => {
-                if nested.is_empty() {
+                let is_absolute = matches!(&mount.source, Source::Local { portable, .. } if portable.starts_with('/'));
+                if nested.is_empty() && is_absolute {
+                    let message = format!(
+                        "{} does not exist on this computer, so the service would read an empty directory. Deploy from the computer that has it, or set \
+                         `x-podium: {{host_path: true}}` on the mount if it is on a machine",
+                        path.display()
+                    );
+                    report.reject_difference(location, message);
+                } else if nested.is_empty() {
                     report.warn(
                         location,
                         format!(

@@ -5,7 +5,7 @@
 //! | With a number | The LoadBalancer Service `SERVICE-ports` |
 //! | Without one, or in the node port range | The NodePort Service `SERVICE-node-ports` |
 //! | `mode: host` | A host port |
-//! | On a loopback address | Nothing |
+//! | On a loopback address | A host port on 127.0.0.1: see [`loopback`](super::loopback) |
 //!
 //! Services name their target ports, so that old and new pods each get the traffic at their own port during an update.
 
@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use podium_remedy::remedy;
 use podium_types::k8s::api::core::v1::{ContainerPort, Service, ServicePort, ServiceSpec};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 
@@ -46,22 +45,41 @@ impl PublishedPort {
     }
 }
 
-/// Publishes a service's `ports` as host ports, or through a LoadBalancer or NodePort Service. Returns the ports that
-/// are published.
+/// A container's port and protocol.
+pub(super) type Target = (i32, String);
+
+/// The ports that the file gives a service.
+#[derive(Default)]
+pub(super) struct ServicePorts {
+    pub(super) published: Vec<PublishedPort>,
+    pub(super) loopback: Vec<PublishedPort>,
+    /// The ports that are meant for a proxy, and that the gateway may therefore reach.
+    pub(super) exposed: BTreeSet<Target>,
+}
+
+impl ServicePorts {
+    pub(super) fn list_targets(&self) -> BTreeSet<Target> {
+        let published = self.published.iter().map(|port| (port.target, port.protocol.clone()));
+        published.chain(self.exposed.iter().cloned()).collect()
+    }
+}
+
+/// Publishes a service's `ports` as host ports, or through a LoadBalancer or NodePort Service.
 pub(super) fn configure(
     context: &Context<'_>,
     service: &Section<'_>,
     networks: &Networks<'_>,
     pod: &mut PodBuilder<'_>,
-) -> Vec<PublishedPort> {
-    // `expose` is only validated, because every port is reachable on a shared network.
-    service.items("expose");
-    let ports = read_distinct_ports(service, &pod.name());
-    if !ports.is_empty()
-        && let Some(reason) = networks.find_reason_not_to_publish(pod.service)
-    {
-        service.warn("ports", format!("as in Docker, nothing is published, because {reason}"));
-        return Vec::new();
+) -> ServicePorts {
+    let mut exposed: BTreeSet<Target> =
+        service.texts("expose").iter().filter_map(|text| parse_exposed(text)).collect();
+    let [ports, loopback] = read_distinct_ports(service, &pod.name());
+    exposed.extend(loopback.iter().map(|port| (port.target, port.protocol.clone())));
+    if let Some(reason) = networks.find_reason_not_to_publish(pod.service) {
+        if !ports.is_empty() {
+            service.warn("ports", format!("as in Docker, nothing is published, because {reason}"));
+        }
+        return ServicePorts::default();
     }
     let deployed_ports = list_deployed_ports(context, &pod.name(), &ports);
     let mut load_balancer_ports = Vec::new();
@@ -108,15 +126,26 @@ pub(super) fn configure(
         let spec = build_spec(context, pod, "NodePort", node_ports);
         pod.objects.push(Service { metadata, spec: Some(spec), status: None }.into());
     }
-    ports
+    ServicePorts { published: ports, loopback, exposed }
 }
 
-/// Reads a service's `ports` without duplicates: a file may list a port for IPv4 and again for IPv6.
-fn read_distinct_ports(service: &Section<'_>, workload: &str) -> Vec<PublishedPort> {
-    let mut ports: Vec<PublishedPort> = Vec::new();
-    for port in
+/// Parses an item of `expose`. Of a range, only the first port counts.
+fn parse_exposed(text: &str) -> Option<Target> {
+    let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let port: u16 = range.split('-').next()?.parse().ok()?;
+    let protocol = protocol.to_ascii_uppercase();
+    (port > 0 && ["TCP", "UDP", "SCTP"].contains(&protocol.as_str()))
+        .then_some((port.into(), protocol))
+}
+
+/// Reads a service's `ports` on all addresses, and those on a loopback address. A file may list a port for IPv4 and again
+/// for IPv6.
+fn read_distinct_ports(service: &Section<'_>, workload: &str) -> [Vec<PublishedPort>; 2] {
+    let (mut public, mut loopback) = (Vec::new(), Vec::new());
+    for (port, is_loopback) in
         service.sections("ports", "port").iter().filter_map(|port| read_port(port, workload))
     {
+        let ports: &mut Vec<PublishedPort> = if is_loopback { &mut loopback } else { &mut public };
         let is_duplicate = ports.iter().any(|other| {
             *other == PublishedPort { location: other.location.clone(), ..port.clone() }
         });
@@ -124,7 +153,7 @@ fn read_distinct_ports(service: &Section<'_>, workload: &str) -> Vec<PublishedPo
             ports.push(port);
         }
     }
-    ports
+    [public, loopback]
 }
 
 fn build_load_balancer(
@@ -216,9 +245,8 @@ fn build_spec(
     }
 }
 
-/// Reads one item of `ports`. Returns `None` if its target or protocol is invalid, or if it is on a loopback address,
-/// which is not published.
-fn read_port(port: &Section<'_>, service: &str) -> Option<PublishedPort> {
+/// Reads one item of `ports`, and whether it is on a loopback address. Returns `None` if its target or protocol is invalid.
+fn read_port(port: &Section<'_>, service: &str) -> Option<(PublishedPort, bool)> {
     port.accept(&["name", "app_protocol"]);
     let target = port
         .parse("target", "a port", |text| text.parse::<u16>().ok().filter(|number| *number > 0));
@@ -232,34 +260,29 @@ fn read_port(port: &Section<'_>, service: &str) -> Option<PublishedPort> {
     port.report.check(port.node.require("target"));
     let target = i32::from(target?);
     let protocol = protocol?.to_ascii_uppercase();
-    match host_ip.map(|address| address.to_canonical()) {
-        Some(address) if address.is_loopback() => {
-            let local = published.unwrap_or(target);
-            port.warn("host_ip", remedy!(
-                "a loopback port is not published; use `kubectl port-forward deployment/{service} {local}:{target} -n STACK`",
-                service,
-                local,
-                target
-            ).to_string());
-            return None;
-        }
-        Some(address) if !address.is_unspecified() => {
-            port.refuse("host_ip", "a port is published on all addresses of every machine; remove the address, and use the firewall to limit access");
-        }
-        Some(_) | None => {}
+    let host_ip = host_ip.map(|address| address.to_canonical());
+    let is_loopback = host_ip.is_some_and(|address| address.is_loopback());
+    if !is_loopback && host_ip.is_some_and(|address| !address.is_unspecified()) {
+        port.refuse("host_ip", "a port is published on all addresses of every machine; remove the address, and use the firewall to limit access");
     }
-    if published.is_some_and(|number| podium_types::ports::is_reserved(&protocol, number)) {
+    if !is_loopback
+        && published.is_some_and(|number| podium_types::ports::is_reserved(&protocol, number))
+    {
         port.refuse("published", "the machines use this port themselves; publish another one");
     }
     let is_host_port = mode == Some("host") && published.is_some();
-    Some(PublishedPort {
-        location: port.node.location.clone(),
-        service: service.to_owned(),
-        published,
-        target,
-        protocol,
-        is_host_port,
-    })
+    let location = port.node.location.clone();
+    Some((
+        PublishedPort {
+            location,
+            service: service.to_owned(),
+            published,
+            target,
+            protocol,
+            is_host_port,
+        },
+        is_loopback,
+    ))
 }
 
 pub(super) fn check_unique(context: &Context<'_>, ports: &[PublishedPort]) {

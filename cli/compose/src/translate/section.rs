@@ -11,11 +11,26 @@ use crate::scalars::{parse_bytes, parse_duration, parse_flag};
 
 #[derive(Default)]
 pub(super) struct Report {
+    /// See [`super::Existing::is_from_first_release`].
+    is_lenient: bool,
     errors: RefCell<Vec<Error>>,
     warnings: RefCell<BTreeSet<Warning>>,
 }
 
 impl Report {
+    pub(super) fn new(is_lenient: bool) -> Self {
+        Self { is_lenient, ..Self::default() }
+    }
+
+    /// Refuses a difference that breaks the application, and that 0.4.0 accepted. A stack of that release gets a warning.
+    pub(super) fn reject_difference(&self, location: &Location, message: String) {
+        if self.is_lenient {
+            self.warn(location, message);
+        } else {
+            self.fail(location.error(ErrorKind::Incompatible(message)));
+        }
+    }
+
     pub(super) fn fail(&self, error: Error) {
         self.errors.borrow_mut().push(error);
     }

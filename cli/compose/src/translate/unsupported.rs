@@ -48,7 +48,7 @@ fn find_harmless(section: &str, key: &str) -> Option<&'static str> {
         ("service", "blkio_config") => "disk I/O is not weighted or limited",
         ("service", "develop") => "it applies to `docker compose watch`",
         ("deploy" | "network" | "volume" | "secret" | "config", "labels") => {
-            "nothing reads Docker's labels; use an Ingress for a proxy's routes"
+            "nothing reads Docker's labels; use `x-podium.ingress` for a proxy's routes"
         }
         ("deploy", "rollback_config") => "a rollback follows `update_config`",
         ("update_config", "max_failure_ratio") => "any failure stops the update",
@@ -78,10 +78,10 @@ fn find_refused(section: &str, key: &str) -> Option<&'static str> {
         ("service", "dns") => {
             "services resolve each other through the cluster's DNS; remove the key, and set the machines' name servers or create a StubDomain"
         }
-        ("service", "external_links") => "use an external network, and the name SERVICE.STACK",
+        ("service", "external_links") => "put both services on a network with `external: true`",
         ("service", "gpus" | "device_cgroup_rules")
         | ("reservations", "devices" | "generic_resources") => {
-            "devices are requested as extended resources; run this service from a manifest (see `podium stack config --manifests`)"
+            "devices are requested as extended resources; remove this key, print the manifests with `podium stack config --manifests`, and add the resource to the container"
         }
         ("service", "cpuset" | "cpu_rt_period" | "cpu_rt_runtime" | "cgroup_parent") => {
             "the node manages cgroups and CPU assignment; use `cpus`"

@@ -7,7 +7,10 @@ use podium_types::k8s::api::apps::v1::{
     DeploymentStrategy, RollingUpdateDaemonSet, RollingUpdateDeployment,
 };
 use podium_types::k8s::api::batch::v1::{Job, JobSpec};
+use podium_types::k8s::api::core::v1::{LifecycleHandler, SleepAction};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
+use podium_types::stack_annotations::FINISH_ON_SUCCESS;
+use serde_json::json;
 
 use super::dependencies::{Condition, Graph};
 use super::pod::PodBuilder;
@@ -22,6 +25,8 @@ const MONITOR_SECONDS: i32 = 5;
 const ROLLBACK_SECONDS: i32 = 120;
 /// Kubernetes' default for `progressDeadlineSeconds`.
 const DEFAULT_DEADLINE_SECONDS: i32 = 600;
+/// How long a pod serves after it has left its Services. Swarm waits as long.
+const STOP_DELAY_SECONDS: i64 = 2;
 /// Each old revision keeps its Secrets and ConfigMaps from being pruned.
 const OLD_REVISIONS: i32 = 2;
 
@@ -59,11 +64,11 @@ pub(super) fn build(
 ) -> Workload {
     let absent = Node::new(Value::Null, &service.node.location);
     let deploy = Section::new("deploy", service.take("deploy").unwrap_or(&absent), service.report);
-    // `endpoint_mode` is only validated, because a name always resolves to the addresses of the pods.
+    // The service's Services depend on it.
     deploy.choice("endpoint_mode", "vip or dnsrr", &["vip", "dnsrr"]);
     placement::configure(context, service, &deploy, pod);
     let replicas = deploy.count("replicas").or(service.count("scale"));
-    let update = read_update(&Section::new(
+    let mut update = read_update(&Section::new(
         "update_config",
         deploy.take("update_config").unwrap_or(&absent),
         service.report,
@@ -76,36 +81,47 @@ pub(super) fn build(
     let must_complete =
         mode == Some("replicated-job") || graph.is_awaited(pod.service, Condition::Completed);
     let restart = read_restart(service, &deploy, must_complete);
+    let is_server = is_server(service, &deploy, graph, pod.service);
+    // 0.4.0 ran these as Jobs.
+    let stays_job = matches!(restart, Restart::OnFailure(_))
+        && !is_server
+        && context.existing().is_none_or(|existing| {
+            existing.is_from_first_release && existing.jobs.contains(&pod.name())
+        });
     let kind = if mode == Some("global") {
         Kind::DaemonSet
-    } else if must_complete || is_one_off_task(service, &deploy, graph, pod.service, restart) {
+    } else if must_complete || restart == Restart::Never || stays_job {
         Kind::Job
     } else {
         Kind::Deployment
     };
-    if !matches!(kind, Kind::Job) && matches!(restart, Restart::OnFailure(_)) {
-        service
-            .warn("restart", "this server is restarted after every exit, not only after a failure");
+    allow_finishing(service, &kind, restart, pod);
+    if update.starts_first && pod.writes_machine_path {
+        deploy.warn(
+            "update_config",
+            "the old pod stops first, because both would write to a path of the machine",
+        );
+        update.starts_first = false;
+    }
+    if matches!(kind, Kind::Deployment)
+        && (update.starts_first || replicas.is_some_and(|count| count > 1))
+    {
+        delay_stop(pod);
     }
     if matches!(kind, Kind::DaemonSet) {
         check_global(&deploy, restart == Restart::Never || must_complete, pod);
     }
     // Pods on one machine can share a claim. A replacement must wait for its predecessor, also after an eviction.
-    let has_single_writer = pod.writes_claim && replicas.unwrap_or(1) <= 1 && !update.starts_first;
+    let writes_data =
+        pod.writes_claim || (pod.writes_machine_path && !matches!(kind, Kind::DaemonSet));
+    let has_single_writer = writes_data && replicas.unwrap_or(1) <= 1 && !update.starts_first;
     if has_single_writer {
         placement::allow_one_pod_per_node(context, pod);
     }
     let job_spec = matches!(kind, Kind::Job).then(|| build_job_spec(restart, replicas, pod));
     // The revision changes whenever the pods must be replaced.
-    let revision = names::hash(
-        serde_json::json!([
-            pod.template_without_unmounted_volumes(),
-            job_spec,
-            dependency_revisions
-        ])
-        .to_string()
-        .as_bytes(),
-    );
+    let content = json!([pod.template_without_unmounted_volumes(), job_spec, dependency_revisions]);
+    let revision = names::hash(content.to_string().as_bytes());
     pod.annotate(names::REVISION, revision.clone());
     if update.rolls_back && !matches!(kind, Kind::Deployment) {
         deploy.refuse(
@@ -114,7 +130,7 @@ pub(super) fn build(
         );
     }
     let metadata = context.service_metadata(&pod.name(), pod.service);
-    let object = match kind {
+    let mut object: Object = match kind {
         Kind::Job => Job {
             metadata,
             spec: job_spec.map(|spec| JobSpec { template: pod.template(), ..spec }),
@@ -134,8 +150,13 @@ pub(super) fn build(
             complete_deployment(deployment, service, replicas, &update)
         }
     };
+    for (key, value) in std::mem::take(&mut pod.workload_annotations) {
+        object.annotate(key, value);
+    }
     Workload {
         object,
+        image: pod.requested_image.clone(),
+        is_server,
         location: service.node.location.clone(),
         revision,
         dependencies: graph.dependencies(pod.service),
@@ -145,23 +166,37 @@ pub(super) fn build(
     }
 }
 
-/// Whether the service `name` should stay stopped after a successful exit. With `on-failure`, that holds unless it
-/// looks like a server.
-fn is_one_off_task(
-    service: &Section<'_>,
-    deploy: &Section<'_>,
-    graph: &Graph<'_>,
-    name: &str,
-    restart: Restart,
-) -> bool {
-    let is_server =
-        ["ports", "expose", "healthcheck"].iter().any(|key| service.node.get(key).is_some())
-            || deploy.node.get("update_config").is_some()
-            || graph.is_awaited(name, Condition::Healthy);
-    match restart {
-        Restart::Never => true,
-        Restart::OnFailure(_) => !is_server,
-        Restart::Unspecified | Restart::Always => false,
+/// Lets a pod stay finished after it has exited with 0, unless the service is always restarted.
+fn allow_finishing(service: &Section<'_>, kind: &Kind, restart: Restart, pod: &mut PodBuilder<'_>) {
+    match (kind, restart) {
+        (Kind::Deployment, Restart::Unspecified | Restart::OnFailure(_)) => {
+            pod.container.restart_policy = Some("OnFailure".to_owned());
+            pod.annotate(FINISH_ON_SUCCESS, "true");
+        }
+        (Kind::DaemonSet, Restart::OnFailure(_)) => {
+            service.warn(
+                "restart",
+                "a global service is restarted after every exit, not only after a failure",
+            );
+        }
+        _ => {}
+    }
+}
+
+/// Whether the file treats the service `name` as one that keeps running.
+fn is_server(service: &Section<'_>, deploy: &Section<'_>, graph: &Graph<'_>, name: &str) -> bool {
+    ["ports", "expose", "healthcheck"].iter().any(|key| service.node.get(key).is_some())
+        || deploy.node.get("update_config").is_some()
+        || graph.is_awaited(name, Condition::Healthy)
+}
+
+/// Lets a stopping pod serve until all machines have moved new connections to the others, unless it has a hook of its own.
+fn delay_stop(pod: &mut PodBuilder<'_>) {
+    let lifecycle = pod.container.lifecycle.get_or_insert_default();
+    if lifecycle.pre_stop.is_none() {
+        let sleep = Some(SleepAction { seconds: STOP_DELAY_SECONDS });
+        lifecycle.pre_stop = Some(LifecycleHandler { sleep, ..LifecycleHandler::default() });
+        *pod.spec.termination_grace_period_seconds.get_or_insert_default() += STOP_DELAY_SECONDS;
     }
 }
 

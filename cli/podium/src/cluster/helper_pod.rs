@@ -1,6 +1,7 @@
-//! The temporary pods that mount a claim while `podium cluster import` or `podium volume cp` copies its files.
+//! The temporary pods that mount a claim while a command copies its files, and that of `podium stack run`.
 
-pub(super) mod exec;
+pub(crate) mod exec;
+pub(crate) mod relay;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};
@@ -20,12 +21,13 @@ use crate::connect::api::{decode, escaped};
 use crate::progress;
 
 /// The label of a temporary pod. Its value is the UID of its claim.
-pub(super) const LABEL: &str = "podium.dev/import-helper";
+pub(crate) const LABEL: &str = "podium.dev/import-helper";
 const ROOT: u32 = 0;
 const POD_TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) struct Helpers<'a> {
+#[derive(Default)]
+pub(crate) struct Helpers<'a> {
     /// The start of the pods' names.
     prefix: &'a str,
     image: &'a str,
@@ -36,19 +38,19 @@ pub(super) struct Helpers<'a> {
 }
 
 /// A pod that exists until it is dropped.
-pub(super) struct Helper<'h, 'a> {
+pub(crate) struct Helper<'h, 'a> {
     helpers: &'h Helpers<'a>,
     api: &'a Api,
     path: String,
 }
 
 impl<'a> Helpers<'a> {
-    pub(super) fn new(prefix: &'a str, image: &'a str, command: &'a [&'a str]) -> Self {
+    pub(crate) fn new(prefix: &'a str, image: &'a str, command: &'a [&'a str]) -> Self {
         Self { prefix, image, command, running: Mutex::default() }
     }
 
     /// Runs `work`. If a signal ends the program meanwhile, the pods are deleted first.
-    pub(super) fn clean_up_on_signal<T>(
+    pub(crate) fn clean_up_on_signal<T>(
         &self,
         work: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
@@ -69,12 +71,12 @@ impl<'a> Helpers<'a> {
     }
 
     /// Builds a helper pod that mounts the claim read-only.
-    pub(super) fn build_reader_pod(&self, claim: &Value) -> Value {
+    pub(crate) fn build_reader_pod(&self, claim: &Value) -> Value {
         self.build_pod(claim, true)
     }
 
     /// Builds a helper pod that can write to the claim.
-    pub(super) fn build_writer_pod(&self, claim: &Value) -> Value {
+    pub(crate) fn build_writer_pod(&self, claim: &Value) -> Value {
         self.build_pod(claim, false)
     }
 
@@ -102,15 +104,23 @@ impl<'a> Helpers<'a> {
         })
     }
 
-    /// Creates a pod, and waits until it runs. Neither a pause nor a restore holds it back.
-    pub(super) fn start(&self, api: &'a Api, pod: &Value) -> anyhow::Result<Helper<'_, 'a>> {
-        let pods = format_collection("pods", pod);
+    /// Creates a pod that is deleted with the result. Also returns the pod as it was stored.
+    pub(crate) fn create(
+        &self,
+        api: &'a Api,
+        pod: &Value,
+    ) -> anyhow::Result<(Helper<'_, 'a>, Pod)> {
         let mut running = self.lock();
-        let created = api.send("POST", &pods, pod)?;
+        let created = api.send("POST", &format_collection("pods", pod), pod)?;
         let helper = Helper { helpers: self, api, path: format_path("pods", &created) };
         running.insert(helper.path.clone(), api);
         drop(running);
-        let mut pod: Pod = decode(&created)?;
+        Ok((helper, decode(&created)?))
+    }
+
+    /// Creates a pod, and waits until it runs. Neither a pause nor a restore holds it back.
+    pub(crate) fn start(&self, api: &'a Api, pod: &Value) -> anyhow::Result<Helper<'_, 'a>> {
+        let (helper, mut pod) = self.create(api, pod)?;
         if !pod.spec.scheduling_gates.is_empty() {
             api.send("PATCH", &helper.path, &json!({"spec": {"schedulingGates": null}}))?;
         }
@@ -118,7 +128,7 @@ impl<'a> Helpers<'a> {
             pod = api.read_as(&helper.path)?;
             progress::set_detail(
                 "volume",
-                &format!("starting the pod {} {}", pod.metadata.name, describe_delay(&pod)),
+                &format!("starting the pod {}: {}", pod.metadata.name, describe_delay(&pod)),
             );
             let mut statuses = pod.status.container_statuses.iter();
             ensure!(
@@ -131,6 +141,7 @@ impl<'a> Helpers<'a> {
         started.with_context(|| {
             format!("the pod {} did not start: {}", pod.metadata.name, describe_delay(&pod))
         })?;
+        progress::set_detail("volume", &format!("in the pod {}", pod.metadata.name));
         Ok(helper)
     }
 
@@ -141,17 +152,17 @@ impl<'a> Helpers<'a> {
 
 impl Helper<'_, '_> {
     /// Ends the pod, and with it any command that runs in it.
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         delete_pod(self.api, &self.path);
     }
 
-    pub(super) fn exec(&self, command: &[&str], input: Input) -> anyhow::Result<Exec> {
+    pub(crate) fn exec(&self, command: &[&str], input: Input) -> anyhow::Result<Exec> {
         Exec::start(self.api, &self.path, command, input)
     }
 }
 
 /// Deletes the temporary pods that earlier commands have left for the claim of `pod`, and waits until they are gone.
-pub(super) fn delete_leftovers(api: &Api, pod: &Value) -> anyhow::Result<()> {
+pub(crate) fn delete_leftovers(api: &Api, pod: &Value) -> anyhow::Result<()> {
     let selector = escaped(&format!("{LABEL}={}", object::label(pod, LABEL).unwrap_or_default()));
     let leftovers = format!("{}?labelSelector={selector}", format_collection("pods", pod));
     for leftover in api.items(&leftovers)? {
@@ -171,11 +182,14 @@ impl Drop for Helper<'_, '_> {
     }
 }
 
-fn describe_delay(Pod { status, .. }: &Pod) -> &str {
+pub(crate) fn describe_delay(Pod { status, .. }: &Pod) -> &str {
+    if status.container_statuses.is_empty() && status.conditions.is_true("PodScheduled") {
+        return "its machine has not reported on it, and may be down";
+    }
     let waiting = status.container_statuses.first().map(|status| &status.state.waiting.message);
     let condition = status.conditions.first().map(|condition| &condition.message);
     let mut messages = waiting.into_iter().chain(condition).map(String::as_str);
-    messages.find(|message| !message.is_empty()).unwrap_or("(see its Events)")
+    messages.find(|message| !message.is_empty()).unwrap_or("see its Events")
 }
 
 fn delete_pod(api: &Api, path: &str) {
@@ -184,10 +198,10 @@ fn delete_pod(api: &Api, path: &str) {
     }
 }
 
-pub(super) fn format_collection(resource: &str, object: &Value) -> String {
+pub(crate) fn format_collection(resource: &str, object: &Value) -> String {
     format!("/api/v1/namespaces/{}/{resource}", escaped(object::namespace(object)))
 }
 
-pub(super) fn format_path(resource: &str, object: &Value) -> String {
+pub(crate) fn format_path(resource: &str, object: &Value) -> String {
     format!("{}/{}", format_collection(resource, object), escaped(object::name(object)))
 }

@@ -26,7 +26,7 @@ use crate::output;
 
 mod accept_loss;
 pub(super) mod adopt;
-pub(super) mod copy;
+pub(crate) mod copy;
 mod discard_replica;
 pub(super) mod new_storage;
 mod persistent;

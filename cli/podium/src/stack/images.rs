@@ -1,4 +1,4 @@
-//! Checks the images of a stack's services on their nodes, before anything stops.
+//! Resolves the images of a stack's services to digests on the nodes, before anything stops.
 //!
 //! A check is a pod whose container the node pulls but never starts, because its [`IMAGE_VOLUMES`] is wrong. Its status then has the
 //! image's digest and `VOLUME`s.
@@ -8,18 +8,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use podium_client::exit::ExitReason;
-use podium_compose::{Stack, Workload, names};
+use podium_compose::{RequestedImage, ResolvedImage, Stack, Workload, names};
 use podium_types::image_volumes::{IMAGE_VOLUMES, Mismatch};
 use serde_json::{Value, json};
 
-use super::namespace::{Namespace, POLL_INTERVAL, collection_path};
-use super::objects::{Object, WORKLOADS};
+use super::namespace::{Namespace, POLL_INTERVAL, collection_path, if_permitted};
+use super::objects::Object;
 use super::plan::Plan;
 use super::project::warn;
-use super::runs::{self, Run, Target};
 use super::state::PULL_FAILURES;
-use crate::cluster::objects::{self, Pod};
-use crate::connect::api::decode;
+use crate::cluster::objects::{self, Node, PartialObject, Pod, list_nodes};
 use crate::{output, progress};
 
 const SUFFIX: &str = "-image-check";
@@ -32,24 +30,20 @@ const FIRST_STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct ImageReports {
     pub(super) volumes: BTreeMap<String, BTreeSet<String>>,
-    /// The last run of each workload whose image name now leads to another digest.
-    outdated: BTreeMap<String, Run>,
-    /// The workloads with an image that could not be compared with its tag.
+    pub(super) resolved: BTreeMap<String, ResolvedImage>,
+    /// The deployed workloads with an image that could not be compared with its tag.
     pub(super) unchecked: BTreeSet<String>,
 }
 
+/// One pod, for all services with the same image and placement.
 struct Check<'a> {
-    workload: &'a Workload,
-    /// What the result is compared with.
-    run: Option<Run>,
-    pod: Pod,
+    spec: Value,
+    services: Vec<Service<'a>>,
 }
 
-/// A strategic merge patch of one object.
-struct Patch<'a> {
-    kind: &'static str,
-    name: &'a str,
-    body: Value,
+struct Service<'a> {
+    workload: &'a Workload,
+    live: Option<&'a objects::Workload>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -66,122 +60,146 @@ enum CheckState<'a> {
     },
 }
 
-/// Fails if a node cannot get an image. A new service is checked only if it may replace one that the plan removes.
+/// Fails if a node cannot get an image.
 pub(super) fn check_all(
     namespace: &Namespace<'_>,
     stack: &Stack,
     plan: &Plan,
     deadline: Instant,
 ) -> anyhow::Result<ImageReports> {
-    let objects: Vec<Object> = namespace.list_labelled(&["Pod"])?;
-    let pods: Vec<Pod> = objects.iter().filter_map(Object::as_pod).cloned().collect();
-    let leftovers: Vec<&Object> = objects
+    let pods: Vec<Object> = namespace.list_labelled(&["Pod"])?;
+    let leftovers: Vec<&Object> = pods
         .iter()
         .filter(|pod| pod.metadata.service().is_empty() && pod.name().ends_with(SUFFIX))
         .collect();
     namespace.delete(&leftovers, deadline)?;
-    let removes_workloads = plan.obsolete.iter().any(|object| object.is_one_of(&WORKLOADS));
-    let mut reports = ImageReports::default();
-    let mut checks = Vec::new();
+    let nodes = if_permitted(list_nodes(namespace.api))?;
+    let mut checks: Vec<Check<'_>> = Vec::new();
     for (workload, change) in stack.workloads.iter().zip(&plan.workloads) {
         let desired = change.desired.as_workload().context("a service has no workload")?;
         let live = change.live.as_ref().and_then(Object::as_workload);
-        let mut targets = live.map(|live| runs::list_targets(live, &pods)).unwrap_or_default();
-        if targets.is_empty() && change.live.is_none() && removes_workloads {
-            targets.push(Target { run: None, beside: None });
+        let node = live.and_then(|live| choose_node(live, &pods, nodes.as_deref()));
+        let spec = build_pod_spec(&workload.image, desired, node);
+        let service = Service { workload, live };
+        match checks.iter_mut().find(|check| check.spec == spec) {
+            Some(check) => check.services.push(service),
+            None => checks.push(Check { spec, services: vec![service] }),
         }
-        for (index, Target { run, beside }) in targets.into_iter().enumerate() {
-            let pod = build_pod(desired, index, beside);
-            match namespace.api.send("POST", &collection_path("Pod", Some(namespace.name)), &pod) {
-                Ok(pod) => checks.push(Check { workload, run, pod: decode(&pod)? }),
-                Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
-                    reports.skip(workload, run.as_ref(), &format!("{error:#}"));
-                }
-                Err(error) => return Err(error).with_context(|| workload.location.to_string()),
+    }
+    let mut created = Vec::new();
+    let result = progress::during("checking the images", || {
+        run_checks(namespace, &checks, &mut created, deadline)
+    });
+    for check in created {
+        let path = namespace.path("Pod", &check.name());
+        if let Err(error) = namespace.api.send("DELETE", &path, &json!({"gracePeriodSeconds": 0})) {
+            warn(&format!("cannot delete pod/{}: {error:#}", check.name()));
+        }
+    }
+    result
+}
+
+/// Returns the node that has resolved a workload's tag before, or else one that runs it. Another node might pull a newer
+/// image, although the pull policy does not ask for one. `nodes` is `None` if the user may not list them.
+fn choose_node<'a>(
+    workload: &'a objects::Workload,
+    pods: &'a [Object],
+    nodes: Option<&[Node]>,
+) -> Option<&'a str> {
+    let own_pods = pods
+        .iter()
+        .filter_map(Object::as_pod)
+        .filter(|pod| pod.metadata.service() == workload.name());
+    let started = own_pods.filter(|pod| {
+        !pod.metadata.is_terminating() && !pod.container_status().image_id.is_empty()
+    });
+    let running_nodes: Vec<&str> = started.map(|pod| pod.spec.node_name.as_str()).collect();
+    let is_usable = |name: &&str| match nodes {
+        Some(nodes) => nodes.iter().any(|node| node.name() == *name && node.is_ready()),
+        None => running_nodes.contains(name),
+    };
+    workload
+        .metadata
+        .annotation(names::IMAGE_NODE)
+        .into_iter()
+        .chain(running_nodes.iter().copied())
+        .find(is_usable)
+}
+
+/// Returns a pod spec with only the settings that pulls and Pod Security need. It runs on `node`, or else on any that
+/// the workload may use.
+fn build_pod_spec(
+    image: &RequestedImage,
+    workload: &objects::Workload,
+    node: Option<&str>,
+) -> Value {
+    let template = &workload.spec.template.spec;
+    let mut spec = json!({
+        "restartPolicy": "Never",
+        "automountServiceAccountToken": false,
+        "imagePullSecrets": template.image_pull_secrets,
+        "volumes": [{"name": "check", "emptyDir": {}}],
+        "containers": [{
+            "name": "check",
+            "image": image.name,
+            "imagePullPolicy": image.pull_policy,
+            "command": [UNDECLARED_PATH],
+            "securityContext": {"runAsNonRoot": true, "allowPrivilegeEscalation": false,
+                "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"}},
+            "volumeMounts": [{"name": "check", "mountPath": UNDECLARED_PATH}],
+        }],
+    });
+    if let Some(node) = node {
+        spec["nodeName"] = json!(node);
+    } else {
+        spec["nodeSelector"] = template.node_selector.clone();
+        spec["affinity"] = json!({"nodeAffinity": template.affinity.node_affinity});
+    }
+    spec
+}
+
+/// Adds each check whose pod exists to `created`.
+fn run_checks<'a, 's>(
+    namespace: &Namespace<'_>,
+    checks: &'a [Check<'s>],
+    created: &mut Vec<&'a Check<'s>>,
+    deadline: Instant,
+) -> anyhow::Result<ImageReports> {
+    let mut reports = ImageReports::default();
+    // With an owner, the pods stay out of the trash.
+    let owner: Option<PartialObject> = if_permitted(namespace.api.read_as(&namespace.own_path()))?;
+    let owners = owner.map(|owner| json!([{"apiVersion": "v1", "kind": "Namespace", "name": namespace.name, "uid": owner.metadata.uid, "controller": true}]));
+    for check in checks {
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": check.spec, "metadata": {
+            "name": check.name(), "ownerReferences": owners, "labels": {names::STACK: namespace.name},
+            "annotations": {IMAGE_VOLUMES: json!([UNDECLARED_PATH]).to_string()},
+        }});
+        match namespace.api.send("POST", &collection_path("Pod", Some(namespace.name)), &pod) {
+            Ok(_) => created.push(check),
+            Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
+                reports.skip(check, &format!("{error:#}"));
+            }
+            Err(error) => {
+                return Err(error).with_context(|| check.services[0].workload.location.to_string());
             }
         }
     }
-    let result = progress::during("checking the images", || {
-        collect(namespace, &checks, &mut reports, deadline)
-    });
-    for check in &checks {
-        let path = namespace.path("Pod", check.pod.name());
-        let deletion = namespace.api.send("DELETE", &path, &json!({"gracePeriodSeconds": 0}));
-        if let Err(error) = deletion {
-            warn(&format!("cannot delete pod/{}: {error:#}", check.pod.name()));
-        }
-    }
-    result.map(|()| reports)
-}
-
-/// Returns a pod with the workload's new image and only the settings that pulls and Pod Security need. It runs on the
-/// node of the pod `beside`, or else on any that the workload may use.
-fn build_pod(workload: &objects::Workload, index: usize, beside: Option<&Pod>) -> Value {
-    let spec = &workload.spec.template.spec;
-    let container = workload.spec.template.container();
-    let number = if index == 0 { String::new() } else { format!(".{index}") };
-    let mut pod = json!({"apiVersion": "v1", "kind": "Pod",
-        "metadata": {
-            "name": format!("{}{number}{SUFFIX}", workload.name()),
-            "labels": {names::STACK: workload.metadata.stack()},
-            "annotations": {IMAGE_VOLUMES: json!([UNDECLARED_PATH]).to_string()},
-        },
-        "spec": {
-            "restartPolicy": "Never",
-            "automountServiceAccountToken": false,
-            "imagePullSecrets": spec.image_pull_secrets,
-            "volumes": [{"name": "check", "emptyDir": {}}],
-            "containers": [{
-                "name": "check",
-                "image": container.image,
-                "imagePullPolicy": container.image_pull_policy,
-                "command": [UNDECLARED_PATH],
-                "securityContext": {"runAsNonRoot": true, "allowPrivilegeEscalation": false,
-                    "capabilities": {"drop": ["ALL"]}, "seccompProfile": {"type": "RuntimeDefault"}},
-                "volumeMounts": [{"name": "check", "mountPath": UNDECLARED_PATH}],
-            }],
-        },
-    });
-    if let Some(other) = beside {
-        pod["spec"]["nodeName"] = json!(other.spec.node_name);
-        // With this owner, the pod does not outlive the service, and stays out of the trash.
-        pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "v1", "kind": "Pod", "name": other.name(),
-            "uid": other.metadata.uid, "controller": true}]);
-    } else {
-        pod["spec"]["nodeSelector"] = spec.node_selector.clone();
-        pod["spec"]["affinity"] = json!({"nodeAffinity": spec.affinity.node_affinity});
-    }
-    pod
-}
-
-fn collect(
-    namespace: &Namespace<'_>,
-    checks: &[Check<'_>],
-    reports: &mut ImageReports,
-    deadline: Instant,
-) -> anyhow::Result<()> {
     let started = Instant::now();
-    for check in checks {
-        let path = namespace.path("Pod", check.pod.name());
-        let location = &check.workload.location;
+    for check in created {
+        let location = &check.services[0].workload.location;
+        progress::set_detail("stack", &check.services[0].workload.image.name);
         loop {
-            let pod: Pod = namespace.api.read_as(&path)?;
+            let pod: Pod = namespace.api.read_as(&namespace.path("Pod", &check.name()))?;
             match read_state(&pod) {
                 CheckState::Done { image_id, volumes } => {
-                    break reports.record(check, image_id, volumes);
+                    break reports.record(check, image_id, &pod.spec.node_name, &volumes);
                 }
                 CheckState::PullFailed(message) => {
                     bail!("{location}: {}", output::sanitize(message))
                 }
-                CheckState::Rejected => {
-                    break reports.skip(check.workload, check.run.as_ref(), &pod.status.message);
-                }
+                CheckState::Rejected => break reports.skip(check, &pod.status.message),
                 CheckState::Unreported if started.elapsed() >= FIRST_STATUS_TIMEOUT => {
-                    break reports.skip(
-                        check.workload,
-                        check.run.as_ref(),
-                        "no node has started the check",
-                    );
+                    break reports.skip(check, "no node has started the check");
                 }
                 _ if Instant::now() >= deadline => {
                     return Err(ExitReason::Late
@@ -191,7 +209,13 @@ fn collect(
             }
         }
     }
-    Ok(())
+    Ok(reports)
+}
+
+impl Check<'_> {
+    fn name(&self) -> String {
+        format!("{}{SUFFIX}", self.services[0].workload.object.name())
+    }
 }
 
 fn read_state(pod: &Pod) -> CheckState<'_> {
@@ -211,92 +235,65 @@ fn read_state(pod: &Pod) -> CheckState<'_> {
 }
 
 impl ImageReports {
-    fn record(&mut self, check: &Check<'_>, image_id: &str, volumes: BTreeSet<String>) {
-        let service = check.workload.object.name();
-        self.volumes.insert(service.to_owned(), volumes);
-        if let Some(run) = &check.run
-            && run.is_outdated_by(&check.pod.container().image, image_id)
-            && self.outdated.insert(service.to_owned(), run.clone()).is_none()
-        {
-            progress::note(format!("the image of {service} has changed"));
+    /// `image_id` is `repository@digest`.
+    fn record(
+        &mut self,
+        check: &Check<'_>,
+        image_id: &str,
+        node: &str,
+        volumes: &BTreeSet<String>,
+    ) {
+        for Service { workload, live } in &check.services {
+            let name = workload.object.name();
+            self.volumes.insert(name.to_owned(), volumes.clone());
+            let Some((_, digest)) = image_id.rsplit_once('@') else { continue };
+            let deployed = live.and_then(|live| live.image().split_once('@'));
+            if deployed.is_some_and(|(tag, deployed_digest)| {
+                tag == workload.image.name && deployed_digest != digest
+            }) {
+                progress::note(format!("the image of {name} has changed"));
+            }
+            self.resolved.insert(
+                name.to_owned(),
+                ResolvedImage { digest: digest.to_owned(), node: node.to_owned() },
+            );
         }
     }
 
-    /// Records a check that could not be made. Only a workload that has a `run` can be behind its tag.
-    fn skip(&mut self, workload: &Workload, run: Option<&Run>, cause: &str) {
-        let mut consequence = "";
-        if run.is_some() {
-            self.unchecked.insert(workload.object.name().to_owned());
-            consequence = ", so a moved tag is not deployed";
+    /// Records a check that could not be made. Only a deployed workload can be behind its tag.
+    fn skip(&mut self, check: &Check<'_>, cause: &str) {
+        for Service { workload, live } in &check.services {
+            let mut consequence = "";
+            if live.is_some() {
+                self.unchecked.insert(workload.object.name().to_owned());
+                consequence = ", so a moved tag is not deployed";
+            }
+            warn(&format!(
+                "{}: cannot check the image in advance{consequence}: {cause}",
+                workload.location
+            ));
         }
-        let location = &workload.location;
-        warn(&format!("{location}: cannot check the image in advance{consequence}: {cause}"));
     }
-
-    /// Returns a text for each workload with a moved tag, which differs from that of any earlier move.
-    pub(super) fn identify_moved_tags(&self) -> BTreeMap<String, String> {
-        self.outdated.iter().map(|(service, run)| (service.clone(), run.uid.clone())).collect()
-    }
-
-    /// Gives a Deployment's current ReplicaSet the digest that it runs, if its tag has moved. A rollback to it would
-    /// otherwise get the new image too. The Deployment is then paused, and its update must follow to resume it.
-    pub(super) fn pin_running_image(
-        &self,
-        namespace: &Namespace<'_>,
-        service: &str,
-    ) -> anyhow::Result<()> {
-        let Some(run) = self.outdated.get(service) else { return Ok(()) };
-        for Patch { kind, name, body } in plan_pin(service, run) {
-            namespace.patch(kind, name, &body)?;
-        }
-        Ok(())
-    }
-}
-
-/// Returns the writes that pin a run's image, in their order.
-///
-/// The pinned ReplicaSet no longer matches the Deployment, whose controller would replace it at once unless it is
-/// paused. The pods and the Deployment's template stay, so after an interruption the next check finds the same run.
-fn plan_pin<'a>(service: &'a str, run: &'a Run) -> Vec<Patch<'a>> {
-    let Some(replica_set) = &run.replica_set else { return Vec::new() };
-    let template = json!({"spec": {"containers": [{"name": service, "image": run.image_id}]}});
-    vec![
-        Patch { kind: "Deployment", name: service, body: json!({"spec": {"paused": true}}) },
-        Patch {
-            kind: "ReplicaSet",
-            name: replica_set,
-            body: json!({"spec": {"template": template}}),
-        },
-    ]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connect::api::decode;
 
     #[test]
-    fn pin_pauses_the_deployment_first_and_is_repeated_after_an_interruption() {
-        // After an interruption, the pinned ReplicaSet may have replaced a pod with one that names the digest.
-        for image in ["app", "app@1"] {
-            let deployment = json!({"metadata": {"name": "web"}, "spec": {"paused": true}});
-            let pod = json!({
-                "metadata": {"labels": {names::SERVICE: "web"}, "ownerReferences": [{"kind": "ReplicaSet", "name": "web-1"}]},
-                "spec": {"containers": [{"image": image}]},
-                "status": {"containerStatuses": [{"imageID": "app@1"}]},
-            });
-            let deployment = decode(&deployment).unwrap();
-            let pods = [decode(&pod).unwrap()];
-            let run = runs::list_targets(&deployment, &pods).remove(0).run.expect("a run");
-            assert!(run.is_outdated_by("app", "app@2"));
-            let [pause, pin] = &plan_pin("web", &run)[..] else { panic!("two writes") };
-            assert_eq!((pause.kind, pause.name), ("Deployment", "web"));
-            assert_eq!(pause.body, json!({"spec": {"paused": true}}));
-            assert_eq!((pin.kind, pin.name), ("ReplicaSet", "web-1"));
-            assert_eq!(
-                pin.body["spec"]["template"]["spec"]["containers"],
-                json!([{"name": "web", "image": "app@1"}])
-            );
-        }
+    fn tag_is_resolved_on_the_same_node_while_that_is_ready() {
+        let workload =
+            decode(&json!({"metadata": {"name": "web", "annotations": {names::IMAGE_NODE: "n1"}}}))
+                .unwrap();
+        let pod = json!({"kind": "Pod", "metadata": {"labels": {names::SERVICE: "web"}}, "spec": {"nodeName": "n2"},
+            "status": {"containerStatuses": [{"imageID": "app@1"}]}});
+        let pods = [pod.try_into().unwrap()];
+        let nodes = ["n1", "n2"].map(|name| decode(&json!({"metadata": {"name": name}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}})).unwrap());
+        assert_eq!(choose_node(&workload, &pods, Some(&nodes)), Some("n1"));
+        assert_eq!(choose_node(&workload, &pods, Some(&nodes[1..])), Some("n2"));
+        assert_eq!(choose_node(&workload, &pods, None), Some("n2"));
+        assert_eq!(choose_node(&workload, &[], Some(&nodes[1..])), None);
     }
 
     #[test]

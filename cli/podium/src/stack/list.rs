@@ -10,7 +10,7 @@ use serde_json::json;
 use super::namespace::{Namespace, if_permitted, list_kinds};
 use super::objects::{CLAIM, Object, WORKLOADS};
 use super::ports;
-use super::state::ServiceState;
+use super::state::{Phase, ServiceState};
 use crate::cluster::objects::{Claim, Pod};
 use crate::connect::Api;
 use crate::output;
@@ -97,7 +97,11 @@ pub(super) fn show_stack(api: &Api, name: &str) -> anyhow::Result<()> {
         .filter(|workload| !pods.iter().any(|pod| pod.metadata.service() == workload.name()));
     tasks.extend(idle.map(|workload| PodRow {
         service: workload.name(),
-        state: "NoPods",
+        state: match ServiceState::new(workload, &pods).phase() {
+            Phase::Stopped => "Stopped",
+            Phase::Completed => "Completed",
+            _ => "NoPods",
+        },
         ..PodRow::default()
     }));
     let endpoints = ports::list_endpoints(&namespace.list_own_services()?, &pods);
@@ -152,7 +156,8 @@ fn describe_pod(pod: &Pod) -> PodRow<'_> {
     PodRow {
         service: pod.metadata.service(),
         pod: Some(pod.name()),
-        image: Some(&pod.container().image),
+        // The digest would fill the line.
+        image: pod.container().image.split('@').next(),
         machine: Some(&pod.spec.node_name),
         state,
         restarts: pod.restarts(),

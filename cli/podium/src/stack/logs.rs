@@ -6,7 +6,6 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use clap::Args;
-use podium_client::exit::ExitReason;
 use podium_compose::names;
 
 use super::StackArgs;
@@ -29,7 +28,7 @@ pub(crate) struct Options {
     #[arg(long, short)]
     follow: bool,
     /// Start with only this many of the most recent lines.
-    #[arg(long, value_name = "LINES")]
+    #[arg(long, short_alias = 'n', value_name = "LINES", value_parser = parse_tail)]
     tail: Option<u32>,
     /// Show each line's time.
     #[arg(long)]
@@ -39,18 +38,7 @@ pub(crate) struct Options {
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = Arc::new(options.target.at.api(dir)?);
     let namespace = Namespace { api: &api, name: &options.target.stack };
-    let workloads = namespace.list_own_workloads()?;
-    if workloads.is_empty() {
-        return Err(super::list::not_found(namespace.name));
-    }
-    if let Some(unknown) = options
-        .services
-        .iter()
-        .find(|name| !workloads.iter().any(|workload| workload.name() == names::service(name)))
-    {
-        return Err(ExitReason::NotFound
-            .because(format!("stack {} has no service {unknown}", namespace.name)));
-    }
+    namespace.select_workloads(&options.services)?;
     if options.follow {
         return progress::silently(|| follow(&api, &namespace, options));
     }
@@ -63,6 +51,11 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Docker's `all` stands for no limit.
+fn parse_tail(text: &str) -> Result<u32, std::num::ParseIntError> {
+    if text == "all" { Ok(u32::MAX) } else { text.parse() }
 }
 
 impl Options {

@@ -1,14 +1,13 @@
 //! The objects in a stack's namespace, and their API paths.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use podium_client::exit::ExitReason;
-use podium_compose::{Existing, names};
+use podium_compose::names;
 use podium_remedy::remedy;
 use serde::Deserialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::objects::{CLAIM, Object, WORKLOADS};
@@ -21,7 +20,7 @@ pub(super) const POLICY: &str = "NetworkPolicy";
 /// The kinds whose objects pods mount.
 pub(super) const CONTENTS: [&str; 2] = ["Secret", "ConfigMap"];
 /// The other kinds of a stack.
-pub(super) const NETWORKING: [&str; 2] = ["Service", POLICY];
+pub(super) const NETWORKING: [&str; 3] = ["Ingress", "Service", POLICY];
 /// The kinds whose objects stay for as long as a pod or an old revision names them.
 pub(super) const KEPT_WHILE_USED: [&str; 3] = ["Secret", "ConfigMap", POLICY];
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,14 +40,6 @@ struct AccessReview {
 #[serde(default)]
 struct AccessReviewStatus {
     allowed: bool,
-}
-
-/// The keys of a Secret or ConfigMap.
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct DataKeys {
-    data: BTreeMap<String, IgnoredAny>,
-    binary_data: BTreeMap<String, IgnoredAny>,
 }
 
 /// Returns the path of a kind's collection, in one namespace or in all.
@@ -129,6 +120,41 @@ impl Namespace<'_> {
 
     pub(super) fn list_own_workloads(&self) -> anyhow::Result<Vec<Workload>> {
         self.list_labelled(&WORKLOADS)
+    }
+
+    /// Returns the workloads of these services, or of all if none is named.
+    pub(super) fn select_workloads(&self, services: &[String]) -> anyhow::Result<Vec<Object>> {
+        let mut workloads: Vec<Object> = self.list_labelled(&WORKLOADS)?;
+        workloads.retain(|workload| workload.belongs_to(self.name));
+        if workloads.is_empty() {
+            return Err(super::list::not_found(self.name));
+        }
+        let is_named =
+            |workload: &Object, service: &str| workload.name() == names::service(service);
+        if let Some(unknown) = services
+            .iter()
+            .find(|service| !workloads.iter().any(|workload| is_named(workload, service)))
+        {
+            let known: Vec<&str> = workloads.iter().map(Object::name).collect();
+            return Err(ExitReason::NotFound.because(format!(
+                "stack {} has no service {unknown}; it has {}. A service of a profile exists only after a deployment with --profile",
+                self.name,
+                known.join(", ")
+            )));
+        }
+        workloads.retain(|workload| {
+            services.is_empty() || services.iter().any(|service| is_named(workload, service))
+        });
+        Ok(workloads)
+    }
+
+    pub(super) fn read_workload(&self, service: &str) -> anyhow::Result<Object> {
+        Ok(self.select_workloads(&[service.to_owned()])?.swap_remove(0))
+    }
+
+    /// Returns the path of the Namespace object.
+    pub(super) fn own_path(&self) -> String {
+        format!("/api/v1/namespaces/{}", self.name)
     }
 
     pub(super) fn list_own_pods(&self) -> anyhow::Result<Vec<Pod>> {
@@ -221,28 +247,4 @@ impl Namespace<'_> {
         let Trouble { severity, cause, next, .. } = self.api.read_as(&path).ok()?;
         (severity != "Fine").then(|| format!("  {cause}\n  Next: {next}"))
     }
-}
-
-/// Extracts what the translation needs to know of a namespace's objects. It takes claims and pod templates in full.
-pub(super) fn summarize(objects: &[Object]) -> anyhow::Result<Existing> {
-    let mut existing = Existing::default();
-    for object in objects {
-        let name = object.name().to_owned();
-        match object.kind.as_str() {
-            CLAIM => existing.claims.push(serde_json::from_value(object.json.clone())?),
-            "Secret" => drop(existing.secrets.insert(name, list_keys(object)?)),
-            "ConfigMap" => drop(existing.config_maps.insert(name, list_keys(object)?)),
-            kind if WORKLOADS.contains(&kind) && !object.metadata.stack().is_empty() => {
-                let template = serde_json::from_value(object.json["spec"]["template"].clone())?;
-                existing.templates.insert(name, template);
-            }
-            _ => {}
-        }
-    }
-    Ok(existing)
-}
-
-fn list_keys(object: &Object) -> anyhow::Result<Vec<String>> {
-    let DataKeys { data, binary_data } = decode(&object.json)?;
-    Ok(data.into_keys().chain(binary_data.into_keys()).collect())
 }

@@ -3,22 +3,16 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use podium_compose::{ExternalNetwork, PublishedPort, Stack};
-use podium_types::k8s::api::networking::v1::{NetworkPolicyPeer, NetworkPolicySpec};
-use serde::Deserialize;
+use podium_compose::{PublishedPort, Stack, names};
 
 use super::namespace::{Namespace, POLICY, if_permitted, list_kinds};
+use super::networks::Policy;
 use super::objects::{CLAIM, Object};
 use super::project::warn;
-use crate::cluster::objects::Metadata;
+use crate::cluster::objects::Service;
 use crate::connect::api::decode;
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Policy {
-    metadata: Metadata,
-    spec: NetworkPolicySpec,
-}
+const ACME_CONFIG: &str = "/api/v1/namespaces/kube-system/configmaps/gateway-acme";
 
 /// Refuses a port of the machines that another stack or the gateway has.
 pub(super) fn check_ports(
@@ -69,8 +63,11 @@ fn has_port(object: &Object, port: &PublishedPort) -> bool {
     let number = port.published.unwrap_or_default();
     if let Some(pod) = object.as_pod() {
         let mut entries = pod.container().ports.iter();
-        return entries
-            .any(|entry| entry.host_port == Some(number) && entry.protocol == port.protocol);
+        return entries.any(|entry| {
+            entry.host_port == Some(number)
+                && entry.protocol == port.protocol
+                && !entry.is_loopback()
+        });
     }
     object.as_service().is_some_and(|service| {
         let mut entries = service.spec.ports.iter();
@@ -79,45 +76,50 @@ fn has_port(object: &Object, port: &PublishedPort) -> bool {
     })
 }
 
-/// Refuses an external network on which another stack admits only its own pods.
-pub(super) fn check_external_networks(
+/// Refuses a new Ingress that would never get its certificate, and one whose ports a stack has taken from the gateway.
+pub(super) fn check_ingresses(
     namespace: &Namespace<'_>,
-    networks: &[ExternalNetwork],
+    live: &[Object],
+    stack: &Stack,
 ) -> anyhow::Result<()> {
-    if networks.is_empty() {
-        return Ok(());
-    }
-    let policies = namespace.list_in_other_stacks(POLICY)?;
-    for network in networks {
-        if let Some(stack) = find_closed_stack(&policies, &network.label) {
+    for workload in &stack.workloads {
+        let name = workload.object.name();
+        let Some(ingress) =
+            stack.objects.iter().find(|object| object.kind() == "Ingress" && object.name() == name)
+        else {
+            continue;
+        };
+        let location = &workload.location;
+        let services: Vec<Service> = namespace.list_in_other_stacks("Service")?;
+        let is_web_port =
+            |port: i32, protocol: &str| protocol == "TCP" && [80, 443].contains(&port);
+        let holder = services.iter().find(|service| {
+            service.address_pool().starts_with("stack-")
+                && service.spec.ports.iter().any(|port| is_web_port(port.port, &port.protocol))
+        });
+        let has_own_port = stack
+            .ports
+            .iter()
+            .any(|port| is_web_port(port.published.unwrap_or_default(), &port.protocol));
+        if let Some(holder) = holder
+            .map(|service| service.metadata.stack())
+            .or(has_own_port.then_some(namespace.name))
+        {
             bail!(
-                "{}: stack {stack} has this network, but admits only its own services; declare it with `external: true` and this `name` \
-                 there too, and deploy that stack first",
-                network.location
+                "{location}: stack {holder} publishes port 80 or 443 in place of the gateway, so no request would reach this `ingress`; publish other ports there, or let that proxy reach this service on a shared network"
+            );
+        }
+        let has_certificate =
+            live.iter().any(|object| object.describe() == format!("secret/{name}-tls"));
+        let needs_acme = Object::from_desired(ingress)?.metadata.annotation(names::ACME).is_some()
+            && !has_certificate;
+        if needs_acme && if_permitted(namespace.api.find(ACME_CONFIG))? == Some(None) {
+            bail!(
+                "{location}: the cluster has no ACME account for the certificate of this `ingress`; create the ConfigMap gateway-acme (docs/network/gateway.md), name a Secret of your own in `tls_secret`, or set `tls: false`"
             );
         }
     }
     Ok(())
-}
-
-/// Returns a stack that uses a network, and never as an external one. The policies of its old revisions may still exist.
-fn find_closed_stack<'a>(policies: &'a [Policy], network_label: &str) -> Option<&'a str> {
-    let mut closed = BTreeSet::new();
-    let mut open = BTreeSet::new();
-    for policy in policies {
-        let first_rule = policy.spec.ingress.iter().flatten().take(1);
-        let peers = first_rule.flat_map(|rule| rule.from.iter().flatten());
-        for peer in peers.filter(|peer| selects_network(peer, network_label)) {
-            let stacks = if peer.namespace_selector.is_none() { &mut closed } else { &mut open };
-            stacks.insert(policy.metadata.stack());
-        }
-    }
-    closed.difference(&open).next().copied()
-}
-
-fn selects_network(peer: &NetworkPolicyPeer, network_label: &str) -> bool {
-    let labels = peer.pod_selector.as_ref().and_then(|selector| selector.match_labels.as_ref());
-    labels.and_then(|labels| labels.get(network_label)).is_some_and(|value| value == "true")
 }
 
 /// NetworkPolicies add up, so another one can open what the stack's networks close.
@@ -131,7 +133,7 @@ pub(super) fn warn_of_other_policies(
     }
     for object in live.iter().filter(|object| object.kind == POLICY) {
         let policy: Policy = decode(&object.json)?;
-        if !policy.metadata.belongs_to(name) && policy.spec.ingress.is_some() {
+        if !object.belongs_to(name) && policy.spec.ingress.is_some() {
             warn(&format!(
                 "{} also applies, and may connect services that share no network",
                 object.describe()
@@ -173,24 +175,4 @@ pub(super) fn warn_of_renamed_stack(
         }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use podium_compose::names;
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    #[test]
-    fn stack_is_closed_until_one_of_its_policies_admits_other_namespaces() {
-        let policy = |namespaces: Value| {
-            let peer = json!({"podSelector": {"matchLabels": {"shared": "true"}}, "namespaceSelector": namespaces});
-            json!({"metadata": {"labels": {names::STACK: "proxy"}}, "spec": {"ingress": [{"from": [peer]}]}})
-        };
-        let policies = [Value::Null, json!({})].map(|selector| decode(&policy(selector)).unwrap());
-        assert_eq!(find_closed_stack(&policies[..1], "shared"), Some("proxy"));
-        assert_eq!(find_closed_stack(&policies[..1], "other"), None);
-        assert_eq!(find_closed_stack(&policies, "shared"), None);
-    }
 }

@@ -3,6 +3,7 @@
 use std::sync::LazyLock;
 
 use podium_compose::names;
+use podium_types::stack_annotations::{DNS_PEERS, FINISHED_REPLICAS};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -81,6 +82,27 @@ impl Object {
         format!("{}/{}", self.kind.to_ascii_lowercase(), self.name())
     }
 
+    /// Whether a deployment of the stack has created the object. Its label is not enough: owned objects inherit that, and
+    /// `kubectl expose` copies it.
+    pub(super) fn belongs_to(&self, stack: &str) -> bool {
+        let metadata = &self.metadata;
+        if metadata.stack() != stack || !metadata.owner_references.is_empty() {
+            return false;
+        }
+        if let Some(name) = metadata.annotation(names::OBJECT) {
+            return name == self.name();
+        }
+        // The objects of 0.4.0 and of printed manifests lack the annotation.
+        match self.kind.as_str() {
+            CLAIM => !metadata.source().is_empty(),
+            "AddressPool" => true,
+            "Ingress" => false,
+            "Secret" if self.name() == super::registry::SECRET => true,
+            "Service" if metadata.annotation(DNS_PEERS).is_some() => true,
+            _ => names::is_generated(self.name(), metadata.service()),
+        }
+    }
+
     pub(super) fn as_claim(&self) -> Option<&Claim> {
         if let View::Claim(claim) = &self.view { Some(claim) } else { None }
     }
@@ -119,9 +141,9 @@ impl Metadata {
         self.annotation(names::SOURCE).unwrap_or_default()
     }
 
-    /// Whether the object is part of the stack. One with an owner has only inherited the label.
-    pub(super) fn belongs_to(&self, stack: &str) -> bool {
-        self.stack() == stack && self.owner_references.is_empty()
+    /// Whether the claim stands for a directory or a file of the project.
+    pub(super) fn is_bind_mount(&self) -> bool {
+        matches!(self.source().split_once(' '), Some(("directory" | "file", _)))
     }
 }
 
@@ -156,6 +178,30 @@ impl Workload {
         self.spec.template.metadata.revision()
     }
 
+    pub(super) fn is_stopped(&self) -> bool {
+        // `kubectl scale` leaves the annotation.
+        self.spec.replicas == 0 && self.metadata.annotation(names::STOPPED_REPLICAS).is_some()
+    }
+
+    /// Whether all its pods have exited with 0, and nothing has asked for another run.
+    pub(super) fn has_finished(&self) -> bool {
+        let has_finished_replicas =
+            self.spec.replicas == 0 && self.metadata.annotation(FINISHED_REPLICAS).is_some();
+        !self.is_stopped() && (has_finished_replicas || self.status.conditions.is_true("Complete"))
+    }
+
+    /// Returns the replicas that a Deployment has, or had before it stopped or finished.
+    pub(super) fn count_wanted_replicas(&self) -> u64 {
+        let mut recorded = [names::STOPPED_REPLICAS, FINISHED_REPLICAS]
+            .into_iter()
+            .filter_map(|key| self.metadata.annotation(key)?.parse().ok());
+        if self.spec.replicas > 0 {
+            self.spec.replicas
+        } else {
+            recorded.next().unwrap_or_default()
+        }
+    }
+
     pub(super) fn image(&self) -> &str {
         &self.spec.template.container().image
     }
@@ -174,6 +220,21 @@ mod tests {
         let object: Object = decode(&json).unwrap();
         assert_eq!(object.json, json);
         assert_eq!(object.as_service().unwrap().spec.r#type, "AddedLater");
+    }
+
+    #[test]
+    fn copy_of_a_stacks_labels_or_annotations_does_not_belong_to_it() {
+        let belongs = |kind: &str, name: &str, annotations: Value| {
+            let labels = json!({names::STACK: "shop", names::SERVICE: "web"});
+            let object = json!({"kind": kind, "metadata": {"name": name, "labels": labels, "annotations": annotations}});
+            Object::try_from(object).unwrap().belongs_to("shop")
+        };
+        assert!(belongs("Ingress", "web", json!({names::OBJECT: "web"})));
+        assert!(!belongs("Deployment", "web-copy", json!({names::OBJECT: "web"})));
+        assert!(belongs("Service", "web", json!({})) && belongs("Service", "web-ports", json!({})));
+        assert!(
+            !belongs("Service", "web-public", json!({})) && !belongs("Ingress", "web", json!({}))
+        );
     }
 
     #[test]

@@ -2,6 +2,8 @@
 //!
 //! They serve until the deployment has succeeded, unless they hold something that a new service needs.
 
+use std::path::Path;
+
 use super::objects::Object;
 use super::plan::list_mounted_claims;
 
@@ -14,7 +16,20 @@ pub(super) fn blocks_workload(obsolete: &Object, desired: &Object, is_task: bool
     let held_claims = list_mounted_claims([obsolete].into_iter());
     let wanted_claims = list_mounted_claims([desired].into_iter());
     let shares_claim = !held_claims.is_disjoint(&wanted_claims);
-    (shares_claim && !is_task) || (uses_host_ports(obsolete) && uses_host_ports(desired))
+    let shares_data = shares_claim
+        || list_written_paths(obsolete).any(|path| {
+            list_written_paths(desired)
+                .any(|other| path.starts_with(other) || other.starts_with(path))
+        });
+    (shares_data && !is_task) || (uses_host_ports(obsolete) && uses_host_ports(desired))
+}
+
+fn list_written_paths(object: &Object) -> impl Iterator<Item = &Path> {
+    object
+        .as_workload()
+        .into_iter()
+        .flat_map(|workload| workload.spec.template.list_written_host_paths())
+        .map(Path::new)
 }
 
 fn uses_host_ports(object: &Object) -> bool {
@@ -29,8 +44,9 @@ fn uses_host_ports(object: &Object) -> bool {
 pub(super) fn blocks_services(obsolete: &Object, desired: &[&Object]) -> bool {
     let Some(obsolete) = obsolete.as_service() else { return false };
     desired.iter().filter_map(|object| object.as_service()).any(|service| {
-        service.metadata.service() == obsolete.metadata.service()
-            || service.spec.ports.iter().any(|port| obsolete.holds_node_port(port))
+        let is_of_same_service = !service.metadata.service().is_empty()
+            && service.metadata.service() == obsolete.metadata.service();
+        is_of_same_service || service.spec.ports.iter().any(|port| obsolete.holds_node_port(port))
     })
 }
 
@@ -52,10 +68,11 @@ mod tests {
     }
 
     #[test]
-    fn workload_is_in_the_way_only_with_the_same_name_claim_or_host_ports() {
+    fn workload_is_in_the_way_only_with_the_same_name_data_or_host_ports() {
         let secret = json!({"volumes": [{"secret": {}}]});
         let claim = json!({"volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]});
         let host_port = json!({"containers": [{"ports": [{"hostPort": 81}]}]});
+        let host_path = json!({"volumes": [{"name": "v", "hostPath": {"path": "/var/db"}}], "containers": [{"volumeMounts": [{"name": "v"}]}]});
         let blocks = |spec: &Value, name, is_task| {
             blocks_workload(&workload("old", spec), &workload(name, spec), is_task)
         };
@@ -64,6 +81,7 @@ mod tests {
             blocks(&secret, "old", true)
                 && blocks(&claim, "new", false)
                 && blocks(&host_port, "new", false)
+                && blocks(&host_path, "new", false)
         );
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, bail, ensure};
 use podium_compose::{Stack, names};
+use podium_types::stack_annotations::DNS_NETWORKS;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -34,8 +35,16 @@ pub(super) struct Change {
     pub(super) desired: Object,
     pub(super) live: Option<Object>,
     pub(super) action: Action,
-    /// An autoscaler sets the replicas.
-    is_autoscaled: bool,
+    replicas: Replicas,
+}
+
+/// The source of a Deployment's replicas.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Replicas {
+    File,
+    Autoscaler,
+    /// It stays at zero, because its pods have finished.
+    Finished,
 }
 
 pub(super) struct Plan {
@@ -46,6 +55,8 @@ pub(super) struct Plan {
     pub(super) obsolete: Vec<Object>,
     /// The stack's claims that the project now declares as external. A removal of the stack must not delete them.
     pub(super) released: Vec<Object>,
+    /// A claim that a workload mounts has been deleted, and is created again.
+    pub(super) recreates_claim: bool,
 }
 
 pub(super) struct Planner<'a> {
@@ -55,6 +66,8 @@ pub(super) struct Planner<'a> {
     pub(super) live: &'a [Object],
     /// The workloads that this deployment has applied already. One that has exited since then does not run again.
     pub(super) applied: &'a BTreeSet<String>,
+    /// An earlier plan of this deployment had [`Plan::recreates_claim`].
+    pub(super) has_recreated_claim: bool,
     /// The result of [`list_removed_services`].
     pub(super) removed_services: Vec<Service>,
     pub(super) warnings: &'a Warnings,
@@ -84,21 +97,34 @@ impl Planner<'_> {
         let objects =
             extra.map(Ok).into_iter().chain(stack.objects.iter().map(Object::from_desired));
         let objects = objects
-            .map(|object| self.plan_change(object?, false))
+            .map(|object| self.plan_change(object?, Replicas::File))
             .collect::<anyhow::Result<Vec<_>>>()?;
-        let recreates_claim = self.warn_of_lost_claims(&objects);
+        let recreates_claim = self.warn_of_lost_claims(&objects) || self.has_recreated_claim;
         let mut workloads = Vec::new();
         for workload in &stack.workloads {
             let is_autoscaled = autoscalers
                 .iter()
                 .any(|autoscaler| autoscaler.spec.scale_target_ref.name == workload.object.name());
-            let mut change = self
-                .plan_change(Object::from_desired(&workload.object)?, is_autoscaled)
-                .with_context(|| workload.location.to_string())?;
+            let desired = Object::from_desired(&workload.object)?;
+            let live =
+                self.live.iter().find(|live| is_same(live, &desired)).and_then(Object::as_workload);
             let is_applied = self.applied.contains(workload.object.name());
-            let stays_complete = workload.must_complete && !recreates_claim;
-            let live = change.live.as_ref().and_then(Object::as_workload);
-            if must_restart(live, stays_complete) && !is_applied {
+            let is_task =
+                workload.must_complete || (desired.kind == "Deployment" && !workload.is_server);
+            let stays_finished = is_applied || (is_task && !recreates_claim);
+            let finished = live.filter(|live| live.has_finished());
+            let replicas = match finished {
+                Some(live) if stays_finished && live.revision() == workload.revision => {
+                    Replicas::Finished
+                }
+                _ if is_autoscaled => Replicas::Autoscaler,
+                _ => Replicas::File,
+            };
+            let mut change = self
+                .plan_change(desired, replicas)
+                .with_context(|| workload.location.to_string())?;
+            // As in Docker, a service that has exited starts again, unless it is a task.
+            if change.desired.kind == "Job" && finished.is_some() && !stays_finished {
                 change.action = Action::Replace;
             }
             self.check_pod(&change).with_context(|| workload.location.to_string())?;
@@ -108,7 +134,7 @@ impl Planner<'_> {
             objects.iter().chain(&workloads).map(|change| &change.desired).collect();
         let obsolete = find_obsolete(self.live, &desired, self.namespace.name, inactive);
         let released = find_released(self.live, &stack.external_claims, self.namespace.name);
-        Ok(Plan { objects, workloads, obsolete, released })
+        Ok(Plan { objects, workloads, obsolete, released, recreates_claim })
     }
 
     /// Returns whether a claim that a workload mounts has been deleted, and is created again. The tasks that prepared it
@@ -152,14 +178,14 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn plan_change(&self, desired: Object, is_autoscaled: bool) -> anyhow::Result<Change> {
+    fn plan_change(&self, desired: Object, replicas: Replicas) -> anyhow::Result<Change> {
         let live = self.live.iter().find(|live| is_same(live, &desired)).cloned();
-        let mut change = Change { action: Action::Create, desired, live, is_autoscaled };
+        let mut change = Change { action: Action::Create, desired, live, replicas };
         let name = change.desired.describe();
         if let Some(live) = &change.live {
             // The translation has checked what a claim stands for. One that was restored from another stack is adopted.
             ensure!(
-                live.kind == CLAIM || live.metadata.belongs_to(self.namespace.name),
+                live.kind == CLAIM || live.belongs_to(self.namespace.name),
                 "{name} exists, but is not part of the stack; delete it, or rename the service"
             );
             change.action = match choose_action(&change.desired, live) {
@@ -226,6 +252,10 @@ impl Planner<'_> {
 }
 
 impl Plan {
+    pub(super) fn list_desired_objects(&self) -> Vec<&Object> {
+        self.objects.iter().map(|change| &change.desired).collect()
+    }
+
     /// Gives a service that was rolled back its earlier names and published ports.
     pub(super) fn restore_services(
         &self,
@@ -245,7 +275,7 @@ impl Plan {
             let desired = json!({"apiVersion": "v1", "kind": "Service", "spec": earlier.json["spec"],
                 "metadata": {"name": metadata["name"], "labels": metadata["labels"], "annotations": metadata["annotations"]}});
             let desired = desired.try_into()?;
-            Change { desired, live: None, action, is_autoscaled: false }.apply(namespace)?;
+            Change { desired, live: None, action, replicas: Replicas::File }.apply(namespace)?;
         }
         Ok(())
     }
@@ -283,7 +313,7 @@ impl Change {
         let path = namespace.path(&self.desired.kind, self.desired.name());
         for _ in 0..ATTEMPTS {
             let live = namespace.api.read(&path)?;
-            let body = merge(&self.desired.json, &live, self.is_autoscaled);
+            let body = merge(&self.desired.json, &live, self.replicas)?;
             let response = namespace.api.request(
                 "PUT",
                 &format!("{path}{query}"),
@@ -307,9 +337,17 @@ fn choose_action(desired: &Object, live: &Object) -> Action {
     match desired.kind.as_str() {
         CLAIM => Action::Update,
         _ if live.metadata.is_terminating() => Action::Replace,
+        // A cluster IP cannot be added or removed.
+        "Service"
+            if desired.as_service().map(Service::is_headless)
+                != live.as_service().map(Service::is_headless) =>
+        {
+            Action::Replace
+        }
         "Job" => match (desired.as_workload(), live.as_workload()) {
             (Some(desired), Some(live))
                 if desired.revision() == live.revision()
+                    && !live.is_stopped()
                     && !live.status.conditions.is_true("Failed") =>
             {
                 Action::Keep
@@ -327,14 +365,9 @@ fn choose_action(desired: &Object, live: &Object) -> Action {
     }
 }
 
-/// As in Docker, a service that has exited starts again, unless it is meant to complete.
-fn must_restart(live: Option<&Workload>, must_complete: bool) -> bool {
-    !must_complete && live.is_some_and(|live| live.status.conditions.is_true("Complete"))
-}
-
 /// Returns the live object with the desired content. Other clients' labels and annotations stay, and so do the
 /// unknown fields outside that content.
-fn merge(desired: &Value, live: &Value, is_autoscaled: bool) -> Value {
+fn merge(desired: &Value, live: &Value, replicas: Replicas) -> anyhow::Result<Value> {
     let mut merged = live.clone();
     if let Some(annotations) =
         merged["metadata"].get_mut("annotations").and_then(Value::as_object_mut)
@@ -357,10 +390,18 @@ fn merge(desired: &Value, live: &Value, is_autoscaled: bool) -> Value {
     if WORKLOADS.contains(&kind) && !restarted_at.is_empty() {
         merged["spec"]["template"]["metadata"]["annotations"][RESTARTED_AT] = json!(restarted_at);
     }
-    if is_autoscaled && kind == "Deployment" {
-        merged["spec"]["replicas"] = live["spec"]["replicas"].clone();
+    if kind == "Deployment" {
+        match replicas {
+            Replicas::File => {}
+            // An autoscaler does not raise zero.
+            Replicas::Autoscaler => {
+                merged["spec"]["replicas"] =
+                    json!(api::decode::<Workload>(live)?.count_wanted_replicas());
+            }
+            Replicas::Finished => merged["spec"]["replicas"] = json!(0),
+        }
     }
-    merged
+    Ok(merged)
 }
 
 fn differs(before: &Value, after: &Value) -> bool {
@@ -378,8 +419,7 @@ pub(super) fn list_mounted_claims<'a>(
 
 /// Returns the stack's claims that the project declares as `external`.
 fn find_released(live: &[Object], external: &BTreeSet<String>, stack: &str) -> Vec<Object> {
-    let own_claims =
-        live.iter().filter(|object| object.kind == CLAIM && object.metadata.belongs_to(stack));
+    let own_claims = live.iter().filter(|object| object.kind == CLAIM && object.belongs_to(stack));
     own_claims.filter(|claim| external.contains(claim.name())).cloned().collect()
 }
 
@@ -406,12 +446,22 @@ fn find_obsolete(
         inactive.iter().map(|service| names::service(service)).collect();
     let inactive_workloads =
         live.iter().filter(|object| inactive.contains(object.metadata.service()));
+    let templates = inactive_workloads
+        .clone()
+        .filter_map(Object::as_workload)
+        .map(|workload| &workload.spec.template);
+    let networks: BTreeSet<&str> = templates
+        .filter_map(|pod| pod.metadata.annotation(DNS_NETWORKS))
+        .flat_map(|list| list.split(','))
+        .collect();
     let mounted = list_mounted_claims(desired.iter().copied().chain(inactive_workloads));
-    let unmounted =
-        live.iter().filter(|object| object.kind != CLAIM || !mounted.contains(object.name()));
-    let own = unmounted.filter(|object| {
-        object.metadata.belongs_to(stack) && !inactive.contains(object.metadata.service())
+    let unused = live.iter().filter(|object| match object.kind.as_str() {
+        CLAIM => !mounted.contains(object.name()),
+        "Service" => !networks.contains(object.name()),
+        _ => true,
     });
+    let own = unused
+        .filter(|object| object.belongs_to(stack) && !inactive.contains(object.metadata.service()));
     own.filter(|object| !desired.iter().any(|desired| is_same(desired, object))).cloned().collect()
 }
 
@@ -421,7 +471,7 @@ mod tests {
 
     fn object(kind: &str, name: &str, stack: &str) -> Object {
         parse(
-            json!({"kind": kind, "metadata": {"name": name, "labels": {names::STACK: stack, names::SERVICE: name}}}),
+            json!({"kind": kind, "metadata": {"name": name, "labels": {names::STACK: stack, names::SERVICE: name}, "annotations": {names::OBJECT: name}}}),
         )
     }
 
@@ -459,12 +509,23 @@ mod tests {
     }
 
     #[test]
-    fn exited_server_starts_again_but_a_finished_task_does_not() {
-        let exited = json!({"status": {"conditions": [{"type": "Complete", "status": "True"}]}});
-        let exited = api::decode(&exited).unwrap();
-        assert!(must_restart(Some(&exited), false));
-        assert!(!must_restart(Some(&exited), true));
-        assert!(!must_restart(Some(&Workload::default()), false));
+    fn headless_service_is_replaced_to_get_a_cluster_ip() {
+        let service =
+            |address: &str| parse(json!({"kind": "Service", "spec": {"clusterIP": address}}));
+        assert_eq!(choose_action(&service(""), &service("None")), Action::Replace);
+        assert_eq!(choose_action(&service(""), &service("10.96.0.9")), Action::Update);
+    }
+
+    #[test]
+    fn stopped_service_gets_its_autoscalers_replicas_back_and_a_finished_one_none() {
+        let desired = json!({"kind": "Deployment", "spec": {"replicas": 1}});
+        let live = json!({"metadata": {"annotations": {names::STOPPED_REPLICAS: "4"}}, "spec": {"replicas": 0}});
+        let merge =
+            |replicas| merge(&desired, &live, replicas).unwrap()["spec"]["replicas"].clone();
+        assert_eq!(
+            [Replicas::File, Replicas::Autoscaler, Replicas::Finished].map(merge),
+            [1, 4, 0]
+        );
     }
 
     #[test]
@@ -485,7 +546,7 @@ mod tests {
         let terminating = parse(json!({"kind": CLAIM, "metadata": live["metadata"]}));
         assert_eq!(choose_action(&object(CLAIM, "data", "shop"), &terminating), Action::Update);
         assert_eq!(
-            merge(&desired, &live, false)["spec"],
+            merge(&desired, &live, Replicas::File).unwrap()["spec"],
             json!({"volumeName": "pv", "resources": "larger"})
         );
     }
@@ -496,9 +557,9 @@ mod tests {
         let template = json!({"metadata": {"annotations": {RESTARTED_AT: "then"}}});
         let live = json!({"metadata": {"annotations": {"podium.dev/roll-back": "true", "own": "kept"}},
             "spec": {"replicas": 5, "paused": true, "template": template}});
-        let merged = merge(&desired, &live, true);
+        let merged = merge(&desired, &live, Replicas::Autoscaler).unwrap();
         assert_eq!(merged["spec"], json!({"replicas": 5, "template": template}));
         assert_eq!(merged["metadata"]["annotations"], json!({"own": "kept"}));
-        assert_eq!(merge(&desired, &live, false)["spec"]["replicas"], 1);
+        assert_eq!(merge(&desired, &live, Replicas::File).unwrap()["spec"]["replicas"], 1);
     }
 }

@@ -64,8 +64,9 @@ impl<'a> Pool<'a> {
     pub(super) fn choose(&self, live: &[Object]) -> Option<String> {
         let services = || live.iter().filter_map(Object::as_service);
         let is_requested = services().any(|service| service.address_pool() == self.name);
-        let has_other_address = services().any(|service| {
-            service.metadata.belongs_to(self.namespace.name) && service.has_address()
+        let has_other_address = live.iter().any(|object| {
+            object.belongs_to(self.namespace.name)
+                && object.as_service().is_some_and(Service::has_address)
         });
         (is_requested || (self.is_manageable && !has_other_address)).then(|| self.name.clone())
     }
@@ -108,7 +109,7 @@ impl<'a> Pool<'a> {
             return Ok(());
         }
         let Some(pool) = self.namespace.api.find_as::<Object>(&self.path())? else { return Ok(()) };
-        if !pool.metadata.belongs_to(self.namespace.name) {
+        if !pool.belongs_to(self.namespace.name) {
             return Ok(());
         }
         let allowed = list_allowed_ports(&pool)?;
@@ -210,7 +211,11 @@ pub(super) fn list_endpoints(services: &[Service], pods: &[Pod]) -> Vec<Endpoint
                 port: host_port,
                 target_port: IntOrString::Int(port.container_port),
                 protocol: port.protocol.clone(),
-                addresses: vec![pod.status.host_ip.clone()],
+                addresses: vec![if port.is_loopback() {
+                    port.host_ip.clone()
+                } else {
+                    pod.status.host_ip.clone()
+                }],
                 pending: false,
             });
         }

@@ -111,9 +111,13 @@ pub(super) fn warn(message: &str) {
 
 fn parse_size(text: &str) -> anyhow::Result<u64> {
     let bytes = Quantity::parse(text).ok().and_then(|size| u64::try_from(size.value()).ok());
+    // Docker's units come second, so that `10G` keeps its meaning. `512m` is no fraction of a byte.
+    let is_plausible = |bytes: &u64| *bytes >= 16 << 20;
     bytes
-        .filter(|bytes| *bytes >= 16 << 20)
-        .context("expected a size of at least 16Mi, such as 10Gi")
+        .filter(is_plausible)
+        .or_else(|| podium_compose::parse_bytes(text))
+        .filter(is_plausible)
+        .context("expected a size of at least 16Mi, such as 10Gi or 10g")
 }
 
 impl Files for HostFiles {
@@ -155,6 +159,13 @@ impl Files for HostFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn size_has_the_units_of_kubernetes_or_docker() {
+        let sizes = ["10Gi", "10g", "10gb", "10G", "512m"].map(|text| parse_size(text).unwrap());
+        assert_eq!(sizes, [10 << 30, 10 << 30, 10 << 30, 10_000_000_000, 512 << 20]);
+        assert!(parse_size("10").is_err());
+    }
 
     #[test]
     fn repeated_warning_is_printed_once() {

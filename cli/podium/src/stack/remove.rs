@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::StackArgs;
 use super::namespace::{KEPT_WHILE_USED, NETWORKING, Namespace, may_create};
 use super::objects::{CLAIM, Object, WORKLOADS};
 use super::ports::Pool;
+use super::{StackArgs, networks};
 use crate::cluster::load_image;
 use crate::cluster::objects::Workload;
 use crate::confirm::Confirmation;
@@ -19,9 +19,12 @@ use crate::{duration, output, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Destructive: also delete the stack's volumes.
+    /// Destructive: also delete the stack's named and anonymous volumes.
     #[arg(long)]
     volumes: bool,
+    /// Destructive: also delete the claims of its bind mounts. The project's directories lack what the services wrote.
+    #[arg(long)]
+    bind_mounts: bool,
     /// Time limit for the pods to stop.
     #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = duration::parse)]
     timeout: Duration,
@@ -37,37 +40,55 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = &options.target.stack;
     let namespace = Namespace { api: &api, name };
     let mut objects = namespace.list_all()?;
-    objects.retain(|object| object.metadata.belongs_to(name));
+    objects.retain(|object| object.belongs_to(name));
     if objects.is_empty() {
         return Err(super::list::not_found(name));
     }
+    let is_kept = |object: &mut Object| {
+        object.kind == CLAIM
+            && !if object.metadata.is_bind_mount() { options.bind_mounts } else { options.volumes }
+    };
+    let kept: Vec<Object> = objects.extract_if(.., is_kept).collect();
     let claims: Vec<&Object> = objects.iter().filter(|object| object.kind == CLAIM).collect();
-    if options.volumes && !claims.is_empty() {
-        for claim in &claims {
-            progress::note(format!(
-                "the data of {} ({}) will be deleted",
-                claim.describe(),
-                claim.metadata.source()
-            ));
-        }
+    for claim in &claims {
+        let remark = if claim.metadata.is_bind_mount() {
+            "; this computer has no copy of what the services wrote"
+        } else {
+            ""
+        };
+        progress::note(format!(
+            "the data of {} ({}) will be deleted{remark}",
+            claim.describe(),
+            claim.metadata.source()
+        ));
+    }
+    if !claims.is_empty() {
         options.confirmation.require("Delete these volumes?")?;
     }
     let deadline = Instant::now() + options.timeout;
-    let claim_kinds: &[&str] = if options.volumes { &[CLAIM] } else { &[] };
     // The policies go after the pods that they protect.
-    delete_in_order(&namespace, &objects, &[&WORKLOADS, &NETWORKING, claim_kinds], deadline)?;
+    delete_in_order(&namespace, &objects, &[&WORKLOADS, &NETWORKING, &[CLAIM]], deadline)?;
     prune_unused(&namespace, &objects, false, deadline)?;
     Pool::new(&namespace)?.shrink()?;
-    let kept: Vec<&str> =
-        if options.volumes { Vec::new() } else { claims.into_iter().map(Object::name).collect() };
-    let mut words = format!("stack {name} is removed");
-    if !kept.is_empty() {
-        words += &format!(
-            "\nits volumes are kept for the next deployment: {}; --volumes deletes them",
-            kept.join(", ")
-        );
+    networks::leave_unused(&namespace, &[])?;
+    let mut lines = vec![format!("stack {name} is removed")];
+    for (noun, flag, is_bind_mount) in
+        [("volumes", "--volumes", false), ("bind mounts", "--bind-mounts", true)]
+    {
+        let names: Vec<&str> = kept
+            .iter()
+            .filter(|claim| claim.metadata.is_bind_mount() == is_bind_mount)
+            .map(Object::name)
+            .collect();
+        if !names.is_empty() {
+            lines.push(format!(
+                "its {noun} are kept for the next deployment: {}; {flag} deletes them",
+                names.join(", ")
+            ));
+        }
     }
-    output::print_result(&json!({"stack": name, "keptVolumes": kept}), words)
+    let kept: Vec<&str> = kept.iter().map(Object::name).collect();
+    output::print_result(&json!({"stack": name, "keptVolumes": kept}), lines.join("\n"))
 }
 
 /// Deletes the objects of each group of kinds, and waits for them before the next group.

@@ -5,20 +5,18 @@ use std::time::{Duration, Instant};
 
 use podium_client::exit::ExitReason;
 use podium_compose::Workload;
-use serde_json::json;
 
-use super::images::ImageReports;
 use super::namespace::{Namespace, POLL_INTERVAL};
 use super::objects::{Object, WORKLOADS};
 use super::plan::{Action, Change, Plan};
 use super::state::{Phase, ServiceState};
-use super::{obsolete, remove, runs};
+use super::{obsolete, remove};
 use crate::cluster::objects::{self, Pod};
 use crate::connect::api;
 use crate::{output, progress};
 
 /// Restarts per pod after which a service has failed. They take over a minute, in which a database without a health check can start.
-const RESTARTS_MAX: u64 = 4;
+pub(super) const RESTARTS_MAX: u64 = 4;
 /// How long a service may be blocked, as by a missing image. A registry's passing fault is retried twice in this time.
 const BLOCKED_MAX: Duration = Duration::from_secs(45);
 /// Leaves time for the node to run a health check and to report its result.
@@ -63,7 +61,6 @@ pub(super) enum Outcome {
 pub(super) struct Rollout<'a> {
     pub(super) namespace: &'a Namespace<'a>,
     pub(super) plan: &'a Plan,
-    pub(super) images: &'a ImageReports,
     pub(super) deadline: Instant,
     /// The rollout is done as soon as every service has started a container.
     pub(super) is_detached: bool,
@@ -121,7 +118,6 @@ impl Rollout<'_> {
                     )));
                 }
             }
-            record_job_images(namespace, &objects, &pods)?;
             if let Some(outcome) = collect_needed_volumes(&services) {
                 return Ok(outcome);
             }
@@ -153,9 +149,6 @@ impl Rollout<'_> {
         if change.action == Action::Replace {
             self.namespace.delete(&Vec::from_iter(&change.live), self.deadline)?;
         }
-        if change.action == Action::Update {
-            self.images.pin_running_image(self.namespace, service.name())?;
-        }
         change.apply(self.namespace)?;
         super::deploy::report_change(change);
         service.is_applied = true;
@@ -172,28 +165,6 @@ impl Rollout<'_> {
             .collect();
         remove::delete_in_order(self.namespace, &chosen, &[&WORKLOADS], self.deadline)
     }
-}
-
-/// Annotates each Job with the image that its pod has got, so that a moved tag is noticed after the pod is gone.
-fn record_job_images(
-    namespace: &Namespace<'_>,
-    workloads: &[objects::Workload],
-    pods: &[Pod],
-) -> anyhow::Result<()> {
-    for job in workloads
-        .iter()
-        .filter(|workload| workload.kind == "Job" && workload.metadata.belongs_to(namespace.name))
-    {
-        let job_pods = ServiceState::new(job, pods).pods;
-        let mut image_ids = job_pods.into_iter().map(|pod| &pod.container_status().image_id);
-        if let Some(image_id) = image_ids.find(|id| !id.is_empty())
-            && job.metadata.annotation(runs::IMAGE_ID).is_none_or(str::is_empty)
-        {
-            let patch = json!({"metadata": {"annotations": {runs::IMAGE_ID: image_id}}});
-            namespace.patch("Job", job.name(), &patch)?;
-        }
-    }
-    Ok(())
 }
 
 fn collect_needed_volumes(services: &[Service<'_>]) -> Option<Outcome> {
@@ -266,7 +237,7 @@ impl<'a> Service<'a> {
                 !self.workload.must_complete
                     && (is_trusted || self.steady_since.elapsed() >= self.workload.monitor)
             }
-            Some(Phase::Pending | Phase::Started | Phase::Failed) | None => false,
+            Some(Phase::Pending | Phase::Started | Phase::Stopped | Phase::Failed) | None => false,
         }
     }
 
@@ -309,8 +280,20 @@ impl<'a> Service<'a> {
         let is_changed = self.change.action != Action::Keep;
         if phase.meets(podium_compose::Condition::Healthy) && is_changed && !self.has_reported_start
         {
-            progress::note(format!("{} is {}", self.name(), phase.name()));
+            let is_idle = phase == Phase::Healthy && state.pods.is_empty();
+            progress::note(format!(
+                "{} is {}",
+                self.name(),
+                if is_idle { "scaled to zero" } else { phase.name() }
+            ));
             self.has_reported_start = true;
+        }
+        if self.initial_restarts == Some(self.restarts) && state.restarts() > self.restarts {
+            let lines = [
+                vec![format!("{} has exited, and is restarted", self.name())],
+                self.describe_pods(namespace, pods),
+            ];
+            progress::note(lines.concat().join("\n"));
         }
         self.phase = Some(phase);
         self.restarts = state.restarts();
@@ -331,6 +314,10 @@ impl<'a> Service<'a> {
         }
         match phase {
             Phase::Failed => Some("has failed"),
+            Phase::Stopped => Some("was stopped during the deployment"),
+            _ if self.workload.is_server && !self.workload.must_complete && state.has_exited() => {
+                Some("has exited, although it has ports or a health check")
+            }
             _ if is_crashing => Some("keeps exiting"),
             _ if !rolls_back && self.is_unhealthy() => {
                 Some("is unhealthy; it keeps running, so deploy again if it only needs more time")
@@ -378,6 +365,7 @@ impl<'a> Service<'a> {
         lines.extend(log.lines().map(|line| format!("  {} | {line}", pod.name())));
         if pod.container_status().last_state.terminated.exit_code == Some(0)
             && pod.spec.restart_policy == "Always"
+            && pod.metadata.annotation(podium_types::stack_annotations::FINISH_ON_SUCCESS).is_none()
         {
             lines.push(
                 "  If the service is meant to run once, give it `restart: \"no\"`.".to_owned(),

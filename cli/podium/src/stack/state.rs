@@ -2,6 +2,7 @@
 
 use podium_compose::Condition;
 use podium_types::image_volumes::Mismatch;
+use podium_types::stack_annotations::{FINISH_ON_SUCCESS, FINISHED_REPLICAS};
 
 use crate::cluster::objects::{Pod, Workload};
 
@@ -9,7 +10,8 @@ use crate::cluster::objects::{Pod, Workload};
 pub(super) const PULL_FAILURES: [&str; 4] =
     ["ErrImageNeverPull", "ErrImagePull", "ImagePullBackOff", "InvalidImageName"];
 /// The other reasons for which a container waits until somebody changes something.
-const CREATE_FAILURES: [&str; 2] = ["CreateContainerConfigError", "CreateContainerError"];
+pub(super) const CREATE_FAILURES: [&str; 2] =
+    ["CreateContainerConfigError", "CreateContainerError"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -19,6 +21,8 @@ pub(super) enum Phase {
     /// All pods have the current revision and are ready.
     Healthy,
     Completed,
+    /// `podium stack stop` has stopped it.
+    Stopped,
     /// A Job has failed, or a rollout has exceeded its deadline.
     Failed,
 }
@@ -38,6 +42,7 @@ impl Phase {
             Self::Started => "starting",
             Self::Healthy => "running",
             Self::Completed => "completed",
+            Self::Stopped => "stopped",
             Self::Failed => "failed",
         }
     }
@@ -67,7 +72,8 @@ impl<'a> ServiceState<'a> {
             is_observed && ready >= wanted && counts.iter().all(|count| *count == wanted)
         };
         let is_healthy = match kind.as_str() {
-            "Job" if status.conditions.is_true("Complete") => return Phase::Completed,
+            _ if self.workload.is_stopped() => return Phase::Stopped,
+            _ if self.workload.has_finished() => return Phase::Completed,
             "Job" if status.conditions.is_true("Failed") => return Phase::Failed,
             "Job" => ready > 0,
             "DaemonSet" => {
@@ -92,6 +98,16 @@ impl<'a> ServiceState<'a> {
         } else {
             Phase::Pending
         }
+    }
+
+    /// Whether a pod of a Deployment has exited with 0, and is not replaced.
+    pub(super) fn has_exited(&self) -> bool {
+        // Until the controller has removed the annotation, the pods are those of the previous run.
+        if self.workload.metadata.annotation(FINISHED_REPLICAS).is_some() {
+            return self.workload.has_finished();
+        }
+        let mut succeeded = self.pods.iter().filter(|pod| pod.status.phase == "Succeeded");
+        succeeded.any(|pod| pod.metadata.annotation(FINISH_ON_SUCCESS).is_some())
     }
 
     pub(super) fn restarts(&self) -> u64 {
@@ -157,6 +173,17 @@ mod tests {
         assert_eq!(phase(&deployment, pod("new", "True")), Phase::Healthy);
         deployment["metadata"]["generation"] = json!(3);
         assert_eq!(phase(&deployment, pod("new", "True")), Phase::Started);
+    }
+
+    #[test]
+    fn deployment_without_replicas_has_finished_or_was_stopped() {
+        let phase = |replicas: u64, annotations: Value| {
+            let deployment = json!({"kind": "Deployment", "metadata": {"annotations": annotations}, "spec": {"replicas": replicas}});
+            ServiceState::new(&decode(&deployment).unwrap(), &[]).phase()
+        };
+        let both = json!({FINISHED_REPLICAS: "1", names::STOPPED_REPLICAS: "1"});
+        assert_eq!(phase(0, json!({FINISHED_REPLICAS: "1"})), Phase::Completed);
+        assert_eq!([phase(0, both.clone()), phase(1, both)], [Phase::Stopped, Phase::Pending]);
     }
 
     #[test]

@@ -1,14 +1,18 @@
 //! `podium stack`: each behaviour of Docker that a Compose file relies on, and the safety of its data. Needs buildah.
 
 mod behaviour;
+mod bind_mounts;
+mod commands;
 mod data;
+mod neighbours;
 
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
-use podium_qemu_tests::scenario::Rig;
+use podium_local_cluster::ClusterOptions;
+use podium_qemu_tests::scenario::{Rig, blank};
 use tempfile::TempDir;
 
 /// Starts every Compose file: `*idle` does nothing, and `*web` serves /www on port 80.
@@ -25,6 +29,21 @@ mod native {
         Rig::boot(&native_options("compose", 2)?)?
             .run_chosen(&[super::behaviour::SCENARIOS, super::data::SCENARIOS])
     }
+
+    #[test]
+    fn home_servers_projects_do_their_job() -> anyhow::Result<()> {
+        Rig::boot(&native_options("home-server", 1)?)?.run_chosen(&[
+            super::bind_mounts::SCENARIOS,
+            super::commands::SCENARIOS,
+            super::neighbours::SCENARIOS,
+        ])
+    }
+}
+
+#[test]
+fn bind_mount_grows_for_its_files() -> anyhow::Result<()> {
+    let options = ClusterOptions { machines: 1, ..blank("compose-room")? };
+    bind_mounts::larger_size_makes_room(&mut Rig::boot(&options)?)
 }
 
 /// A project's directory, and the stack that it is deployed as.
@@ -52,22 +71,26 @@ impl Project {
         Ok(fs::write(self.path(name), content)?)
     }
 
-    /// Runs `podium stack VERB STACK OPTIONS`, and returns all of its output.
-    fn run(&self, verb: &str, options: &[&str]) -> anyhow::Result<String> {
+    /// Builds `podium stack VERB STACK OPTIONS`.
+    fn build_command(&self, verb: &str, options: &[&str]) -> anyhow::Result<Command> {
         let mut command = Command::new(std::env::var_os("PODIUM").context("PODIUM is not set")?);
         command
-            .args(["stack", verb, self.stack])
-            .args(options)
-            .arg("--kubeconfig")
-            .arg(&self.kubeconfig);
+            .args(["stack", verb, self.stack, "--kubeconfig"])
+            .arg(&self.kubeconfig)
+            .args(options);
         // The environment takes precedence over `.env`, and make exports variables such as IMAGE.
         let inherited = std::env::vars_os().filter(|(name, _)| name == "PATH" || name == "HOME");
-        let output = command
+        command
             .current_dir(self.directory.path())
             .env_clear()
             .envs(inherited)
-            .env("CONTAINERS_STORAGE_CONF", self.path("storage.conf"))
-            .output()?;
+            .env("CONTAINERS_STORAGE_CONF", self.path("storage.conf"));
+        Ok(command)
+    }
+
+    /// Runs a command that must succeed, and returns all of its output.
+    fn run(&self, verb: &str, options: &[&str]) -> anyhow::Result<String> {
+        let output = self.build_command(verb, options)?.output()?;
         let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
         ensure!(output.status.success(), "podium stack {verb} failed:\n{text}");
         Ok(text)

@@ -1,11 +1,13 @@
 //! Refuses changes after which services would lose sight of their data.
 
+use podium_types::k8s::api::core::v1::{PersistentVolumeClaim, PodTemplateSpec};
 use podium_types::storage::{PROVISIONER, SELECTED_NODE};
 use podium_types::volume_driver::{self, DataLocation};
 
+use super::records::read_targets;
 use super::{Claims, find_existing, name_anonymous, read_annotation};
 use crate::error::ErrorKind;
-use crate::translate::mounts::{Mount, Source};
+use crate::translate::mounts::{Mount, Mounts, Source};
 use crate::translate::{Context, names};
 
 impl Claims {
@@ -42,6 +44,60 @@ impl Claims {
             context.report.fail(mount.location.error(kind));
         }
     }
+}
+
+/// Warns of each path of a machine that a service gets for the first time, and refuses one that takes the place of a claim.
+pub(super) fn check_machine_paths(context: &Context<'_>, mounts: &Mounts<'_>) {
+    let Some(existing) = context.existing() else { return };
+    for (service, mount) in
+        mounts.iter().flat_map(|(service, mounts)| mounts.iter().map(move |mount| (service, mount)))
+    {
+        let Source::Host { path, is_data: true, .. } = &mount.source else { continue };
+        let deployed = existing
+            .templates
+            .get(&names::service(service))
+            .and_then(|template| template.spec.as_ref());
+        let mut volumes = deployed.into_iter().flat_map(|spec| spec.volumes.iter().flatten());
+        if volumes
+            .any(|volume| volume.host_path.as_ref().is_some_and(|source| source.path == *path))
+        {
+            continue;
+        }
+        let had_target = |claim: &&PersistentVolumeClaim| {
+            let is_mounted_by_other = existing.templates.iter().any(|(name, template)| {
+                *name != names::service(service) && mounts_claim(template, claim)
+            });
+            let is_own = deployed.is_some()
+                && mounts_claim(&existing.templates[&names::service(service)], claim);
+            (is_own || !is_mounted_by_other)
+                && read_targets(context, claim)
+                    .values()
+                    .any(|targets| targets.contains(&mount.target))
+        };
+        match existing.claims.iter().find(had_target).and_then(|claim| claim.metadata.name.as_ref())
+        {
+            Some(claim) if !context.settings.allows_empty_volumes => {
+                let message = format!(
+                    "{} has its data in claim {claim}, and {path} of the machine does not get it. Stop the service, and fetch the data with the command `cp`. Then deploy with --empty-volumes, and copy it back",
+                    mount.target
+                );
+                context.report.reject_difference(&mount.location, message);
+            }
+            Some(_) | None => {
+                let message = format!(
+                    "{path} is a path of the machine: it starts empty unless it exists there, and backups leave it out"
+                );
+                context.report.warn(&mount.location, message);
+            }
+        }
+    }
+}
+
+fn mounts_claim(template: &PodTemplateSpec, claim: &PersistentVolumeClaim) -> bool {
+    let volumes = template.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes
+        .filter_map(|volume| volume.persistent_volume_claim.as_ref())
+        .any(|source| Some(&source.claim_name) == claim.metadata.name.as_ref())
 }
 
 fn find_node<'a>(context: &Context<'a>, claim: &str) -> Option<&'a str> {

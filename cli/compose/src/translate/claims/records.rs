@@ -13,8 +13,6 @@ use crate::translate::{Context, names};
 
 /// The value of [`names::TARGETS`]: the paths in containers, by the directory of the claim.
 pub(super) type Targets = BTreeMap<String, BTreeSet<String>>;
-/// The value of [`names::FILES`]: the hash that each file had when its claim was created, by its path in the claim.
-pub(super) type FileHashes = BTreeMap<String, String>;
 
 /// Returns no targets if the annotation is missing, or has been reported as invalid.
 pub(super) fn read_targets(context: &Context<'_>, claim: &PersistentVolumeClaim) -> Targets {
@@ -26,19 +24,6 @@ pub(super) fn read_targets(context: &Context<'_>, claim: &PersistentVolumeClaim)
         );
         report_invalid(context, claim, names::TARGETS, error.to_string(), remedy);
         Targets::new()
-    })
-}
-
-/// Returns no hashes if the annotation is missing, or has been reported as invalid.
-pub(super) fn read_hashes(context: &Context<'_>, claim: &PersistentVolumeClaim) -> FileHashes {
-    let Some(text) = read_annotation(claim, names::FILES) else { return FileHashes::new() };
-    serde_json::from_str(text).unwrap_or_else(|error| {
-        let remedy = format!(
-            "Restore its value; or run {}, after which read-only mounts get the project's files instead of the claim's",
-            advise_removal(context, claim, names::FILES)
-        );
-        report_invalid(context, claim, names::FILES, error.to_string(), remedy);
-        FileHashes::new()
     })
 }
 

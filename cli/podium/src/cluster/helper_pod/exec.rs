@@ -19,12 +19,12 @@ use tungstenite::{Message, WebSocket};
 use crate::connect::Api;
 use crate::connect::api::{self, escaped};
 
-const STDIN: u8 = 0;
-const STDOUT: u8 = 1;
-const STDERR: u8 = 2;
-const STATUS: u8 = 3;
+pub(super) const STDIN: u8 = 0;
+pub(super) const STDOUT: u8 = 1;
+pub(super) const STDERR: u8 = 2;
+pub(super) const STATUS: u8 = 3;
 /// Closes the channel that the next byte names. Version 5 of the protocol added it.
-const CLOSE: u8 = 255;
+pub(super) const CLOSE: u8 = 255;
 const SILENCE_MAX: Duration = Duration::from_secs(600);
 const STDERR_BYTES_MAX: usize = 4096;
 const FRAME_BYTES: usize = 128 << 10;
@@ -51,37 +51,22 @@ impl Exec {
         command: &[&str],
         input: Input,
     ) -> anyhow::Result<Self> {
-        let mut nonce = [0; 16];
-        getrandom::fill(&mut nonce).ok().context("no random numbers")?;
-        let key = STANDARD.encode(nonce);
-        // Only version 5 of the protocol can close stdin.
-        let protocol =
-            if input == Input::Closed { "v5.channel.k8s.io" } else { "v4.channel.k8s.io" };
+        Self::start_in(api, pod_path, "copy", command, input)
+    }
+
+    pub(crate) fn start_in(
+        api: &Api,
+        pod_path: &str,
+        container: &str,
+        command: &[&str],
+        input: Input,
+    ) -> anyhow::Result<Self> {
         let has_input = input != Input::None;
-        let headers = HeaderMap::from_iter([
-            (CONNECTION, HeaderValue::from_static("Upgrade")),
-            (UPGRADE, HeaderValue::from_static("websocket")),
-            (SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13")),
-            (SEC_WEBSOCKET_KEY, HeaderValue::try_from(key)?),
-            (SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol)),
-        ]);
-        let command: Vec<String> =
-            command.iter().map(|word| format!("command={}", escaped(word))).collect();
-        let command = command.join("&");
+        let command = format_command(command);
         let path = format!(
-            "{pod_path}/exec?container=copy&stdin={has_input}&stdout=true&stderr=true&{command}"
+            "{pod_path}/exec?container={container}&stdin={has_input}&stdout=true&stderr=true{command}"
         );
-        let session = match api.begin("GET", &path, headers, Some(SILENCE_MAX))?.upgrade()? {
-            Ok(session) => session,
-            Err(response) => {
-                api::text(&response)?;
-                bail!("the API server did not open a WebSocket");
-            }
-        };
-        Ok(Self {
-            socket: WebSocket::from_raw_socket(session, Role::Client, None),
-            stderr: Vec::new(),
-        })
+        Ok(Self { socket: open(api, &path, input)?, stderr: Vec::new() })
     }
 
     /// Returns the next chunk of stdout, or `None` once the command has succeeded. A failed command, or a connection
@@ -134,6 +119,36 @@ impl Exec {
             output.extend(data);
         }
         Ok(String::from_utf8_lossy(&output).trim().to_owned())
+    }
+}
+
+/// Returns the query parameters of a command.
+pub(crate) fn format_command(command: &[impl AsRef<str>]) -> String {
+    let parameters: Vec<String> =
+        command.iter().map(|word| format!("&command={}", escaped(word.as_ref()))).collect();
+    parameters.concat()
+}
+
+/// Opens the WebSocket of an exec or attach request.
+pub(super) fn open(api: &Api, path: &str, input: Input) -> anyhow::Result<WebSocket<Session>> {
+    let mut nonce = [0; 16];
+    getrandom::fill(&mut nonce).ok().context("no random numbers")?;
+    let key = STANDARD.encode(nonce);
+    // Only version 5 of the protocol can close stdin.
+    let protocol = if input == Input::Closed { "v5.channel.k8s.io" } else { "v4.channel.k8s.io" };
+    let headers = HeaderMap::from_iter([
+        (CONNECTION, HeaderValue::from_static("Upgrade")),
+        (UPGRADE, HeaderValue::from_static("websocket")),
+        (SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13")),
+        (SEC_WEBSOCKET_KEY, HeaderValue::try_from(key)?),
+        (SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol)),
+    ]);
+    match api.begin("GET", path, headers, Some(SILENCE_MAX))?.upgrade()? {
+        Ok(session) => Ok(WebSocket::from_raw_socket(session, Role::Client, None)),
+        Err(response) => {
+            api::text(&response)?;
+            bail!("the API server did not open a WebSocket")
+        }
     }
 }
 

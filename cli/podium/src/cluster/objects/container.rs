@@ -26,6 +26,13 @@ pub(crate) struct ContainerPort {
     pub(crate) protocol: String,
 }
 
+impl ContainerPort {
+    /// Whether it is open only on the machine's loopback address.
+    pub(crate) fn is_loopback(&self) -> bool {
+        self.host_ip.as_deref() == Some("127.0.0.1")
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Variable {
@@ -36,7 +43,10 @@ pub(crate) struct Variable {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct VolumeMount {
+    pub(crate) name: String,
     pub(crate) mount_path: String,
+    pub(crate) sub_path: String,
+    pub(crate) read_only: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

@@ -13,7 +13,7 @@ pub(crate) struct Metadata {
     pub(crate) generation: Option<i64>,
     pub(crate) annotations: BTreeMap<String, String>,
     pub(crate) owner_references: Vec<OwnerReference>,
-    labels: BTreeMap<String, String>,
+    pub(crate) labels: BTreeMap<String, String>,
     deletion_timestamp: Option<String>,
 }
 

@@ -40,7 +40,15 @@ pub(crate) struct Affinity {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Volume {
+    name: String,
     persistent_volume_claim: Option<ClaimSource>,
+    host_path: Option<HostPath>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+struct HostPath {
+    path: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -90,6 +98,21 @@ impl Pod {
     pub(crate) fn list_claims(&self) -> impl Iterator<Item = &str> {
         let sources = self.spec.volumes.iter().flat_map(|volume| &volume.persistent_volume_claim);
         sources.map(|source| source.claim_name.as_str())
+    }
+
+    /// Returns the claim of the volume with this name.
+    pub(crate) fn find_claim(&self, volume: &str) -> Option<&str> {
+        let volume = self.spec.volumes.iter().find(|other| other.name == volume)?;
+        Some(&volume.persistent_volume_claim.as_ref()?.claim_name)
+    }
+
+    /// Lists the paths of the machine that a container may write to.
+    pub(crate) fn list_written_host_paths(&self) -> impl Iterator<Item = &str> {
+        let mounts = self.spec.containers.iter().flat_map(|container| &container.volume_mounts);
+        let written = self.spec.volumes.iter().filter(move |volume| {
+            mounts.clone().any(|mount| mount.name == volume.name && !mount.read_only)
+        });
+        written.filter_map(|volume| Some(volume.host_path.as_ref()?.path.as_str()))
     }
 
     pub(crate) fn is_ready(&self) -> bool {

@@ -66,6 +66,10 @@ impl Service {
         self.status.load_balancer.ingress.iter().map(|ingress| ingress.ip.as_str())
     }
 
+    pub(crate) fn is_headless(&self) -> bool {
+        self.spec.cluster_ip == "None"
+    }
+
     pub(crate) fn has_address(&self) -> bool {
         !self.status.load_balancer.ingress.is_empty()
     }

@@ -266,11 +266,17 @@ volumes: {{data: }}"
     move_tag(rig, &project, "1")?;
     project.deploy(&compose)?;
     move_tag(rig, &project, "2")?;
-    // As after a drain, the migration's pod is gone and one replica has the new image.
+    // As after a drain, the migration's pod is gone and one replica is new.
     project.kubectl(rig, "delete pods -l podium.dev/stack-service=migrate")?;
     let replica = project.kubectl(rig, "get pods -o jsonpath={.items[0].metadata.name}")?;
     project.kubectl(rig, &format!("delete pod {replica}"))?;
     project.kubectl(rig, "rollout status deployment/app")?;
+    for index in ["--index=1", "--index=2"] {
+        ensure!(
+            project.run("exec", &[index, "app", "sh", "-c", "cat /srv/version"])? == "1",
+            "a new pod has another image"
+        );
+    }
     expect_text(&project.deploy(&compose)?, "the image of app has changed")?;
     project.expect(rig, "app", "cat /srv/version /data/schema", "22")?;
     ensure!(
@@ -278,7 +284,7 @@ volumes: {{data: }}"
         "an unchanged image restarts the service"
     );
     move_tag(rig, &project, "broken")?;
-    // The second attempt starts from the digest that the rollback has pinned.
+    // The second attempt starts from the digest that the rollback has restored.
     for _ in 0..2 {
         refused(project.deploy(&compose), "service app failed, and was rolled back")?;
         project.kubectl(rig, "rollout status deployment/app")?;
@@ -392,7 +398,7 @@ fn team_member_deploys(rig: &mut Rig) -> anyhow::Result<()> {
 }
 
 /// Makes the project's commands run as a new user who may edit its namespace.
-fn act_as_member(rig: &Rig, project: &mut Project) -> anyhow::Result<()> {
+pub(super) fn act_as_member(rig: &Rig, project: &mut Project) -> anyhow::Result<()> {
     project.kubeconfig = project.path("kubeconfig");
     let user = format!("{}-developer", project.stack);
     let kubeconfig = project.kubeconfig.to_string_lossy();

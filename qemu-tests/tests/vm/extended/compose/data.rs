@@ -8,6 +8,7 @@ use super::{Project, expect_text};
 pub(super) const SCENARIOS: &[Scenario] = &[
     ("files follow the project and only their services restart", files_follow_the_project),
     ("volume has one writer at a time", volume_has_one_writer_at_a_time),
+    ("service restarts on a full volume", service_restarts_on_a_full_volume),
     ("data survives a redeployment, rename, removal and power loss", data_survives),
 ];
 
@@ -19,7 +20,7 @@ services:
     read_only: true
     tmpfs: [/scratch]
     environment: {LITERAL: '$$(HOME) $$$$'}
-    volumes: ['./site:/site:ro', './site/uploads:/site/uploads', './app.conf:/etc/app.conf']
+    volumes: ['./site:/site:ro', './site/uploads:/site/uploads', './app.conf:/etc/app.conf:ro']
     secrets: [password, {source: password, target: owned, uid: '7', mode: 0400}]
     configs: [motd]
   other: *idle
@@ -66,7 +67,7 @@ configs: {motd: {content: hello}}";
     )?;
     expect_text(&project.deploy("services: {other: *idle}")?, "deleted deployment/app")?;
     ensure!(project.kubectl(rig, "get secrets -o name")?.is_empty(), "unused Secrets remain");
-    project.run("rm", &["--volumes", "--yes"])?;
+    project.run("rm", &["--volumes", "--bind-mounts", "--yes"])?;
     let left = project.kubectl(rig, "get all,configmaps,pvc,networkpolicies -o name")?;
     ensure!(left == "service/taken\nconfigmap/foreign\nconfigmap/kube-root-ca.crt\n", "{left}");
     Ok(())
@@ -90,6 +91,19 @@ volumes: {db: }"#;
     project.run("rm", &["--volumes", "--yes"]).map(drop)
 }
 
+fn service_restarts_on_a_full_volume(rig: &mut Rig) -> anyhow::Result<()> {
+    let project = Project::new(rig, "full")?;
+    project.deploy("services: {app: {<<: *idle, volumes: ['data:/data']}}\nvolumes: {data: }")?;
+    project.exec(
+        rig,
+        "app",
+        "cat /dev/zero >/data/zeros; i=0; while mkdir /data/$i; do i=$((i + 1)); done; sync",
+    )?;
+    project.run("restart", &["--timeout=1m"])?;
+    project.expect(rig, "app", "rm /data/zeros && echo freed", "freed")?;
+    project.run("rm", &["--volumes", "--yes"]).map(drop)
+}
+
 fn data_survives(rig: &mut Rig) -> anyhow::Result<()> {
     const READ: &str = "cat /named/file /local/file /anonymous/file";
     const WRITTEN: &str = "own\nown\nown";
@@ -105,10 +119,9 @@ fn data_survives(rig: &mut Rig) -> anyhow::Result<()> {
     )?;
 
     project.write("local/file", "edited")?;
-    expect_text(
-        &project.deploy(&compose.replace("volumes: [", "tty: true, volumes: ["))?,
-        "your changes to ./local are not deployed",
-    )?;
+    refused(project.deploy(compose), "./local/file changed both in the project and in claim")?;
+    project.write("local/file", "seed")?;
+    project.deploy(&compose.replace("volumes: [", "tty: true, volumes: ["))?;
     project.expect(rig, "app", READ, WRITTEN)?;
     refused(project.deploy(&compose.replace("db_data", "renamed")), "/named would start empty")?;
     refused(project.run("rm", &["--volumes"]), "pass --yes")?;

@@ -10,11 +10,8 @@ use super::{delete, read_file, run_in_app};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     ("a terminating claim returns", terminating_claim_returns),
-    ("a large directory is copied in", large_directory_is_copied_in),
-    ("changed files are copied in", changed_files_are_copied_in),
+    ("a claim without a volume changes its class", unbound_claim_changes_its_class),
 ];
-
-const TOO_LARGE_BYTES: usize = 17 << 20;
 
 /// A Compose project with the file `files/file`, and the service `app`, which has one mount.
 struct Project {
@@ -65,35 +62,22 @@ fn terminating_claim_returns(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn large_directory_is_copied_in(rig: &mut Rig) -> anyhow::Result<()> {
-    let project = Project::new("large", "./files:/data", &"x".repeat(TOO_LARGE_BYTES))?;
-    let quote = Quote(
-        "and copy it in with `podium volume cp DIRECTORY CLAIM:/data -n STACK --allow-running`",
-    );
-    let advice = quote.find_in(&project.deploy(rig)?)?;
-    fs::rename(project.path("files"), project.path("aside"))?;
+fn unbound_claim_changes_its_class(rig: &mut Rig) -> anyhow::Result<()> {
+    let project = Project::new("unbound", "data:/data", "")?;
+    let services = fs::read_to_string(project.path("compose.yaml"))?;
+    let write = |services: &str, class: &str| {
+        fs::write(
+            project.path("compose.yaml"),
+            format!("{services}\nvolumes: {{data: {{x-podium: {{storage_class: {class}}}}}}}"),
+        )
+    };
+    rig.apply("apiVersion: storage.k8s.io/v1\nkind: StorageClass\nmetadata: {name: unserved}\nprovisioner: example.org/none")?;
+    write(&services.replace("init: true", "scale: 0"), "unserved")?;
     project.deploy(rig)?;
-    let advice = advice.fill("STACK", project.stack).fill("CLAIM", project.find_claim(rig)?);
-    rig.follow(&advice.fill("DIRECTORY", project.path("aside")))?;
-    assert_eq!(run_in_app(rig, project.stack, "wc -c </data/file")?, TOO_LARGE_BYTES.to_string());
-    Ok(())
-}
-
-/// The content is binary, because a text file is mounted from the project and has no claim.
-fn changed_files_are_copied_in(rig: &mut Rig) -> anyhow::Result<()> {
-    let quote = Quote(
-        "otherwise overwrite it with `podium volume cp {path} {name}:/{directory} -n {namespace} --allow-running`",
-    );
-    for (stack, mount) in [("directory", "./files:/data"), ("file", "./files/file:/data/file")] {
-        let project = Project::new(stack, mount, "initial\0")?;
-        project.deploy(rig)?;
-        fs::write(project.path("files/file"), "changed\0")?;
-        let advice = quote.find_in(&project.deploy(rig)?)?;
-        assert_eq!(read_file(rig, stack)?, "initial\0");
-        rig.follow(&advice)?;
-        // A running container keeps the old version of a file that is mounted alone.
-        delete(rig, stack, &["pods", "--all"])?;
-        assert_eq!(read_file(rig, stack)?, "changed\0", "{mount}");
-    }
-    Ok(())
+    write(&services, "local")?;
+    let quote = Quote("so run `kubectl delete pvc {name} -n {namespace}` and deploy again");
+    rig.follow(&quote.find_in(&project.deploy(rig)?)?)?;
+    let report = project.deploy(rig)?;
+    assert!(report.contains("is running"), "{report}");
+    rig.kubectl.run(&["delete", "storageclass", "unserved"]).map(drop)
 }

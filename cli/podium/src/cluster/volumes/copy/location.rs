@@ -58,6 +58,10 @@ impl FromStr for ClaimPath {
 }
 
 impl ClaimPath {
+    pub(crate) fn new(claim: &str, path: &str) -> Self {
+        Self { namespace: None, claim: claim.to_owned(), path: path.to_owned() }
+    }
+
     pub(super) fn is_root(&self) -> bool {
         self.path.split('/').all(|part| ["", "."].contains(&part))
     }

@@ -19,13 +19,13 @@ use crate::progress;
 const STABLE_AFTER: SignedDuration = SignedDuration::from_secs(10);
 
 /// The unfinished pods that use a claim.
-pub(super) struct Users {
+pub(crate) struct Users {
     claim: ObjectKey,
     pods: Vec<Value>,
 }
 
 impl Users {
-    pub(super) fn read(api: &Api, claim: &ObjectKey) -> anyhow::Result<Self> {
+    pub(crate) fn read(api: &Api, claim: &ObjectKey) -> anyhow::Result<Self> {
         let mut pods =
             api.items(&format!("/api/v1/namespaces/{}/pods", escaped(&claim.namespace)))?;
         pods.retain(|pod| {
@@ -67,7 +67,7 @@ impl Users {
 
     /// Sends `pod` to the node that has the claim mounted. If the claim has no volume yet, the pod decides where that is
     /// created, so it goes where the claim's workload can run.
-    pub(super) fn place(&self, api: &Api, claim: &Value, pod: &mut Value) -> anyhow::Result<()> {
+    pub(crate) fn place(&self, api: &Api, claim: &Value, pod: &mut Value) -> anyhow::Result<()> {
         let spec = &mut pod["spec"];
         if let Some(user) = self.find_scheduled() {
             let on_node = json!({"key": "metadata.name", "operator": "In", "values": [user["spec"]["nodeName"]]});
