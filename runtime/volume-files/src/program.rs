@@ -30,7 +30,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub const ABSENT: &str = "absent";
 
 /// Runs `wait`, `room PATH`, `digests PATH`, `remove PATH`, `pack PATH` or `unpack PATH [UID:GID]`. The last prints the numbers of its [`Summary`].
-/// `unpack-with-root` also sets the attributes of an existing target.
+/// `unpack-with-root` also sets the attributes of an existing target, and `unpack-edits` keeps the permissions of replaced
+/// files.
 #[must_use]
 pub fn run(arguments: &[OsString]) -> ExitCode {
     let words: Vec<&str> = arguments.iter().filter_map(|argument| argument.to_str()).collect();
@@ -40,11 +41,11 @@ pub fn run(arguments: &[OsString]) -> ExitCode {
         ["digests", path] => print_digests(Path::new(path)),
         ["remove", path] => remove(Path::new(path)),
         ["pack", path] => pack(Path::new(path)),
-        ["unpack", path, ref owner @ ..] => {
-            receive(Path::new(path), owner.first().copied(), Root::IfNew)
-        }
-        ["unpack-with-root", path, ref owner @ ..] => {
-            receive(Path::new(path), owner.first().copied(), Root::Always)
+        [verb @ ("unpack" | "unpack-with-root" | "unpack-edits"), path, ref owner @ ..] => {
+            let root = if verb == "unpack-with-root" { Root::Always } else { Root::IfNew };
+            let options =
+                UnpackOptions { owner: None, root, inherits_permissions: verb == "unpack-edits" };
+            receive(Path::new(path), owner.first().copied(), options)
         }
         _ => return ExitCode::from(2),
     };
@@ -114,11 +115,11 @@ fn pack(source: &Path) -> Result<(), FilesError> {
     if has_files { packer.pack(source) } else { packer.skip(recovered).pack(source) }
 }
 
-fn receive(target: &Path, owner: Option<&str>, root: Root) -> Result<(), FilesError> {
+fn receive(target: &Path, owner: Option<&str>, options: UnpackOptions) -> Result<(), FilesError> {
     let owner = owner.map(str::parse).transpose().map_err(|_| FilesError::Damaged)?;
     let input = BufReader::with_capacity(WINDOW_BYTES, io::stdin().lock());
     let Summary { files, other_owners, omissions } =
-        unpack(target, input, UnpackOptions { owner, root })?;
+        unpack(target, input, UnpackOptions { owner, ..options })?;
     writeln!(io::stdout(), "{files} {other_owners} {omissions}").map_err(FilesError::Send)
 }
 

@@ -67,6 +67,8 @@ pub struct UnpackOptions {
     /// Replaces the owners in the stream.
     pub owner: Option<Owner>,
     pub root: Root,
+    /// A regular file that replaces another gets the owner and the mode of that, as after an edit in place.
+    pub inherits_permissions: bool,
 }
 
 /// What a copy has written.
@@ -114,6 +116,7 @@ struct Unpacker {
     root_mask: Option<u32>,
     root_attributes: Option<Attributes>,
     owner: Option<Owner>,
+    inherits_permissions: bool,
     /// The directory that was opened last.
     parent: (PathBuf, Rc<OwnedFd>),
     /// The last path of the stream.
@@ -137,7 +140,7 @@ impl Unpacker {
     fn open(
         target: &Path,
         is_tree: bool,
-        UnpackOptions { owner, root: policy }: UnpackOptions,
+        UnpackOptions { owner, root: policy, inherits_permissions }: UnpackOptions,
     ) -> io::Result<Self> {
         let is_directory =
             is_tree || target.is_dir() || target.as_os_str().as_bytes().ends_with(b"/");
@@ -164,6 +167,7 @@ impl Unpacker {
             root_mask,
             root_attributes: None,
             owner,
+            inherits_permissions,
             path: PathBuf::new(),
             file: None,
             summary: Summary::default(),
@@ -247,11 +251,14 @@ impl Unpacker {
     }
 
     /// Sets the attributes of an entry, and gives a regular file its name.
-    fn complete(&mut self, path: &OsStr, attributes: Attributes) -> io::Result<()> {
+    fn complete(&mut self, path: &OsStr, mut attributes: Attributes) -> io::Result<()> {
         let Some((parent, name)) = self.resolve(path)? else {
             self.root_attributes = Some(attributes);
             return Ok(());
         };
+        if self.inherits_permissions && self.file.is_some() {
+            inherit_permissions(&parent, &name, &mut attributes)?;
+        }
         let attributes = &attributes;
         if let Some((file, size, directory)) = self.file.take() {
             let result = file
@@ -349,6 +356,23 @@ impl Unpacker {
         }
         result
     }
+}
+
+fn inherit_permissions(
+    parent: &OwnedFd,
+    name: &OsStr,
+    attributes: &mut Attributes,
+) -> io::Result<()> {
+    let status = match rustix::fs::statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT) => return Ok(()),
+        result => result?,
+    };
+    if FileType::from_raw_mode(status.st_mode) == FileType::RegularFile {
+        // New content does not get the set-ID bits. The type of a raw mode differs between platforms.
+        let mode = u64::from(status.st_mode & 0o777).try_into().ok();
+        (attributes.user, attributes.group, attributes.mode) = (status.st_uid, status.st_gid, mode);
+    }
+    Ok(())
 }
 
 /// Creates a directory and its missing parents for `owner`. Returns whether the directory was missing.

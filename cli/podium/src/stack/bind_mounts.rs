@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use podium_client::exit::ExitReason;
 use podium_compose::{BindMount, Stack, names};
 use podium_types::Quantity;
 use podium_volume_files::{digest, fits, fits_selected};
@@ -25,7 +26,7 @@ use serde_json::{Value, json};
 
 pub(super) use self::fetch::Fetch;
 use self::listing::{Listing, Stamp};
-use self::record::{Entry, Record};
+use self::record::{Entry, History, Record, name_checkout};
 pub(super) use self::resolutions::Resolutions;
 use self::resolutions::{describe_conflicts, describe_missing};
 use self::session::Session;
@@ -52,9 +53,12 @@ pub(super) struct Pending<'h, 'a>(Edited<'a>, Option<Compared<'h, 'a>>);
 
 struct Compared<'h, 'a> {
     session: Session<'h, 'a>,
+    history: History,
+    /// The versions that this checkout last had in common with the claim.
     deployed: Record,
     project: Record,
     copies: BTreeSet<PathBuf>,
+    content_edits: BTreeSet<PathBuf>,
     deletions: BTreeSet<PathBuf>,
 }
 
@@ -118,13 +122,18 @@ impl<'h, 'a> Copier<'h, 'a> {
         edited: Vec<Edited<'a>>,
     ) -> anyhow::Result<Vec<Pending<'h, 'a>>> {
         let mut pending = Vec::new();
+        let mut refusals = Vec::new();
         for edited in edited {
             match edited.has_volume.then(|| self.open(&edited)).transpose() {
                 Ok(compared) => pending.push(Pending(edited, compared)),
                 Err(error) if self.is_lenient => warn(&describe_skipped(edited.mount, &error)),
+                Err(error) if ExitReason::of(&error) == ExitReason::Failed => {
+                    refusals.push(format!("{}: {error:#}", edited.mount.location));
+                }
                 Err(error) => return Err(error).with_context(|| edited.mount.location.to_string()),
             }
         }
+        ensure!(refusals.is_empty(), refusals.join("\npodium: "));
         Ok(pending)
     }
 
@@ -165,13 +174,16 @@ impl<'h, 'a> Copier<'h, 'a> {
                 .map(|workload| workload.object.to_json()["spec"]["template"]["spec"].take())
                 .collect();
             let session = Session::start(self.namespace, self.helpers, &specs, mount)?;
-            let deployed = session.read_record(self.namespace)?;
+            let history = session.read_history(self.namespace)?;
+            let deployed = history.read_base(&name_checkout(&mount.path));
             let project = read_project(mount, listing, &deployed)?;
             let mut compared = Compared {
                 session,
+                history,
                 deployed,
                 project,
                 copies: BTreeSet::new(),
+                content_edits: BTreeSet::new(),
                 deletions: BTreeSet::new(),
             };
             self.compare(mount, &mut compared)?;
@@ -181,13 +193,24 @@ impl<'h, 'a> Copier<'h, 'a> {
 
     /// Sets the entries to copy and to delete, or fails with the conflicts.
     fn compare(&self, mount: &BindMount, compared: &mut Compared<'_, '_>) -> anyhow::Result<()> {
-        let Compared { session, deployed, project, copies, deletions } = compared;
+        let Compared { session, deployed, project, copies, content_edits, deletions, .. } =
+            compared;
         let overwritten = self.resolutions.list_overwritten(mount);
         let skipped = self.resolutions.list_skipped(mount);
         let is_in =
             |parts: &[PathBuf], path: &Path| parts.iter().any(|part| path.starts_with(part));
         let mut edits = comparison::list_edits(project, deployed);
         edits.retain(|path| !is_in(&skipped, path));
+        // A claim without a record needs all files, and a change of the mode or the owner is an edit in any case.
+        let is_new_content = |path: &Path| {
+            deployed.get(path).is_none_or(|entry| entry.digest != project[path].digest)
+        };
+        let is_fetched = |path: &Path| {
+            is_new_content(path)
+                && project[path].digest != digest::DIRECTORY
+                && fetch::is_fetched(mount, path, &project[path].digest)
+        };
+        edits.retain(|path| deployed.is_empty() || is_in(&overwritten, path) || !is_fetched(path));
         let missing =
             comparison::list_missing(project, deployed, &self.resolutions.list_pruned(mount));
         let stored =
@@ -197,6 +220,7 @@ impl<'h, 'a> Copier<'h, 'a> {
         });
         ensure!(comparison.conflicts.is_empty(), describe_conflicts(mount, &comparison));
         *copies = comparison.copies;
+        *content_edits = comparison.content_edits;
         *deletions = comparison::select_deletions(&missing, deployed, &stored);
         Ok(())
     }
@@ -224,21 +248,23 @@ impl<'h, 'a> Copier<'h, 'a> {
             ));
         }
         if !compared.copies.is_empty() {
-            let copied = match compared.session.upload(compared.copies.clone())?.files {
+            let copied = match compared.session.upload(&compared.copies, &compared.content_edits)? {
                 0 => "the directories".to_owned(),
                 1 => "1 file".to_owned(),
                 count => format!("{count} files"),
             };
+            let paths = format_paths(mount, &compared.copies);
             progress::note(format!(
-                "copied {copied} of {} to claim {}",
+                "copied {copied} of {} to claim {}: {paths}",
                 mount.portable, mount.claim
             ));
             unstable = record_unstable(mount, &mut compared)?;
         }
-        let Compared { session, deployed: mut record, project, .. } = compared;
+        let Compared { session, mut history, deployed: mut record, project, .. } = compared;
         warn_of_deleted_files(mount, &session, &project, &mut record)?;
         record.extend(project);
-        session.write_record(&record)?;
+        history.set_base(&name_checkout(&mount.path), record);
+        session.write_history(&history)?;
         ensure!(
             unstable.is_empty(),
             "{} changed during the copy; stop the program that writes there, and deploy again",

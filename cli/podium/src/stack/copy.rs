@@ -9,6 +9,7 @@ use std::path::{Component, Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use podium_client::exit::ExitReason;
+use podium_compose::BindMount;
 use podium_volume_files::{Owner, Summary, WINDOW_BYTES};
 
 use super::StackArgs;
@@ -36,7 +37,7 @@ pub(crate) struct Options {
     /// Give the copies in or from a volume this owner.
     #[arg(long, value_name = "UID:GID")]
     owner: Option<Owner>,
-    /// Write a directory into a volume that a running service uses.
+    /// Write a directory, or a file that is mounted alone, although its service is running.
     #[arg(long)]
     allow_running: bool,
     /// Accepted for Docker's sake: owners are always kept.
@@ -73,7 +74,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let template = &workload.as_workload().context("a service has no workload")?.spec.template;
     let summary = if let Some(in_claim) = find_in_claim(template, &remote) {
         warn_of_nested_mounts(template, &remote);
-        let allows_running = options.allow_running || is_file;
+        // A running container keeps the replaced version of a file that is mounted alone, and would write to that.
+        let is_in_directory = !is_mounted_alone(template, &remote, source_name);
+        let allows_running = options.allow_running || (is_file && is_in_directory);
         let claim = api.read_as(&namespace.path(CLAIM, &in_claim.claim))?;
         let fetch = if is_upload {
             None
@@ -135,6 +138,18 @@ fn find_in_claim(pod: &Pod, path: &Path) -> Option<ClaimPath> {
     let below = path.strip_prefix(&mount.mount_path).ok()?;
     let in_claim: PathBuf = Path::new(&mount.sub_path).join(below).components().collect();
     Some(ClaimPath::new(pod.find_claim(&mount.name)?, in_claim.to_str()?))
+}
+
+/// Whether a file that is copied to `path` under `name` takes the place of a mounted file.
+fn is_mounted_alone(pod: &Pod, path: &Path, name: Option<&str>) -> bool {
+    let mut mounts = pod.container().volume_mounts.iter();
+    mounts.any(|mount| {
+        let is_whole_directory =
+            mount.sub_path.is_empty() || mount.sub_path == BindMount::locate_in_claim(false);
+        let target = Path::new(&mount.mount_path);
+        !is_whole_directory
+            && (target == path || name.is_some_and(|name| target == path.join(name)))
+    })
 }
 
 fn warn_of_nested_mounts(pod: &Pod, path: &Path) {

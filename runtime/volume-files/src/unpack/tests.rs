@@ -60,7 +60,12 @@ fn empty_directory_keeps_its_mode_and_the_copy_of_a_volume_is_not_writable_for_o
         ("a", Root::Always, 0o777),
     ] {
         let target = target.path().join(path);
-        unpack(&target, &pack(source.path())[..], UnpackOptions { owner: None, root }).unwrap();
+        unpack(
+            &target,
+            &pack(source.path())[..],
+            UnpackOptions { root, ..UnpackOptions::default() },
+        )
+        .unwrap();
         assert_eq!(read_mode(&target), mode, "{path} {root:?}");
     }
 }
@@ -149,7 +154,7 @@ fn other_owner_takes_away_the_set_id_bits() {
     unpack(
         target.path(),
         &pack(&program)[..],
-        UnpackOptions { owner: Some(owner), root: Root::IfNew },
+        UnpackOptions { owner: Some(owner), ..UnpackOptions::default() },
     )
     .unwrap();
     assert_eq!(read_mode(&target.path().join("program")), 0o755);

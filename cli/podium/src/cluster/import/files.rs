@@ -20,7 +20,8 @@ enum Action {
     Digest,
 }
 
-pub(super) const WHOLE_VOLUME: UnpackOptions = UnpackOptions { owner: None, root: Root::Always };
+pub(super) const WHOLE_VOLUME: UnpackOptions =
+    UnpackOptions { owner: None, root: Root::Always, inherits_permissions: false };
 
 pub(crate) fn run(arguments: &FilesArgs) -> anyhow::Result<()> {
     let root = Path::new(".");

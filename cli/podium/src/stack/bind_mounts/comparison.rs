@@ -11,8 +11,12 @@ use super::record::Record;
 pub(super) struct Comparison {
     /// The entries to copy, including the directories that the claim lacks.
     pub(super) copies: BTreeSet<PathBuf>,
+    /// Those of the copies that replace only the content of a file. An entrypoint may have given that to its own user.
+    pub(super) content_edits: BTreeSet<PathBuf>,
     /// The entries that have changed on both sides.
     pub(super) conflicts: BTreeSet<PathBuf>,
+    /// Those of the conflicts whose version in the project is older than the deployed one, as in an outdated checkout.
+    pub(super) outdated: BTreeSet<PathBuf>,
     /// Those of the conflicts that are a directory on one side only, which no copy replaces.
     pub(super) type_conflicts: BTreeSet<PathBuf>,
 }
@@ -62,12 +66,25 @@ pub(super) fn compare(
             false
         } else if stored == Some(edited) {
             false
-        } else if stored.is_none() || stored == before || may_overwrite(path) {
+        } else if may_overwrite(path) {
+            true
+        } else if deployed.get(path).is_some_and(|entry| project[path].stamp.precedes(&entry.stamp))
+        {
+            comparison.conflicts.insert(path.to_owned());
+            comparison.outdated.insert(path.to_owned());
+            false
+        } else if stored.is_none() || stored == before {
             true
         } else {
             comparison.conflicts.insert(path.to_owned());
             false
         };
+        let has_new_attributes = deployed
+            .get(path)
+            .is_some_and(|entry| project[path].stamp.has_new_attributes(&entry.stamp));
+        if is_copied && stored.is_some() && !has_new_attributes {
+            comparison.content_edits.insert(path.to_owned());
+        }
         if is_copied {
             let missing = path
                 .ancestors()

@@ -5,15 +5,27 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use podium_compose::{BindMount, Location, names};
+use rustix::fs::XattrFlags;
 use serde_json::Value;
 
 use super::listing::{self, Listing};
-use super::read_project;
-use super::record::Record;
+use super::record::{Record, name_checkout};
 use super::session::Session;
+use super::{join, read_project};
 use crate::cluster::objects::Claim;
 use crate::cluster::volumes::copy::create_helpers;
 use crate::stack::namespace::Namespace;
+
+/// The extended attribute of a fetched file, with its claim and digest. It still holds after a restore has taken the
+/// claim's record back to an earlier time.
+const FETCHED: &str = "user.podium.fetched";
+
+/// Whether a file of the project is as `podium stack cp` has fetched it.
+pub(super) fn is_fetched(mount: &BindMount, path: &Path, digest: &str) -> bool {
+    let mut value = [0; 256];
+    let length = rustix::fs::getxattr(join(&mount.path, path), FETCHED, &mut value[..]);
+    length.is_ok_and(|length| value[..length] == *format!("{} {digest}", mount.claim).as_bytes())
+}
 
 /// A copy out of a bind mount's claim, which has not started yet.
 pub(in crate::stack) struct Fetch {
@@ -24,8 +36,8 @@ pub(in crate::stack) struct Fetch {
 }
 
 impl Fetch {
-    /// Returns `None` unless a copy of `path` in the claim to `target` can reach the mount's source. `project_directory`
-    /// stands in for that of a claim that has never had files from the project.
+    /// Returns `None` unless a copy of `path` in the claim to `target` can reach the mount's source, either where it was last
+    /// deployed from or in `project_directory`.
     pub(in crate::stack) fn prepare(
         claim: &Claim,
         path: &Path,
@@ -37,16 +49,16 @@ impl Fetch {
         else {
             return Ok(None);
         };
-        let source = metadata
-            .annotation(names::LOCAL_PATH)
-            .map_or_else(|| project_directory.join(portable), PathBuf::from);
-        let (source, target) = (std::path::absolute(source)?, std::path::absolute(target)?);
+        let target = std::path::absolute(target)?;
+        let deployed_source = metadata.annotation(names::LOCAL_PATH).map(PathBuf::from);
+        let mut sources = [std::path::absolute(project_directory.join(portable))?]
+            .into_iter()
+            .chain(deployed_source);
+        let source =
+            sources.find(|source| target.starts_with(source) || source.starts_with(&target));
         let is_file = kind == "file";
         let in_claim = BindMount::locate_in_claim(is_file);
-        let (Ok(part), true) = (
-            path.strip_prefix(&in_claim),
-            target.starts_with(&source) || source.starts_with(&target),
-        ) else {
+        let (Ok(part), Some(source)) = (path.strip_prefix(&in_claim), source) else {
             return Ok(None);
         };
         let mount = BindMount {
@@ -82,13 +94,25 @@ impl Fetch {
             return Ok(());
         }
         let entries = read_project(&self.mount, &fetched, &Record::new())?;
+        for (path, entry) in
+            entries.iter().filter(|(path, _)| !join(&self.mount.path, path).is_symlink())
+        {
+            let value = format!("{} {}", self.mount.claim, entry.digest);
+            // Without extended attributes, only the claim's record remains.
+            let _ = rustix::fs::setxattr(
+                join(&self.mount.path, path),
+                FETCHED,
+                value.as_bytes(),
+                XattrFlags::empty(),
+            );
+        }
         let helpers = create_helpers();
         helpers.clean_up_on_signal(|| {
             let session =
                 Session::start(namespace, &helpers, std::slice::from_ref(spec), &self.mount)?;
-            let mut record = session.read_record(namespace)?;
-            record.extend(entries);
-            session.write_record(&record)
+            let mut history = session.read_history(namespace)?;
+            history.fetched.entry(name_checkout(&self.mount.path)).or_default().extend(entries);
+            session.write_history(&history)
         })
     }
 }

@@ -120,6 +120,11 @@ impl Stamp {
         self.size_bytes != u64::MAX
     }
 
+    /// Whether this file was last changed before `other` was. It then is no edit of that.
+    pub(super) fn precedes(&self, other: &Self) -> bool {
+        self.changed < other.changed
+    }
+
     /// Whether `chmod` or `chown` has changed the entry. Another checkout has other owners and another umask, so only its
     /// executable bits count.
     pub(super) fn has_new_attributes(&self, before: &Self) -> bool {
@@ -133,6 +138,15 @@ impl Stamp {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn file_precedes_only_a_known_later_one() {
+        let at = |seconds| Stamp { changed: (seconds, 0), ..Stamp::default() };
+        assert_eq!(
+            [at(3), at(1), Stamp::unknown(0)].map(|other| at(2).precedes(&other)),
+            [true, false, false]
+        );
+    }
 
     #[test]
     fn owner_counts_only_if_it_has_changed_in_place() {

@@ -196,7 +196,7 @@ pub(super) fn describe_missing(mount: &BindMount, missing: &BTreeSet<PathBuf>) -
 
 pub(super) fn describe_conflicts(
     mount: &BindMount,
-    Comparison { conflicts, type_conflicts, .. }: &Comparison,
+    Comparison { conflicts, type_conflicts, outdated, .. }: &Comparison,
 ) -> String {
     if !type_conflicts.is_empty() {
         return format!(
@@ -219,6 +219,13 @@ pub(super) fn describe_conflicts(
             quote(mount, Path::new(""))
         ),
     };
+    if !outdated.is_empty() {
+        return format!(
+            "claim {} has a later version of {} than this copy of the project, which may need an update. {advice}",
+            mount.claim,
+            format_paths(mount, outdated)
+        );
+    }
     format!(
         "{} changed both in the project and in claim {}. {advice}",
         format_paths(mount, conflicts),

@@ -10,18 +10,18 @@ use podium_compose::BindMount;
 use podium_types::k8s::api::core::v1::Secret;
 use podium_types::kind::resources;
 use podium_types::object::{self, list_at};
+use podium_volume_files::Owner;
 use podium_volume_files::program::VOLUME;
-use podium_volume_files::{Owner, Summary};
 use serde_json::{Value, json};
 
-use super::record::{self, Record};
+use super::record::{self, History};
 use crate::cluster::helper_pod::exec::Exec;
 use crate::cluster::helper_pod::{Helper, Helpers};
 use crate::cluster::volumes::copy::{self, ClaimPath, Transfer, Users};
 use crate::stack::namespace::Namespace;
 use crate::stack::objects::CLAIM;
 
-/// The name of the [`Record`] in the root of the claim.
+/// The name of the [`History`] in the root of the claim.
 const RECORD: &str = ".podium-deployed";
 
 pub(super) struct Session<'h, 'a> {
@@ -71,7 +71,7 @@ impl<'h, 'a> Session<'h, 'a> {
     }
 
     /// Returns what the last deployment has put into the claim. Without a record, that is the claim's initial content.
-    pub(super) fn read_record(&self, namespace: &Namespace<'_>) -> anyhow::Result<Record> {
+    pub(super) fn read_history(&self, namespace: &Namespace<'_>) -> anyhow::Result<History> {
         let directory = self.mount.target.split('/').next().unwrap_or_default();
         match self.at(VOLUME).read_digests(&[Path::new(RECORD), Path::new(directory)])?[..] {
             [Some(_), _] => {
@@ -79,7 +79,7 @@ impl<'h, 'a> Session<'h, 'a> {
                 let file = directory.path().join(RECORD);
                 self.at(&format!("{VOLUME}/{RECORD}"))
                     .download(&ClaimPath::new(&self.mount.claim, RECORD), &file)?;
-                record::decode(&fs::read(file)?)
+                History::decode(&fs::read(file)?)
                     .with_context(|| format!("cannot read {RECORD} in claim {}", self.mount.claim))
             }
             [None, Some(_)] => {
@@ -92,15 +92,18 @@ impl<'h, 'a> Session<'h, 'a> {
                         secret.data.unwrap_or_default().into_values().flat_map(|part| part.0),
                     );
                 }
-                record::from_archive(&archive, self.mount.is_file)
+                Ok(History {
+                    deployed: record::from_archive(&archive, self.mount.is_file)?,
+                    ..History::default()
+                })
             }
-            _ => Ok(Record::new()),
+            _ => Ok(History::default()),
         }
     }
 
-    pub(super) fn write_record(&self, record: &Record) -> anyhow::Result<()> {
+    pub(super) fn write_history(&self, history: &History) -> anyhow::Result<()> {
         let file = tempfile::NamedTempFile::new()?;
-        fs::write(&file, record::encode(record)?)?;
+        fs::write(&file, history.encode()?)?;
         self.at(&format!("{VOLUME}/{RECORD}")).upload_part(file.path(), None).map(drop)
     }
 
@@ -123,9 +126,23 @@ impl<'h, 'a> Session<'h, 'a> {
         self.at(&format!("{VOLUME}/.podium-absent")).measure_room()
     }
 
-    pub(super) fn upload(&self, paths: BTreeSet<PathBuf>) -> anyhow::Result<Summary> {
-        self.at(&self.data_path)
-            .upload_part(&self.mount.path, (!self.mount.is_file).then_some(paths))
+    /// Sends `paths`, and returns the number of files. Those that are also in `edits` keep their permissions in the claim.
+    pub(super) fn upload(
+        &self,
+        paths: &BTreeSet<PathBuf>,
+        edits: &BTreeSet<PathBuf>,
+    ) -> anyhow::Result<u64> {
+        let (transfer, source) = (self.at(&self.data_path), &self.mount.path);
+        let select = |paths| (!self.mount.is_file).then_some(paths);
+        let others = paths - edits;
+        let mut files = 0;
+        if !others.is_empty() {
+            files += transfer.upload_part(source, select(others))?.files;
+        }
+        if !edits.is_empty() {
+            files += transfer.upload_edits(source, select(edits.clone()))?.files;
+        }
+        Ok(files)
     }
 }
 

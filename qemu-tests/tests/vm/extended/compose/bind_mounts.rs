@@ -13,6 +13,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ("edits are deployed and conflicts are refused", edits_are_deployed),
     ("file that is saved at the exit is not overwritten", saved_file_is_not_overwritten),
     ("fetched files are no edits, and a reset replaces all", files_are_fetched_and_reset),
+    ("outdated checkout and fetched files undo nothing", stale_files_undo_nothing),
     ("restricted namespace gets edits", restricted_namespace_gets_edits),
 ];
 
@@ -84,7 +85,8 @@ fn edits_are_deployed(rig: &mut Rig) -> anyhow::Result<()> {
     project.write("config/app.yml", "open\n")?;
     project.write("acme.json", "old\n")?;
     project.deploy(compose)?;
-    project.exec(rig, "app", "echo generated >/config/key; echo renewed >/acme.json")?;
+    project.exec(rig, "app", "echo generated >/config/key; echo renewed >/acme.json; chown 33 /config/app.yml /acme.json")?;
+    refused(project.run("cp", &["acme.json", "app:/acme.json"]), "pass --allow-running")?;
     project.write("config/app.yml", "closed\n")?;
     project.write("config/sql/1.sql", "create\n")?;
     expect_text(
@@ -111,6 +113,7 @@ fn edits_are_deployed(rig: &mut Rig) -> anyhow::Result<()> {
     refused(project.run("deploy", &advice), "pass --yes")?;
     let output = project.run("deploy", &[&advice[..], &["--yes"]].concat())?;
     project.expect(rig, "app", READ, "invite generated create imported")?;
+    project.expect(rig, "app", "stat -c %u /config/app.yml /acme.json | xargs", "33 33")?;
     project.exec(rig, "app", "echo changed >/config/app.yml")?;
     fs::remove_file(project.path("config/app.yml"))?;
     project
@@ -181,6 +184,33 @@ services:
     project.expect(rig, "db", READ, "a:5\nb:5\nschema:done")?;
     expect_text(&rig.podium(&["trash", "list", "-n", "fetched"])?, "data-")?;
     project.run("rm", &["--bind-mounts", "--yes"]).map(drop)
+}
+
+fn stale_files_undo_nothing(rig: &mut Rig) -> anyhow::Result<()> {
+    let compose = "services:\n  app: {<<: *idle, volumes: ['./config:/config']}";
+    let (own, other) = (Project::new(rig, "checkouts")?, Project::new(rig, "checkouts")?);
+    for project in [&own, &other] {
+        project.write("config/file", "committed")?;
+        project.deploy(compose)?;
+    }
+    own.exec(rig, "app", "echo secret >/config/file")?;
+    own.run("cp", &["app:/config/.", "./config"])?;
+    other.write("config/new", "")?;
+    other.deploy(compose)?;
+    own.expect(rig, "app", "cat /config/file", "secret")?;
+    own.write("config/file", "secret edited")?;
+    own.deploy(compose)?;
+    other.write("config/newer", "")?;
+    refused(other.deploy(compose), "has a later version of ./config/file")?;
+
+    let backup = own.path("backup").display().to_string();
+    rig.podium(&["backup", "save", &backup])?;
+    own.exec(rig, "app", "echo damaged >/config/file")?;
+    own.run("cp", &["app:/config/.", "./config"])?;
+    rig.podium(&["backup", "restore", &backup, "namespace/checkouts", "--replace", "--yes"])?;
+    own.deploy(compose)?;
+    own.expect(rig, "app", "cat /config/file", "secret edited")?;
+    own.run("rm", &["--bind-mounts", "--yes"]).map(drop)
 }
 
 fn restricted_namespace_gets_edits(rig: &mut Rig) -> anyhow::Result<()> {

@@ -41,10 +41,27 @@ impl Transfer<'_, '_> {
         source: &Path,
         selected: Option<BTreeSet<PathBuf>>,
     ) -> anyhow::Result<Summary> {
-        let owner = self.owner.map(|Owner { user, group }| format!("{user}:{group}"));
         let has_root = selected.as_ref().is_some_and(|paths| paths.contains(Path::new("")));
-        let mut command =
-            vec![PROGRAM, FLAG, if has_root { "unpack-with-root" } else { "unpack" }, self.path];
+        self.send(if has_root { "unpack-with-root" } else { "unpack" }, source, selected)
+    }
+
+    /// Like [`Self::upload_part`], for files that keep the owner and the mode that they have in the claim.
+    pub(crate) fn upload_edits(
+        &self,
+        source: &Path,
+        selected: Option<BTreeSet<PathBuf>>,
+    ) -> anyhow::Result<Summary> {
+        self.send("unpack-edits", source, selected)
+    }
+
+    fn send(
+        &self,
+        verb: &str,
+        source: &Path,
+        selected: Option<BTreeSet<PathBuf>>,
+    ) -> anyhow::Result<Summary> {
+        let owner = self.owner.map(|Owner { user, group }| format!("{user}:{group}"));
+        let mut command = vec![PROGRAM, FLAG, verb, self.path];
         command.extend(owner.as_deref());
         let mut exec = self.helper.exec(&command, Input::Closed)?;
         let output = BufWriter::with_capacity(WINDOW_BYTES, Counted::new(&mut exec));
@@ -152,7 +169,8 @@ pub(crate) fn receive(
 ) -> anyhow::Result<Summary> {
     let input = BufReader::with_capacity(WINDOW_BYTES, Counted::new(input));
     let root = if source.is_root() { Root::PrivateIfNew } else { Root::IfNew };
-    unpack(target, input, UnpackOptions { owner, root }).map_err(describe_failure)
+    unpack(target, input, UnpackOptions { owner, root, inherits_permissions: false })
+        .map_err(describe_failure)
 }
 
 /// If the other end has failed, its error is the cause.
