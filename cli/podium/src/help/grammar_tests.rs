@@ -55,9 +55,9 @@ fn flag_has_one_meaning() {
         if first.get_help() != flag.get_help() && !rules.contains(&format!("`--{name}`")) {
             problems.push(format!("{path} --{name} is shared: define it in docs/internals/cli.md"));
         }
-        // `logs -f` is kubectl's spelling, and `stack deploy -c` is Docker's.
+        // `logs -f` is kubectl's spelling, and `stack deploy -c` and `stack exec -i` are Docker's.
         if let Some(letter) = flag.get_short()
-            && !["follow", "compose-file"].contains(&name)
+            && !["follow", "compose-file", "interactive"].contains(&name)
             && *by_letter.entry(letter).or_insert(name) != name
         {
             problems.push(format!("{path} -{letter} stands for another flag elsewhere"));

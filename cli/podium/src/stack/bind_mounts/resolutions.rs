@@ -24,7 +24,7 @@ pub(in crate::stack) struct Resolutions {
     skip_edits: Vec<PathBuf>,
     /// Destructive: deploy this edited file of a bind mount, also if a service has changed it.
     #[arg(long, value_name = "FILE", hide_short_help = true)]
-    overwrite: Vec<PathBuf>,
+    overwrite_file: Vec<PathBuf>,
     /// Destructive: delete the files below this path of a bind mount that the project no longer has, unless a service has changed them.
     #[arg(long, value_name = "PATH", hide_short_help = true)]
     delete_missing: Vec<PathBuf>,
@@ -41,17 +41,17 @@ impl Resolutions {
         let refuse = |path: &Path, problem: &str| {
             Err(ExitReason::Usage.because(format!("{} {problem}", path.display())))
         };
-        for path in self.overwrite.iter().chain(&self.skip_edits).chain(&self.delete_missing) {
+        for path in self.overwrite_file.iter().chain(&self.skip_edits).chain(&self.delete_missing) {
             if !path.exists()
                 || !stack.bind_mounts.iter().any(|mount| locate(path, mount).is_some())
             {
                 return refuse(path, "is not in a bind mount that has a claim");
             }
         }
-        if let Some(path) = self.overwrite.iter().find(|path| path.is_dir()) {
+        if let Some(path) = self.overwrite_file.iter().find(|path| path.is_dir()) {
             return refuse(
                 path,
-                "is a directory. --overwrite takes single files, because a mix of two versions would damage a database; --reset replaces a whole mount",
+                "is a directory. --overwrite-file takes single files, because a mix of two versions would damage a database; --reset replaces a whole mount",
             );
         }
         match self
@@ -65,7 +65,7 @@ impl Resolutions {
     }
 
     pub(in crate::stack) fn confirm(&self) -> anyhow::Result<()> {
-        for path in &self.overwrite {
+        for path in &self.overwrite_file {
             progress::note(format!(
                 "what the services have written to {} will be lost",
                 path.display()
@@ -83,7 +83,8 @@ impl Resolutions {
                 path.display()
             ));
         }
-        if self.overwrite.is_empty() && self.reset.is_empty() && self.delete_missing.is_empty() {
+        if self.overwrite_file.is_empty() && self.reset.is_empty() && self.delete_missing.is_empty()
+        {
             Ok(())
         } else {
             self.confirmation.require("Continue?")
@@ -96,7 +97,7 @@ impl Resolutions {
     }
 
     pub(super) fn list_overwritten(&self, mount: &BindMount) -> Vec<PathBuf> {
-        self.overwrite.iter().filter_map(|path| locate(path, mount)).collect()
+        self.overwrite_file.iter().filter_map(|path| locate(path, mount)).collect()
     }
 
     /// Lists the parts of a mount whose missing files are deleted.
@@ -211,11 +212,11 @@ pub(super) fn describe_conflicts(
         .map(|path| quote(mount, path))
     {
         Some(file) => format!(
-            "Deploy with `--skip-edits {file}` to keep the claim's version, or with `--overwrite {file}` to replace it"
+            "Deploy with `--skip-edits {file}` to keep the claim's version, or with `--overwrite-file {file}` to replace it"
         ),
         // The other edits may belong to another version of a database.
         None => format!(
-            "Deploy with `--skip-edits {0}` to keep the claim as it is, or with `--reset {0}` to replace all of it with the project's files. For files that do not belong together, --skip-edits and --overwrite decide one at a time",
+            "Deploy with `--skip-edits {0}` to keep the claim as it is, or with `--reset {0}` to replace all of it with the project's files. For files that do not belong together, --skip-edits and --overwrite-file decide one at a time",
             quote(mount, Path::new(""))
         ),
     };

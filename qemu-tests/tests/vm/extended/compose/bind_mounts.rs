@@ -109,7 +109,7 @@ fn edits_are_deployed(rig: &mut Rig) -> anyhow::Result<()> {
     project.write("acme.json", "imported\n")?;
     fs::remove_dir_all(project.path("config/sql"))?;
     let refusal = refused(project.deploy(compose), "./acme.json changed both")?;
-    let advice = find_advice(&refusal, "--overwrite")?;
+    let advice = find_advice(&refusal, "--overwrite-file")?;
     refused(project.run("deploy", &advice), "pass --yes")?;
     let output = project.run("deploy", &[&advice[..], &["--yes"]].concat())?;
     project.expect(rig, "app", READ, "invite generated create imported")?;
@@ -176,7 +176,7 @@ services:
     project.write("data/a", "5")?;
     project.write("data/b", "5")?;
     let refusal = refused(project.deploy(compose), "./data/a, ./data/b changed both")?;
-    refused(project.run("deploy", &["--overwrite=data", "--yes"]), "takes single files")?;
+    refused(project.run("deploy", &["--overwrite-file=data", "--yes"]), "takes single files")?;
     project.run(
         "deploy",
         &[&find_advice(&refusal, "--reset")?[..], &["--yes", "--volume-size=32Mi"]].concat(),
