@@ -10,6 +10,7 @@ mod module;
 mod rolling;
 mod routes;
 mod small;
+mod stack;
 mod volumes;
 
 use std::time::Instant;
@@ -38,6 +39,8 @@ enum Part {
     Volumes,
     /// Keep a Gateway's address, and refuse a rollback that would open a route
     Routes,
+    /// Deploy a Compose stack again, and refuse a rollback with a shared claim
+    Stack,
     /// Roll out the current version with one more kernel module
     Module,
 }
@@ -46,7 +49,9 @@ impl Part {
     fn is_supported_by(self, release: &Release) -> bool {
         match self {
             Self::Rolling | Self::Backup | Self::Volumes => release.has_backups(),
-            Self::Bucket | Self::Routes => release.run(&["backup", "prune", "--help"]).is_ok(),
+            Self::Bucket | Self::Routes | Self::Stack => {
+                release.run(&["backup", "prune", "--help"]).is_ok()
+            }
             Self::OneMachine | Self::TwoMachines | Self::Disks | Self::Module => true,
         }
     }
@@ -81,6 +86,7 @@ fn earlier_release_upgrades_to_the_working_tree() -> anyhow::Result<()> {
             Part::Disks => disks::run(&old, &new),
             Part::Volumes => volumes::run(&old, &new),
             Part::Routes => routes::run(&old, &new),
+            Part::Stack => stack::run(&old, &new),
             Part::Module => module::run(&new),
         };
         match result {
