@@ -23,7 +23,7 @@ use crate::suites::parameters;
 /// Runs on the untouched cluster, so that its timings are those of a new user.
 const FIRST: &str = "first-application";
 /// Leaves a machine powered off if it fails.
-const LAST: &str = "replace-machine";
+const LAST: &str = "machine-maintenance";
 /// Guides that need replicated volumes or UEFI, which the native provider lacks.
 const QEMU_ONLY: [&str; 2] = ["database", "upgrade"];
 /// The port forwards that the guides assume.
