@@ -49,7 +49,7 @@ spec:
     spec:
       containers:
         - name: master
-          # A local cluster's registry serves this image.
+          # A local cluster serves its own build under this name. On any other cluster, name a Redis image of your choice.
           image: k8s.gcr.io/redis:e2e
           # Requests for scheduling; no limits.
           resources:
