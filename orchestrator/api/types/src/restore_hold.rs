@@ -3,7 +3,7 @@
 //!
 //! The cluster is on hold while the namespace `kube-system` has the label [`LABEL`]. The restore marks the affected
 //! objects from the backup with [`hold`], and admission marks new ones. Controllers and nodes check the label on each
-//! object. `podium backup take-over` releases the hold. `docs/storage/how-backups-work.md` lists the effects.
+//! object. `podium backup take-over` releases the hold. `docs/storage/backups.md` lists the effects.
 
 use serde_json::{Value, json};
 
