@@ -40,8 +40,8 @@ fn short_help_fits_a_screen() {
 
 #[test]
 fn flag_has_one_meaning() {
-    let rules =
-        std::fs::read_to_string(repository().join("docs/internals/cli-conventions.md")).expect("the page");
+    let rules = std::fs::read_to_string(repository().join("docs/internals/cli-conventions.md"))
+        .expect("the page");
     let root = command();
     let mut by_name = BTreeMap::new();
     let mut by_letter = BTreeMap::new();
@@ -53,7 +53,9 @@ fn flag_has_one_meaning() {
             problems.push(format!("{path} --{name} has another type elsewhere"));
         }
         if first.get_help() != flag.get_help() && !rules.contains(&format!("`--{name}`")) {
-            problems.push(format!("{path} --{name} is shared: define it in docs/internals/cli-conventions.md"));
+            problems.push(format!(
+                "{path} --{name} is shared: define it in docs/internals/cli-conventions.md"
+            ));
         }
         // `logs -f` is kubectl's spelling, and `stack deploy -c` and `stack exec -i` are Docker's.
         if let Some(letter) = flag.get_short()

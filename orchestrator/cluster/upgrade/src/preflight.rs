@@ -1,4 +1,4 @@
-//! OS upgrade preflight checks, without I/O. Each failure reports a finding and a remedy; docs/operate/how-upgrades-work.md
+//! OS upgrade preflight checks, without I/O. Each failure reports a finding and a remedy; docs/operate/upgrades.md
 //! lists them.
 //!
 //! Checks run cheapest first: the request, the image header, then the whole image. Nothing is written to the boot
