@@ -90,7 +90,9 @@ pub(super) fn show_stack(api: &Api, name: &str) -> anyhow::Result<()> {
     if workloads.is_empty() && claims.is_empty() {
         return Err(not_found(name));
     }
-    let pods = namespace.list_own_pods()?;
+    let mut pods = namespace.list_own_pods()?;
+    // `stack stop` does not wait for the removal of a pod that has exited.
+    pods.retain(|pod| !(pod.has_terminated() && pod.metadata.is_terminating()));
     let mut tasks: Vec<PodRow<'_>> = pods.iter().map(describe_pod).collect();
     let idle = workloads
         .iter()

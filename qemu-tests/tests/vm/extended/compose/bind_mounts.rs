@@ -204,10 +204,12 @@ fn stale_files_undo_nothing(rig: &mut Rig) -> anyhow::Result<()> {
     refused(other.deploy(compose), "has a later version of ./config/file")?;
 
     let backup = own.path("backup").display().to_string();
-    rig.podium(&["backup", "save", &backup])?;
+    let key = own.path("backup.key").display().to_string();
+    rig.podium(&["backup", "key", &key])?;
+    rig.podium(&["backup", "save", &backup, "--key", &key])?;
     own.exec(rig, "app", "echo damaged >/config/file")?;
     own.run("cp", &["app:/config/.", "./config"])?;
-    rig.podium(&["backup", "restore", &backup, "namespace/checkouts", "--replace", "--yes"])?;
+    rig.podium(&["backup", "restore", &backup, "namespace/checkouts", "--key", &key, "--replace", "--yes"])?;
     own.deploy(compose)?;
     own.expect(rig, "app", "cat /config/file", "secret edited")?;
     own.run("rm", &["--bind-mounts", "--yes"]).map(drop)
