@@ -52,6 +52,7 @@ mod esp;
 mod event_loop;
 mod guest_agent;
 mod hardware_wait;
+mod hypervisor_mounts;
 mod init;
 mod install;
 mod modules;

@@ -320,6 +320,9 @@ pub(super) fn prepare_host(init: &mut Init) -> Outcome {
         warn(&format!("cannot move unused modules to STATE, so they stay in memory: {error}"));
     }
     modprobe::enable().map_err(PhaseError::Autoloading)?;
+    crate::hypervisor_mounts::mount_all().map_err(|error| {
+        PhaseError::Steps(vec![format!("cannot mount the hypervisor's directories: {error}")])
+    })?;
     Ok("host files; modules load on demand".to_owned())
 }
 
