@@ -134,9 +134,19 @@ impl Archive {
 
     /// Returns the newest version of a package in the component `main`.
     pub fn newest(&mut self, package: &str, architecture: Architecture) -> Result<Vec<u8>> {
+        self.fetch_newest(package, architecture).map(|(_, bytes)| bytes)
+    }
+
+    /// Like [`Self::newest`], and also returns its entry in the index.
+    pub fn fetch_newest(
+        &mut self,
+        package: &str,
+        architecture: Architecture,
+    ) -> Result<(Input, Vec<u8>)> {
         let key = IndexKey { suites: DEBIAN_12, component: "main", architecture };
         let input = self.index(key)?.newest(package)?.clone();
-        self.fetch_package(&input).with_context(|| format!("downloading {package}"))
+        let bytes = self.fetch_package(&input).with_context(|| format!("downloading {package}"))?;
+        Ok((input, bytes))
     }
 
     /// Returns the packages of a kernel from Debian 13's backports. `flavor` is `cloud-amd64`, for example.

@@ -1,7 +1,7 @@
 //! Release builder: writes all distributed artifacts, checksums and signatures to one directory.
 //! docs/internals/releases.md lists the files.
 //!
-//! The same images, binaries, commit and key produce the same bytes. This module neither compiles nor uploads anything.
+//! The same images, binaries, packages, commit and key produce the same bytes. This module neither compiles nor uploads anything.
 
 mod artifact;
 mod debian_package;
@@ -36,6 +36,20 @@ pub const IMAGE_ARCHIVE: &str = "image.tar.zst";
 /// The same for the bare-metal image, from which the CLI writes installers.
 pub const METAL_IMAGE_ARCHIVE: &str = "image-metal.tar.zst";
 
+/// The directory in a released image directory that has `ARCHITECTURE/NAME.deb` for each [`RegistryPackage`].
+pub const REGISTRY_PACKAGES: &str = "registry-packages";
+
+/// A Debian package that the registry of local clusters needs.
+#[derive(Debug)]
+pub struct RegistryPackage {
+    pub name: String,
+    pub version: String,
+    pub architecture: Architecture,
+    /// An SPDX expression.
+    pub licence: &'static str,
+    pub content: Vec<u8>,
+}
+
 /// Returns the part of an image's file names that gives its architecture.
 pub fn architecture_suffix(architecture: Architecture) -> &'static str {
     match architecture {
@@ -57,6 +71,8 @@ pub struct Options {
     pub clis: Vec<PathBuf>,
     /// A directory laid out like `/usr/local`, with the CLI's licence, man pages and shell completions.
     pub support_files: PathBuf,
+    /// They go into the image directories for virtual machines.
+    pub registry_packages: Vec<RegistryPackage>,
     pub key: SigningKey,
     /// True if the signing key is ephemeral, which the key's file name then indicates.
     pub is_ephemeral_key: bool,
@@ -78,6 +94,7 @@ struct OsImage<'a> {
     digest: String,
     signature: String,
     packages: Lock,
+    registry_packages: Vec<&'a RegistryPackage>,
 }
 
 /// Writes the release to the new directory `out` and returns the contents of its `SHA256SUMS`.
@@ -186,6 +203,14 @@ fn list_components(
             licence: role.licence().to_owned(),
         });
     }
+    components.extend(images.iter().flat_map(|image| &image.registry_packages).map(|package| {
+        Component {
+            origin: Origin::ImagePackage,
+            name: package.name.clone(),
+            version: package.version.clone(),
+            licence: package.licence.to_owned(),
+        }
+    }));
     components
 }
 
@@ -255,7 +280,7 @@ fn hardware_suffix(hardware: Hardware) -> &'static str {
 }
 
 impl<'a> OsImage<'a> {
-    fn read(built: &'a BuiltImage, options: &Options) -> anyhow::Result<Self> {
+    fn read(built: &'a BuiltImage, options: &'a Options) -> anyhow::Result<Self> {
         let version = &options.version;
         let name = built.uki.display();
         let uki = fs::read(&built.uki).with_context(|| name.to_string())?;
@@ -281,6 +306,11 @@ impl<'a> OsImage<'a> {
             digest: format!("sha256:{}", sha256_hex(&uki)),
             signature: options.key.sign(&uki),
             packages: Lock::parse(&packages).with_context(|| list.display().to_string())?,
+            registry_packages: options
+                .registry_packages
+                .iter()
+                .filter(|package| is_cloud && package.architecture == architecture)
+                .collect(),
             uki,
         })
     }
@@ -296,6 +326,11 @@ impl<'a> OsImage<'a> {
     /// Writes the image directory, with the release's signature.
     fn copy_to(&self, folder: &Path) -> anyhow::Result<()> {
         self.built.copy_to(folder)?;
+        for package in &self.registry_packages {
+            let directory = folder.join(REGISTRY_PACKAGES).join(package.architecture.name());
+            fs::create_dir_all(&directory)?;
+            fs::write(directory.join(format!("{}.deb", package.name)), &package.content)?;
+        }
         let signature = self.built.uki.with_extension("efi.sig");
         let signature = folder.join(signature.file_name().unwrap_or_default());
         Ok(fs::write(signature, format!("{}\n", self.signature))?)

@@ -85,6 +85,7 @@ fn released(folder: &Path, key: &str, umask: &str) -> PathBuf {
     });
     let images = ["6.12-cloud-amd64", "6.12-amd64", "6.12-arm64"].map(|uname| built(folder, uname));
     let options = publish::Options {
+        registry_packages: Vec::new(),
         project: project(),
         version: "1.2.3".to_owned(),
         images: images.into(),

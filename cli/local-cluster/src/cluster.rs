@@ -12,11 +12,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use podium_client::credentials::Credentials;
 use podium_init::config::document;
+use podium_init::config::patch::{self, Patch};
 use podium_switch::{Lease, MacAddress, PortId, Switch, SwitchConfig};
 
 use crate::accelerator::Accelerator;
 use crate::boot::{Firmware, OsImage};
 use crate::console::tail;
+use crate::host_mount::HostMount;
 use crate::layout::Layout;
 use crate::links::{Links, machine_name};
 use crate::registry::{self, Registry};
@@ -88,6 +90,10 @@ pub struct ClusterOptions {
     pub outbound: Option<Outbound>,
     /// The `machine` section of every machine's config.
     pub machine: Option<document::Machine>,
+    /// Changes to the generated machine config, in order, each for one machine or for all.
+    pub patches: Vec<(Option<u16>, Patch)>,
+    /// Directories of the host, each for one machine or for all.
+    pub mounts: Vec<(Option<u16>, HostMount)>,
     /// Whether to start the registry.
     pub registry: bool,
     /// The host port of the cluster's API (0: any free one).
@@ -154,6 +160,8 @@ impl ClusterOptions {
             outside_ports: Vec::new(),
             outbound: None,
             machine: None,
+            patches: Vec::new(),
+            mounts: Vec::new(),
             registry: true,
             api_port: 0,
             volatile_cache: false,
@@ -247,6 +255,18 @@ impl Cluster {
         );
         options.topology.check(options.machines)?;
         options.hardware.check()?;
+        let patched = options.patches.iter().map(|(machine, _)| ("--config-patch", machine));
+        for (flag, index) in
+            patched.chain(options.mounts.iter().map(|(machine, _)| ("--mount", machine)))
+        {
+            if let Some(index) = index.filter(|index| *index >= options.machines) {
+                anyhow::bail!(
+                    "{flag}: there is no {}: this cluster has {} machines",
+                    machine_name(index),
+                    options.machines
+                );
+            }
+        }
         let images = machines::images(options)?;
         let native = provider::prepare(options, &images[0])?;
         let credentials = Credentials::open_or_create(&options.layout.cluster())?;
@@ -255,10 +275,11 @@ impl Cluster {
             (None, Some(accelerator)) => (accelerator, "selected explicitly".to_owned()),
             (None, None) => machines::detect_accelerator(&images),
         };
-        let mut registry = options
-            .registry
-            .then(|| Registry::start(&options.layout.cache(), &options.layout.registry(), GATEWAY))
-            .transpose()?;
+        let start_registry = || {
+            registry::packages::unpack(&options.layout.cache(), &options.image)?;
+            Registry::start(&options.layout.cache(), &options.layout.registry(), GATEWAY)
+        };
+        let mut registry = options.registry.then(start_registry).transpose()?;
         for file in &options.application.image_archives {
             registry
                 .as_mut()
@@ -538,7 +559,7 @@ fn write_machine_configs(
     config.cluster.manifests = options.application.text()?;
     config.cluster.peers.extend(options.topology.peers(options.machines));
     (options.edit_config)(&mut config);
-    let shared = config.to_yaml()?;
+    let shared = apply_patches(options, None, config.to_yaml()?)?;
     if config.cluster.manifests.is_some() || options.machine.is_some() {
         // Validate here, so that the user need not find the error on a console.
         podium_init::config::decode(&shared)?;
@@ -548,6 +569,7 @@ fn write_machine_configs(
     let mut paths = Vec::new();
     for index in 0..options.machines {
         let yaml = config_for_machine(options, index, config.clone()).to_yaml()?;
+        let yaml = apply_patches(options, Some(index), yaml)?;
         let own_path = options.layout.machine(index).join("machine.yaml");
         if yaml == shared {
             // A snapshot would prefer a file left by an earlier start.
@@ -560,6 +582,23 @@ fn write_machine_configs(
         }
     }
     Ok(paths)
+}
+
+/// Applies the patches for all machines, and those for `machine`.
+fn apply_patches(
+    options: &ClusterOptions,
+    machine: Option<u16>,
+    config: String,
+) -> anyhow::Result<String> {
+    let chosen =
+        options.patches.iter().filter(|(target, _)| target.is_none() || *target == machine);
+    let patches: Vec<Patch> = chosen.map(|(_, patch)| patch.clone()).collect();
+    if patches.is_empty() {
+        return Ok(config);
+    }
+    let machines = machine.map_or_else(|| "the machines".to_owned(), machine_name);
+    patch::apply(&config, &patches)
+        .with_context(|| format!("the patched config of {machines} is invalid"))
 }
 
 /// Adapts the shared config to one machine.

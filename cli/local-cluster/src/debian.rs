@@ -26,19 +26,35 @@ pub fn unpack_for(
     packages: &[&str],
     architecture: Architecture,
 ) -> anyhow::Result<PathBuf> {
-    let _lock = lock_directory(cache)?;
     let is_native = architecture == Architecture::HOST;
     let name = if is_native { name.to_owned() } else { format!("{name}-{architecture}") };
-    let folder = cache.join(&name);
+    let mut archive = None;
+    unpack_with(cache, &name, packages, |package| {
+        let archive = match &mut archive {
+            Some(archive) => archive,
+            none => none.insert(Archive::new(Mirrors::of_host(None)?, &cache.join("packages"))),
+        };
+        archive.newest(package, architecture)
+    })
+}
+
+/// Like [`unpack`], with the package files from `read`.
+pub(crate) fn unpack_with(
+    cache: &Path,
+    name: &str,
+    packages: &[&str],
+    mut read: impl FnMut(&str) -> anyhow::Result<Vec<u8>>,
+) -> anyhow::Result<PathBuf> {
+    let _lock = lock_directory(cache)?;
+    let folder = cache.join(name);
     let complete = cache.join(format!("{name}.complete"));
     let package_list = packages.join("\n");
     if std::fs::read_to_string(&complete).is_ok_and(|recorded| recorded == package_list) {
         return Ok(folder);
     }
     remove_all(&folder)?;
-    let mut archive = Archive::new(Mirrors::of_host(None)?, &cache.join("packages"));
     for package in packages {
-        deb::extract(&archive.newest(package, architecture)?, create_directory(&folder)?)
+        deb::extract(&read(package)?, create_directory(&folder)?)
             .with_context(|| format!("unpack {package} into {}", folder.display()))?;
     }
     std::fs::write(&complete, package_list)?;

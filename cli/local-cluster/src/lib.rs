@@ -13,6 +13,7 @@ pub mod console;
 pub mod debian;
 pub mod disk;
 pub mod fault;
+pub mod host_mount;
 pub mod layout;
 pub mod links;
 pub mod locations;

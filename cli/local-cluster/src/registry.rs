@@ -17,6 +17,7 @@ use crate::process::Child;
 
 pub mod archive;
 pub mod content;
+pub mod packages;
 pub mod signature;
 
 /// The port on the gateway by which the machines reach the registry.
@@ -120,7 +121,7 @@ impl Registry {
 
     /// Restarts the registry with the same port and data.
     pub fn switch_on(&mut self) -> anyhow::Result<()> {
-        let program = debian::unpack(&self.cache, "docker-registry", &["docker-registry"])?;
+        let program = packages::REGISTRY.unpack(&self.cache)?;
         let config = self.own_file("yml");
         std::fs::write(&config, self.configuration())?;
         let log_path = self.own_file("log");

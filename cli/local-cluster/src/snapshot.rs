@@ -356,6 +356,10 @@ impl Hardware {
             bail!("cannot snapshot a machine with a volatile disk cache or extra disks");
         }
         ensure!(
+            options.mounts.is_empty(),
+            "cannot snapshot a machine that mounts a directory of the host"
+        );
+        ensure!(
             vm.hardware == VirtualHardware::default(),
             "cannot snapshot a machine with virtual hardware options"
         );

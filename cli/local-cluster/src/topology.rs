@@ -22,6 +22,9 @@ pub struct Topology {
     pub subnets: Vec<Subnet>,
     /// Whether the router advertises a prefix of IPv6 on each subnet that is not behind NAT.
     pub ipv6: bool,
+    /// The MTU that DHCP announces. Without one, the machines use 1500.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u16>,
 }
 
 /// The machines of one subnet, written as comma-separated names.
@@ -58,7 +61,11 @@ impl Topology {
 
     pub(crate) fn routing(&self) -> Routing {
         let translated = (1..).zip(&self.subnets).filter(|(_, subnet)| subnet.nat);
-        Routing { ipv6: self.ipv6, translated: translated.map(|(number, _)| number).collect() }
+        Routing {
+            ipv6: self.ipv6,
+            mtu: self.mtu,
+            translated: translated.map(|(number, _)| number).collect(),
+        }
     }
 
     /// Returns the static peers for the machine config, because discovery broadcasts do not cross routers.
@@ -111,7 +118,7 @@ mod tests {
 
     fn wiring(open: &str, hidden: &str) -> Topology {
         let hidden = Subnet { nat: true, ..hidden.parse().expect("names") };
-        Topology { subnets: vec![open.parse().expect("names"), hidden], ipv6: false }
+        Topology { subnets: vec![open.parse().expect("names"), hidden], ..Topology::default() }
     }
 
     #[test]

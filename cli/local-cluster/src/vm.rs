@@ -7,6 +7,7 @@ mod memory_wipe;
 mod migration;
 pub(crate) mod platform;
 mod slots;
+mod virtiofs;
 
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
@@ -25,6 +26,7 @@ use serde_json::json;
 use crate::accelerator::Accelerator;
 use crate::boot::{Firmware, OsImage};
 use crate::disk::{copy_sparse, fill_holes, flip_bits};
+use crate::host_mount::HostMount;
 use crate::links::machine_name;
 use crate::native;
 use crate::process::Child;
@@ -64,6 +66,7 @@ pub struct VmOptions {
     pub extra_command_line: String,
     /// Additional raw disks, attached after the system disk.
     pub extra_disks: Vec<PathBuf>,
+    pub mounts: Vec<HostMount>,
     /// QEMU's `-rtc base=`, for clock faults. Defaults to the cluster's time.
     pub clock: Option<String>,
     /// Whether the machine's own disk has a write cache that a power cut empties ([`crate::write_cache`]).
@@ -95,7 +98,8 @@ struct QemuProcess {
     process: Child,
     qmp: Qmp,
     paused: bool,
-    _tpm: Option<Child>,
+    /// The TPM and the servers of shared directories.
+    _helpers: Vec<Child>,
 }
 
 impl Vm {
@@ -312,14 +316,16 @@ impl Vm {
         // The guest may have powered itself off.
         self.running = None;
         self.boots += 1;
-        command.stdout(Stdio::null()).stderr(std::fs::File::create(self.qemu_log())?);
+        let log = std::fs::File::create(self.qemu_log())?;
+        let mut _helpers = self.start_virtiofs(&log)?;
+        command.stdout(Stdio::null()).stderr(log);
         // Remove any stale socket of a killed QEMU.
         let _ = std::fs::remove_file(self.socket("qmp"));
         let _ = std::fs::remove_file(self.socket("guest"));
-        let _tpm = self.hardware.start_tpm(&self.socket("tpm"))?;
+        _helpers.extend(self.hardware.start_tpm(&self.socket("tpm"))?);
         let mut process = Child::spawn(command)?;
         match Qmp::connect(&self.socket("qmp")) {
-            Ok(qmp) => self.running = Some(QemuProcess { process, qmp, paused: false, _tpm }),
+            Ok(qmp) => self.running = Some(QemuProcess { process, qmp, paused: false, _helpers }),
             Err(error) => {
                 process.kill()?;
                 return Err(self.with_qemu_log(error));

@@ -24,7 +24,7 @@ pub(crate) mod new;
 mod object_restore;
 pub(crate) mod objects;
 pub(crate) mod packet_drops;
-mod plan;
+pub(crate) mod plan;
 pub(crate) mod recover;
 pub(crate) mod removal;
 pub(crate) mod rotate;

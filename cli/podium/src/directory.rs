@@ -29,8 +29,10 @@ fn creates_local(command: &Command) -> bool {
     match command {
         Command::Image(image::Command::Build(_) | image::Command::Pin(_)) => true,
         Command::Cluster(Cluster::New(options)) => options.out.is_none(),
-        Command::Rig(rig::Command::Up(options))
-        | Command::Cluster(Cluster::Rig(rig::Command::Up(options))) => options.has_own_image(),
+        Command::Rig(rig::Command::Up(invocation))
+        | Command::Cluster(Cluster::Rig(rig::Command::Up(invocation))) => {
+            invocation.options.has_own_image()
+        }
         _ => false,
     }
 }

@@ -1,5 +1,6 @@
 //! `podium image release` and `podium image bundle`: package built OS images and this executable for distribution.
 
+use std::collections::BTreeSet;
 use std::env::{self, current_exe};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use podium_image::{bundle, publish};
 use podium_local_cluster::boot::{MANIFEST, OsImage};
 use podium_local_cluster::locations::Locations;
 use podium_local_cluster::registry::archive::{self, Name};
+use podium_local_cluster::registry::packages;
 use serde_json::json;
 
 use crate::{help, manual, output, progress};
@@ -91,7 +93,16 @@ pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
         fs::create_dir_all(&folder)?;
         fs::write(folder.join(Locations::RELEASE_KEY), format!("{public}\n"))?;
     }
+    let cache = Locations::from_environment().cache(dir);
+    let architectures = image.iter().map(|folder| OsImage::open(folder)?.architecture());
+    let mut registry_packages = Vec::new();
+    for architecture in architectures.collect::<anyhow::Result<BTreeSet<_>>>()? {
+        let download = || packages::download(&cache, architecture);
+        registry_packages
+            .extend(progress::during("downloading the local registry's packages", download)?);
+    }
     let options = publish::Options {
+        registry_packages,
         project,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         images: image

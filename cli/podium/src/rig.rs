@@ -8,14 +8,20 @@ use podium_local_cluster::layout::Layout;
 
 use crate::cluster_name;
 
+mod apply;
 mod boot;
 pub(crate) mod capture;
 pub(crate) mod control;
 pub(crate) mod disk;
+mod down;
 pub(crate) mod fault;
+mod file;
+mod forward;
 pub(crate) mod hardware;
+mod invocation;
 mod list;
 mod network;
+mod options;
 pub(crate) mod snapshot;
 pub(crate) mod supervise;
 mod up;
@@ -26,9 +32,9 @@ pub(crate) const DEFAULT: &str = "demo";
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Start a local cluster and wait until it is ready.
-    Up(Box<up::Options>),
+    Up(Box<invocation::Invocation>),
     /// Stop a local cluster and keep its disks.
-    Down(up::DownArgs),
+    Down(down::DownArgs),
 }
 
 #[derive(Debug, Subcommand)]
@@ -37,6 +43,8 @@ pub(crate) enum LocalCommand {
     List,
     /// Inject and heal machine and network faults.
     Fault(fault::Options),
+    /// Forward a port of this computer into a local cluster, until that stops.
+    Forward(forward::Options),
     /// Capture packets between machines.
     Capture(capture::Options),
     /// Save and restore snapshots of a running local cluster.
@@ -59,7 +67,7 @@ pub(crate) struct NameArgs {
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Up(options) => up::run(dir, &options),
-        Command::Down(options) => up::down(dir, &options),
+        Command::Down(options) => down::run(dir, &options),
     }
 }
 
@@ -67,6 +75,7 @@ pub(crate) fn run_local(dir: &Path, command: LocalCommand) -> anyhow::Result<()>
     match command {
         LocalCommand::List => list::run(dir),
         LocalCommand::Fault(options) => fault::run(dir, options),
+        LocalCommand::Forward(options) => forward::run(dir, &options),
         LocalCommand::Capture(options) => capture::run(dir, options),
         LocalCommand::Snapshot(command) => snapshot::run(dir, command),
     }

@@ -13,6 +13,7 @@ const LEASE_SECONDS: u32 = 3600;
 /// clock. A renewal costs a few milliseconds.
 const RENEW_SECONDS: u32 = 30;
 const OPTION_HOST_NAME: u8 = 12;
+const OPTION_INTERFACE_MTU: u8 = 26;
 const OPTION_TIME_SERVERS: u8 = 42;
 /// smoltcp parses this option but does not emit it.
 const OPTION_RENEWAL_TIME: u8 = 58;
@@ -31,6 +32,7 @@ pub(crate) struct Server {
     pub(crate) gateway: Ipv4Addr,
     /// True with several subnets. With one, the gateway is the default router.
     is_routed: bool,
+    mtu: Option<u16>,
     leases: Vec<Lease>,
     /// The previous leases, which remain renewable.
     previous: Vec<Lease>,
@@ -38,8 +40,13 @@ pub(crate) struct Server {
 
 impl Server {
     /// Creates a server at the gateway's address, which it also advertises for DNS and NTP.
-    pub(crate) fn new(gateway: Ipv4Addr, is_routed: bool, leases: Vec<Lease>) -> Self {
-        Self { gateway, is_routed, leases, previous: Vec::new() }
+    pub(crate) fn new(
+        gateway: Ipv4Addr,
+        is_routed: bool,
+        mtu: Option<u16>,
+        leases: Vec<Lease>,
+    ) -> Self {
+        Self { gateway, is_routed, mtu, leases, previous: Vec::new() }
     }
 
     pub(crate) fn leases(&self) -> &[Lease] {
@@ -63,16 +70,18 @@ impl Server {
         };
         let time_server = self.gateway.octets();
         let renewal = RENEW_SECONDS.to_be_bytes();
-        let options = [
+        let mtu = self.mtu.map(u16::to_be_bytes);
+        let mut options = vec![
             DhcpOption { kind: OPTION_TIME_SERVERS, data: &time_server },
             DhcpOption { kind: OPTION_RENEWAL_TIME, data: &renewal },
-            DhcpOption { kind: OPTION_HOST_NAME, data: lease.name.as_bytes() },
         ];
+        if !lease.name.is_empty() {
+            options.push(DhcpOption { kind: OPTION_HOST_NAME, data: lease.name.as_bytes() });
+        }
+        options.extend(mtu.as_ref().map(|data| DhcpOption { kind: OPTION_INTERFACE_MTU, data }));
         let mut reply = self.reply(&request, lease, message_type);
         if message_type != DhcpMessageType::Nak {
-            // The last option, the host name, is left out if it is empty.
-            let option_count = if lease.name.is_empty() { 2 } else { 3 };
-            reply.additional_options = &options[..option_count];
+            reply.additional_options = &options;
         }
         encode(&reply)
     }
@@ -148,7 +157,7 @@ mod tests {
 
     fn server() -> Server {
         let lease = Lease { mac: MacAddress::of_vm(1), address: ADDRESS, name: "n2".to_owned() };
-        Server::new(GATEWAY, false, vec![lease])
+        Server::new(GATEWAY, false, None, vec![lease])
     }
 
     fn ask(

@@ -18,10 +18,12 @@ use smoltcp::wire::{EthernetAddress, IpAddress, IpCidr, IpEndpoint, IpListenEndp
 use crate::dns::{self, Answer};
 use crate::flow::Flow;
 use crate::gateway::device::QueueDevice;
+use crate::gateway::udp_forward::UdpForward;
 use crate::outbound::Relay;
 use crate::{MacAddress, OutsidePort, SwitchConfig, dhcp, router, sntp};
 
 pub(crate) mod device;
+mod udp_forward;
 
 /// Bytes in flight per connection and direction: enough for an emulated guest, small enough for hundreds of
 /// connections.
@@ -96,6 +98,7 @@ pub(crate) struct Gateway {
     relay: Option<Relay>,
     outside: Vec<OutsideListener>,
     forwards: Vec<Forward>,
+    udp_forwards: Vec<UdpForward>,
     pending: Vec<PendingConnection>,
     flows: Vec<Flow>,
     /// Closed sockets, kept for one more poll to send their last segment or reset.
@@ -145,7 +148,7 @@ impl Gateway {
             outside: outside.collect(),
             sockets,
             device,
-            dhcp: dhcp::Server::new(config.gateway, is_routed, leases),
+            dhcp: dhcp::Server::new(config.gateway, is_routed, config.routing.mtu, leases),
             dhcp_socket,
             names: config.names.clone(),
             dns_socket,
@@ -155,6 +158,7 @@ impl Gateway {
             dns_enabled: true,
             relay: Relay::new(config),
             forwards: Vec::new(),
+            udp_forwards: Vec::new(),
             pending: Vec::new(),
             flows: Vec::new(),
             closing: Vec::new(),
@@ -175,15 +179,29 @@ impl Gateway {
         Ok(address)
     }
 
+    /// Like [`Self::forward`], for UDP.
+    pub(crate) fn forward_udp(
+        &mut self,
+        host_port: u16,
+        guests: Vec<SocketAddrV4>,
+    ) -> io::Result<SocketAddr> {
+        let (forward, address) = UdpForward::bind(host_port, guests)?;
+        self.udp_forwards.push(forward);
+        Ok(address)
+    }
+
     pub(crate) fn try_last(&mut self, address: std::net::Ipv4Addr) {
-        for forward in &mut self.forwards {
-            forward.guests.sort_by_key(|guest| *guest.ip() == address);
+        let of_udp = self.udp_forwards.iter_mut().map(|forward| &mut forward.guests);
+        for guests in self.forwards.iter_mut().map(|forward| &mut forward.guests).chain(of_udp) {
+            guests.sort_by_key(|guest| *guest.ip() == address);
         }
     }
 
     /// Replaces the leases. Port forwards follow their machines.
     pub(crate) fn replace_leases(&mut self, leases: Vec<dhcp::Lease>) {
-        for guest in self.forwards.iter_mut().flat_map(|forward| &mut forward.guests) {
+        let of_udp = self.udp_forwards.iter_mut().flat_map(|forward| &mut forward.guests);
+        for guest in self.forwards.iter_mut().flat_map(|forward| &mut forward.guests).chain(of_udp)
+        {
             let old_lease = self.dhcp.leases().iter().find(|lease| lease.address == *guest.ip());
             let new_lease =
                 old_lease.and_then(|old| leases.iter().find(|lease| lease.mac == old.mac));
@@ -233,6 +251,9 @@ impl Gateway {
         self.serve_dns();
         self.serve_sntp();
         self.accept_from_guests();
+        for forward in &mut self.udp_forwards {
+            forward.pump(&mut self.sockets, &mut self.port_counter);
+        }
         self.flows.retain_mut(|flow| {
             let is_open = flow.pump(self.sockets.get_mut(flow.handle));
             if !is_open {
@@ -270,6 +291,7 @@ impl Gateway {
             write: false,
         });
         let flows = self.flows.iter().map(|flow| flow.interest(&self.sockets));
+        let listeners = listeners.chain(self.udp_forwards.iter().map(UdpForward::interest));
         listeners.chain(flows).chain(self.relay.iter().flat_map(Relay::interests)).collect()
     }
 

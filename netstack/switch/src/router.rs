@@ -36,12 +36,14 @@ const NEIGHBOURS_MAX: usize = 4096;
 const BROADCAST: MacAddress = MacAddress([0xff; 6]);
 const DHCP_PORTS: [u16; 2] = [67, 68];
 
-/// The router's optional features.
+/// The network's optional features.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routing {
     pub ipv6: bool,
     /// The subnets behind NAT, by their third octet.
     pub translated: BTreeSet<u8>,
+    /// The MTU that DHCP announces. The switch itself passes frames of any size.
+    pub mtu: Option<u16>,
 }
 
 /// A frame from the router and its egress port.

@@ -52,6 +52,7 @@ pub struct Counters {
 
 enum Command {
     Forward(u16, Vec<SocketAddrV4>, mpsc::Sender<io::Result<SocketAddr>>),
+    ForwardUdp(u16, Vec<SocketAddrV4>, mpsc::Sender<io::Result<SocketAddr>>),
     Condition(PortId, PortId, LinkCondition),
     ForwardDelay(PortId, Duration),
     Lease(Vec<Lease>),
@@ -136,6 +137,18 @@ impl Switch {
     ) -> Result<SocketAddr, SwitchError> {
         let (result_sender, result_receiver) = mpsc::channel();
         self.send_command(Command::Forward(host_port, guests, result_sender))?;
+        let bound = result_receiver.recv().map_err(|_| SwitchError::Stopped)?;
+        bound.map_err(|error| SwitchError::Forward(host_port, error))
+    }
+
+    /// Forwards a UDP port to the first of `guests`. [`Self::try_last`] changes which that is.
+    pub fn forward_udp(
+        &self,
+        host_port: u16,
+        guests: Vec<SocketAddrV4>,
+    ) -> Result<SocketAddr, SwitchError> {
+        let (result_sender, result_receiver) = mpsc::channel();
+        self.send_command(Command::ForwardUdp(host_port, guests, result_sender))?;
         let bound = result_receiver.recv().map_err(|_| SwitchError::Stopped)?;
         bound.map_err(|error| SwitchError::Forward(host_port, error))
     }
@@ -260,6 +273,9 @@ impl Worker {
             match self.commands.try_recv() {
                 Ok(Command::Forward(host_port, guests, reply)) => {
                     let _ = reply.send(self.gateway.forward(host_port, guests));
+                }
+                Ok(Command::ForwardUdp(host_port, guests, reply)) => {
+                    let _ = reply.send(self.gateway.forward_udp(host_port, guests));
                 }
                 Ok(Command::Condition(from, to, condition)) => {
                     self.fabric.set_condition(from, to, condition);

@@ -313,6 +313,37 @@ fn exposed_port_without_listener_closes_the_connection() {
 }
 
 #[test]
+fn each_client_of_a_udp_forward_gets_its_own_replies() {
+    let mut guest = Guest::boot(Vec::new());
+    let buffer = || udp::PacketBuffer::new(vec![udp::PacketMetadata::EMPTY; 4], vec![0; 4096]);
+    let mut server = udp::Socket::new(buffer(), buffer());
+    server.bind(53).expect("bind");
+    let handle = guest.sockets.add(server);
+    let address =
+        guest.switch.forward_udp(0, vec![SocketAddrV4::new(ADDRESS, 53)]).expect("a forward");
+    let clients = ["first", "second"].map(|text| {
+        std::thread::spawn(move || {
+            let socket = std::net::UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("bind");
+            socket.send_to(text.as_bytes(), address).expect("send");
+            let mut reply = [0; 16];
+            let (length, sender) = socket.recv_from(&mut reply).expect("receive");
+            assert_eq!((&reply[..length], sender), (text.as_bytes(), address));
+        })
+    });
+    guest.until("finished clients", |guest| {
+        let server = guest.sockets.get_mut::<udp::Socket<'_>>(handle);
+        if let Ok((request, sender)) = server.recv().map(|(bytes, sender)| (bytes.to_vec(), sender))
+        {
+            server.send_slice(&request, sender.endpoint).expect("send");
+        }
+        clients.iter().all(std::thread::JoinHandle::is_finished)
+    });
+    for client in clients {
+        client.join().expect("the client");
+    }
+}
+
+#[test]
 fn the_host_reaches_a_vm_by_a_forward() {
     let mut guest = Guest::boot(Vec::new());
     let handle = guest.tcp();

@@ -5,7 +5,6 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 
 use anyhow::ensure;
-use podium_local_cluster::cluster::port_forward::PortForward;
 use podium_local_cluster::links::machine_name;
 use podium_qemu_tests::client_compat::{self, Client, HELM, KUBECTL, ListeningCommand, Table};
 use podium_qemu_tests::scenario::{
@@ -79,7 +78,7 @@ fn ports_of_pods_are_reached(rig: &mut Rig) -> anyhow::Result<()> {
 fn a_node_port_leads_to_its_service(rig: &mut Rig) -> anyhow::Result<()> {
     let patch = r#"{"spec":{"type":"NodePort","ports":[{"port":80,"nodePort":30080}]}}"#;
     rig.kubectl.run(&["patch", "service", "web", "-p", patch])?;
-    let port = rig.cluster.forward(PortForward { host: 0, machine: 30080 })?;
+    let port = rig.cluster.forward("0:30080".parse()?)?;
     rig.until("an answer through the node's port", |_| {
         Ok(http_get(port, "/")?.contains("404 Not Found").then_some(()))
     })

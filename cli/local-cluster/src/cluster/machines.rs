@@ -8,6 +8,7 @@ use podium_init::Architecture;
 use super::ClusterOptions;
 use crate::accelerator::Accelerator;
 use crate::boot::OsImage;
+use crate::host_mount;
 use crate::links::machine_name;
 use crate::vm::{Vm, VmOptions};
 
@@ -60,6 +61,7 @@ pub(super) fn create(
             config,
             extra_command_line: String::new(),
             extra_disks: options.extra_disks.clone(),
+            mounts: host_mount::select(&options.mounts, index)?,
             clock: options.clock.clone(),
             volatile_cache: options.volatile_cache,
             panic_store: options.panic_store,

@@ -36,6 +36,7 @@ impl Host {
             options.hardware != VirtualHardware::default() || options.clock.is_some(),
             "virtual hardware options",
         )?;
+        reject(options.topology.mtu.is_some(), "--mtu")?;
         reject(!options.forward_delay.is_zero(), "--forward-delay")?;
         reject(!options.machine_images.is_empty(), "machines with different images")?;
         reject(image.architecture()? != Architecture::HOST, "images for another architecture")?;

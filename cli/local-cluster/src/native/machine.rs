@@ -204,6 +204,7 @@ impl Shared {
                 .with_context(|| options.config.display().to_string())?,
             boot_id: boot_id.trim(),
             command_line: &options.extra_command_line,
+            mounts: &options.mounts,
             console: console.try_clone()?,
         };
         on_new_thread(|| {

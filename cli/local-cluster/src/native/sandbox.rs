@@ -1,7 +1,7 @@
 //! The namespaces, mounts and capabilities of a native machine.
 //!
 //! They keep a machine from changing the host by accident, whatever its `init` does: no host file system or disk is
-//! visible, `/sys` and global sysctls are read-only, and the capabilities for the clock, modules and reboot are gone.
+//! visible unless it is asked for, `/sys` and global sysctls are read-only, and the capabilities for the clock, modules and reboot are gone.
 //! They are not a security boundary, because the machine keeps CAP_SYS_ADMIN.
 //!
 //! Why unsafe: procfs and cgroupfs must be mounted by PID 1 itself, between fork and exec.
@@ -23,12 +23,14 @@ use podium_init::native;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{CWD, FileType, Mode, OFlags, makedev, mknodat};
 use rustix::mount::{
-    MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_bind, mount_change,
-    mount_remount, unmount,
+    MountFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, UnmountFlags, mount,
+    mount_bind, mount_change, mount_remount, move_mount, open_tree, unmount,
 };
 use rustix::process::{self, PidfdFlags, Signal};
 use rustix::thread::{self, CapabilitySet, CapabilitySets};
 use rustix::time::{ClockId, clock_gettime};
+
+use crate::host_mount::HostMount;
 
 /// Capabilities that only act on state which the kernel does not namespace.
 const DROPPED: [CapabilitySet; 10] = [
@@ -99,6 +101,7 @@ pub(super) struct Sandbox<'a> {
     pub(super) config: &'a [u8],
     pub(super) boot_id: &'a str,
     pub(super) command_line: &'a str,
+    pub(super) mounts: &'a [HostMount],
     pub(super) console: File,
 }
 
@@ -115,8 +118,15 @@ impl Sandbox<'_> {
         unshare(namespaces | CloneFlags::CLONE_FS).context("create namespaces")?;
         // Without a time namespace, the machine reports the host's uptime.
         let _ = reset_uptime();
+        // The copies of the host's directories must be private too.
+        mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?;
+        let trees = self.mounts.iter().map(copy_tree).collect::<anyhow::Result<Vec<_>>>()?;
         enter_root(self.root).context("enter the root file system")?;
         self.mount_file_systems()?;
+        for (tree, mount) in trees.iter().zip(self.mounts) {
+            attach_tree(tree, mount)
+                .with_context(|| format!("mount {}", mount.source.display()))?;
+        }
         let mut command = Command::new("/init");
         command
             .env_clear()
@@ -165,6 +175,23 @@ impl Sandbox<'_> {
     }
 }
 
+/// Returns a bind mount of the host's directory that is attached nowhere yet.
+fn copy_tree(HostMount { source, .. }: &HostMount) -> anyhow::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    open_tree(CWD, source, flags).with_context(|| source.display().to_string())
+}
+
+fn attach_tree(
+    tree: &OwnedFd,
+    HostMount { target, is_read_only, .. }: &HostMount,
+) -> io::Result<()> {
+    fs::create_dir_all(target)?;
+    move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+    let mut flags = MountFlags::BIND | NO_DEVICES;
+    flags.set(MountFlags::RDONLY, *is_read_only);
+    Ok(mount_remount(target, flags, c"")?)
+}
+
 fn reset_uptime() -> io::Result<()> {
     unshare(CloneFlags::from_bits_retain(libc::CLONE_NEWTIME))?;
     let now = clock_gettime(ClockId::Boottime);
@@ -174,7 +201,6 @@ fn reset_uptime() -> io::Result<()> {
 }
 
 fn enter_root(root: &Path) -> rustix::io::Result<()> {
-    mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE)?;
     mount_bind(root, root)?;
     process::chdir(root)?;
     process::pivot_root(".", ".")?;

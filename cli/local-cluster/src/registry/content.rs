@@ -11,31 +11,15 @@ use anyhow::Context as _;
 use podium_init::Architecture;
 use serde_json::{Value, json};
 
+use super::packages;
 use crate::debian;
 
 /// The one tag inside a layout.
 pub const LAYOUT_TAG: &str = "image";
 
-/// Redis and all its shared libraries; package dependencies are not resolved.
-const REDIS_PACKAGES: [&str; 17] = [
-    "redis-server",
-    "redis-tools",
-    "libatomic1",
-    "libc6",
-    "libcap2",
-    "libgcc-s1",
-    "libgcrypt20",
-    "libgpg-error0",
-    "libjemalloc2",
-    "liblz4-1",
-    "liblzf1",
-    "liblzma5",
-    "libssl3",
-    "libstdc++6",
-    "libsystemd0",
-    "libzstd1",
-    "zlib1g",
-];
+/// The name of Debian's Redis in the examples. A cluster without the local registry pulls the official image of the
+/// same version.
+pub const EXAMPLE_REDIS: &str = "redis:7.0.15-bookworm";
 
 enum Node {
     Folder { mode: u32 },
@@ -76,11 +60,12 @@ const PYTHON_PACKAGES: [&str; 9] = [
 
 /// Returns the images that the local registry preloads.
 pub fn images(cache: &Path) -> anyhow::Result<Vec<Image>> {
-    Ok(vec![busybox(cache)?, redis(cache)?])
+    let official = Image { name: "library/redis", tags: &["7.0.15-bookworm"], ..redis(cache)? };
+    Ok(vec![busybox(cache)?, redis(cache)?, official])
 }
 
 fn busybox(cache: &Path) -> anyhow::Result<Image> {
-    let tree = debian::unpack(cache, "busybox-static", &["busybox-static"])?;
+    let tree = packages::BUSYBOX.unpack(cache)?;
     let program = debian::resolve(&tree, "bin/busybox")?;
     let mut list = Command::new(&program);
     list.arg("--list");
@@ -193,7 +178,7 @@ pub fn labelled(cache: &Path, name: &'static str, label: &str) -> anyhow::Result
 
 /// Redis from Debian's packages.
 pub fn redis(cache: &Path) -> anyhow::Result<Image> {
-    let tree = debian::unpack(cache, "redis", &REDIS_PACKAGES)?;
+    let tree = packages::REDIS.unpack(cache)?;
     let mut nodes = skeleton();
     add_all_libraries(&tree, &mut nodes)?;
     for name in ["redis-server", "redis-cli", "redis-benchmark"] {

@@ -30,8 +30,15 @@ impl Vm {
         command.args(["-nodefaults", "-no-user-config"]);
         command.args(self.options.accelerator.arguments(self.architecture));
         let hardware = self.hardware.arguments(self.architecture, &self.socket("tpm"));
-        let groups =
-            [self.base(), self.nics(), self.drives(), hardware, self.hypervisor(), self.boot()?];
+        let groups = [
+            self.base(),
+            self.nics(),
+            self.drives(),
+            hardware,
+            self.hypervisor(),
+            self.virtiofs_arguments()?,
+            self.boot()?,
+        ];
         for (name, value) in groups.into_iter().flatten() {
             command.arg(name).arg(value);
         }

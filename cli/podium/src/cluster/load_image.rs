@@ -25,6 +25,7 @@ use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
+mod local_store;
 mod pull;
 
 pub(crate) use pull::credentials as find_credentials;
@@ -37,7 +38,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Options of `podium image load`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Image names (pulled on this host), `docker save` or OCI archives, `-` for standard input, OCI layout directories or bundles.
+    /// Image names (pulled on this host), `docker-daemon:IMAGE`, `containers-storage:IMAGE`, `docker save` or OCI archives, `-` for standard input, OCI layout directories or bundles.
     #[arg(value_name = "IMAGE|ARCHIVE")]
     archives: Vec<PathBuf>,
     /// Load a single image under this name.
@@ -73,6 +74,8 @@ pub(crate) struct Archives(Vec<(String, Source)>);
 enum Source {
     /// An archive, from which each machine selects its platform.
     File(Arc<File>),
+    /// An image from a store on this host, with its name. Podman would add `localhost/` to that.
+    Stored(String, Arc<File>),
     /// An image in a registry, and its archive for this host's architecture if that has been pulled.
     Image(Reference, Option<Arc<File>>),
 }
@@ -211,6 +214,9 @@ impl Archives {
         let mut responses = Vec::new();
         for (name, source) in &self.0 {
             let files = source.files(api, machines).with_context(|| name.clone())?;
+            let own_name =
+                if let Source::Stored(image, _) = source { Some(image.as_str()) } else { None };
+            let new_name = new_name.or(own_name);
             let send_to =
                 |machine: &str| upload(api, &format_path(machine, new_name), &files[machine]);
             let send = || request_all(machines, send_to);
@@ -225,6 +231,9 @@ impl Source {
     /// Opens an archive, or parses an image name, which `should_pull_now` pulls for this host's architecture. Returns
     /// `None` for a bundle without images.
     fn open(path: &Path, should_pull_now: bool) -> anyhow::Result<Option<Self>> {
+        if let Some((image, file)) = local_store::export(path)? {
+            return Ok(Some(Self::Stored(image, Arc::new(file))));
+        }
         if let Some(image) = pull::reference(path) {
             let archive =
                 if should_pull_now { Some(pull(&image, Architecture::HOST.name())?) } else { None };
@@ -242,7 +251,9 @@ impl Source {
     ) -> anyhow::Result<BTreeMap<&'a str, Arc<File>>> {
         let names = machines.iter().map(String::as_str);
         let (image, host_archive) = match self {
-            Self::File(file) => return Ok(names.map(|name| (name, Arc::clone(file))).collect()),
+            Self::File(file) | Self::Stored(_, file) => {
+                return Ok(names.map(|name| (name, Arc::clone(file))).collect());
+            }
             Self::Image(image, host_archive) => (image, host_archive.clone()),
         };
         let mut pulled =
@@ -264,7 +275,8 @@ impl Source {
 
 fn pull(image: &Reference, architecture: &str) -> anyhow::Result<Arc<File>> {
     let pull = || pull::archive(image, architecture);
-    progress::during(&format!("pulling {image} for {architecture}"), pull).map(Arc::new)
+    let pulled = progress::during(&format!("pulling {image} for {architecture}"), pull);
+    pulled.map(Arc::new).context("cannot pull it; for an image on this computer, write docker-daemon: or containers-storage: before its name")
 }
 
 /// Opens the source as a single archive of known length. A bundle may have no images.

@@ -1,7 +1,7 @@
 //! `podium plan`: asks the cluster to simulate a drain, a machine failure, an upgrade or an apply, and prints the
 //! prediction.
 
-mod manifests;
+pub(crate) mod manifests;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use podium_client::exit::ExitReason;
+use podium_local_cluster::Cluster;
+use podium_local_cluster::cluster::port_forward::PortForward;
 use podium_local_cluster::fault::Fault;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::links::LinkEnd;
@@ -39,6 +41,8 @@ pub(crate) enum Request {
         /// Absolute path of the output file.
         out: PathBuf,
     },
+    /// Forward a port of the host.
+    Forward(PortForward),
     /// Save a snapshot.
     Save {
         /// Absolute path of the snapshot directory, which must not exist.
@@ -69,7 +73,10 @@ pub(crate) enum Event {
         kubeconfig: PathBuf,
         /// The table of boot timings; empty after a snapshot restore.
         phases: String,
+        forwards: Vec<OpenPort>,
     },
+    /// The answer to [`Request::Forward`].
+    Forwarded(OpenPort),
     /// The answer to [`Request::Status`].
     Status(RigStatus),
     /// The answer to [`Request::Fault`] and [`Request::Save`].
@@ -90,6 +97,30 @@ pub(crate) enum Event {
     Down,
     /// The request failed.
     Failed(String),
+    /// The machines were not ready in time, and are off again.
+    Late(String),
+}
+
+/// A forwarded port.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct OpenPort {
+    /// The address on the host.
+    pub(crate) address: std::net::SocketAddr,
+    /// `[MACHINE|ADDRESS:]PORT[/udp]`.
+    target: String,
+}
+
+impl OpenPort {
+    pub(crate) fn open(cluster: &Cluster, ports: PortForward) -> anyhow::Result<Self> {
+        let target = ports.to_string().split_once(':').unwrap_or_default().1.to_owned();
+        Ok(Self { address: cluster.forward(ports)?, target })
+    }
+}
+
+impl std::fmt::Display for OpenPort {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{} is forwarded to {}", self.address, self.target)
+    }
 }
 
 /// The state of a local cluster.
@@ -204,6 +235,7 @@ impl Connection {
     pub(crate) fn event(&mut self) -> anyhow::Result<Event> {
         match self.receive()? {
             Some(Event::Failed(reason)) => bail!(reason),
+            Some(Event::Late(reason)) => Err(ExitReason::Late.because(reason)),
             Some(event) => Ok(event),
             None => bail!(
                 "the cluster's supervisor exited; see supervisor.log in the cluster directory"

@@ -10,8 +10,15 @@ use podium_local_cluster::links::machine_name;
 /// Holds four volumes of 10 GiB beside the images. Disks are sparse files.
 const DEFAULT_MEBIBYTES: u64 = 64 << 10;
 
-/// Parses a size such as `100G` into MiB. Units are powers of 1024, as in QEMU.
+/// Parses the size of a disk into MiB.
 pub(crate) fn mebibytes(text: &str) -> anyhow::Result<u64> {
+    let size = parse_size(text)?;
+    ensure!((2 << 10..=4 << 20).contains(&size), "the size must be between 2G and 4T");
+    Ok(size)
+}
+
+/// Parses a size such as `100G` into MiB. Units are powers of 1024, as in QEMU.
+pub(super) fn parse_size(text: &str) -> anyhow::Result<u64> {
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit: u32 = match text[number.len()..].to_ascii_lowercase().as_str() {
         "m" | "mb" | "mi" | "mib" => 1,
@@ -20,9 +27,7 @@ pub(crate) fn mebibytes(text: &str) -> anyhow::Result<u64> {
         _ => bail!("expected a size with the unit M, G or T, such as 100G"),
     };
     let size = number.trim().parse::<f64>().context("expected a size such as 100G")?;
-    let size = (size * f64::from(unit)) as u64;
-    ensure!((2 << 10..=4 << 20).contains(&size), "the size must be between 2G and 4T");
-    Ok(size)
+    Ok((size * f64::from(unit)) as u64)
 }
 
 /// Grows existing disks to the requested size, and returns the size for new ones. The machines must be off; each

@@ -1,6 +1,5 @@
 //! The options of `podium up` that vary the virtual hardware of its machines.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use podium_init::slots::SectorSize;
 use podium_local_cluster::ClusterOptions;
-use podium_local_cluster::links::{machine_name, parse_machine};
+use podium_local_cluster::links::parse_machine;
 use podium_local_cluster::vm::{Bus, Serial, VirtualHardware};
 
 use crate::duration;
@@ -92,33 +91,6 @@ impl Hardware {
         let forward_delay = self.forward_delay;
         ClusterOptions { machine_images, hardware: board, clock, forward_delay, ..options }
     }
-
-    /// Returns the arguments that pass these options to the supervisor.
-    pub(super) fn arguments(&self) -> Vec<OsString> {
-        let mut arguments = vec![
-            format!("--nics={}", self.nics),
-            format!("--connected-nic={}", self.connected_nic),
-            format!("--forward-delay={}s", self.forward_delay.as_secs()),
-            format!("--sector-size={}", self.sector_size),
-        ];
-        let flags = [
-            ("--no-serial", self.no_serial),
-            ("--management-nic", self.management_nic),
-            ("--random-disk", self.random_disk),
-            ("--guest-agent", self.guest_agent),
-        ];
-        arguments.extend(
-            flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()),
-        );
-        let bus = self.disk_bus.and_then(|bus| bus.to_possible_value());
-        arguments.extend(bus.map(|bus| format!("--disk-bus={}", bus.get_name())));
-        arguments.extend(self.disk_iops.map(|iops| format!("--disk-iops={iops}")));
-        arguments.extend(self.clock.iter().map(|clock| format!("--clock={clock}")));
-        arguments.extend(self.machine_images.iter().map(|(machine, folder)| {
-            format!("--machine-image={}={}", machine_name(*machine), folder.display())
-        }));
-        arguments.into_iter().map(OsString::from).collect()
-    }
 }
 
 fn machine_image(text: &str) -> anyhow::Result<(u16, PathBuf)> {
@@ -150,14 +122,12 @@ mod tests {
     }
 
     #[test]
-    fn every_option_reaches_the_supervisor() {
+    fn machine_image_and_clock_are_parsed() {
         let line = "up --uefi --machine-image n3=a=b --no-serial --nics 3 --connected-nic 2 --management-nic --disk-bus nvme \
                     --sector-size 4K --random-disk --disk-iops 50 --clock 1970-01-01 --guest-agent --forward-delay 30s";
         let given = Up::parse_from(line.split_whitespace()).hardware;
         assert_eq!(given.machine_images, [(2, "a=b".into())]);
         assert_eq!(given.clock.as_deref(), Some("1970-01-01T00:00:00"));
-        let passed = ["up".into(), "--uefi".into()].into_iter().chain(given.arguments());
-        assert_eq!(Up::parse_from(passed).hardware, given);
     }
 
     #[test]

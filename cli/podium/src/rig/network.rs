@@ -24,7 +24,7 @@ const DIRECT: &str = "localhost,127.0.0.0/8,10.77.0.0/16,10.96.0.0/16,10.244.0.0
 pub(crate) struct Network {
     /// Isolate the machines from the internet and from services on this host.
     #[arg(long)]
-    offline: bool,
+    pub(super) offline: bool,
     /// An upstream DNS server to use instead of those in /etc/resolv.conf; may be repeated.
     #[arg(long, value_name = "IP[:PORT]", value_parser = nameserver, conflicts_with = "offline")]
     dns: Vec<SocketAddr>,

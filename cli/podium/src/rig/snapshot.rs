@@ -12,7 +12,6 @@ use podium_local_cluster::snapshot::{self, LoadOptions};
 use podium_local_cluster::{Cluster, Snapshot};
 use serde_json::json;
 
-use crate::cluster::load_image::Archives;
 use crate::rig::control::{self, Event, Request};
 use crate::rig::network::{Access, Network};
 use crate::rig::{NameArgs, up};
@@ -96,13 +95,18 @@ impl LoadArgs {
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Save(save) => save_cluster(&Layout::new(dir, &save.name.name)?, &save.snapshot),
-        Command::Load(load) => up::start(
-            dir,
-            &Layout::new(dir, &load.name.name)?,
-            load.to_arguments(),
-            load.merge,
-            &Archives::default(),
-        ),
+        Command::Load(load) => {
+            let layout = Layout::new(dir, &load.name.name)?;
+            let was_online = Snapshot::open(&layout.snapshots().join(&load.snapshot))?.was_online();
+            let started = up::start(
+                dir,
+                &layout,
+                load.to_arguments(),
+                None,
+                load.network.offline || !was_online,
+            )?;
+            up::print_access(dir, &layout, &started, load.merge)
+        }
         Command::List => list(&Layout::new(dir, "")?.snapshots()),
         Command::Remove { snapshot } => remove(&Layout::new(dir, "")?.snapshots(), &snapshot),
     }

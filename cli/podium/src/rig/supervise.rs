@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::Subcommand;
+use podium_client::exit::ExitReason;
 use podium_local_cluster::Cluster;
 use podium_local_cluster::layout::Layout;
 use podium_local_cluster::links::machine_name;
@@ -20,8 +21,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::progress;
 use crate::rig::boot::{self, BootProgress};
-use crate::rig::control::{self, Connection, Event, Request};
-use crate::rig::{snapshot, up};
+use crate::rig::control::{self, Connection, Event, OpenPort, Request};
+use crate::rig::invocation::Invocation;
+use crate::rig::options::Options;
+use crate::rig::snapshot;
+use crate::rig::up::SUPERVISOR_LIMIT;
 
 mod rig_state;
 
@@ -31,6 +35,8 @@ use rig_state::RigState;
 /// that.
 const READY_LIMIT: Duration = Duration::from_secs(240);
 const READY_LIMIT_EACH: Duration = Duration::from_secs(60);
+/// The least time between two reports of what a boot waits for.
+const DELAY_INTERVAL: Duration = Duration::from_secs(10);
 /// Shutdown timeout: the default 30 s pod grace period plus emulation overhead.
 const SHUT_DOWN_LIMIT: Duration = Duration::from_secs(90);
 /// Time for the console to report readiness after the API does.
@@ -44,7 +50,7 @@ const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 #[derive(Debug, Subcommand)]
 pub(crate) enum StartMode {
     /// Boot the machines.
-    Up(Box<up::Options>),
+    Up(Box<Invocation>),
     /// Restore a snapshot.
     Load(snapshot::LoadArgs),
 }
@@ -52,28 +58,27 @@ pub(crate) enum StartMode {
 impl StartMode {
     fn name(&self) -> &str {
         match self {
-            Self::Up(options) => &options.name.name,
+            Self::Up(invocation) => &invocation.options.name.name,
             Self::Load(load) => &load.name.name,
         }
     }
 
-    /// Creates the cluster and powers it on.
+    /// Restores the cluster, or prepares its boot and returns the options for that.
     fn start(
         &self,
+        dir: &Path,
         layout: Layout,
         report: &mut dyn FnMut(String) -> anyhow::Result<()>,
-    ) -> anyhow::Result<Cluster> {
+    ) -> anyhow::Result<(Cluster, Option<Options>)> {
         match self {
-            Self::Up(options) => {
-                let mut cluster =
-                    Cluster::prepare_with_progress(&options.cluster(layout)?, report)?;
-                for ports in &options.forwards {
-                    cluster.forward(*ports)?;
-                }
-                cluster.power_on()?;
-                Ok(cluster)
+            Self::Up(invocation) => {
+                let options = invocation.resolve(dir)?.options;
+                Ok((
+                    Cluster::prepare_with_progress(&options.cluster(layout)?, report)?,
+                    Some(options),
+                ))
             }
-            Self::Load(load) => load.start(layout),
+            Self::Load(load) => Ok((load.start(layout)?, None)),
         }
     }
 }
@@ -99,21 +104,32 @@ pub(crate) fn run(dir: &Path, mode: &StartMode) -> anyhow::Result<()> {
     {
         signal_hook::flag::register(signal, Arc::clone(&stop))?;
     }
-    let mut client = Connection::new(listener.accept()?.0);
-    if !matches!(client.receive()?, Some(Request::Follow)) {
-        bail!("the supervisor must be started by `podium up`");
-    }
-    let result = match Supervisor::start(layout, mode, listener, stop, &mut client) {
-        Ok(supervisor) => supervisor.boot_and_serve(&mut client),
-        Err(error) => Err(error),
-    };
-    if let Err(error) = &result {
-        // The client may have disconnected; the error is also logged.
-        let _ = client.send(&Event::Failed(format!("{error:#}")));
-    }
+    let result = accept_starter(&listener).and_then(|mut client| {
+        let result = Supervisor::start(dir, layout, mode, listener, stop, &mut client)
+            .and_then(|supervisor| supervisor.boot_and_serve(&mut client));
+        if let Err(error) = &result {
+            let event =
+                if ExitReason::of(error) == ExitReason::Late { Event::Late } else { Event::Failed };
+            // The client may have disconnected; the error is also logged.
+            let _ = client.send(&event(format!("{error:#}")));
+        }
+        result
+    });
     drop(folder);
     let _ = std::fs::remove_file(&link);
     result
+}
+
+/// Returns the connection of `podium up`, unless that was interrupted before it connected.
+fn accept_starter(listener: &UnixListener) -> anyhow::Result<Connection> {
+    let mut fds = [PollFd::new(listener, PollFlags::IN)];
+    if poll(&mut fds, Some(&SUPERVISOR_LIMIT.try_into()?))? > 0 {
+        let mut client = Connection::new(listener.accept()?.0);
+        if matches!(client.receive()?, Some(Request::Follow)) {
+            return Ok(client);
+        }
+    }
+    bail!("the supervisor must be started by `podium up`")
 }
 
 struct Supervisor {
@@ -122,6 +138,8 @@ struct Supervisor {
     stop: Arc<AtomicBool>,
     started: Instant,
     verbose: bool,
+    timeout: Option<Duration>,
+    forwards: Vec<OpenPort>,
 }
 
 /// The outcome of one iteration of the control loop.
@@ -134,6 +152,7 @@ enum LoopControl {
 impl Supervisor {
     /// Starts the cluster, and tells the client how many machines are on and what the host cannot provide.
     fn start(
+        dir: &Path,
         layout: Layout,
         mode: &StartMode,
         listener: UnixListener,
@@ -143,15 +162,22 @@ impl Supervisor {
         let started = Instant::now();
         let mut report =
             |text| client.send(&Event::Progress { seconds: started.elapsed().as_secs_f64(), text });
-        let mut cluster = mode.start(layout, &mut report)?;
+        let (mut cluster, options) = mode.start(dir, layout, &mut report)?;
+        let mut forwards = Vec::new();
+        if let Some(options) = &options {
+            for ports in &options.forwards {
+                forwards.push(OpenPort::open(&cluster, *ports)?);
+            }
+            cluster.power_on()?;
+        }
         let summary = format!("{} machine(s) on; {}", cluster.on().len(), cluster.accelerator().1);
-        let is_fresh_boot = matches!(mode, StartMode::Up(_));
         let mut rig = RigState::new(cluster);
-        if !is_fresh_boot {
+        if options.is_none() {
             rig.read_consoles();
         }
-        let verbose = matches!(mode, StartMode::Up(options) if options.verbose);
-        let supervisor = Self { rig, listener, stop, started, verbose };
+        let (verbose, timeout) =
+            options.map_or((false, None), |options| (options.verbose, options.timeout));
+        let supervisor = Self { rig, listener, stop, started, verbose, timeout, forwards };
         supervisor.send_progress(client, summary)?;
         for limitation in supervisor.rig.cluster.limitations() {
             supervisor.send_progress(client, format!("warning: {limitation}"))?;
@@ -169,7 +195,12 @@ impl Supervisor {
         let boots: Vec<_> = (0..).map(machine_name).zip(self.rig.boots()).collect();
         let phases = if self.verbose { boot::table(&boots) } else { String::new() };
         let seconds = self.started.elapsed().as_secs_f64();
-        client.send(&Event::Ready { seconds, kubeconfig, phases })?;
+        client.send(&Event::Ready {
+            seconds,
+            kubeconfig,
+            phases,
+            forwards: self.forwards.clone(),
+        })?;
         while !self.stop.load(Ordering::Relaxed) {
             self.rig.read_consoles();
             if self.serve_once()? == LoopControl::Down {
@@ -205,7 +236,8 @@ impl Supervisor {
     /// Waits until every machine that should be running is Ready.
     fn boot(&mut self, client: &mut Connection) -> anyhow::Result<LoopControl> {
         let machines = u32::try_from(self.rig.cluster.machines().len()).unwrap_or(u32::MAX);
-        let limit = READY_LIMIT + READY_LIMIT_EACH * machines;
+        let limit = self.timeout.unwrap_or(READY_LIMIT + READY_LIMIT_EACH * machines);
+        let mut shown = (Instant::now(), Vec::new());
         loop {
             self.forward_progress(client)?;
             let missing = self.rig.cluster.not_ready();
@@ -219,21 +251,38 @@ impl Supervisor {
                 let consoles = self.rig.cluster.consoles();
                 bail!("{} powered off unexpectedly\n{consoles}", machine_name(index));
             }
+            let delays = self.describe_delays(missing.ok());
             if self.started.elapsed() > limit {
-                let reason = match missing {
-                    Ok(missing) => {
-                        let names: Vec<_> = missing.into_iter().map(machine_name).collect();
-                        format!("not Ready: {}", names.join(", "))
-                    }
-                    Err(error) => format!("the API server does not respond: {error:#}"),
-                };
-                let consoles = self.rig.cluster.consoles();
-                bail!("not ready after {}s: {reason}\n{consoles}", limit.as_secs());
+                let logs = self.rig.cluster.layout().cluster().join("machines");
+                let message = format!(
+                    "not ready after {}s:\n{}\nthe console logs are in {}",
+                    limit.as_secs(),
+                    delays.join("\n"),
+                    logs.display()
+                );
+                return Err(ExitReason::Late.because(message));
+            }
+            if shown.0.elapsed() >= DELAY_INTERVAL && shown.1 != delays {
+                delays.iter().try_for_each(|line| self.send_progress(client, line.clone()))?;
+                shown = (Instant::now(), delays);
             }
             if self.serve_once()? == LoopControl::Down {
                 bail!("the cluster was stopped before it became ready");
             }
         }
+    }
+
+    /// Says what each machine that is not Ready waits for. `missing` is `None` while the API does not answer.
+    fn describe_delays(&mut self, missing: Option<Vec<u16>>) -> Vec<String> {
+        let has_api = missing.is_some();
+        let machines = missing.unwrap_or_else(|| self.rig.cluster.on());
+        let describe = |index: u16| {
+            let boot = self.rig.boots().nth(index.into());
+            let report = boot.and_then(BootProgress::report).unwrap_or("booting");
+            format!("{:4}  {report}", machine_name(index))
+        };
+        let api = (!has_api).then(|| "the API does not answer yet".to_owned());
+        machines.into_iter().map(describe).chain(api).collect()
     }
 
     /// Waits briefly for a client and handles its request.

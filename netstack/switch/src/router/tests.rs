@@ -27,7 +27,7 @@ fn fabric() -> Fabric {
     let config = SwitchConfig {
         gateway: *end(GATEWAY).ip(),
         ports: MACHINES.map(port).into(),
-        routing: Routing { ipv6: true, translated: [2].into() },
+        routing: Routing { ipv6: true, translated: [2].into(), mtu: None },
         outside: Vec::new(),
         names: Vec::new(),
         outbound: None,

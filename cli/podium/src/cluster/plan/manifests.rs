@@ -1,4 +1,4 @@
-//! Reads the objects of `podium plan apply` and `podium plan delete` from files, directories and kustomizations.
+//! Reads the objects of `podium plan` and `podium up --apply` from files, directories and kustomizations.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -28,7 +28,7 @@ pub(super) fn load(files: &[PathBuf], kustomization: Option<&Path>) -> anyhow::R
 }
 
 /// Reduces manifests to the fields that identify their objects.
-pub(super) fn to_references(manifests: &[Value]) -> anyhow::Result<Vec<ManifestReference>> {
+pub(crate) fn to_references(manifests: &[Value]) -> anyhow::Result<Vec<ManifestReference>> {
     let convert = |(index, manifest): (usize, &Value)| {
         let read = |path: &[&str]| {
             let value = object::str_at(manifest, path).filter(|value| !value.is_empty());
@@ -71,7 +71,7 @@ fn build_kustomization(directory: &Path) -> anyhow::Result<Vec<Value>> {
     bail!("--kustomize needs kubectl or kustomize on the PATH")
 }
 
-fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
+pub(crate) fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<Value>> {
     let objects = paths
         .iter()
         .map(|path| read(path).with_context(|| format!("cannot read {}", path.display())));

@@ -15,7 +15,7 @@ use podium_local_cluster::links::{LinkEnd, describe, machine_name};
 
 use super::{LoopControl, SHUT_DOWN_LIMIT};
 use crate::rig::boot::BootProgress;
-use crate::rig::control::{Connection, Event, MachineStatus, Request, RigStatus};
+use crate::rig::control::{Connection, Event, MachineStatus, OpenPort, Request, RigStatus};
 
 /// Timeout for a client to send its request.
 const REQUEST_LIMIT: Duration = Duration::from_secs(5);
@@ -94,6 +94,7 @@ impl RigState {
         match request {
             Request::Status => Ok(Event::Status(self.status())),
             Request::Fault(fault) => self.inject(&fault).map(|()| Event::Done),
+            Request::Forward(ports) => OpenPort::open(&self.cluster, ports).map(Event::Forwarded),
             Request::Save { folder } => {
                 Snapshot::save(&mut self.cluster, &folder).map(|_| Event::Done)
             }

@@ -1,0 +1,260 @@
+//! The sources of `podium up`'s options, in their order of precedence: the command line, the rig file, and what the cluster
+//! remembers. Each becomes a list of flags, so the file takes whatever the command does.
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use podium_client::exit::ExitReason;
+use podium_local_cluster::layout::Layout;
+
+use super::file::{self, RigFile};
+use super::options::Options;
+
+/// The file in a cluster's directory with the path of its rig file.
+const RIG_FILE: &str = "rig-file";
+/// The empty file in a cluster's directory that keeps it offline.
+const OFFLINE: &str = "offline";
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Flag {
+    /// The long name, without dashes before it.
+    pub(super) name: String,
+    pub(super) value: Option<OsString>,
+}
+
+/// The command line of `podium up`.
+#[derive(Debug)]
+pub(crate) struct Invocation {
+    pub(crate) options: Options,
+    /// The flags that were typed.
+    given: Vec<Flag>,
+}
+
+/// The options from all sources.
+pub(super) struct Resolved {
+    pub(super) options: Options,
+    /// What a kind config asks for in vain.
+    pub(super) unused_settings: Vec<String>,
+}
+
+impl Flag {
+    pub(super) fn new(name: &str, value: impl AsRef<OsStr>) -> Self {
+        Self { name: name.to_owned(), value: Some(value.as_ref().to_owned()) }
+    }
+
+    pub(super) fn switch(name: &str) -> Self {
+        Self { name: name.to_owned(), value: None }
+    }
+
+    fn to_word(&self) -> OsString {
+        let mut word = OsString::from(format!("--{}", self.name));
+        if let Some(value) = &self.value {
+            word.push("=");
+            word.push(value);
+        }
+        word
+    }
+}
+
+pub(super) fn describe_flags() -> Command {
+    Options::augment_args(Command::new("up").no_binary_name(true))
+}
+
+impl Args for Invocation {
+    fn augment_args(command: Command) -> Command {
+        Options::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Options::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for Invocation {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut given = Vec::new();
+        for argument in describe_flags().get_arguments() {
+            let id = argument.get_id().as_str();
+            let Some(name) = argument
+                .get_long()
+                .filter(|_| matches.value_source(id) == Some(ValueSource::CommandLine))
+            else {
+                continue;
+            };
+            if argument.get_action().takes_values() {
+                given.extend(
+                    matches.get_raw(id).into_iter().flatten().map(|value| Flag::new(name, value)),
+                );
+            } else {
+                given.push(Flag::switch(name));
+            }
+        }
+        Ok(Self { options: Options::from_arg_matches(matches)?, given })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Invocation {
+    pub(super) fn resolve(&self, dir: &Path) -> anyhow::Result<Resolved> {
+        let Options { file, no_file, name, .. } = &self.options;
+        let layout = Layout::new(dir, &name.name)?;
+        let (path, content) = match file {
+            Some(path) => (
+                Some(std::path::absolute(path)?),
+                file::read(path).with_context(|| path.display().to_string())?,
+            ),
+            None if *no_file => (None, RigFile::default()),
+            None => read_remembered(&layout)?,
+        };
+        let mut flags = merge(&self.given, content.flags);
+        let mut options =
+            parse(&flags).with_context(|| path.as_deref().unwrap_or(dir).display().to_string())?;
+        if Layout::new(dir, &options.name.name)?.cluster().join(OFFLINE).exists()
+            && !options.online
+            && !options.network.offline
+        {
+            flags.push(Flag::switch("offline"));
+            options = parse(&flags).context("the cluster stays offline until you pass --online")?;
+        }
+        options.file = path;
+        Ok(Resolved { options, unused_settings: content.unused_settings })
+    }
+
+    /// Returns the supervisor's arguments, in which `overrides` take the place of typed flags. It reads the rig file
+    /// itself, because other users can see its arguments, and a config patch may have a password.
+    pub(super) fn to_arguments(&self, overrides: &[Flag]) -> Vec<OsString> {
+        let flags = merge(overrides, self.given.clone());
+        ["up".into()].into_iter().chain(flags.iter().map(Flag::to_word)).collect()
+    }
+}
+
+fn read_remembered(layout: &Layout) -> anyhow::Result<(Option<PathBuf>, RigFile)> {
+    let path = match fs::read(layout.cluster().join(RIG_FILE)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok((None, RigFile::default())),
+        bytes => PathBuf::from(OsString::from_vec(bytes?)),
+    };
+    let mut content = file::read(&path).with_context(|| {
+        format!(
+            "cluster {} was started from {}; pass --file for another rig file, or --no-file",
+            layout.name(),
+            path.display()
+        )
+    })?;
+    content.flags.retain(|flag| flag.name != "name");
+    content.flags.push(Flag::new("name", layout.name()));
+    Ok((Some(path), content))
+}
+
+/// Stores what the next `podium up` of this cluster starts from.
+pub(super) fn remember(
+    layout: &Layout,
+    file: Option<&Path>,
+    is_offline: bool,
+) -> anyhow::Result<()> {
+    let file = file.map(|path| path.as_os_str().as_encoded_bytes());
+    for (name, content) in [(RIG_FILE, file), (OFFLINE, is_offline.then_some(&[][..]))] {
+        let path = layout.cluster().join(name);
+        match content.map_or_else(|| fs::remove_file(&path), |content| fs::write(&path, content)) {
+            Err(error) if content.is_none() && error.kind() == ErrorKind::NotFound => {}
+            result => result.with_context(|| path.display().to_string())?,
+        }
+    }
+    Ok(())
+}
+
+/// Adds those of `others` that no `preferred` flag repeats or rules out. Config patches add up.
+fn merge(preferred: &[Flag], mut others: Vec<Flag>) -> Vec<Flag> {
+    let command = describe_flags();
+    let find = |flag: &Flag| {
+        command.get_arguments().find(|argument| argument.get_long() == Some(&flag.name))
+    };
+    let rules_out = |left: &Arg, right: &Arg| command.get_arg_conflicts_with(left).contains(&right);
+    others.retain(|other| {
+        let mut pairs = preferred.iter().filter_map(|flag| find(flag).zip(find(other)));
+        other.name == "config-patch"
+            || !pairs.any(|(left, right)| {
+                left == right || rules_out(left, right) || rules_out(right, left)
+            })
+    });
+    [others, preferred.to_vec()].concat()
+}
+
+fn parse(flags: &[Flag]) -> anyhow::Result<Options> {
+    let matches = describe_flags().try_get_matches_from(flags.iter().map(Flag::to_word));
+    matches.and_then(|matches| Options::from_arg_matches(&matches)).map_err(|error| {
+        // The usage and the hint about --help follow an empty line.
+        let message = error.to_string();
+        ExitReason::Usage
+            .because(message.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default())
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resolve(dir: &Path, line: &str) -> anyhow::Result<Options> {
+        let matches = describe_flags().try_get_matches_from(line.split_whitespace())?;
+        Ok(Invocation::from_arg_matches(&matches)?.resolve(dir)?.options)
+    }
+
+    #[test]
+    fn flags_override_the_file_which_the_cluster_remembers() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let (dir, file) = (directory.path(), directory.path().join("rig.yaml"));
+        fs::write(
+            &file,
+            "{kind: Rig, name: shop, nodes: 5, memory: 2G, uefi: true, offline: true, forward: ['1:1']}",
+        )?;
+        let options =
+            resolve(dir, &format!("-f {} --nodes 3 --bios --forward 2:2", file.display()))?;
+        assert_eq!(
+            (options.name.name.as_str(), options.nodes, options.memory, options.uefi),
+            ("shop", 3, 2048, false)
+        );
+        assert_eq!(options.forwards, ["2:2".parse()?]);
+
+        let layout = Layout::new(dir, "copy")?;
+        fs::create_dir_all(layout.cluster())?;
+        remember(&layout, options.file.as_deref(), true)?;
+        let options = resolve(dir, "--name copy")?;
+        assert_eq!((options.name.name.as_str(), options.nodes), ("copy", 5));
+        assert!(!resolve(dir, "--name copy --online")?.network.offline);
+        fs::remove_file(&file)?;
+        assert!(format!("{:#}", resolve(dir, "--name copy").unwrap_err()).contains("or --no-file"));
+        assert!(resolve(dir, "--name copy --no-file")?.network.offline);
+        assert!(
+            format!("{:#}", resolve(dir, "--name copy --no-file --dns ::1").unwrap_err())
+                .contains("pass --online")
+        );
+        Ok(())
+    }
+
+    #[test]
+    fn invalid_value_in_the_file_is_named_with_its_flag() -> anyhow::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let file = directory.path().join("rig.yaml");
+        for (content, expected) in [
+            ("memory: 2X", "--memory"),
+            ("configPatch: {cluster: {overlai: vxlan}}", "cluster.overlai"),
+        ] {
+            fs::write(&file, content)?;
+            let error = format!(
+                "{:#}",
+                resolve(directory.path(), &format!("-f {}", file.display())).unwrap_err()
+            );
+            assert!(error.contains("rig.yaml: ") && error.contains(expected), "{error}");
+        }
+        Ok(())
+    }
+}
