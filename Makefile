@@ -67,7 +67,7 @@ PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs sqlite3
 # The libvirt guide.
 LIBVIRT_PACKAGES = dnsmasq-base iptables libvirt-clients libvirt-daemon-system sudo virtinst
 RELEASE_PACKAGES = qemu-utils xorriso
-TEST_PACKAGES = $(RELEASE_PACKAGES) bzip2 curl unzip shellcheck openssl busybox-static cpio dnsmasq-base fdisk iproute2 kea-dhcp4-server nftables nginx perl python3 python3-pip sbsigntool swtpm systemd-boot-efi umoci zstd
+TEST_PACKAGES = $(RELEASE_PACKAGES) buildah bzip2 curl unzip shellcheck openssl busybox-static cpio dnsmasq-base fdisk iproute2 jq kea-dhcp4-server nftables nginx perl python3 python3-pip python3-pytest sbsigntool swtpm systemd-boot-efi umoci zstd
 
 # The shipped binaries.
 PROGRAMS = --profile $(BUILD_PROFILE) --locked -p podium -p podium-init -p podium-node -p podium-shim

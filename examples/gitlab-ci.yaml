@@ -23,7 +23,7 @@ cluster:
   image: debian:12
   timeout: 30m
   variables:
-    VERSION: 0.2.0
+    VERSION: 0.5.0
     KUBECONFIG: $CI_PROJECT_DIR/.podium/clusters/demo/kubeconfig
   before_script:
     - apt-get update -qq
@@ -38,11 +38,10 @@ cluster:
     - tar -xzf "podium-$VERSION-linux-amd64.tar.gz" -C /usr/local
     - mkdir -p .podium && tar -xzf "podium-$VERSION-image.tar.gz" -C .podium
   script:
-    - podium up --no-registry --load web.tar
-    - kubectl apply -f deploy/
-    - kubectl rollout status deployment/web --timeout=300s
+    - podium up --no-registry --load web.tar --apply deploy --wait
+    - kubectl get pods
   after_script:
-    - if [ "$CI_JOB_STATUS" = failed ]; then podium support --out support.tar; fi
+    - if [ "$CI_JOB_STATUS" = failed ]; then podium cluster support-bundle --out support.tar; fi
   artifacts:
     when: on_failure
     paths: [support.tar]

@@ -49,8 +49,8 @@ spec:
     spec:
       containers:
         - name: master
-          # A local cluster serves its own build under this name. On any other cluster, name a Redis image of your choice.
-          image: k8s.gcr.io/redis:e2e
+          # A local cluster's registry serves Debian's build under this name.
+          image: redis:7.0.15-bookworm
           # Requests for scheduling; no limits.
           resources:
             requests:

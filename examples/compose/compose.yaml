@@ -23,7 +23,7 @@ services:
         failure_action: rollback
 
   redis:
-    image: k8s.gcr.io/redis:7
+    image: redis:7.0.15-bookworm
     command: redis-server --dir /data --appendonly yes --protected-mode no
     volumes:
       - visits:/data

@@ -50,6 +50,7 @@ mod remedies;
 mod repair;
 mod replicated_volumes;
 mod restore;
+mod rig;
 mod s3_server;
 mod single_node;
 mod smoke;

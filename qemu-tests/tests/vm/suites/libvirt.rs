@@ -19,8 +19,6 @@ use crate::suites::parameters;
 
 /// Three emulated machines boot at once, on libvirt's default CPU model.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(600);
-/// The image in `examples/redis.yaml`.
-const REDIS: &str = "k8s.gcr.io/redis:e2e";
 /// The test runs again on the private host, with the prepared directory in this variable.
 const CHECKOUT_VARIABLE: &str = "PODIUM_LIBVIRT_CHECKOUT";
 const TEST_NAME: &str = "suites::libvirt::guide_works_as_printed";
@@ -61,7 +59,7 @@ fn prepare_checkout(checkout: &Path) -> anyhow::Result<OsImage> {
     symlink(kubectl.get_program(), checkout.join("bin/kubectl"))?;
     symlink(Path::new(&cli).canonicalize()?, checkout.join("bin/podium"))?;
     symlink(project.join("examples"), checkout.join("examples"))?;
-    content::redis(&cache)?.write_archive(REDIS, &checkout.join("redis.tar"))?;
+    content::redis(&cache)?.write_archive(content::EXAMPLE_REDIS, &checkout.join("redis.tar"))?;
     let image = checkout.join(".podium/image");
     let build = ["image", "build", "--allow-newer", "--hardware", "metal", "--out"];
     podium(&[&build[..], &[&image.to_string_lossy()]].concat())?;

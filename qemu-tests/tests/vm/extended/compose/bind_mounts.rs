@@ -209,7 +209,16 @@ fn stale_files_undo_nothing(rig: &mut Rig) -> anyhow::Result<()> {
     rig.podium(&["backup", "save", &backup, "--key", &key])?;
     own.exec(rig, "app", "echo damaged >/config/file")?;
     own.run("cp", &["app:/config/.", "./config"])?;
-    rig.podium(&["backup", "restore", &backup, "namespace/checkouts", "--key", &key, "--replace", "--yes"])?;
+    rig.podium(&[
+        "backup",
+        "restore",
+        &backup,
+        "namespace/checkouts",
+        "--key",
+        &key,
+        "--replace",
+        "--yes",
+    ])?;
     own.deploy(compose)?;
     own.expect(rig, "app", "cat /config/file", "secret edited")?;
     own.run("rm", &["--bind-mounts", "--yes"]).map(drop)
