@@ -101,7 +101,7 @@ fn reboot_and_undelete(rig: &mut Rig) -> anyhow::Result<()> {
         Ok((read_export(rig, "files")?["server"].is_null() && !is_open).then_some(()))
     })?;
     rig.kubectl.run(&["delete", "pvc", "files"])?;
-    rig.until("the undelete", |rig| rig.podium(&["undelete", "pvc/files"]).map(Some))?;
+    rig.until("the undelete", |rig| rig.podium(&["undelete", "pvc/files", "--yes"]).map(Some))?;
     rig.apply(&pod("three", &["files"], ""))?;
     expect_data(rig, "three")
 }
