@@ -227,7 +227,7 @@ fn check_volumes(version: OsVersion, usage: &Usage) -> Option<OsRefusal> {
     Some(refusal(
         "volumes",
         format!("{version} cannot share the volume of PVC {claim} between nodes"),
-        "copy its files to a ReadWriteOnce claim, delete it and purge it from the trash, or use a later version",
+        "copy its files to a ReadWriteOnce claim and delete it, or use a later version",
     ))
 }
 

@@ -66,10 +66,15 @@ pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
     refuse_rollback_with_a_shared_claim(rig)?;
     new.run_on(rig, &["upgrade", "--rollback"])?;
     wait_for_image(rig, &old_image)?;
-    check_stack(rig)
+    check_stack(rig)?;
+    old.run_on(rig, &["undelete", "pvc/media", "--yes"])?;
+    rig.apply(&pod("reader", &["media"], ""))?;
+    rig.wait_for_pods("default", &["reader"])?;
+    ensure!(rig.strict_shell("default", "reader", "cat /media/file")? == "kept");
+    Ok(())
 }
 
-/// Ends with the steps that the refusal advises.
+/// Then deletes the claim, as the refusal advises.
 fn refuse_rollback_with_a_shared_claim(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply(CLASS)?;
     rig.apply(&claim("media", "single", "16Mi", "").replace("ReadWriteOnce", "ReadWriteMany"))?;
@@ -77,13 +82,13 @@ fn refuse_rollback_with_a_shared_claim(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_pods("default", &["writer"])?;
     rig.strict_shell("default", "writer", "echo kept >/media/file")?;
     let reason = "cannot share the volume of PVC default/media";
-    let refusal = refused(rig.podium(&["upgrade", "--rollback"]), reason)?;
-    ensure!(refusal.contains("purge it from the trash"), "{refusal}");
+    refused(rig.podium(&["upgrade", "--rollback"]), reason)?;
     ensure!(rig.strict_shell("default", "writer", "cat /media/file")? == "kept");
     rig.kubectl.run(&["delete", "pod/writer", "pvc/media", POD_LIMIT])?;
-    refused(rig.podium(&["upgrade", "--rollback"]), reason)?;
-    rig.podium(&["trash", "purge", "pvc/media", "--yes"])?;
-    rig.until("the volume to be erased", |rig| {
-        Ok(rig.kubectl.run(&["get", "replicatedvolumes", "-o=name"])?.is_empty().then_some(()))
+    rig.until("the export to end", |rig| {
+        Ok(rig
+            .field("default", "replicatedvolumes", ".items[*].spec.export")?
+            .is_empty()
+            .then_some(()))
     })
 }
