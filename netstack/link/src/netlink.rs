@@ -30,12 +30,14 @@ use crate::Cidr;
 
 mod bonds_vlans;
 mod bridge;
+mod message;
 mod overlay;
 mod policy_routing;
 mod proxy_arp;
 mod slaac;
 mod types;
 
+use message::{Reply, Request};
 pub use overlay::{Neighbour, NeighbourTable, Vxlan};
 pub use policy_routing::SourceRule;
 pub use proxy_arp::OnLink;
@@ -307,11 +309,13 @@ impl Netlink {
         doing: &str,
     ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
         let failed = |source| NetlinkError::Socket { doing: doing.to_owned(), source };
+        let body =
+            Request::new(&message).ok_or_else(|| failed(io::ErrorKind::Unsupported.into()))?;
         self.sequence = self.sequence.wrapping_add(1);
         let mut header = NetlinkHeader::default();
         header.flags = NLM_F_REQUEST | flags;
         header.sequence_number = self.sequence;
-        let mut request = NetlinkMessage::new(header, NetlinkPayload::from(message));
+        let mut request = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(body));
         request.finalize();
         let mut bytes = vec![0; request.buffer_len()];
         request.serialize(&mut bytes);
@@ -321,7 +325,7 @@ impl Netlink {
             let (datagram, _) = self.socket.recv_from_full().map_err(failed)?;
             let mut rest = datagram.as_slice();
             while !rest.is_empty() {
-                let reply = NetlinkMessage::<RouteNetlinkMessage>::deserialize(rest)
+                let reply = NetlinkMessage::<Reply>::deserialize(rest)
                     .map_err(|_| NetlinkError::InvalidReply(doing.to_owned()))?;
                 let length = usize::try_from(reply.header.length)
                     .unwrap_or(usize::MAX)
@@ -336,7 +340,7 @@ impl Netlink {
                     NetlinkPayload::Error(error) => {
                         return check_acknowledgement(error.code, doing).map(|()| replies);
                     }
-                    NetlinkPayload::InnerMessage(message) => replies.push(message),
+                    NetlinkPayload::InnerMessage(Reply(message)) => replies.extend(message),
                     _ => {}
                 }
             }
