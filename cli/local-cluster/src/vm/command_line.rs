@@ -18,6 +18,11 @@ const STALL: &str = ",throttling.bps-total=1,throttling.bps-total-max=4096";
 const MANAGEMENT_NETWORK: &str =
     "user,restrict=on,ipv6=off,net=16.1.15.0/30,host=16.1.15.1,dhcpstart=16.1.15.2,dns=16.1.15.3";
 
+/// CPU features that the kernel must not use, although containers may. Without SSSE3, WireGuard's cipher is scalar code,
+/// which emulation runs twice as fast. Before version 8, QEMU can corrupt the flags after `cmpxchg16b`, and the kernel
+/// panics if an interrupt follows.
+const HIDDEN_FROM_EMULATED_KERNEL: &str = "clearcpuid=ssse3,cx16 ";
+
 /// QEMU options and their values.
 type Arguments = Vec<(&'static str, String)>;
 
@@ -207,6 +212,9 @@ impl Vm {
             if options.accelerator == Accelerator::Tcg {
                 // An emulated CPU does not speculate, and would flush its TLB on every system call.
                 line = line.replacen(" pti=on", "", 1);
+                if self.architecture == Architecture::Amd64 {
+                    line.insert_str(0, HIDDEN_FROM_EMULATED_KERNEL);
+                }
             }
             arguments.extend([
                 ("-kernel", self.image.kernel().display().to_string()),
