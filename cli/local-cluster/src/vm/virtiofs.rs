@@ -62,12 +62,8 @@ impl Vm {
             // That of the last boot is still there.
             let _ = fs::remove_file(&socket);
             let listener = OwnedFd::from(UnixListener::bind(&socket)?);
-            let mut command = describe_server()?;
-            command
-                .current_dir(&mount.source)
-                .stdin(listener)
-                .stdout(Stdio::null())
-                .stderr(log.try_clone()?);
+            let mut command = describe_server(&mount.source)?;
+            command.stdin(listener).stdout(Stdio::null()).stderr(log.try_clone()?);
             servers.push(
                 Child::spawn(command)
                     .with_context(|| format!("share {}", mount.source.display()))?,
@@ -77,8 +73,9 @@ impl Vm {
     }
 }
 
-/// Returns a command that serves its working directory on the socket that is its standard input.
-fn describe_server() -> anyhow::Result<Command> {
+/// Returns a command that serves a directory on the socket that is its standard input.
+fn describe_server(source: &Path) -> anyhow::Result<Command> {
+    let source = format_source_option(source)?;
     let program = PROGRAMS.into_iter().find(|path| Path::new(path).exists());
     let program = program.context("--mount needs the package virtiofsd")?;
     let mut command = Command::new(program);
@@ -87,9 +84,29 @@ fn describe_server() -> anyhow::Result<Command> {
         command = Command::new("unshare");
         command.args(["--map-root-user", program]);
     }
-    command.args(["--fd=0", "-o", "source=.", "-o", "sandbox=chroot"]);
+    command.args(["--fd=0", "-o", &source, "-o", "sandbox=chroot"]);
     // It keeps a descriptor for each file that the guest knows, and its default limit may exceed the hard one.
     command
         .args(getrlimit(Resource::Nofile).maximum.map(|limit| format!("--rlimit-nofile={limit}")));
     Ok(command)
+}
+
+/// virtiofsd would resolve a relative path in `/`, and end the path at a comma. Either would share another directory.
+fn format_source_option(source: &Path) -> anyhow::Result<String> {
+    let path = source.to_str().filter(|path| path.starts_with('/') && !path.contains([',', '\\']));
+    let path = path.with_context(|| format!("--mount: virtiofsd cannot share {}; rename it so that its path has no comma or backslash", source.display()))?;
+    Ok(format!("source={path}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_that_virtiofsd_would_misread_is_refused() {
+        assert_eq!(format_source_option(Path::new("/a b/c")).unwrap(), "source=/a b/c");
+        for path in [".", "/a,b", "/a\\b"] {
+            assert!(format_source_option(Path::new(path)).is_err(), "{path}");
+        }
+    }
 }
