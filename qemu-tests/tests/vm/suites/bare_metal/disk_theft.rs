@@ -13,6 +13,10 @@ use podium_qemu_tests::scenario::{Rig, podium};
 use super::{Metal, to_ready};
 
 const SECRET: &str = "what-a-thief-must-not-read";
+/// Where STATE has the signature by which other programs see that it is in use.
+const LUKS_SIGNATURE_OFFSET: u64 = 16 << 10;
+/// Where STATE has a copy of its header.
+const HEADER_COPY_OFFSET: u64 = (1 << 20) - 4096;
 /// The dm-crypt sector size.
 const BLOCK_BYTES: usize = 4096;
 
@@ -54,14 +58,26 @@ fn the_disk_of_a_voter_with_a_tpm_opens_no_secret() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that STATE looks encrypted: after the header, each block is blank or has a near-uniform byte distribution. Returns the number of
+/// Checks that STATE looks encrypted: apart from the header, its copy and the signature, each block is blank or has a near-uniform byte distribution. Returns the number of
 /// non-blank blocks.
 fn noise(disk: &Path) -> anyhow::Result<usize> {
     let (file, state) = (File::open(disk)?, partition(disk, 2)?);
     let (mut block, mut written) = ([0; BLOCK_BYTES], 0);
+    let mut header = [0; BLOCK_BYTES];
+    file.read_exact_at(&mut header, state.start)?;
     for at in (state.start..state.end - BLOCK_BYTES as u64).step_by(BLOCK_BYTES).skip(1) {
         file.read_exact_at(&mut block, at)?;
-        if block == [0; BLOCK_BYTES] {
+        if at == state.start + LUKS_SIGNATURE_OFFSET {
+            // The magic number, version, label and offset.
+            let fields: Vec<u8> = block.into_iter().filter(|byte| *byte != 0).collect();
+            ensure!(
+                fields == b"SKUL\xba\xbe\x02PODIUM-STATE\x40",
+                "the signature has more: {fields:?}"
+            );
+            continue;
+        }
+        let is_header_copy = at == state.start + HEADER_COPY_OFFSET && block == header;
+        if is_header_copy || block == [0; BLOCK_BYTES] {
             continue;
         }
         let mut counts = [0; 256];
