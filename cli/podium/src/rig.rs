@@ -24,6 +24,7 @@ mod network;
 mod options;
 pub(crate) mod snapshot;
 pub(crate) mod supervise;
+mod supervisor_log;
 mod up;
 
 /// The default local cluster name.
@@ -84,8 +85,8 @@ pub(crate) fn run_local(dir: &Path, command: LocalCommand) -> anyhow::Result<()>
 /// Finds a local cluster, running or not. A directory with only credentials belongs to a remote cluster.
 pub(crate) fn find(dir: &Path, name: &str) -> Option<Layout> {
     let layout = dir.is_dir().then(|| Layout::new(dir, name).ok())??;
-    let has = |file: &str| layout.cluster().join(file).exists();
-    (has("machines") || has(up::SUPERVISOR_LOG)).then_some(layout)
+    (layout.cluster().join("machines").exists() || supervisor_log::path(&layout).exists())
+        .then_some(layout)
 }
 
 fn reject_remote_option(_: &str) -> anyhow::Result<String> {

@@ -14,7 +14,7 @@ use serde_json::json;
 use crate::confirm::Confirmation;
 use crate::rig::control::{self, Connection, Event, Request};
 use crate::rig::up::SUPERVISOR_LIMIT;
-use crate::rig::{self, NameArgs};
+use crate::rig::{self, NameArgs, supervisor_log};
 use crate::{kubeconfig_merge, output, progress};
 
 /// Options of `podium down`.
@@ -72,17 +72,24 @@ pub(crate) fn run(
 
 /// Returns whether a supervisor was running.
 fn stop_supervisor(layout: &Layout, force: bool) -> anyhow::Result<bool> {
-    let Some(mut connection) = Connection::open(&layout.cluster())? else { return Ok(false) };
+    // The supervisor of an interrupted start may not listen yet.
+    let connection = progress::until(SUPERVISOR_LIMIT, Duration::from_millis(10), || {
+        let connection = Connection::open(&layout.cluster())?;
+        Ok((connection.is_some() || !supervisor_log::is_in_use(layout)?).then_some(connection))
+    })?;
+    let connection = connection
+        .with_context(|| format!("the supervisor of cluster {} does not answer", layout.name()))?;
+    let Some(mut connection) = connection else { return Ok(false) };
     // A supervisor that is exiting already, as after an interrupted start, closes the connection without an answer.
     match connection.send(&Request::Down { force }).and_then(|()| connection.receive()) {
         Ok(Some(Event::Failed(reason))) => bail!(reason),
         Ok(Some(Event::Down) | None) | Err(_) => {}
         Ok(Some(other)) => return Err(control::unexpected(&other)),
     }
-    // The supervisor removes the link last. Until then it holds the ports, and `podium up` would find it running.
+    // Until it has exited, it holds the ports. One of release 0.4.0 locks no log, but removes the link last.
     let link = control::link(&layout.cluster());
     let exited = progress::until(SUPERVISOR_LIMIT, Duration::from_millis(10), || {
-        Ok((!link.is_symlink()).then_some(()))
+        Ok((!link.is_symlink() && !supervisor_log::is_in_use(layout)?).then_some(()))
     })?;
     // One that was killed meanwhile leaves the link.
     if exited.is_none() && Connection::open(&layout.cluster())?.is_some() {

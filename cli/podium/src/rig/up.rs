@@ -21,10 +21,9 @@ use crate::rig::control::{self, Connection, Event, OpenPort, Request};
 use crate::rig::down::remove_stale_socket;
 use crate::rig::invocation::{self, Flag, Invocation, Resolved};
 use crate::rig::options::Options;
+use crate::rig::supervisor_log;
 use crate::{kubeconfig_merge, output, progress};
 
-/// File name of the supervisor's log in the cluster directory.
-pub(super) const SUPERVISOR_LOG: &str = "supervisor.log";
 /// The supervisor only has to bind a socket, or to exit.
 pub(super) const SUPERVISOR_LIMIT: Duration = Duration::from_secs(30);
 /// The default time limit for the manifests and their workloads.
@@ -209,8 +208,7 @@ fn start_supervisor(
     layout: &Layout,
     arguments: Vec<OsString>,
 ) -> anyhow::Result<Connection> {
-    let log = layout.cluster().join(SUPERVISOR_LOG);
-    let output = std::fs::File::create(&log).with_context(|| log.display().to_string())?;
+    let output = supervisor_log::create(layout)?;
     let mut command = Command::new(std::env::current_exe()?);
     command
         .arg("--dir")
@@ -230,7 +228,7 @@ fn start_supervisor(
         Ok(is_connected_or_exited.then_some(connection))
     })?;
     connection.flatten().with_context(|| {
-        let log_text = std::fs::read_to_string(&log).unwrap_or_default();
+        let log_text = std::fs::read_to_string(supervisor_log::path(layout)).unwrap_or_default();
         format!("the supervisor failed to start: {}", log_text.trim())
     })
 }
