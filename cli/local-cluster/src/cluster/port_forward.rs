@@ -92,7 +92,7 @@ impl Cluster {
             Target::Address(address) => {
                 anyhow::ensure!(
                     address.octets()[..2] == super::GATEWAY.octets()[..2],
-                    "forward {ports}: only the addresses in 10.77.0.0/16 can be reached, such as a LoadBalancer's; a cluster IP needs `kubectl port-forward`"
+                    "forward {ports}: only the addresses in 10.77.0.0/16 can be reached, such as a LoadBalancer's; a cluster IP needs `kubectl port-forward service/SERVICE HOST_PORT:PORT -n NAMESPACE`"
                 );
                 vec![address]
             }
