@@ -1,5 +1,7 @@
 //! `podium up --apply` and `--wait`: applies manifests on the server's side, and waits for their workloads.
 
+mod record;
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -14,6 +16,7 @@ use crate::cluster::plan::manifests;
 use crate::connect::Api;
 use crate::connect::api::{self, decode, escaped};
 use crate::progress;
+pub(super) use record::Record;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a controller may take to create what an object needs, such as a ServiceAccount or the API of a CRD.
@@ -43,26 +46,61 @@ pub(super) fn read(paths: &[PathBuf]) -> anyhow::Result<Vec<Manifest>> {
     let mut all = Vec::new();
     for path in paths {
         let bodies = manifests::read_all(std::slice::from_ref(path))?;
-        let references =
-            manifests::to_references(&bodies).with_context(|| path.display().to_string())?;
-        all.extend(
-            references
-                .into_iter()
-                .zip(bodies)
-                .map(|(reference, body)| Manifest { reference, body }),
-        );
+        all.extend(to_manifests(bodies).with_context(|| path.display().to_string())?);
     }
     Ok(all)
 }
 
-/// Applies the objects in any order that works. The error names all that were rejected.
-pub(super) fn apply_all<'a>(
+fn to_manifests(bodies: Vec<Value>) -> anyhow::Result<Vec<Manifest>> {
+    let references = manifests::to_references(&bodies)?;
+    let pairs = references.into_iter().zip(bodies);
+    Ok(pairs.map(|(reference, body)| Manifest { reference, body }).collect())
+}
+
+/// Applies the manifests that have changed since the last start, and returns the objects of all that exist.
+/// `bootstrapped` stands in for the record of a cluster that has none.
+pub(super) fn apply_changed<'a>(
     api: &Api,
     manifests: &'a [Manifest],
+    bootstrapped: Record,
+    deadline: Instant,
+) -> anyhow::Result<Vec<Applied<'a>>> {
+    if manifests.is_empty() && bootstrapped.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut record = match Record::load(api)? {
+        Some(record) => record,
+        None if bootstrapped.is_empty() => bootstrapped,
+        None => bootstrapped.save(api).map(|()| bootstrapped)?,
+    };
+    let current = Record::of(manifests);
+    let (unchanged, changed): (Vec<_>, Vec<_>) =
+        manifests.iter().partition(|manifest| record.agrees_on(&current, manifest));
+    let mut applied = apply_all(api, changed, deadline)?;
+    if !applied.is_empty() {
+        record.update(current);
+        record.save(api)?;
+    }
+    for manifest in unchanged {
+        let reference = &manifest.reference;
+        match manifest.find_object(api, deadline)? {
+            Some(path) => applied.push(Applied { reference, path }),
+            None => progress::note(format!(
+                "podium: warning: {} stays deleted, because its manifest has not changed",
+                describe(reference)
+            )),
+        }
+    }
+    Ok(applied)
+}
+
+/// Applies the objects in any order that works. The error names all that were rejected.
+fn apply_all<'a>(
+    api: &Api,
+    mut pending: Vec<&'a Manifest>,
     deadline: Instant,
 ) -> anyhow::Result<Vec<Applied<'a>>> {
     let mut applied = Vec::new();
-    let mut pending: Vec<&Manifest> = manifests.iter().collect();
     let mut progressed_at = Instant::now();
     loop {
         let mut refusals = Vec::new();
@@ -135,6 +173,23 @@ impl Manifest {
             429 | 503 | 504 => Refusal::Unavailable(error),
             _ => Refusal::Invalid(error),
         })
+    }
+
+    /// Returns the object's path, if the object exists. An aggregated API or a conversion webhook may still be starting.
+    fn find_object(&self, api: &Api, deadline: Instant) -> anyhow::Result<Option<String>> {
+        let find = || {
+            let Some(path) = self.find_path(api)? else { return Ok(None) };
+            anyhow::Ok(api.find(&path)?.map(|_| path))
+        };
+        loop {
+            match find().with_context(|| describe(&self.reference)) {
+                Err(error) if Instant::now() < deadline => {
+                    progress::set_detail("rig", &format!("{error:#}"));
+                    std::thread::sleep(POLL_INTERVAL);
+                }
+                found => return found,
+            }
+        }
     }
 
     fn find_path(&self, api: &Api) -> anyhow::Result<Option<String>> {

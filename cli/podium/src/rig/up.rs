@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::cluster::load_image::Archives;
 use crate::connect::{Api, SecretsDir};
 use crate::kubeconfig_merge::stored_key;
-use crate::rig::apply::{self, Manifest};
+use crate::rig::apply::{self, Manifest, Record};
 use crate::rig::control::{self, Connection, Event, OpenPort, Request};
 use crate::rig::down::remove_stale_socket;
 use crate::rig::invocation::{self, Flag, Invocation, Resolved};
@@ -34,6 +34,15 @@ pub(super) struct Started {
     began: Instant,
     kubeconfig: String,
     forwards: Vec<OpenPort>,
+}
+
+/// What a started cluster still has to get.
+struct Deployment {
+    manifests: Vec<Manifest>,
+    /// The manifests that an earlier release applied through the machine config.
+    bootstrapped: Record,
+    is_new: bool,
+    deadline: Instant,
 }
 
 /// Boots a cluster, loads its images and applies its manifests. Ctrl-C during the boot takes everything down again.
@@ -58,6 +67,7 @@ pub(crate) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     // What is missing or invalid fails before the cluster's directory exists.
     overrides.push(Flag::new("image", layout.image(options.image.as_deref())?));
     let manifests = apply::read(&options.apply)?;
+    let bootstrapped = if is_new { Record::default() } else { read_bootstrapped(&layout) };
     let images = Archives::open(&options.load)?;
     options.network.report_proxy();
     let left_off: Vec<String> = (options.nodes..).take_while(has_disk).map(machine_name).collect();
@@ -81,25 +91,33 @@ pub(crate) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
     })?;
     let deadline =
         options.timeout.map_or_else(|| Instant::now() + MANIFESTS_LIMIT, |limit| began + limit);
-    deploy(dir, &layout, &options, &manifests, is_new, deadline)?;
+    let deployment = Deployment { manifests, bootstrapped, is_new, deadline };
+    deploy(dir, &layout, &options, deployment)?;
     print_access(dir, &layout, &started, options.merge)
+}
+
+/// A start writes the machine config anew, so a damaged one must not prevent it.
+fn read_bootstrapped(layout: &Layout) -> Record {
+    Record::of_machine_config(layout).unwrap_or_else(|error| {
+        progress::note(format!("podium: warning: cannot read the last machine config: {error:#}"));
+        Record::default()
+    })
 }
 
 fn deploy(
     dir: &Path,
     layout: &Layout,
     options: &Options,
-    manifests: &[Manifest],
-    is_new: bool,
-    deadline: Instant,
+    Deployment { manifests, bootstrapped, is_new, deadline }: Deployment,
 ) -> anyhow::Result<()> {
-    if manifests.is_empty() && !is_new {
+    if manifests.is_empty() && bootstrapped.is_empty() && !is_new {
         return Ok(());
     }
     let api = SecretsDir::for_local_cluster(layout).api(dir)?;
     api.reuse_connections();
-    let applied =
-        progress::during("applying the manifests", || apply::apply_all(&api, manifests, deadline));
+    let applied = progress::during("applying the manifests", || {
+        apply::apply_changed(&api, &manifests, bootstrapped, deadline)
+    });
     if is_new && let Err(error) = create_address_pool(&api) {
         progress::note(format!("podium: warning: LoadBalancer Services get no address: {error:#}"));
     }

@@ -34,6 +34,8 @@ const OBJECTS: &str = "
 ---
 {apiVersion: v1, kind: Namespace, metadata: {name: late}}
 ---
+{apiVersion: v1, kind: ConfigMap, metadata: {name: edited}, data: {by: file}}
+---
 {apiVersion: v1, kind: Service, metadata: {name: site}, spec: {type: LoadBalancer, selector: {app: site}, ports: [{port: 80, nodePort: 30080}]}}
 ---
 apiVersion: v1
@@ -63,6 +65,7 @@ fn rig_file_describes_a_cluster_and_up_reports_what_fails() -> anyhow::Result<()
     let output = project.run(&format!("{STORE}; mkdir out; buildah pull -q oci-archive:site.tar >&2; podium up -f rig/rig.yaml -o json"))?;
     check_cluster(&project, &serde_json::from_str(&output)?)?;
     check_udp(&project)?;
+    check_restart(&project)?;
     project.run("podium down --force")?;
     check_failures(&project)?;
     let output = project.run("podium down --name dmeo --delete --yes")?;
@@ -99,6 +102,27 @@ fn check_udp(project: &Project) -> anyhow::Result<()> {
         ensure!(started.elapsed() < WAIT_TIMEOUT, "no reply by UDP");
     }
     ensure!(&reply == b"pong\n");
+    Ok(())
+}
+
+/// A second start applies a changed manifest, and keeps what was edited or deleted in the cluster.
+fn check_restart(project: &Project) -> anyhow::Result<()> {
+    project.run(
+        "kubectl patch configmap edited -p '{\"data\": {\"by\": \"hand\"}}'
+         kubectl delete service site; podium down --force",
+    )?;
+    let changed = OBJECTS.replace("namespace: late}", "namespace: late}, data: {by: change}");
+    project.write("rig/deploy/objects.yaml", &changed)?;
+    let output = project.run("podium up --load site.tar --mtu 1400 2>&1")?;
+    ensure!(output.contains("service/site stays deleted"), "{output}");
+    let state = project.run(
+        "kubectl get configmap edited -o jsonpath='{.data.by} '
+         kubectl get configmap -n late early -o jsonpath='{.data.by} '
+         kubectl get service site --ignore-not-found -o name
+         kubectl run mtu --image nowhere.invalid/site:1 --restart Never --quiet --attach --rm \
+           --overrides '{\"spec\": {\"hostNetwork\": true}}' --command -- sh -c 'ip link | grep -o \"mtu 1400\"'",
+    )?;
+    ensure!(state.starts_with("hand change mtu 1400"), "{state}");
     Ok(())
 }
 

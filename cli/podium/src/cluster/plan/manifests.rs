@@ -99,7 +99,7 @@ fn read(path: &Path) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Parses multi-document YAML and flattens lists. Errors do not quote the input, which may contain Secrets.
-fn parse(input: &mut dyn Read) -> anyhow::Result<Vec<Value>> {
+pub(crate) fn parse(input: &mut dyn Read) -> anyhow::Result<Vec<Value>> {
     let mut text = String::new();
     input.take(MAX_FILE_BYTES + 1).read_to_string(&mut text)?;
     ensure!(text.len() as u64 <= MAX_FILE_BYTES, "the file is larger than {MAX_FILE_BYTES} bytes");
