@@ -8,7 +8,8 @@
 //! input                        VXLAN not from a node → drop;  initiated by a pod → replica port, "sender";  "judged"
 //! forward                      marked, or a mount of a shared volume → accept;  replica port;  metadata;  "client";  "server";  "judged"
 //! output                       tunnel traffic to a pod address → drop;  port of a shared volume → drop
-//!                              from the gateway, or from DNS to a local pod → "gateway"
+//!                              from the gateway, or from DNS to a local pod → "gateway";  from DNS or a download → "confined"
+//! confined                     metadata
 //! gateway                      marked → accept;  replica port;  metadata;  "server";  "judged"
 //! departing                    to a pod address → "to-pods": not through a pod, tunnel or local interface → drop
 //! postrouting                  from the gateway or DNS to a pod → SNAT to its own address
@@ -394,6 +395,12 @@ impl BaseChains<'_> {
     fn write_gateway(&mut self, node_pods: Cidr) {
         let Self { networks, family, .. } = *self;
         let metadata_services = self.metadata_services();
+        let mut chain = self.new_chain("confined");
+        for service in metadata_services {
+            chain.then(Verdict::Jump("to-metadata"), |rule| {
+                rule.address(AddressField::Destination, Equal, &octets(service));
+            });
+        }
         self.change.chain("gateway");
         self.change.base_chain("output", "filter", Hook::Output, AFTER_REJECTS);
         let mut chain = self.chain("output");
@@ -421,12 +428,10 @@ impl BaseChains<'_> {
         chain.then(Verdict::Goto("gateway"), |rule| {
             rule.sent_by(DNS_USER).address_in_range(AddressField::Server, node_pods);
         });
-        for service in metadata_services {
-            for user in [DNS_USER, DOWNLOAD_USER] {
-                chain.then(Verdict::Jump("to-metadata"), |rule| {
-                    rule.address(AddressField::Destination, Equal, &octets(service)).sent_by(user);
-                });
-            }
+        for user in [DNS_USER, DOWNLOAD_USER] {
+            chain.then(Verdict::Goto("confined"), |rule| {
+                rule.sent_by(user);
+            });
         }
         self.change.base_chain("postrouting", "nat", Hook::Postrouting, BEFORE_MASQUERADE);
         let sources = [

@@ -10,9 +10,13 @@
 //! forward, output-filter       unassigned Service address → reject
 //!                              local pod address not in set "hairpin" (no such pod) → reset or reject
 //! dns-filter                   to the DNS address, but not to port 53 → reject
-//! raw-prerouting, raw-output   the DNS address bypasses conntrack
-//! raw-loopback                 127.0.0.0/8 is accepted from loopback only
+//! dns-input                    port 53 of the DNS address → the server's port
+//! raw-prerouting               the DNS address bypasses conntrack;  127.0.0.0/8 is accepted from loopback only
+//! raw-output                   the DNS server's port → 53;  reply sources;  the DNS address bypasses conntrack
 //! ```
+//!
+//! Every packet runs each base chain of its hooks, and a tunnelled packet does so twice. So rules share a base chain
+//! where their priorities allow it.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -32,6 +36,10 @@ use crate::overlay::{UNDERLAY_MARK, VXLAN_LINK, WIREGUARD_LINK};
 use crate::{DNS_LISTEN_PORT, Protocol};
 
 const GUARD: &str = "guard";
+/// The chain that resets TCP connections and rejects other packets.
+const REFUSE: &str = "refuse";
+const RAW_PREROUTING: &str = "raw-prerouting";
+pub(super) const RAW_OUTPUT: &str = "raw-output";
 const META_IIF: u32 = 4;
 const LOOPBACK_LINK: u32 = 1;
 const FIRST: Register = Packet::FIRST;
@@ -54,11 +62,15 @@ pub(super) fn write(config: &FamilyConfig, additional_services: &BTreeSet<Cidr>)
     write_dnat(&mut transaction, config);
     write_snat(&mut transaction, config);
     mark_underlay(&mut transaction, config);
-    super::reply_sources::write(&mut transaction, config);
     write_rejects(&mut transaction, config, additional_services);
     refuse_other_dns_ports(&mut transaction, config);
-    exempt_dns_from_conntrack(&mut transaction, config);
+    // NF_IP_PRI_RAW: before conntrack.
+    transaction.base_chain(RAW_PREROUTING, "filter", Hook::Prerouting, -300);
+    // Before all other output chains, which must see the rewritten addresses and ports.
+    transaction.base_chain(RAW_OUTPUT, "filter", Hook::Output, -350);
     translate_dns_port(&mut transaction, config);
+    super::reply_sources::write(&mut transaction, config);
+    exempt_dns_from_conntrack(&mut transaction, config);
     if family == Family::V4 {
         protect_loopback(&mut transaction);
     }
@@ -196,13 +208,12 @@ fn write_rejects(
 ) {
     let family = config.family();
     let packet = Packet(family);
-    // The hairpin set holds each existing pod's address twice, so it also tells whether a pod exists.
-    let match_deleted_pod = |rule: &mut Expressions<'_>| {
-        packet.match_range(rule, Destination, config.node_pods, Equal);
-        packet.match_address(rule, Destination, config.node_address(), NotEqual);
-        packet.address(rule, Destination, Register(packet.address_registers()));
-        rule.not_in_set(HAIRPIN, FIRST);
-    };
+    transaction.chain(REFUSE);
+    transaction.empty_chain(REFUSE);
+    transaction.rule(REFUSE, Packet::reset);
+    transaction.rule(REFUSE, |rule| {
+        rule.reject(family.number());
+    });
     for (chain, hook) in [("forward", Hook::Forward), ("output-filter", Hook::Output)] {
         transaction.base_chain(chain, "filter", hook, 0);
         for services in [&config.services].into_iter().chain(additional_services) {
@@ -216,12 +227,11 @@ fn write_rejects(
         }
         // Reject traffic to a deleted pod, or its clients would wait until TCP retransmission times out.
         transaction.rule(chain, |rule| {
-            match_deleted_pod(rule);
-            Packet::reset(rule);
-        });
-        transaction.rule(chain, |rule| {
-            match_deleted_pod(rule);
-            rule.reject(family.number());
+            packet.match_range(rule, Destination, config.node_pods, Equal);
+            packet.match_address(rule, Destination, config.node_address(), NotEqual);
+            // The hairpin set holds each existing pod's address twice, so it also tells whether a pod exists.
+            packet.address(rule, Destination, Register(packet.address_registers()));
+            rule.not_in_set(HAIRPIN, FIRST).verdict(Verdict::Goto(REFUSE));
         });
     }
 }
@@ -231,8 +241,7 @@ fn write_rejects(
 fn refuse_other_dns_ports(transaction: &mut Transaction, config: &FamilyConfig) {
     const CHAIN: &str = "dns-filter";
     let Some(dns) = config.dns else { return };
-    let family = config.family();
-    let packet = Packet(family);
+    let packet = Packet(config.family());
     transaction.base_chain(CHAIN, "filter", Hook::Input, 0);
     transaction.rule(CHAIN, |rule| {
         packet.match_address(rule, Destination, dns, NotEqual);
@@ -254,17 +263,14 @@ fn refuse_other_dns_ports(transaction: &mut Transaction, config: &FamilyConfig) 
             rule.verdict(Verdict::Accept);
         });
     }
-    transaction.rule(CHAIN, Packet::reset);
     transaction.rule(CHAIN, |rule| {
-        rule.reject(family.number());
+        rule.verdict(Verdict::Goto(REFUSE));
     });
 }
 
 fn exempt_dns_from_conntrack(transaction: &mut Transaction, config: &FamilyConfig) {
     let Some(dns) = config.dns else { return };
-    for (chain, hook) in [("raw-prerouting", Hook::Prerouting), ("raw-output", Hook::Output)] {
-        // NF_IP_PRI_RAW: before conntrack.
-        transaction.base_chain(chain, "filter", hook, -300);
+    for chain in [RAW_PREROUTING, RAW_OUTPUT] {
         // Cluster DNS queries and responses.
         for (field, port_offset) in [(Destination, 2), (Source, 0)] {
             transaction.rule(chain, |rule| {
@@ -284,16 +290,21 @@ fn translate_dns_port(transaction: &mut Transaction, config: &FamilyConfig) {
     const UDP_CHECKSUM: u32 = 6;
     let Some(dns) = config.dns else { return };
     // Queries are rewritten after the other input chains, and responses before the other output chains.
-    for (chain, hook, priority, field, port_offset, [from, to]) in [
-        ("dns-input", Hook::Input, 400, Destination, 2, [53, DNS_LISTEN_PORT]),
-        ("dns-output", Hook::Output, -350, Source, 0, [DNS_LISTEN_PORT, 53]),
+    transaction.base_chain("dns-input", "filter", Hook::Input, 400);
+    for (base_chain, chain, field, port_offset, [from, to]) in [
+        ("dns-input", "dns-query", Destination, 2, [53, DNS_LISTEN_PORT]),
+        (RAW_OUTPUT, "dns-response", Source, 0, [DNS_LISTEN_PORT, 53]),
     ] {
-        transaction.base_chain(chain, "filter", hook, priority);
+        transaction.chain(chain);
+        transaction.empty_chain(chain);
+        transaction.rule(base_chain, |rule| {
+            Packet(config.family()).match_address(rule, field, dns, Equal);
+            rule.verdict(Verdict::Jump(chain));
+        });
         for (protocol, checksum_offset) in
             [(TCP, Some(TCP_CHECKSUM)), (UDP, None), (UDP, Some(UDP_CHECKSUM))]
         {
             transaction.rule(chain, |rule| {
-                Packet(config.family()).match_address(rule, field, dns, Equal);
                 rule.protocol(FIRST).compare(FIRST, Equal, &[protocol]);
                 rule.payload(FIRST, Header::Transport, port_offset, 2).compare(
                     FIRST,
@@ -318,10 +329,8 @@ fn translate_dns_port(transaction: &mut Transaction, config: &FamilyConfig) {
 /// Protects loopback listeners from pods (CVE-2020-8558). Pod interfaces use `route_localnet` for host ports on
 /// 127.0.0.1, but loopback addresses may appear on them only through NAT.
 fn protect_loopback(transaction: &mut Transaction) {
-    const CHAIN: &str = "raw-loopback";
-    transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -300);
     for field in [Source, Destination] {
-        transaction.rule(CHAIN, |rule| {
+        transaction.rule(RAW_PREROUTING, |rule| {
             Packet(Family::V4).match_range(rule, field, LOOPBACK, Equal);
             rule.meta(FIRST, META_IIF)
                 .compare(FIRST, NotEqual, &LOOPBACK_LINK.to_ne_bytes())

@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use super::base_chains::RAW_OUTPUT;
 use super::elements::{address_type, joined};
 use super::packet::AddressField::{Destination, Source};
 use super::packet::Packet;
@@ -29,17 +30,20 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const STREAM_TIMEOUT: Duration = Duration::from_secs(120);
 /// The hook priority after the firewalls, so that dropped datagrams take no room in the map.
 const AFTER_FILTERS: i32 = 50;
-/// The hook priority before conntrack, which must see the corrected source.
-const BEFORE_CONNTRACK: i32 = -350;
+/// The base chains that fill the maps.
+const REQUESTS: &str = "requests";
+const REPLIES: &str = "replies";
 
-/// Creates the maps if they are missing, and rewrites their chains.
+/// Creates the maps if they are missing, rewrites their chains, and appends the corrections to [`RAW_OUTPUT`].
 pub(super) fn write(transaction: &mut Transaction, config: &FamilyConfig) {
+    transaction.base_chain(REQUESTS, "filter", Hook::Input, AFTER_FILTERS);
+    transaction.base_chain(REPLIES, "filter", Hook::Output, AFTER_FILTERS);
     write_protocol(transaction, config, Protocol::Udp, "udp");
     write_protocol(transaction, config, Protocol::Sctp, "sctp");
 }
 
 /// Makes this machine's replies to a pod come from the address that the pod sent to. The map `servers` takes the client
-/// address, client port and server port to that address. `prefix` starts the names of the map and the chains.
+/// address, client port and server port to that address. `prefix` starts the names of the map and its chain.
 fn write_protocol(
     transaction: &mut Transaction,
     config: &FamilyConfig,
@@ -47,8 +51,7 @@ fn write_protocol(
     prefix: &str,
 ) {
     const TIMEOUT_AND_FILLED_BY_PACKETS: u32 = 0x30;
-    let [servers, remember, input, output, source] =
-        ["servers", "remember", "input", "output", "source"].map(|name| format!("{prefix}-{name}"));
+    let [servers, remember] = ["servers", "remember"].map(|name| format!("{prefix}-{name}"));
     let family = config.family();
     let packet = Packet(family);
     let address = address_type(family);
@@ -57,11 +60,9 @@ fn write_protocol(
     transaction.set(&servers, SetType { key, value, flags: TIMEOUT_AND_FILLED_BY_PACKETS });
     write_remember(transaction, config, &remember, &servers);
     // Requests from pods and replies to them both refresh the map.
-    for (chain, hook, client, direction) in [
-        (&input, Hook::Input, Source, ct::ORIGINAL),
-        (&output, Hook::Output, Destination, ct::REPLY),
-    ] {
-        transaction.base_chain(chain, "filter", hook, AFTER_FILTERS);
+    for (chain, client, direction) in
+        [(REQUESTS, Source, ct::ORIGINAL), (REPLIES, Destination, ct::REPLY)]
+    {
         transaction.rule(chain, |rule| {
             packet.match_range(match_protocol(rule, protocol), client, config.cluster_pods, Equal);
             rule.in_direction(FIRST, direction).verdict(Verdict::Goto(&remember));
@@ -69,8 +70,7 @@ fn write_protocol(
     }
     // If the kernel chose the node's pod address as a reply's source, replace it with the address from the map.
     let [client_port, server_port, server] = registers(packet);
-    transaction.base_chain(&source, "filter", Hook::Output, BEFORE_CONNTRACK);
-    transaction.rule(&source, |rule| {
+    transaction.rule(RAW_OUTPUT, |rule| {
         packet.match_address(match_protocol(rule, protocol), Source, config.node_address(), Equal);
         packet.address(rule, Destination, FIRST);
         rule.payload(client_port, Header::Transport, 2, 2).payload(
