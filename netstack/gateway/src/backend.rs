@@ -264,6 +264,10 @@ impl Endpoint {
     async fn new_http1(&self, traffic: Traffic) -> Option<http1::SendRequest<Body>> {
         let mut builder = http1::Builder::new();
         builder.max_buf_size(BUFFER_BYTES);
+        if matches!(traffic, Traffic::Bounded) {
+            // A copy of a small body costs less than `writev`.
+            builder.writev(false);
+        }
         // A proxy must repair these in a response (RFC 9112, 5.1 and 5.2).
         builder.allow_spaces_after_header_name_in_responses(true);
         builder.allow_obsolete_multiline_headers_in_responses(true);

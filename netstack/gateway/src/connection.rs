@@ -1,7 +1,6 @@
 //! Client connections of the gateway: TCP forwarding, TLS termination or passthrough, HTTP version detection, and
 //! WebSocket tunnels.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -266,10 +265,7 @@ async fn serve_http(client: Arc<Client>, socket: Socket) -> io::Result<()> {
         .initial_stream_window_size(WINDOW_BYTES)
         .initial_connection_window_size(2 * WINDOW_BYTES);
     let service_client = Arc::clone(&client);
-    let service = service_fn(move |request| {
-        let client = Arc::clone(&service_client);
-        async move { Ok::<_, Infallible>(request::answer(client, request).await) }
-    });
+    let service = service_fn(move |request| request::answer(Arc::clone(&service_client), request));
     builder.serve_connection_with_upgrades(socket, service).await.map_err(io::Error::other)?;
     // If a request switched protocols, the connection continues as a tunnel to the backend.
     let Some([downstream, upstream]) = client.upgrade.lock_unpoisoned().take() else {

@@ -12,6 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
+use crate::small_write;
+
 /// Seconds allowed for the TLS handshake and the first request's headers, regardless of progress.
 const FIRST_REQUEST_SECONDS: u32 = 10;
 /// Seconds from a response to the end of the next request's headers. Longer than the 60 s idle timeout of cloud load
@@ -156,7 +158,7 @@ impl AsyncWrite for MonitoredSocket {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let poll = Pin::new(&mut self.0).poll_write_vectored(context, slices);
+        let poll = small_write::poll_write(Pin::new(&mut self.0), context, slices);
         self.note(poll)
     }
 

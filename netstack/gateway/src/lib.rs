@@ -37,6 +37,7 @@ mod rate_limit;
 mod request;
 pub mod route_health;
 mod routing;
+mod small_write;
 pub mod table;
 pub mod template;
 mod tls;

@@ -9,6 +9,7 @@ mod lookup;
 mod policy;
 mod selection;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -59,7 +60,7 @@ type Outcome = Result<(Response<Body>, Option<PooledConnection>), StatusCode>;
 pub(crate) async fn answer(
     client: Arc<Client>,
     request: Request<Incoming>,
-) -> Response<ResponseBody> {
+) -> Result<Response<ResponseBody>, Infallible> {
     let (mut head, body) = request.into_parts();
     let host = head::host(&mut head);
     let request_line = [head.method.as_str(), host.as_deref().unwrap_or_default(), head.uri.path()];
@@ -123,7 +124,7 @@ pub(crate) async fn answer(
     let deadline = if outcome.is_ok() { deadline } else { None };
     let (response, lease) =
         outcome.unwrap_or_else(|status| (error_response(status, is_grpc), None));
-    response.map(|body| ResponseBody { body, lease, deadline, in_flight })
+    Ok(response.map(|body| ResponseBody { body, lease, deadline, in_flight }))
 }
 
 /// A redirect to the same URL is no loop if it sets a cookie.

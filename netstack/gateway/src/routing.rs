@@ -32,7 +32,7 @@ use crate::{path, tls};
 /// A route table compiled for request matching.
 #[derive(Default)]
 pub(crate) struct Routing {
-    pub(crate) ports: BTreeMap<u16, table::Port>,
+    pub(crate) ports: BTreeMap<u16, Port>,
     pub(crate) tcp_ports: BTreeMap<u16, Arc<Action>>,
     pub(crate) udp_ports: BTreeMap<u16, Arc<Action>>,
     pub(crate) public_ports: BTreeMap<u16, u16>,
@@ -50,6 +50,18 @@ pub(crate) struct Routing {
     expressions: HashMap<String, Regex>,
     keys: HashMap<Certificate, Arc<CertifiedKey>>,
     tls_configs: BTreeMap<Vec<usize>, Arc<ServerConfig>>,
+}
+
+/// A [`table::Port`] whose hosts take one lookup to find.
+pub(crate) struct Port {
+    pub(crate) is_secure: bool,
+    sites: HashMap<String, VirtualHost>,
+}
+
+impl From<table::Port> for Port {
+    fn from(table::Port { is_secure, sites }: table::Port) -> Self {
+        Self { is_secure, sites: sites.into_iter().collect() }
+    }
 }
 
 /// The routing state that one request needs, so that the request does not keep the whole table alive.
@@ -108,7 +120,7 @@ impl Routing {
         let tcp_ports = tcp_ports.into_iter().filter_map(resolve).collect();
         let udp_ports = udp_ports.into_iter().filter_map(resolve).collect();
         Self {
-            ports,
+            ports: ports.into_iter().map(|(number, port)| (number, port.into())).collect(),
             tcp_ports,
             udp_ports,
             public_ports,

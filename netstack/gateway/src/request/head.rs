@@ -116,6 +116,13 @@ pub(super) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     if names.is_empty() {
         return;
     }
+    // The common case lists no other header.
+    if names == [CONNECTION]
+        && headers.get_all(CONNECTION).iter().all(|value| has_value(value, "keep-alive"))
+    {
+        headers.remove(CONNECTION);
+        return;
+    }
     let listed = headers.get_all(CONNECTION).into_iter().filter_map(|value| value.to_str().ok());
     let listed = listed.flat_map(|list| list.split(',')).map(str::trim);
     let listed = listed.filter(|name| headers.contains_key(*name));
