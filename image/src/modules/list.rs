@@ -129,7 +129,7 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("overlay", LoadStage::Data, "requested by mount: container root file systems"),
     // Network interfaces:
     wanted("veth", LoadStage::Data, "requested by rtnetlink: a pod's link"),
-    wanted("bridge", LoadStage::Data, "requested by rtnetlink: pods of a node"),
+    wanted("bridge", LoadStage::OnDemand, "requested by rtnetlink: nested containers and VMs"),
     wanted("dummy", LoadStage::Data, "requested by rtnetlink: holds the DNS address"),
     wanted("vxlan", LoadStage::Late, "requested by rtnetlink: cluster.overlay vxlan"),
     wanted("wireguard", LoadStage::Late, "requested by rtnetlink: cluster.overlay wireguard"),

@@ -31,6 +31,25 @@ fn emulated_machine_mounts_directories_of_the_host() -> anyhow::Result<()> {
 }
 
 #[test]
+fn kernel_loads_the_bridge_module_when_a_pod_needs_it() -> anyhow::Result<()> {
+    let project = Project::create()?;
+    project.write(
+        "pod.yaml",
+        "{apiVersion: v1, kind: Pod, metadata: {name: nested}, spec: {containers: [
+           {name: a, image: busybox, command: [sleep, '1000'], securityContext: {capabilities: {add: [NET_ADMIN]}}}]}}",
+    )?;
+    project.run("podium up --offline --nodes 1 --apply pod.yaml --wait")?;
+    let is_loaded = || {
+        let modules = project.run("kubectl exec nested -- cat /proc/modules")?;
+        anyhow::Ok(modules.lines().any(|line| line.starts_with("bridge ")))
+    };
+    ensure!(!is_loaded()?, "the boot loads a module that Podium does not use");
+    project.run("kubectl exec nested -- ip link add docker0 type bridge")?;
+    ensure!(is_loaded()?, "the bridge exists without its module");
+    Ok(())
+}
+
+#[test]
 fn failure_tests_of_the_guide_pass() -> anyhow::Result<()> {
     let guide = fs::read_to_string(repository().join("docs/install/test-clusters.md"))?;
     let examples = repository().join("examples/failure-test");
