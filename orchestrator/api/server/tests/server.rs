@@ -283,6 +283,26 @@ async fn bodies_use_the_negotiated_media_types() {
     server.stop().await;
 }
 
+/// kube-state-metrics' `--object-limit` depends on this. The differential test runs without a watch cache.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn list_at_resource_version_0_ignores_its_limit() {
+    let server = server().await;
+    let list = async |query: &str| {
+        let (_, _, text) = server.get(&format!("/api/v1/namespaces?{query}"), &[]).await;
+        let list = parsed(&text);
+        let token = list["metadata"]["continue"].as_str().map(str::to_owned);
+        (list["items"].as_array().unwrap().len(), token)
+    };
+    let (total, _) = list("").await;
+    assert!(total > 2);
+    assert_eq!(list("limit=1&resourceVersion=0").await, (total, None));
+    let (count, token) = list("limit=1").await;
+    assert_eq!(count, 1);
+    let (count, _) = list(&format!("limit=1&resourceVersion=0&continue={}", token.unwrap())).await;
+    assert_eq!(count, 1);
+    server.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn table_output_has_display_rows() {
     let server = server().await;

@@ -2,7 +2,8 @@
 //!
 //! A read without a resourceVersion is linearizable, and fails if there is no Raft leader. A read with a
 //! resourceVersion returns data that is at least that recent; `0` accepts whatever this server has. All pages of a list
-//! are read at the revision in the continue token, until that revision is compacted.
+//! are read at the revision in the continue token, until that revision is compacted. A list with the resourceVersion `0`
+//! ignores its limit, as kube-apiserver's watch cache does.
 
 use std::sync::Arc;
 
@@ -210,9 +211,11 @@ impl Pipeline {
         let continuation = options.continue_token.as_deref().filter(|token| !token.is_empty());
         let continuation = continuation.map(ContinueToken::parse).transpose()?;
         let view = self.view_of_list(&prefix, options, continuation.as_ref()).await?;
+        let is_whole = options.resource_version == Some(0) && continuation.is_none();
+        let limit = options.limit.filter(|_| !is_whole);
         let after = continuation.map(|continuation| format!("{prefix}{}", continuation.after));
         let Page { mut records, continue_token, remaining } =
-            read_page(&view, &selection, &prefix, after.as_deref(), options.limit);
+            read_page(&view, &selection, &prefix, after.as_deref(), limit);
         let resource = &target.resource;
         // Custom resources stored in another version need conversion before field selectors can be applied.
         if !records.iter().all(|record| is_current(resource, record)) {

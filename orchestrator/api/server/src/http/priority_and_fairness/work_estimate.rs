@@ -73,7 +73,10 @@ pub(super) fn width(
         return 1;
     }
     // One page of a filtered list may require a full scan.
-    let is_paged = verb == "list" && fields.is_none() && query.get("labelSelector").is_none();
+    let is_filtered = fields.is_some() || query.get("labelSelector").is_some();
+    let ignores_limit =
+        query.number::<u64>("resourceVersion").is_ok_and(|version| version == Some(0));
+    let is_paged = verb == "list" && !is_filtered && !ignores_limit;
     let limit =
         query.number::<usize>("limit").ok().flatten().filter(|limit| *limit > 0 && is_paged);
     let namespace = Some(path.namespace.as_str()).filter(|name| !name.is_empty());
