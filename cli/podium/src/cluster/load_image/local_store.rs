@@ -19,8 +19,7 @@ pub(super) fn export(argument: &Path) -> anyhow::Result<Option<(String, File)>> 
     let found =
         STORES.iter().find_map(|(prefix, programs)| Some((text.strip_prefix(prefix)?, programs)));
     let Some((image, programs)) = found else { return Ok(None) };
-    // This also keeps a name from being read as an option.
-    image.parse::<Reference>()?;
+    let image = &add_default_tag(image)?;
     let directory = tempfile::tempdir()?;
     let archive = directory.path().join("image.tar");
     for program in *programs {
@@ -30,14 +29,39 @@ pub(super) fn export(argument: &Path) -> anyhow::Result<Option<(String, File)>> 
                 .args(["push", "--quiet", image])
                 .arg(format!("docker-archive:{}", archive.display()));
         } else {
-            command.args(["save", "--output"]).arg(&archive).arg(image);
+            command.arg("save").args((*program == "podman").then_some("--quiet"));
+            command.arg("--output").arg(&archive).arg(image);
         }
         let status = match command.stdin(Stdio::null()).stdout(std::io::stderr()).status() {
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             status => status.with_context(|| format!("cannot run {program}"))?,
         };
         ensure!(status.success(), "{program} cannot export the image ({status})");
-        return Ok(Some((image.to_owned(), File::open(archive)?)));
+        return Ok(Some((image.clone(), File::open(archive)?)));
     }
     bail!("this needs {} on the PATH", programs.join(" or "))
+}
+
+/// `docker save` exports all tags of a name that has none. Parsing also keeps a name from being read as an option.
+fn add_default_tag(image: &str) -> anyhow::Result<String> {
+    let reference: Reference = image.parse()?;
+    let is_implied = reference.tag() == Some("latest") && !image.contains(":latest");
+    Ok(if is_implied { format!("{image}:latest") } else { image.to_owned() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_without_a_tag_selects_only_latest() {
+        for bare in ["shop/web", "localhost:5000/web"] {
+            assert_eq!(add_default_tag(bare).unwrap(), format!("{bare}:latest"));
+        }
+        let pinned = format!("shop/web@sha256:{}", "0".repeat(64));
+        for complete in ["shop/web:1", "shop/web:latest", &pinned] {
+            assert_eq!(add_default_tag(complete).unwrap(), complete);
+        }
+        assert!(add_default_tag("--output=x").is_err());
+    }
 }
