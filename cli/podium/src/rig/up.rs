@@ -32,6 +32,8 @@ const MANIFESTS_LIMIT: Duration = Duration::from_secs(600);
 /// A cluster whose machines are Ready.
 pub(super) struct Started {
     began: Instant,
+    /// The supervisor's time until the machines were Ready.
+    boot_seconds: f64,
     kubeconfig: String,
     forwards: Vec<OpenPort>,
 }
@@ -53,6 +55,8 @@ pub(crate) fn run(dir: &Path, invocation: &Invocation) -> anyhow::Result<()> {
         progress::note(format!("podium: warning: {setting}"));
     }
     let layout = Layout::new(dir, &options.name.name)?;
+    // Exporting and pulling images can take minutes.
+    refuse_if_up(&layout)?;
     let has_disk = |index: &u16| layout.machine(*index).join("disk.raw").exists();
     let is_new = !has_disk(&0);
     let mut overrides = vec![Flag::new("name", layout.name())];
@@ -154,50 +158,61 @@ pub(super) fn start(
     is_offline: bool,
 ) -> anyhow::Result<Started> {
     std::fs::create_dir_all(layout.cluster())?;
-    if Connection::open(&layout.cluster())?.is_some() {
-        bail!(remedy!(
-            "cluster {name} is up already; stop it with `podium down --name {name}`",
-            name = layout.name()
-        ));
-    }
+    refuse_if_up(layout)?;
     remove_stale_socket(layout);
     invocation::remember(layout, file, is_offline)?;
     let mut connection = start_supervisor(dir, layout, arguments)?;
     let started = Instant::now();
     connection.send(&Request::Follow)?;
     // Ctrl-C kills this process. The supervisor sees the disconnect and stops the cluster.
-    let (kubeconfig, phases, forwards) = progress::during("starting the machines", || {
-        loop {
-            match connection.event().with_context(|| format!("start cluster {}", layout.name()))? {
-                Event::Progress { seconds, text } => {
-                    progress::note(format!("{seconds:7.2}s  {text}"));
+    let (boot_seconds, kubeconfig, phases, forwards) =
+        progress::during("starting the machines", || {
+            loop {
+                match connection
+                    .event()
+                    .with_context(|| format!("start cluster {}", layout.name()))?
+                {
+                    Event::Progress { seconds, text } => {
+                        progress::note(format!("{seconds:7.2}s  {text}"));
+                    }
+                    Event::Ready { seconds, kubeconfig, phases, forwards } => {
+                        return Ok((seconds, kubeconfig.display().to_string(), phases, forwards));
+                    }
+                    other => return Err(control::unexpected(&other)),
                 }
-                Event::Ready { seconds, kubeconfig, phases, forwards } => {
-                    let total_seconds = started.elapsed().as_secs_f64();
-                    progress::note(format!("{seconds:7.2}s  ready ({total_seconds:.2}s in all)"));
-                    return Ok((kubeconfig.display().to_string(), phases, forwards));
-                }
-                other => return Err(control::unexpected(&other)),
             }
-        }
-    })?;
-    progress::note(if phases.is_empty() { phases } else { format!("\n{phases}\n") });
+        })?;
+    if !phases.is_empty() {
+        progress::note(format!("\n{phases}\n"));
+    }
     if let Err(error) = kubeconfig_merge::renew(layout) {
         progress::note(format!(
             "cannot update the cluster's port in a merged kubeconfig: {error:#}"
         ));
     }
-    Ok(Started { began: started, kubeconfig, forwards })
+    Ok(Started { began: started, boot_seconds, kubeconfig, forwards })
 }
 
-/// Prints the forwarded ports, and how to use the kubeconfig, which `should_merge` adds to the user's own.
+fn refuse_if_up(layout: &Layout) -> anyhow::Result<()> {
+    if Connection::open(&layout.cluster())?.is_some() {
+        bail!(remedy!(
+            "cluster {name} is up already; stop it with `podium down --name {name}`",
+            name = layout.name()
+        ));
+    }
+    Ok(())
+}
+
+/// Reports that the cluster is ready. Prints the forwarded ports, and how to use the kubeconfig, which `should_merge` adds to the user's own.
 pub(super) fn print_access(
     dir: &Path,
     layout: &Layout,
-    Started { began, kubeconfig, forwards }: &Started,
+    Started { began, boot_seconds, kubeconfig, forwards }: &Started,
     should_merge: bool,
 ) -> anyhow::Result<()> {
     let name = layout.name();
+    let total_seconds = began.elapsed().as_secs_f64();
+    progress::note(format!("{boot_seconds:7.2}s  ready ({total_seconds:.2}s in all)\n"));
     for forward in forwards {
         progress::note(forward.to_string());
     }

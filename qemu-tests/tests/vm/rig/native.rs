@@ -134,7 +134,8 @@ fn check_failures(project: &Project) -> anyhow::Result<()> {
     )?;
     let error =
         refused(project.run(&format!("{STORE}; podium up --apply typo.yaml")), "configmap/shop")?;
-    ensure!(error.contains("date"), "{error}");
+    ensure!(error.contains("date") && !error.contains("s  ready ("), "{error}");
+    refused(project.run("podium up --load missing.tar"), "is up already")?;
     project.run("kubectl get node n2; podium down --force")?;
 
     project.write(
