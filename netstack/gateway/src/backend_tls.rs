@@ -40,7 +40,7 @@ impl Connector {
         let config = match spec
             .client_certificate
             .as_ref()
-            .and_then(|certificate| crate::tls::certified(certificate).ok())
+            .and_then(|certificate| certificate.load().ok())
         {
             Some(key) => builder
                 .with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(key))),

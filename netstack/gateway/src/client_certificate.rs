@@ -1,8 +1,6 @@
 //! Client certificates. The handshake only proves that the client has the key, and each route verifies the chain. A
 //! connection or a session that was established for one host therefore gains nothing at another.
 
-mod bundle;
-
 use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
@@ -15,24 +13,12 @@ use rustls::{DistinguishedName, Error};
 use x509_parser::objects::{oid_registry, oid2abbrev};
 use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
-use crate::policy::ClientCertificate;
+use crate::table::CaBundle;
 
 /// How long a verification counts for later requests on the connection.
 const CACHE_SECONDS: u64 = 60;
 
-pub(crate) type Verifier = Arc<bundle::Bundle>;
-
-impl ClientCertificate {
-    /// Whether it has a CA certificate, and all its revocation lists can be read.
-    #[must_use]
-    pub fn is_valid(&self) -> bool {
-        self.build_verifier().is_some()
-    }
-
-    pub(crate) fn build_verifier(&self) -> Option<Verifier> {
-        bundle::Bundle::parse(self.trust.as_bytes()).map(Arc::new)
-    }
-}
+pub(crate) type Verifier = Arc<CaBundle>;
 
 /// The chain that a client presented.
 pub(crate) struct PeerCertificate {

@@ -1,7 +1,6 @@
 //! HTTP request handling in the gateway: normalization, route matching, filters and forwarding.
 
 mod authentication;
-mod cors;
 mod filters;
 mod forward_auth;
 mod head;

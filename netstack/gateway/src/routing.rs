@@ -187,7 +187,7 @@ impl Routing {
     fn add_keys(&mut self, certificates: &[Certificate], previous: &Self) {
         for certificate in certificates {
             let reused = previous.keys.get(certificate).cloned();
-            if let Some(key) = reused.or_else(|| tls::certified(certificate).ok().map(Arc::new)) {
+            if let Some(key) = reused.or_else(|| certificate.load().ok().map(Arc::new)) {
                 self.keys.insert(certificate.clone(), key);
             }
         }

@@ -1,44 +1,19 @@
 //! TLS ClientHello parsing and certificate selection by SNI.
 
-mod p521_key;
-
 use std::io;
 use std::sync::{Arc, LazyLock};
 
 use rustls::ServerConfig;
-use rustls::client::verify_server_name;
 use rustls::crypto::ring::default_provider;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::{
-    Accepted, Acceptor, ClientHello, ParsedCertificate, ResolvesServerCert, StoresServerSessions,
-};
+use rustls::server::{Accepted, Acceptor, ClientHello, ResolvesServerCert, StoresServerSessions};
 use rustls::sign::CertifiedKey;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::client_certificate::KeyPossession;
-use crate::table::{Certificate, CertificateError};
+use crate::table::{Certificate, is_valid_for_host};
 
 /// The ClientHello size limit. A ClientHello with post-quantum key shares takes 2 KiB.
 const HELLO_BYTES_MAX: usize = 16 * 1024;
-
-pub(crate) fn certified(certificate: &Certificate) -> Result<CertifiedKey, CertificateError> {
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&certificate.chain).collect();
-    let chain =
-        chain.ok().filter(|chain| !chain.is_empty()).ok_or(CertificateError::NoCertificate)?;
-    let key =
-        PrivateKeyDer::from_pem_slice(&certificate.key).map_err(|_| CertificateError::NoKey)?;
-    let key =
-        rustls::crypto::ring::sign::any_supported_type(&key).ok().or_else(|| p521_key::load(&key));
-    let key = key.ok_or(CertificateError::UnsupportedKey)?;
-    // rustls would refuse the X.509 v1 certificates of `openssl x509 -req`.
-    let (_, leaf) =
-        x509_parser::parse_x509_certificate(&chain[0]).map_err(|_| CertificateError::NotX509)?;
-    if key.public_key().as_deref() != Some(leaf.public_key().raw) {
-        return Err(CertificateError::KeyMismatch);
-    }
-    Ok(CertifiedKey::new(chain, key))
-}
 
 /// The certificate of hosts that have no other.
 static SELF_SIGNED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
@@ -46,9 +21,8 @@ static SELF_SIGNED: LazyLock<Option<Arc<CertifiedKey>>> = LazyLock::new(|| {
     let mut parameters = rcgen::CertificateParams::new(["gateway.invalid".to_owned()]).ok()?;
     parameters.distinguished_name.push(rcgen::DnType::CommonName, "Podium default certificate");
     let chain = parameters.self_signed(&key).ok()?.pem();
-    certified(&Certificate { chain: chain.into(), key: key.serialize_pem().into() })
-        .ok()
-        .map(Arc::new)
+    let certificate = Certificate { chain: chain.into(), key: key.serialize_pem().into() };
+    certificate.load().ok().map(Arc::new)
 });
 
 /// Returns a config that also asks for a client certificate. It stores no sessions, because each would hold an
@@ -80,11 +54,6 @@ pub(crate) fn config(
     Some(Arc::new(config))
 }
 
-pub(crate) fn covers(leaf: &CertificateDer<'_>, host: &str) -> bool {
-    let parsed = ParsedCertificate::try_from(leaf).ok().zip(ServerName::try_from(host).ok());
-    parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
-}
-
 /// Selects the first certificate that matches the name and that the client can verify, otherwise the first one.
 #[derive(Debug)]
 struct CertificateResolver(Vec<Arc<CertifiedKey>>);
@@ -93,7 +62,7 @@ impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let suits = |key: &Arc<CertifiedKey>| {
             let name = hello.server_name()?;
-            key.cert.first().filter(|leaf| covers(leaf, name))?;
+            key.cert.first().filter(|leaf| is_valid_for_host(leaf, name))?;
             key.key.choose_scheme(hello.signature_schemes()).map(|_| Arc::clone(key))
         };
         let chosen = if self.0.len() > 1 { self.0.iter().find_map(suits) } else { None };

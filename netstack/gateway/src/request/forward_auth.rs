@@ -26,7 +26,12 @@ type Headers = Vec<(HeaderName, HeaderValue)>;
 /// The server's response. It has no body if that is too long or was not read.
 type ServerResponse = Response<Option<Bytes>>;
 
-impl ForwardAuth {
+/// The authentication server of a policy.
+pub(super) struct AuthServer<'a> {
+    pub(super) spec: &'a ForwardAuth,
+}
+
+impl AuthServer<'_> {
     /// Asks the server whether to allow the request. On approval, copies the server's configured response headers into
     /// `head` and returns the cookies that it sets. The error is the reply for the client.
     pub(super) async fn check(
@@ -46,7 +51,7 @@ impl ForwardAuth {
     }
 
     fn is_approval(&self, status: StatusCode) -> bool {
-        match self.protocol {
+        match self.spec.protocol {
             AuthProtocol::AuthRequest | AuthProtocol::ForwardAuth => status.is_success(),
             AuthProtocol::ExtAuthz => status == StatusCode::OK,
         }
@@ -58,12 +63,12 @@ impl ForwardAuth {
         variables: &Variables<'_>,
     ) -> Result<Request<Body>, StatusCode> {
         let request = Request::builder()
-            .method(self.method.as_deref().unwrap_or(head.method.as_str()))
-            .uri(self.path.expand(head, variables))
+            .method(self.spec.method.as_deref().unwrap_or(head.method.as_str()))
+            .uri(self.spec.path.expand(head, variables))
             .version(head.version);
         let mut request = request.body(Body::EMPTY).map_err(|_| BROKEN)?;
         let is_sent = |name: &HeaderName| {
-            let names = self.client_headers.as_ref();
+            let names = self.spec.client_headers.as_ref();
             *name != CONTENT_LENGTH
                 && names.is_none_or(|names| names.iter().any(|listed| listed == name.as_str()))
         };
@@ -71,19 +76,19 @@ impl ForwardAuth {
         request.headers_mut().extend(sent.map(|(name, value)| (name.clone(), value.clone())));
         head::set_all(
             request.headers_mut(),
-            expand_headers(&self.request_headers, head, variables)?,
+            expand_headers(&self.spec.request_headers, head, variables)?,
         );
         request.headers_mut().insert(SUBREQUEST, HeaderValue::from_static("true"));
-        head::address(&mut request, self.backend.is_http2)?;
+        head::address(&mut request, self.spec.backend.is_http2)?;
         Ok(request)
     }
 
     async fn send(&self, action: &Action, request: Request<Body>) -> Option<ServerResponse> {
-        let received = action.pool(&self.backend)?.send(request, None).await.ok()?;
+        let received = action.pool(&self.spec.backend)?.send(request, None).await.ok()?;
         let (mut response, mut body) = received.response.map(Body::from_incoming).into_parts();
         head::drop_hop_by_hop(&mut response.headers);
         let is_relayed =
-            self.protocol != AuthProtocol::AuthRequest && !response.status.is_success();
+            self.spec.protocol != AuthProtocol::AuthRequest && !response.status.is_success();
         // Reading a short body keeps the connection usable.
         let is_short = body.size_hint().exact().is_some_and(|bytes| bytes <= BUFFER_BYTES as u64);
         let text =
@@ -102,8 +107,9 @@ impl ForwardAuth {
         let is_copied = |name: &&HeaderName| {
             let name = name.as_str();
             let is_own = name.starts_with("content-") || OWN_HEADERS.contains(&name);
-            let is_matched = self.copies_all_headers || self.has_listed_prefix(name);
-            (is_matched && !is_own) || self.response_headers.iter().any(|listed| listed == name)
+            let is_matched = self.spec.copies_all_headers || self.has_listed_prefix(name);
+            (is_matched && !is_own)
+                || self.spec.response_headers.iter().any(|listed| listed == name)
         };
         for name in response.keys().filter(is_copied) {
             head::remove_all_spellings(request, name.as_str());
@@ -119,7 +125,7 @@ impl ForwardAuth {
                 && self.has_listed_prefix(name.as_str())
         };
         let matched: Vec<HeaderName> = request.keys().filter(is_matched).cloned().collect();
-        let listed = self.response_headers.iter().map(String::as_str);
+        let listed = self.spec.response_headers.iter().map(String::as_str);
         for name in listed.chain(matched.iter().map(HeaderName::as_str)) {
             head::remove_all_spellings(request, name);
         }
@@ -128,7 +134,7 @@ impl ForwardAuth {
     /// Whether an entry of the form `PREFIX*` matches a header.
     fn has_listed_prefix(&self, name: &str) -> bool {
         let mut prefixes =
-            self.response_headers.iter().filter_map(|listed| listed.strip_suffix('*'));
+            self.spec.response_headers.iter().filter_map(|listed| listed.strip_suffix('*'));
         prefixes.any(|prefix| name.replace('_', "-").starts_with(&prefix.replace('_', "-")))
     }
 
@@ -141,8 +147,8 @@ impl ForwardAuth {
     ) -> Result<Reply, StatusCode> {
         let status = response.status();
         let is_denial = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
-        let is_relayed = self.protocol != AuthProtocol::AuthRequest;
-        let mut reply = match &self.sign_in {
+        let is_relayed = self.spec.protocol != AuthProtocol::AuthRequest;
+        let mut reply = match &self.spec.sign_in {
             Some(page) if status == StatusCode::UNAUTHORIZED => {
                 Reply::redirect(StatusCode::FOUND, page.expand_header(head, variables)?)
             }
@@ -154,7 +160,7 @@ impl ForwardAuth {
             }
             _ => return Err(BROKEN),
         };
-        if reply.status.is_redirection() || self.always_sets_cookies {
+        if reply.status.is_redirection() || self.spec.always_sets_cookies {
             reply.headers.extend(select(response.headers(), &SET_COOKIE));
         }
         Ok(reply)

@@ -15,8 +15,9 @@ use regex_automata::Span;
 use regex_automata::meta::Regex;
 use tokio::time::{Instant, timeout};
 
-use super::forward_auth::SUBREQUEST;
+use super::forward_auth::{AuthServer, SUBREQUEST};
 use super::head::{self, Origin};
+use super::selection::{format_cookie, read_sessions};
 use super::{MatchedRequest, Outcome, error_response};
 use crate::backend::PooledConnection;
 use crate::body::{Body, Upload};
@@ -144,6 +145,7 @@ impl CompiledPolicy {
         let (head, body) = request.into_parts();
         let variables = Variables {
             request_id: std::sync::OnceLock::new(),
+            generate_request_id: crate::request_id::generate,
             host,
             address: origin.address,
             is_secure: origin.is_secure,
@@ -221,8 +223,11 @@ impl CompiledPolicy {
 
         (matched.target, matched.endpoint) = self.select(matched.action, &head, variables);
         let preferred = matched.endpoint;
-        let sessions =
-            policy.sticky_cookie.as_ref().map(|cookie| cookie.read(&head)).unwrap_or_default();
+        let sessions = policy
+            .sticky_cookie
+            .as_ref()
+            .map(|cookie| read_sessions(cookie, &head))
+            .unwrap_or_default();
         let headers = expand_headers(&policy.request_headers, &head, variables)?;
         if let Some(target) = &policy.rewrite {
             head.uri = rewrite(&target.expand(&head, variables), head.uri.query())
@@ -242,7 +247,7 @@ impl CompiledPolicy {
         {
             response.headers_mut().append(
                 SET_COOKIE,
-                cookie.format(endpoint, &sessions, variables.is_secure).ok_or(BROKEN)?,
+                format_cookie(cookie, endpoint, &sessions, variables.is_secure).ok_or(BROKEN)?,
             );
         }
         Ok((response, lease))
@@ -339,7 +344,7 @@ impl CompiledPolicy {
             }
         }
         let mut cookies = Vec::new();
-        match &policy.forward_auth {
+        match policy.forward_auth.as_ref().map(|spec| AuthServer { spec }) {
             // The server is skipped, so the client must not supply the identity headers that it would set.
             Some(server) if is_satisfied => server.remove_identity(&mut head.headers),
             Some(server) => cookies = server.check(matched.action, head, variables).await?,

@@ -30,7 +30,7 @@ impl CompiledPolicy {
         variables: &Variables<'_>,
     ) -> (Option<usize>, Option<SocketAddr>) {
         if let Some((target, endpoint)) =
-            self.spec.sticky_cookie.as_ref().and_then(|cookie| cookie.find_session(action, head))
+            self.spec.sticky_cookie.as_ref().and_then(|cookie| find_session(cookie, action, head))
         {
             return (Some(target), Some(endpoint));
         }
@@ -73,41 +73,42 @@ impl CompiledPolicy {
 }
 
 /// A cookie may span rules with different Services, so its value lists a hash for each endpoint, newest first.
-impl StickyCookie {
-    pub(super) fn read(&self, head: &Parts) -> Vec<u64> {
-        let hashes = find_cookies(&head.headers, &self.name)
-            .flat_map(|value| value.split('.').take(SESSIONS_MAX));
-        hashes.filter_map(|hash| u64::from_str_radix(hash, 16).ok()).collect()
-    }
+pub(super) fn read_sessions(cookie: &StickyCookie, head: &Parts) -> Vec<u64> {
+    let hashes = find_cookies(&head.headers, &cookie.name)
+        .flat_map(|value| value.split('.').take(SESSIONS_MAX));
+    hashes.filter_map(|hash| u64::from_str_radix(hash, 16).ok()).collect()
+}
 
-    fn find_session(&self, action: &Action, head: &Parts) -> Option<(usize, SocketAddr)> {
-        let sessions = self.read(head);
-        if sessions.is_empty() {
-            return None;
-        }
-        let endpoints = (0..action.spec.targets.len()).flat_map(|target| {
-            list_endpoints(action, target).into_iter().map(move |endpoint| (target, endpoint))
-        });
-        let by_hash: HashMap<u64, _> = endpoints
-            .rev()
-            .map(|(target, endpoint)| (hash(&self.salt, endpoint), (target, endpoint)))
-            .collect();
-        sessions.iter().find_map(|session| by_hash.get(session)).copied()
+fn find_session(
+    cookie: &StickyCookie,
+    action: &Action,
+    head: &Parts,
+) -> Option<(usize, SocketAddr)> {
+    let sessions = read_sessions(cookie, head);
+    if sessions.is_empty() {
+        return None;
     }
+    let endpoints = (0..action.spec.targets.len()).flat_map(|target| {
+        list_endpoints(action, target).into_iter().map(move |endpoint| (target, endpoint))
+    });
+    let by_hash: HashMap<u64, _> = endpoints
+        .rev()
+        .map(|(target, endpoint)| (hash(&cookie.salt, endpoint), (target, endpoint)))
+        .collect();
+    sessions.iter().find_map(|session| by_hash.get(session)).copied()
+}
 
-    pub(super) fn format(
-        &self,
-        endpoint: SocketAddr,
-        others: &[u64],
-        is_secure: bool,
-    ) -> Option<HeaderValue> {
-        let secure =
-            if is_secure && !self.attributes.contains("; Secure") { "; Secure" } else { "" };
-        let sessions = std::iter::once(hash(&self.salt, endpoint)).chain(others.iter().copied());
-        let hashes: Vec<String> =
-            sessions.take(SESSIONS_MAX).map(|hash| format!("{hash:016x}")).collect();
-        format!("{}={}{}{secure}", self.name, hashes.join("."), self.attributes).try_into().ok()
-    }
+pub(super) fn format_cookie(
+    cookie: &StickyCookie,
+    endpoint: SocketAddr,
+    others: &[u64],
+    is_secure: bool,
+) -> Option<HeaderValue> {
+    let secure = if is_secure && !cookie.attributes.contains("; Secure") { "; Secure" } else { "" };
+    let sessions = std::iter::once(hash(&cookie.salt, endpoint)).chain(others.iter().copied());
+    let hashes: Vec<String> =
+        sessions.take(SESSIONS_MAX).map(|hash| format!("{hash:016x}")).collect();
+    format!("{}={}{}{secure}", cookie.name, hashes.join("."), cookie.attributes).try_into().ok()
 }
 
 fn list_endpoints(action: &Action, target: usize) -> Vec<SocketAddr> {

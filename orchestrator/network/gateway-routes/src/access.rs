@@ -10,7 +10,7 @@ pub(crate) mod missing_targets;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_gateway::table::Action;
+use podium_gateway_table::Action;
 use podium_types::gateway::foreign_policy::ForeignPolicy;
 use podium_types::kind::resources::ACCESS_POLICIES;
 use podium_types::kinds::podium::access_policy::{self, AccessPolicySpec, ProtectedPath};

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_gateway::table::{ACME_PORT, Table, is_ca_bundle};
+use podium_gateway_table::{ACME_PORT, Table, is_ca_bundle};
 use podium_types::gateway::{CA_KEY, GATEWAYS, target};
 use podium_types::kind::resources::{CONFIG_MAPS, INGRESSES, SECRETS};
 use podium_types::{EventRecord, ObjectKey, Regarding, namespace, object};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_gateway::table::{Backend, BackendTls, is_ca_bundle};
+use podium_gateway_table::{Backend, BackendTls, is_ca_bundle};
 use podium_types::gateway::{BACKEND_TLS_POLICIES, CA_KEY, ca_config_map, target};
 use podium_types::{ObjectKey, object};
 use serde::Deserialize;

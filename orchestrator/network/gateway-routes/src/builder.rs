@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use podium_gateway::table::{Action, Backend, Certificate, Condition, Rule, Table};
+use podium_gateway_table::{Action, Backend, Certificate, Condition, Rule, Table};
 use podium_types::custom_dns::CustomDns;
 use podium_types::gateway::{GatewayScope, SECRET_TYPE, SETTINGS};
 use podium_types::k8s::api::core::v1 as core;

@@ -5,7 +5,7 @@ pub(crate) mod spec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use podium_gateway::table::TlsMode;
+use podium_gateway_table::TlsMode;
 use podium_types::gateway::{GATEWAYS, GROUP, target, to_class_key};
 use podium_types::{LabelSelector, ObjectKey, object};
 use serde_json::Value;

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use podium_gateway::table::covering;
+use podium_gateway_table::covering;
 use podium_types::gateway::{SHARED_WITH, hosts_since};
 use podium_types::object;
 use serde::{Deserialize, Serialize};

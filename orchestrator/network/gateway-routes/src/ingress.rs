@@ -17,7 +17,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
-use podium_gateway::table::BackendTls;
+use podium_gateway_table::BackendTls;
 use podium_types::gateway::annotations::{Effect, effects};
 use podium_types::kind::resources::INGRESSES;
 use podium_types::kinds::networking::ingress::class_of;

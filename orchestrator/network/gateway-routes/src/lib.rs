@@ -38,7 +38,7 @@ mod warnings;
 
 use std::collections::BTreeMap;
 
-use podium_gateway::table::Table;
+use podium_gateway_table::Table;
 use podium_types::gateway::GatewayScope;
 use podium_types::gateway::foreign_policy::ForeignPolicy;
 use podium_types::{EventRecord, GroupResource, ObjectKey, Step};

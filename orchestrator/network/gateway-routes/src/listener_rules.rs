@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_gateway::policy::{ClientCertificate, Policy, Requirement};
-use podium_gateway::table::{ACME_PATH, Action, Condition, Rule, StringMatch};
+use podium_gateway_table::policy::{ClientCertificate, Policy, Requirement};
+use podium_gateway_table::{ACME_PATH, Action, Condition, Rule, StringMatch};
 use podium_types::gateway::{
     CA_KEY, HTTPS_ONLY, ca_config_map, read_compression, read_switch, to_class_key,
 };

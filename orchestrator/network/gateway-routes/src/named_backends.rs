@@ -1,6 +1,6 @@
 //! Backends that are given by a host name: ExternalName Services and authentication servers.
 
-use podium_gateway::table::{Backend, BackendTls, covering};
+use podium_gateway_table::{Backend, BackendTls, covering};
 use podium_types::custom_dns::{self, CustomDns};
 use podium_types::kind::resources::{CONFIG_MAPS, SERVICES};
 use podium_types::{ObjectKey, namespace};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use podium_gateway::table::{
+use podium_gateway_table::{
     Action, Condition, Filter, Rule, StringMatch, VirtualHost, covering, expression,
 };
 use podium_types::ObjectKey;

@@ -9,7 +9,7 @@ mod spec;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use podium_gateway::table::{Action, Condition};
+use podium_gateway_table::{Action, Condition};
 use podium_types::gateway::{GROUP, ROUTES};
 use podium_types::{GroupResource, object};
 use serde_json::Value;

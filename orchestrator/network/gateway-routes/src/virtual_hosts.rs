@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 
 use jiff::Timestamp;
-use podium_gateway::table::{
+use podium_gateway_table::{
     Action, Condition, Filter, Port, Redirect, Table, TlsMode, UrlRewrite, VirtualHost, covering,
 };
 use podium_types::object;

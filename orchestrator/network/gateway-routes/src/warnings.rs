@@ -4,7 +4,7 @@ mod access_policy;
 
 use std::collections::BTreeSet;
 
-use podium_gateway::table::covering;
+use podium_gateway_table::covering;
 use podium_types::GroupResource;
 use podium_types::gateway::address::has_private_word;
 use podium_types::gateway::class::{DENIED_USER_AGENTS, SERVICE_TYPE};

@@ -11,7 +11,7 @@ const SOURCE_ROOTS: [&str; 6] = ["common", "image", "init", "netstack", "orchest
 const TEST_NAMES: [&str; 4] = ["examples", "testing", "tests", "tests.rs"];
 
 /// Packages whose serialized types need no fixture.
-const EXEMPT_PACKAGES: [&str; 5] = [
+const EXEMPT_PACKAGES: [&str; 6] = [
     // API objects, which have schemas.
     "podium-network-policy",
     "podium-types",
@@ -19,6 +19,7 @@ const EXEMPT_PACKAGES: [&str; 5] = [
     "podium-cel",
     "podium-dns",
     "podium-gateway",
+    "podium-gateway-table",
 ];
 
 /// The serialized types that need no fixture of their own, each identified by its list of field or variant names.

@@ -8,10 +8,12 @@ use base64::engine::general_purpose::STANDARD;
 use http::HeaderName;
 use http::uri::Authority;
 use ipnet::IpNet;
-use podium_gateway::passwords::Users;
-use podium_gateway::policy::{AuthProtocol, BasicAuth, ClientCertificate, ForwardAuth, Policy};
-use podium_gateway::table::{Backend, BackendTls, is_hop_by_hop};
-use podium_gateway::template::{Template, TemplateError};
+use podium_gateway_table::passwords::Users;
+use podium_gateway_table::policy::{
+    AuthProtocol, BasicAuth, ClientCertificate, ForwardAuth, Policy,
+};
+use podium_gateway_table::template::{Template, TemplateError};
+use podium_gateway_table::{Backend, BackendTls, is_hop_by_hop};
 use podium_types::ObjectKey;
 use podium_types::gateway::{CA_KEY, is_gateway_secret, is_password_hash};
 use podium_types::kind::resources::{SECRETS, SERVICES};

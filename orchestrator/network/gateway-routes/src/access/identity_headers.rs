@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_gateway::policy::Policy;
-use podium_gateway::table::{Action, Filter, HeaderEdit, Table};
+use podium_gateway_table::policy::Policy;
+use podium_gateway_table::{Action, Filter, HeaderEdit, Table};
 
 /// A backend verifies these by itself, and clients need them on paths without the login.
 const CREDENTIALS: [&str; 3] = ["authorization", "cookie", "set-cookie"];

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_gateway::path;
-use podium_gateway::table::{Condition, StringMatch};
+use podium_gateway_table::path;
+use podium_gateway_table::{Condition, StringMatch};
 use podium_types::kinds::podium::access_policy::ProtectedPath;
 use podium_types::object;
 

@@ -1,11 +1,11 @@
 //! The access rules among ingress-nginx's annotations. Any error here closes the Ingress.
 
 use http::Method;
-use podium_gateway::passwords::Users;
-use podium_gateway::policy::{
+use podium_gateway_table::passwords::Users;
+use podium_gateway_table::policy::{
     AuthProtocol, BasicAuth, ClientCertificate, ForwardAuth, Policy, Requirement,
 };
-use podium_gateway::template::Template;
+use podium_gateway_table::template::Template;
 
 use super::annotations::{Annotations, reject};
 use crate::access::compile::{ServerUrl, add_return_url, parse_header_name, read_trust};

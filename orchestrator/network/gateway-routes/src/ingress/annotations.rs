@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use podium_gateway::template::Template;
+use podium_gateway_table::template::Template;
 use podium_types::gateway::annotations::{NGINX, is_false};
 use podium_types::kind::resources::SECRETS;
 use podium_types::{GroupResource, ObjectKey, object};

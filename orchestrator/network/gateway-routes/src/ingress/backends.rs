@@ -2,9 +2,9 @@
 //! annotations on the Ingress, or from Traefik's on the Service.
 
 use http::HeaderName;
-use podium_gateway::policy::{Policy, StickyCookie};
-use podium_gateway::table::{Backend, BackendTls, Certificate, is_ca_bundle};
-use podium_gateway::template::Template;
+use podium_gateway_table::policy::{Policy, StickyCookie};
+use podium_gateway_table::template::Template;
+use podium_gateway_table::{Backend, BackendTls, Certificate, is_ca_bundle};
 use podium_types::ObjectKey;
 use podium_types::gateway::CA_KEY;
 use podium_types::gateway::annotations::{BACKEND_PROTOCOLS, is_false};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use podium_gateway::policy::{Canary, Cors, CorsDialect, Limits, Policy, Rate};
-use podium_gateway::table::StringMatch;
-use podium_gateway::template::Template;
+use podium_gateway_table::StringMatch;
+use podium_gateway_table::policy::{Canary, Cors, CorsDialect, Limits, Policy, Rate};
+use podium_gateway_table::template::Template;
 
 use super::annotations::{Annotations, reject};
 use crate::builder::{RouteProblem, TableBuilder};

@@ -1,9 +1,9 @@
 //! The headers that an Ingress sets. A backend may rely on them, so any error closes the Ingress.
 
 use http::HeaderName;
-use podium_gateway::policy::Policy;
-use podium_gateway::table::is_hop_by_hop;
-use podium_gateway::template::{Template, TemplateError};
+use podium_gateway_table::is_hop_by_hop;
+use podium_gateway_table::policy::Policy;
+use podium_gateway_table::template::{Template, TemplateError};
 use podium_types::gateway::annotations::RESPONSE_HEADERS;
 use podium_types::gateway::is_header_map;
 use podium_types::gateway::snippet::{self, HeaderChange, Operation};

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use podium_gateway::policy::ClientCertificate;
-use podium_gateway::table::{Action, ClaimedPath, covering};
+use podium_gateway_table::policy::ClientCertificate;
+use podium_gateway_table::{Action, ClaimedPath, covering};
 use podium_types::gateway::annotations::Effect;
 use podium_types::object;
 use serde_json::Value;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use podium_gateway::table::{TlsMode, covering};
+use podium_gateway_table::{TlsMode, covering};
 use podium_types::gateway::annotations::Effect;
 use podium_types::gateway::{DEFAULT_CERTIFICATE, class};
 use podium_types::kind::resources::SECRETS;

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use podium_gateway::table::{Action, covering};
+use podium_gateway_table::{Action, covering};
 use podium_types::gateway::annotations::{Effect, find_nginx};
 use podium_types::kind::resources::INGRESS_CLASSES;
 use podium_types::kinds::networking::ingress::class_of;

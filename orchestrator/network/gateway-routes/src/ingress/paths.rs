@@ -1,7 +1,7 @@
 //! Turns the paths of an Ingress into conditions.
 
-use podium_gateway::path::{self, decoded};
-use podium_gateway::table::{Condition, StringMatch};
+use podium_gateway_table::path::{self, decoded};
+use podium_gateway_table::{Condition, StringMatch};
 
 use super::spec::{IngressPath, PathType};
 use crate::route::ExpressionError;

@@ -3,11 +3,11 @@
 
 use std::cmp::Reverse;
 
-use podium_gateway::policy::Policy;
-use podium_gateway::table::{
+use podium_gateway_table::policy::Policy;
+use podium_gateway_table::template::Template;
+use podium_gateway_table::{
     ACME_PATH, Action, Backend, Condition, StringMatch, Target, expression_with_groups,
 };
-use podium_gateway::template::Template;
 use podium_types::gateway::annotations::{self, Effect};
 use podium_types::gateway::class::DENIED_USER_AGENTS;
 use podium_types::gateway::read_compression;

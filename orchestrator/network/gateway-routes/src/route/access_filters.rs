@@ -1,6 +1,6 @@
 //! The filters of a rule that restrict access: ExtensionRef, which can name an AccessPolicy, and ExternalAuth.
 
-use podium_gateway::policy::Policy;
+use podium_gateway_table::policy::Policy;
 use podium_types::object;
 
 use super::actions::Reader;

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
-use podium_gateway::policy::{Cors, CorsDialect, Policy};
-use podium_gateway::table::{
+use podium_gateway_table::policy::{Cors, CorsDialect, Policy};
+use podium_gateway_table::{
     Action, Backend, Filter, HeaderEdit, NewPath, Redirect, Target, UrlRewrite, is_hop_by_hop,
 };
 use podium_types::gateway::{read_compression, target};

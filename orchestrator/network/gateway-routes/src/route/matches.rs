@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use http::HeaderName;
-use podium_gateway::path;
-use podium_gateway::table::{Condition, StringMatch, expression};
+use podium_gateway_table::path;
+use podium_gateway_table::{Condition, StringMatch, expression};
 
 use super::spec::{GrpcMethod, MatchSpec, MethodMatch, NamedMatch, RuleSpec};
 use super::{EXPRESSIONS_MAX, unsupported};

@@ -1,7 +1,7 @@
 //! Classifies a rule by whom its access rules admit.
 
 use ipnet::IpNet;
-use podium_gateway::policy::Policy;
+use podium_gateway_table::policy::Policy;
 
 use super::{Entry, Restriction};
 use crate::builder::TableBuilder;

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_gateway::table::{Condition, StringMatch, Table};
+use podium_gateway_table::{Condition, StringMatch, Table};
 use podium_types::gateway::SHARED_WITH;
 
 use super::{Entry, Restriction, Specificity};

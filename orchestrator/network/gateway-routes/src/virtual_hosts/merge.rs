@@ -1,6 +1,6 @@
 //! Orders the rules of one virtual host, with the blockers that stand for restricted rules elsewhere between them.
 
-use podium_gateway::table::covering;
+use podium_gateway_table::covering;
 
 use super::admission::{Admission, classify, classify_rules};
 use super::guests::may_overlap;

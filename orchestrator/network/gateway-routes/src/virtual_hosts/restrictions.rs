@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_gateway::policy::Policy;
-use podium_gateway::table::{ACME_PATH, Action};
+use podium_gateway_table::policy::Policy;
+use podium_gateway_table::{ACME_PATH, Action};
 
 use super::admission::{Admission, classify, classify_rules};
 use super::guests::find_literal_path;

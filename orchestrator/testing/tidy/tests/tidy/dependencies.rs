@@ -76,3 +76,21 @@ fn product_crates_do_not_depend_on_test_crates() {
         }
     }
 }
+
+/// Otherwise each edit of the proxy would rebuild the API server and all its dependents.
+#[test]
+fn api_server_does_not_depend_on_the_proxy() {
+    let crates = workspace();
+    let mut reached = BTreeSet::new();
+    let mut pending = vec!["api"];
+    while let Some(name) = pending.pop() {
+        let Some(member) = crates.get(name) else { continue };
+        assert!(
+            !member.dependencies.contains("gateway"),
+            "the API server depends on the proxy through {name}; use gateway-table"
+        );
+        let dependencies = member.dependencies.iter().map(String::as_str);
+        pending.extend(dependencies.filter(|dependency| reached.insert(*dependency)));
+    }
+    assert!(reached.contains("gateway-table"));
+}

@@ -33,14 +33,14 @@ pub fn normal(path: &str) -> Option<Cow<'_, str>> {
 }
 
 /// Normalizes a path but keeps `//`. Returns `None` if it has dot segments, whose meaning depends on the empty ones.
-pub(crate) fn keep_empty_segments(path: &str) -> Option<String> {
+pub fn keep_empty_segments(path: &str) -> Option<String> {
     unescape_letters(path).filter(|path| {
         !path.split('/').any(|segment| segment == "." || has_hidden_dot_dot(segment))
     })
 }
 
 /// Percent-encodes all but unreserved characters.
-pub(crate) fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     let escape_byte = |byte: u8| {
         if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             char::from(byte).to_string()
@@ -79,7 +79,7 @@ fn has_hidden_dot_dot(segment: &str) -> bool {
 }
 
 /// Decodes a query parameter's name or value.
-pub(crate) fn unescape(text: &str) -> Vec<u8> {
+pub fn unescape(text: &str) -> Vec<u8> {
     let mut rest = text.as_bytes();
     let mut plain = Vec::new();
     while let [byte, after @ ..] = rest {

@@ -1,13 +1,16 @@
 //! The optional features of a route, as plain data. A route without a [`Policy`] pays nothing for them.
 
+mod cors;
+
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::passwords::Users;
-use crate::table::{Backend, StringMatch};
 use crate::template::Template;
+use crate::{Backend, CaBundle, StringMatch};
 
 /// The fields are in the order in which they apply.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +85,19 @@ pub struct ClientCertificate {
     /// Whether the backend gets the certificate in a header.
     pub is_forwarded: bool,
     pub error_page: Option<Template>,
+}
+
+impl ClientCertificate {
+    /// Whether it has a CA certificate, and all its revocation lists can be read.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.build_verifier().is_some()
+    }
+
+    #[must_use]
+    pub fn build_verifier(&self) -> Option<Arc<CaBundle>> {
+        CaBundle::parse(self.trust.as_bytes()).map(Arc::new)
+    }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,6 +198,8 @@ pub struct Canary {
     pub cookie: Option<String>,
 }
 
-pub(crate) fn contains(ranges: &[IpNet], address: std::net::IpAddr) -> bool {
+/// Whether one of the ranges contains the address.
+#[must_use]
+pub fn contains(ranges: &[IpNet], address: std::net::IpAddr) -> bool {
     ranges.iter().any(|range| range.contains(&address))
 }

@@ -29,11 +29,7 @@ pub fn count_bytes(path: &str) -> usize {
 }
 
 /// Returns how many bytes of `path` spell `prefix`.
-pub(crate) fn match_start(
-    path: &str,
-    prefix: &str,
-    is_equal: impl Fn(&u8, &u8) -> bool,
-) -> Option<usize> {
+pub fn match_start(path: &str, prefix: &str, is_equal: impl Fn(&u8, &u8) -> bool) -> Option<usize> {
     let mut bytes = decode(path);
     for (_, expected) in decode(prefix) {
         bytes.next().filter(|(_, byte)| is_equal(byte, &expected))?;
@@ -49,7 +45,7 @@ fn to_character(byte: u8) -> char {
 }
 
 /// Returns the text that expressions see. It has one character for each byte, so that `.` also matches invalid UTF-8.
-pub(crate) fn to_text(path: &str) -> Cow<'_, str> {
+pub fn to_text(path: &str) -> Cow<'_, str> {
     if path.is_ascii() && !path.contains('%') {
         return path.into();
     }
@@ -57,7 +53,7 @@ pub(crate) fn to_text(path: &str) -> Cow<'_, str> {
 }
 
 /// Returns the position in `path` that follows this start of its text.
-pub(crate) fn find_position(path: &str, text: &str) -> usize {
+pub fn find_position(path: &str, text: &str) -> usize {
     decode(path).nth(text.chars().count()).map_or(path.len(), |(position, _)| position)
 }
 

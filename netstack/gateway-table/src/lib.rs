@@ -1,17 +1,28 @@
 //! The gateway's route table as plain data. Rules, actions and certificates are referenced by index.
+//!
+//! `podium_gateway_routes` builds the table and `podium_gateway` serves it. This crate also has the parsers that both
+//! must agree on: paths, expressions, templates, password files and certificates. It does no I/O.
+
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
+
+mod ca_bundle;
+mod certificate;
+pub mod passwords;
+pub mod path;
+pub mod policy;
+pub mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use regex_automata::meta::Regex;
 use regex_automata::nfa::thompson::WhichCaptures;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 
+pub use crate::ca_bundle::CaBundle;
+pub use crate::certificate::{Certificate, CertificateError, is_valid_for_host};
 use crate::policy::Policy;
 
 /// The size limit of a compiled regular expression: a few hundred states. That suffices for handwritten patterns, and
@@ -20,7 +31,7 @@ const EXPRESSION_BYTES_MAX: usize = 64 * 1024;
 
 /// The port of ACME HTTP-01 challenges (RFC 8555, 8.3).
 pub const ACME_PORT: u16 = 80;
-pub(crate) const HTTPS_PORT: u16 = 443;
+pub const HTTPS_PORT: u16 = 443;
 /// The path of a challenge, without its token.
 pub const ACME_PATH: &str = "/.well-known/acme-challenge/";
 
@@ -246,52 +257,6 @@ pub struct Redirect {
     pub port: Option<u16>,
     /// The new host and path.
     pub place: UrlRewrite,
-}
-
-/// A chain of certificates and its key, in PEM.
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Certificate {
-    /// The certificate chain in PEM, leaf certificate first.
-    pub chain: Vec<u8>,
-    /// The private key.
-    pub key: Vec<u8>,
-}
-
-/// The reason why a [`Certificate`] is unusable. The messages name the keys of a TLS Secret.
-#[derive(Debug, thiserror::Error)]
-pub enum CertificateError {
-    #[error("tls.crt contains no PEM certificate")]
-    NoCertificate,
-    #[error("tls.key contains no PEM private key")]
-    NoKey,
-    #[error(
-        "tls.key must be an RSA key of 2048 to 4096 bits, or a P-256, P-384, P-521 or Ed25519 key"
-    )]
-    UnsupportedKey,
-    #[error("tls.crt is not an X.509 certificate")]
-    NotX509,
-    #[error("tls.key is not the key of tls.crt")]
-    KeyMismatch,
-}
-
-impl Certificate {
-    /// Checks that the chain and key are usable.
-    pub fn check(&self) -> Result<(), CertificateError> {
-        crate::tls::certified(self).map(drop)
-    }
-
-    /// Whether the certificate is valid for a host name.
-    #[must_use]
-    pub fn covers(&self, host: &str) -> bool {
-        CertificateDer::from_pem_slice(&self.chain)
-            .is_ok_and(|leaf| crate::tls::covers(&leaf, host))
-    }
-}
-
-impl fmt::Debug for Certificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Certificate").finish_non_exhaustive()
-    }
 }
 
 /// Returns the host patterns that match a host or wildcard, most specific first: the name itself, the wildcards that

@@ -14,7 +14,7 @@ const BCRYPT_COST_MAX: u32 = 14;
 
 /// Password hashes by user name.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Users(pub(crate) BTreeMap<String, String>);
+pub struct Users(pub BTreeMap<String, String>);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -51,7 +51,9 @@ fn is_supported(hash: &str) -> bool {
         || hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= BCRYPT_COST_MAX)
 }
 
-pub(crate) fn verify(password: &[u8], hash: &str) -> bool {
+/// Whether the password has this hash.
+#[must_use]
+pub fn verify(password: &[u8], hash: &str) -> bool {
     let computed = match hash.split('$').collect::<Vec<_>>()[..] {
         _ if hash.starts_with("{PLAIN}") => [b"{PLAIN}", password].concat(),
         _ if hash.starts_with("{SHA}") => {

@@ -44,12 +44,14 @@ pub enum TemplateError {
 }
 
 /// What variables refer to, besides the request.
-pub(crate) struct Variables<'a> {
-    pub(crate) host: &'a str,
-    pub(crate) address: IpAddr,
-    pub(crate) is_secure: bool,
-    pub(crate) request_id: std::sync::OnceLock<Option<u128>>,
-    pub(crate) groups: Vec<String>,
+pub struct Variables<'a> {
+    pub host: &'a str,
+    pub address: IpAddr,
+    pub is_secure: bool,
+    pub request_id: std::sync::OnceLock<Option<u128>>,
+    /// Fills `request_id` when a template first uses it.
+    pub generate_request_id: fn() -> Option<u128>,
+    pub groups: Vec<String>,
 }
 
 impl Template {
@@ -81,7 +83,7 @@ impl Template {
         Ok(Self(parts))
     }
 
-    pub(crate) fn expand(&self, head: &Parts, variables: &Variables<'_>) -> String {
+    pub fn expand(&self, head: &Parts, variables: &Variables<'_>) -> String {
         let uri = head.uri.path_and_query().map_or("/", |uri| uri.as_str());
         let query = head.uri.query().unwrap_or_default();
         let mut text = String::new();
@@ -104,7 +106,7 @@ impl Template {
                 TemplatePart::RequestId => text.extend(
                     variables
                         .request_id
-                        .get_or_init(generate_request_id)
+                        .get_or_init(variables.generate_request_id)
                         .map(|id| format!("{id:032x}")),
                 ),
                 TemplatePart::Method => text += head.method.as_str(),
@@ -120,18 +122,13 @@ impl Template {
         text
     }
 
-    pub(crate) fn expand_header(
+    pub fn expand_header(
         &self,
         head: &Parts,
         variables: &Variables<'_>,
     ) -> Result<HeaderValue, StatusCode> {
         self.expand(head, variables).try_into().map_err(|_| StatusCode::BAD_REQUEST)
     }
-}
-
-fn generate_request_id() -> Option<u128> {
-    let random = ring::rand::generate(&ring::rand::SystemRandom::new()).ok()?;
-    Some(u128::from_ne_bytes(random.expose()))
 }
 
 fn parse_variable(name: &str) -> Option<TemplatePart> {
@@ -158,10 +155,7 @@ fn parse_variable(name: &str) -> Option<TemplatePart> {
 }
 
 /// Returns the values of all cookies with this name.
-pub(crate) fn find_cookies<'a>(
-    headers: &'a HeaderMap,
-    name: &'a str,
-) -> impl Iterator<Item = &'a str> {
+pub fn find_cookies<'a>(headers: &'a HeaderMap, name: &'a str) -> impl Iterator<Item = &'a str> {
     let pairs = headers
         .get_all(COOKIE)
         .into_iter()

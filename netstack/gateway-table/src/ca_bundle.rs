@@ -13,8 +13,9 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
 
+/// The CA certificates and revocation lists that client certificates are verified against.
 #[derive(Default)]
-pub(crate) struct Bundle {
+pub struct CaBundle {
     /// Each with its validity in seconds since the epoch.
     anchors: Vec<(CertificateDer<'static>, RangeInclusive<i64>)>,
     intermediates: Vec<CertificateDer<'static>>,
@@ -25,9 +26,9 @@ pub(crate) struct Bundle {
 /// A verifier with the indexes of its anchors.
 type CachedVerifier = (Vec<usize>, Arc<dyn ClientCertVerifier>);
 
-impl Bundle {
+impl CaBundle {
     /// Returns `None` if there is no CA, or if a revocation list cannot be read.
-    pub(super) fn parse(pem: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(pem: &[u8]) -> Option<Self> {
         let lists =
             CertificateRevocationListDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?;
         let mut bundle = Self { lists, ..Self::default() };
@@ -66,7 +67,8 @@ impl Bundle {
         Some(bundle)
     }
 
-    pub(super) fn accepts(
+    /// Whether the leaf has a valid chain to an anchor at the time `now`.
+    pub fn accepts(
         &self,
         leaf: &CertificateDer<'static>,
         presented: &[CertificateDer<'static>],
@@ -169,12 +171,12 @@ mod tests {
                 revoke(&middle, 9),
             ]
             .concat();
-            let bundle = Bundle::parse(pem.as_bytes()).unwrap();
+            let bundle = CaBundle::parse(pem.as_bytes()).unwrap();
             assert_eq!(
                 [in_2020, in_2033].map(|now| bundle.accepts(client.der(), &[], now)),
                 expected
             );
-            assert!(Bundle::parse(middle.pem().as_bytes()).unwrap().accepts(
+            assert!(CaBundle::parse(middle.pem().as_bytes()).unwrap().accepts(
                 client.der(),
                 &[],
                 in_2020

@@ -11,7 +11,7 @@ use crate::policy::{Cors, CorsDialect};
 
 impl Cors {
     /// Whether the gateway answers the request itself.
-    pub(super) fn is_preflight(&self, head: &Parts) -> bool {
+    pub fn is_preflight(&self, head: &Parts) -> bool {
         head.method == Method::OPTIONS
             && match self.dialect {
                 CorsDialect::Nginx => self.find_origin(head).is_some(),
@@ -23,7 +23,7 @@ impl Cors {
     }
 
     /// Returns the response headers, which are none unless the origin is allowed.
-    pub(super) fn build_headers(&self, head: &Parts) -> HeaderMap {
+    pub fn build_headers(&self, head: &Parts) -> HeaderMap {
         let Some(origin) = self.find_origin(head) else { return HeaderMap::new() };
         let others = self.headers.iter().filter_map(|(name, value)| {
             let value = match (self.dialect, name.as_str(), value.as_str()) {
