@@ -16,19 +16,19 @@ STAGES = .podium/stages
 # Sets of tests, as nextest filters. The RAID 1 tests run inside a QEMU test.
 SUITES = (binary(=vm) & test(/^suites::/))
 END_TO_END = (binary(=vm) - $(SUITES))
-EXTENDED = test(extended::)
+LONG = test(/(^|::)long::/)
 PLANTED = (binary(planted) + test(planted::))
 SLOW = (binary_id(podium-sim::planted) + binary_id(podium-image::reproducible))
-UNIT = not ($(END_TO_END) + $(SUITES) + $(EXTENDED) + $(SLOW) + binary_id(podium-disks::mirror))
-NATIVE = ($(END_TO_END) & test(native::) - $(EXTENDED))
-QEMU = ($(END_TO_END) - test(native::) - $(EXTENDED))
+UNIT = not ($(END_TO_END) + $(SUITES) + $(LONG) + $(SLOW) + binary_id(podium-disks::mirror))
+NATIVE = ($(END_TO_END) & test(native::) - $(LONG))
+QEMU = ($(END_TO_END) - test(native::) - $(LONG))
 SMOKE = ($(QEMU) & test(/^smoke::/))
-BOOT = test(/^(boot|boot_slots|crash_logs|machine_config|power_loss|upgrade_validation|extended::disks)::/)
+BOOT = test(/^(boot|boot_slots|crash_logs|machine_config|power_loss|upgrade_validation|long::disks)::/)
 INSTALL = test(/^installer::/)
 INSTALL_GUIDE = test(/^installer::guide::/)
-FAULTS = test(/^(bootstrap|maintenance_pause|multi_node|replicated_volumes|extended::(fault_injection|recovery|snapshot))::/)
+FAULTS = test(/^(bootstrap|maintenance_pause|multi_node|replicated_volumes|long::(fault_injection|recovery|snapshot))::/)
 MIRROR = test(/^kernel::/)
-RECOVERY = test(/^(operations|extended::(stolen_machine|vm_rollback))::/)
+RECOVERY = test(/^(operations|long::(stolen_machine|vm_rollback))::/)
 REMEDIES = test(/^remedies::/)
 
 # e2e: a filter, and optionally a number of threads (.config/nextest.toml).
@@ -194,33 +194,33 @@ full-planted planted: test-build
 	$(NEXTEST) -E '$(PLANTED)' $(ONLY)
 
 full-long-boot: test-build image
-	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(BOOT))
+	$(call e2e,$(END_TO_END) & $(LONG) & $(BOOT))
 
 full-long-install: test-build image
-	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(INSTALL) - $(INSTALL_GUIDE))
+	$(call e2e,$(END_TO_END) & $(LONG) & $(INSTALL) - $(INSTALL_GUIDE))
 
 full-long-guide: test-build image
 	$(call e2e,$(END_TO_END) & $(INSTALL_GUIDE))
 
 full-long-faults: test-build image
-	PODIUM_KILLS=20 $(call e2e,$(END_TO_END) & ($(EXTENDED) & $(FAULTS) + test(/^process_restart::/)))
+	PODIUM_KILLS=20 $(call e2e,$(END_TO_END) & ($(LONG) & $(FAULTS) + test(/^process_restart::/)))
 
 full-long-mirror: test-build image
-	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(MIRROR))
+	$(call e2e,$(END_TO_END) & $(LONG) & $(MIRROR))
 
 full-long-recovery: test-build image
-	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(RECOVERY))
+	$(call e2e,$(END_TO_END) & $(LONG) & $(RECOVERY))
 
 full-long-remedies: test-build image
-	$(call e2e,$(END_TO_END) & $(EXTENDED) & $(REMEDIES))
+	$(call e2e,$(END_TO_END) & $(LONG) & $(REMEDIES))
 
 full-long-other: test-build image
 	$(call install,buildah mmdebstrap)
 	@scripts/fetch-tools.sh crane
-	$(call e2e,$(END_TO_END) & $(EXTENDED) - ($(BOOT) + $(INSTALL) + $(FAULTS) + $(MIRROR) + $(RECOVERY) + $(REMEDIES)))
+	$(call e2e,$(END_TO_END) & $(LONG) - ($(BOOT) + $(INSTALL) + $(FAULTS) + $(MIRROR) + $(RECOVERY) + $(REMEDIES)))
 
 full-long-unit: test-build image
-	$(call e2e,$(EXTENDED) - $(END_TO_END) - $(PLANTED) - package(podium-differential))
+	$(call e2e,$(LONG) - $(END_TO_END) - $(PLANTED) - package(podium-differential))
 
 # The traffic tests in QEMU cover the image's kernel and WireGuard.
 full-long-traffic: test-build image
@@ -230,7 +230,7 @@ full-long-traffic: test-build image
 full-differential differential: xtask
 	PODIUM_DIFFERENTIAL_SEED=$(SEED) PODIUM_DIFFERENTIAL_ONLY='$(value ONLY)' PODIUM_DIFFERENTIAL_CACHE=$(abspath $(CACHE)) \
 	PODIUM_DIFFERENTIAL_REPORT=$(abspath .podium/differential) \
-	$(NEXTEST) --no-capture -E 'package(podium-differential) & $(EXTENDED)'
+	$(NEXTEST) --no-capture -E 'package(podium-differential) & $(LONG)'
 
 # Runs one of docs/internals/extended-suites.md. The campaign sets SUITE_TESTS to select other tests.
 SUITE_TESTS = $(if $(ONLY),$(call suite_tests,$(ONLY)))

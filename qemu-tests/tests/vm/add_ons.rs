@@ -1,6 +1,6 @@
 //! Tests of the node features that add-ons rely on. Each pod in `fixtures/add-ons` succeeds only if its feature works.
 
-mod extended;
+mod long;
 
 use std::time::{Duration, Instant};
 

@@ -17,7 +17,7 @@ use ring::digest::{Context as Sum, SHA256};
 use rustix::fs::SeekFrom;
 use rustix::io::Errno;
 
-mod extended;
+mod long;
 
 fn a_pod_runs(rig: &mut Rig) -> anyhow::Result<()> {
     rig.apply(CLIENT)?;

@@ -224,7 +224,7 @@ mod native {
         Rig::prepare(&options)?.run(&scenarios)
     }
 
-    mod extended {
+    mod long {
         use super::*;
 
         #[test]

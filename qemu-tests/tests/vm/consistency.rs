@@ -150,10 +150,10 @@ mod native {
         super::run("native-consistency", 3)
     }
 
-    mod extended {
+    mod long {
         #[test]
         fn reads_and_watches_stay_consistent_under_many_faults() -> anyhow::Result<()> {
-            super::super::run("native-consistency-extended", 24)
+            super::super::run("native-consistency-long", 24)
         }
     }
 }

@@ -82,7 +82,7 @@ mod native {
         Ok(())
     }
 
-    mod extended {
+    mod long {
         use podium_local_cluster::fault::Fault;
 
         use super::*;

@@ -148,7 +148,7 @@ mod native {
     }
 }
 
-mod extended {
+mod long {
     use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
     use super::*;

@@ -432,7 +432,7 @@ mod native {
     }
 }
 
-mod extended {
+mod long {
     use super::*;
 
     #[test]

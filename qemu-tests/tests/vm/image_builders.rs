@@ -126,7 +126,7 @@ fn serve(rig: &Rig, name: &str, port: u16, query: &str, expected: &str) -> anyho
     Ok(())
 }
 
-mod extended {
+mod long {
     use podium_qemu_tests::scenario::{Rig, blank};
 
     use super::{build, push, serve};

@@ -1,6 +1,6 @@
 //! Tests of `podium import` between two clusters.
 
-mod extended;
+mod long;
 
 mod native {
     use podium_qemu_tests::scenario::{Rig, http_get, native_options, refused};

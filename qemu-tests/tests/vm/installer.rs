@@ -390,7 +390,7 @@ installations! {
     bios_with_the_medium_first_installs_over_an_old_podium: Bios, MediumFirst, OldPodium;
 }
 
-mod extended {
+mod long {
     use super::{BootOrder, Firmware, Previous, install_and_upgrade};
 
     installations! {

@@ -48,7 +48,7 @@ fn mirror_tests_pass_on_shipped_kernel() -> anyhow::Result<()> {
     run_mirror_tests("1-12", "")
 }
 
-mod extended {
+mod long {
     /// `PODIUM_MIRROR_SEEDS=FIRST-LAST` selects other seeds.
     fn run_sequences(default_seeds: &str) -> anyhow::Result<()> {
         let seeds = std::env::var("PODIUM_MIRROR_SEEDS");

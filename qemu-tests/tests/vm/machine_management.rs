@@ -89,7 +89,7 @@ mod native {
         Ok(())
     }
 
-    mod extended {
+    mod long {
         use super::*;
 
         #[test]

@@ -87,7 +87,7 @@ mod native {
         refused(run_through(rig, 1, "machine remove n2 --yes"), "n2 is the only machine").map(drop)
     }
 
-    mod extended {
+    mod long {
         use super::*;
 
         #[test]
@@ -157,7 +157,7 @@ mod native {
     }
 }
 
-mod extended {
+mod long {
     use super::*;
 
     #[test]

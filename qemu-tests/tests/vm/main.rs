@@ -1,7 +1,7 @@
 //! End-to-end tests of the shipped image. They share one executable to save compile and link time.
 //!
 //! Tests in a module named `native` use the native provider; the others boot QEMU. `make test` runs those in `native` and
-//! [`smoke`], unless they are also in a module named `extended`. `make test-full` runs all except [`suites`].
+//! [`smoke`], unless they are also in a module named `long`. `make test-full` runs all except [`suites`].
 
 mod add_ons;
 mod admin_key;
@@ -19,7 +19,6 @@ mod dhcp_servers;
 mod diagnosis;
 mod endpoint_draining;
 mod error_reporting;
-mod extended;
 mod hardening;
 mod hardware;
 mod image_builders;
@@ -27,6 +26,7 @@ mod import;
 mod installer;
 mod kernel;
 mod life;
+mod long;
 mod machine_config;
 mod machine_management;
 mod machine_removal;

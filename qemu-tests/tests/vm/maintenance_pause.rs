@@ -1,6 +1,6 @@
 //! A cloud's maintenance pause: the machine loses its traffic and keeps its pods and volumes.
 
-mod extended {
+mod long {
     use std::time::{Duration, Instant};
 
     use anyhow::{Context as _, ensure};

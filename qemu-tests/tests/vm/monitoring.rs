@@ -1,6 +1,6 @@
 //! Runs the commands of the monitoring guide with a real Prometheus.
 
-mod extended {
+mod long {
     use anyhow::{Context as _, ensure};
     use podium_qemu_tests::image_recipe::Recipe;
     use podium_qemu_tests::scenario::{Advice, Rig, native_options, project};

@@ -52,12 +52,12 @@ mod native {
     }
 }
 
-mod extended {
+mod long {
     use super::*;
 
     #[test]
     fn cluster_survives_leader_power_and_disk_failures() -> anyhow::Result<()> {
-        let rig = Rig::thaw(&snapshot_options("vm-multi-node-extended")?, 3)?;
+        let rig = Rig::thaw(&snapshot_options("vm-multi-node-long")?, 3)?;
         run(
             rig,
             &[

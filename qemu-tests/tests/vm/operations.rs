@@ -5,7 +5,7 @@ pub(crate) mod backup;
 mod ca_rotation;
 mod credentials;
 mod encryption_at_rest;
-mod extended;
+mod long;
 
 use podium_qemu_tests::scenario::{Rig, native_options};
 

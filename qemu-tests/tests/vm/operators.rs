@@ -177,7 +177,7 @@ fn one_member_is_restored_alone(rig: &mut Rig, desk: &Desk) -> anyhow::Result<()
     Ok(())
 }
 
-mod extended {
+mod long {
     use podium_qemu_tests::scenario::blank;
     use podium_qemu_tests::scenario::volumes::tune_for_storage;
 

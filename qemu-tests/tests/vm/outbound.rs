@@ -1,4 +1,4 @@
 //! Outbound access of a local cluster. Every server is a stand-in on loopback.
 
-mod extended;
+mod long;
 mod servers;

@@ -57,7 +57,7 @@ impl Computer {
 }
 
 mod native {
-    mod extended {
+    mod long {
         use super::super::*;
 
         #[test]

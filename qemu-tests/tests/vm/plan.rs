@@ -24,7 +24,7 @@ mod native {
     }
 }
 
-mod extended {
+mod long {
     /// Odd seeds have a planted blocker. Prints how many replacement pods ran on the predicted node.
     #[test]
     fn plans_match_fifty_random_clusters() {

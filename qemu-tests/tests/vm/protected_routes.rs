@@ -316,7 +316,7 @@ mod native {
     }
 }
 
-mod extended {
+mod long {
     use podium_local_cluster::debian;
     use podium_local_cluster::registry::content;
 

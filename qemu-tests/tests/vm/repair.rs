@@ -193,7 +193,7 @@ mod native {
         ])
     }
 
-    mod extended {
+    mod long {
         use super::*;
 
         #[test]

@@ -1,7 +1,7 @@
 //! Volume failover test: PostgreSQL's machine fails three times under write load without losing an acknowledged transaction. `make suite
 //! ONLY=volume-failover` adds more failures and volatile disk caches.
 
-mod extended;
+mod long;
 mod shared;
 
 use anyhow::Context as _;

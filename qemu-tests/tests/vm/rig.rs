@@ -1,6 +1,6 @@
 //! Local clusters as a test author uses them: from a shell in a project's directory, with only the CLI and kubectl.
 
-mod extended;
+mod long;
 mod native;
 
 use std::fs;

@@ -148,7 +148,7 @@ mod native {
         rig.until("no diagnosis", |rig| run_through(rig, 1, "why").map(Some)).map(drop)
     }
 
-    mod extended {
+    mod long {
         use super::*;
 
         #[test]
@@ -265,7 +265,7 @@ mod native {
     }
 }
 
-mod extended {
+mod long {
     use super::*;
 
     #[test]

@@ -97,7 +97,7 @@ mod native {
         expect_database(rig, 0, &checksums)
     }
 
-    mod extended {
+    mod long {
         use super::*;
 
         #[test]
@@ -187,7 +187,7 @@ mod native {
     }
 }
 
-mod extended {
+mod long {
     use super::*;
 
     #[test]

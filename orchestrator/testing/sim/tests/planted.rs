@@ -98,7 +98,7 @@ macro_rules! planted {
 
 #[test]
 fn every_planted_bug_has_a_test() {
-    let tested = [TESTED, extended::TESTED].concat();
+    let tested = [TESTED, long::TESTED].concat();
     let mut untested = PlantedBugs::names();
     untested.retain(|name| !tested.contains(&name.as_str()));
     assert!(untested.is_empty(), "{untested:?}");
@@ -185,7 +185,7 @@ planted! {
 }
 
 /// Bugs that take too long to find in CI.
-mod extended {
+mod long {
     use super::*;
 
     planted! {

@@ -87,7 +87,7 @@ fn move_disk(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-mod extended {
+mod long {
     #[test]
     fn upgrade_and_rollback_survive_power_loss() -> anyhow::Result<()> {
         super::super::upgrade_roll_back_and_cut_power(super::options("bios-slots")?, 20)

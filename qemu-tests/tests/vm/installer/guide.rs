@@ -130,7 +130,7 @@ fn connect_and_upgrade(rig: &mut Rig, reader: &Reader) -> anyhow::Result<()> {
     reader.ping_redis(rig)
 }
 
-mod extended {
+mod long {
     use super::{
         ClusterOptions, Firmware, MACHINES, Reader, Rig, blank, connect_and_upgrade, install,
     };

@@ -8,7 +8,7 @@ mod restores;
 mod retention;
 mod site;
 
-mod extended {
+mod long {
     mod native {
         use super::super::site::Site;
         use super::super::{damage, hold, keys, plan, restores, retention};

@@ -8,7 +8,7 @@ mod kubeconfig;
 mod restore;
 mod workstation;
 
-mod extended {
+mod long {
     mod native {
         use super::super::{admin_key, expelled_machine, expulsion_quorum, kubeconfig, restore};
 

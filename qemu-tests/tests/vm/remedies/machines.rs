@@ -117,7 +117,7 @@ fn wait_for_remedy_of(rig: &mut Rig, object: &str, quote: Quote) -> anyhow::Resu
     rig.until("a remedy", |rig| quote.find_in(&rig.podium_output(&["why", object])?).map(Some))
 }
 
-mod extended {
+mod long {
     mod native {
         use super::super::*;
 

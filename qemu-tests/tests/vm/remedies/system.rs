@@ -89,7 +89,7 @@ fn wait_for_marker(rig: &mut Rig) -> anyhow::Result<()> {
     })
 }
 
-mod extended {
+mod long {
     use podium_qemu_tests::scenario::{Rig, blank};
 
     use super::{console, encryption, node_conditions, upgrades};

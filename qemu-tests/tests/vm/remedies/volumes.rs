@@ -82,7 +82,7 @@ fn start_app(rig: &Rig, namespace: &str) -> anyhow::Result<()> {
     rig.kubectl_in(namespace, &["scale", "deployment/app", "--replicas=1"]).map(drop)
 }
 
-mod extended {
+mod long {
     use podium_qemu_tests::scenario::volumes::tune_for_storage;
     use podium_qemu_tests::scenario::{Rig, blank};
 

@@ -1,6 +1,6 @@
 //! Shared volumes: `ReadWriteMany` and `ReadOnlyMany` claims of the class `replicated`.
 
-mod extended;
+mod long;
 mod writers;
 
 use std::time::{Duration, Instant};

@@ -68,7 +68,7 @@ fn query(tree: &Path, server: SocketAddr, statement: &str) -> anyhow::Result<Str
     Ok(String::from_utf8(debian::run(psql)?)?.trim().to_owned())
 }
 
-mod extended {
+mod long {
     use super::*;
 
     #[test]

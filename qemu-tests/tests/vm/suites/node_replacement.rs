@@ -1,5 +1,5 @@
 //! Node replacement suite with five machines under API load: every pair is powered off, four machines are replaced with blank ones, three are
-//! destroyed at once, and a spare replaces the fifth. `make suite ONLY=node-replacement` runs it. `vm::extended::recovery` covers three machines in
+//! destroyed at once, and a spare replaces the fifth. `make suite ONLY=node-replacement` runs it. `vm::long::recovery` covers three machines in
 //! `make long`.
 
 use std::time::{Duration, Instant};

@@ -2,9 +2,9 @@
 //! the VM tests cover memory, CPU and PID limits. These tests only check that a missing controller fails when a limit
 //! needs it.
 
-mod extended;
 mod hotplug;
 mod lifecycle;
+mod long;
 mod mounts;
 mod namespaces;
 mod processes;

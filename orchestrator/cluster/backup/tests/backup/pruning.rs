@@ -175,7 +175,7 @@ async fn power_loss_damages_no_listed_backup() {
     run_sequences(10).await;
 }
 
-mod extended {
+mod long {
     #[tokio::test]
     async fn power_loss_damages_no_listed_backup() {
         super::run_sequences(300).await;

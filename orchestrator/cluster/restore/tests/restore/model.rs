@@ -348,7 +348,7 @@ fn workload_on_a_recreated_claim_is_caught() {
     run(0..100);
 }
 
-mod extended {
+mod long {
     #[test]
     fn first_thousand_sequences_keep_the_rules() {
         super::run(0..1000);

@@ -206,7 +206,7 @@ fn shutdown_flag_that_a_rolled_back_voter_cannot_clear_holds_up_nothing() {
     }
 }
 
-mod extended {
+mod long {
     #[test]
     fn planned_work_keeps_the_quorum_and_a_replica_in_500_seeds() {
         (0..500).for_each(super::run);

@@ -40,7 +40,7 @@ fn extreme_field_values_cause_no_fault() {
     run(Depth::Quick);
 }
 
-mod extended {
+mod long {
     #[test]
     fn all_extremes_and_many_combinations_cause_no_fault() {
         super::run(super::Depth::Full);

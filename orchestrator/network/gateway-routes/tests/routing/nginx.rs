@@ -241,7 +241,7 @@ async fn request_that_nginx_denies_is_not_served() {
     compare(0..40).await;
 }
 
-mod extended {
+mod long {
     #[tokio::test]
     async fn none_of_fifty_thousand_requests_that_nginx_denies_is_served() {
         super::compare(40..540).await;

@@ -114,7 +114,7 @@ async fn corrected_cases_match_kube_apiserver_exactly() {
     run(&format!("^({})$", patterns.join("|")), 1).await.assert_no_mismatch();
 }
 
-mod extended {
+mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn all_responses_match_kube_apiserver() {
         super::run(&super::setting("ONLY").unwrap_or_default(), 1).await.assert_agreement();

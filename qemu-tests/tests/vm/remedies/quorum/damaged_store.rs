@@ -70,7 +70,7 @@ fn recover_after_damage(cluster: &str, files: &[&str], quote: Quote) -> anyhow::
     rig.wait_until_resolved("NoQuorum")
 }
 
-mod extended {
+mod long {
     mod native {
         use super::super::*;
 

@@ -57,7 +57,7 @@ fn reinstall(rig: &mut Rig, machine: u16, settings: &str) -> anyhow::Result<()> 
     machine.power_on()
 }
 
-mod extended {
+mod long {
     mod native {
         use super::super::*;
 

@@ -65,7 +65,7 @@ fn replaced_volume_is_protected_first(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
-mod extended {
+mod long {
     mod native {
         use super::super::*;
 

@@ -92,7 +92,7 @@ fn boot_with_ineligible_worker(cluster: &str) -> anyhow::Result<Rig> {
     Rig::boot(&ClusterOptions { edit_machine_config: give_voter_token_to_first, ..options })
 }
 
-mod extended {
+mod long {
     mod native {
         use super::super::*;
 

@@ -1,7 +1,7 @@
 //! A wildcard certificate from Pebble, validated through BIND.
 
 mod native {
-    mod extended {
+    mod long {
         use podium_local_cluster::registry::content;
         use podium_qemu_tests::scenario::{Rig, SHOP, native_options};
 

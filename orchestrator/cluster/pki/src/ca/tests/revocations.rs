@@ -365,7 +365,7 @@ fn revoked_credentials_stay_revoked() -> anyhow::Result<()> {
     (0..3).try_for_each(run)
 }
 
-mod extended {
+mod long {
     use super::*;
 
     #[test]
