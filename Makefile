@@ -67,7 +67,9 @@ PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs sqlite3
 # The libvirt guide.
 LIBVIRT_PACKAGES = dnsmasq-base iptables libvirt-clients libvirt-daemon-system sudo virtinst
 RELEASE_PACKAGES = qemu-utils xorriso
-TEST_PACKAGES = $(RELEASE_PACKAGES) buildah bzip2 curl unzip shellcheck openssl busybox-static cpio dnsmasq-base fdisk iproute2 jq kea-dhcp4-server nftables nginx perl python3 python3-pip python3-pytest sbsigntool swtpm systemd-boot-efi umoci zstd
+# For scripts/fetch-tools.sh.
+FETCH_PACKAGES = bzip2 curl unzip zstd
+TEST_PACKAGES = $(RELEASE_PACKAGES) $(FETCH_PACKAGES) buildah shellcheck openssl busybox-static cpio dnsmasq-base fdisk iproute2 jq kea-dhcp4-server nftables nginx perl python3 python3-pip python3-pytest sbsigntool swtpm systemd-boot-efi umoci
 
 # The shipped binaries.
 PROGRAMS = --profile $(BUILD_PROFILE) --locked -p podium -p podium-init -p podium-node -p podium-shim

@@ -1,6 +1,6 @@
 # The Makefile's targets for `make test`, `make test-full` and `make suite`: docs/internals/testing.md.
 
-.PHONY: test test-deps xtask lint lint-scripts deny advisories site test-build test-image test-crate unit e2e vm native sim-sample kube-apiserver
+.PHONY: test test-deps xtask lint lint-scripts deny advisories site test-build test-image test-crate unit e2e vm native sim-sample
 .PHONY: test-full long random-properties simulator sim-all loss-all planted differential suite suite-build update-snapshots update-schemas
 
 TESTING = $(CARGO_TARGET_DIR)/$(TARGET)/debug
@@ -42,17 +42,17 @@ run_suite = $(WITH_IMAGE) $(NEXTEST) --profile suite --no-capture --no-tests=fai
 test-deps: run-deps
 	$(call install,$(TEST_PACKAGES))
 	@scripts/check-host.sh tests
-	@scripts/fetch-tools.sh cargo-deny cargo-nextest etcd kube-apiserver minio
+	@scripts/fetch-tools.sh cargo-deny etcd kube-apiserver minio
 
-kube-apiserver: test-deps
-
-xtask: test-deps
+xtask: build-deps
+	$(call install,$(FETCH_PACKAGES))
+	@scripts/fetch-tools.sh cargo-nextest
 	@cargo build --quiet --locked -p podium-xtask --target-dir $(CARGO_TARGET_DIR)/xtask
 
 # stage: a target, and options for make. Runs it and records its times.
 stage = $(XTASK) stage $(1) $(MAKE) --jobs=1 $(addprefix --assume-old=,build-deps test-deps xtask $(2)) $(1)
 
-test: xtask
+test: test-deps xtask
 	@rm -f $(STAGES)
 	@$(call stage,lint)
 	@$(MAKE) --jobs=2 --keep-going e2e-stage sim-stage; code=$$?; cat $(STAGES); exit $$code
@@ -74,7 +74,7 @@ lint: lint-scripts deny
 	rustfmt --check --edition 2024 $$(git ls-files "orchestrator/api/types/src/kinds/*.rs")
 	$(TEST_BUILD) --timings
 
-lint-scripts: xtask
+lint-scripts: test-deps xtask
 	$(XTASK) lint-scripts
 
 # Checks the licences, sources and security advisories of dependencies.
@@ -88,23 +88,38 @@ deny: test-deps
 
 # Downloads the RustSec database, and fails if that is impossible or a crate has an advisory.
 advisories: build-deps
-	$(call install,bzip2 curl unzip zstd)
+	$(call install,$(FETCH_PACKAGES))
 	@scripts/fetch-tools.sh cargo-deny
 	cargo deny --locked check advisories
 
 # Builds the manual in .podium/site, and checks its links.
 site: build-deps
-	$(call install,bzip2 curl unzip zstd)
+	$(call install,$(FETCH_PACKAGES))
 	scripts/build-site.sh
 
-test-build: xtask
+test-build: test-deps xtask
 	$(TEST_BUILD)
 
 test-image: test-build
 	$(TESTING)/podium image build --programs $(TESTING) --fast --allow-newer --out $(TEST_IMAGE)
 
-test-crate: xtask
-	$(WITH_CLIPPY) $(XTASK) test-crate '$(CRATE)' --no-tests=fail $(ONLY)
+# The names of the crates that ARCHITECTURE.md marks as pure.
+PURE_CRATES = $(shell sed -n 's,^| `\([^`]*\)` |.*; pure |$$,\1/Cargo.toml,p' ARCHITECTURE.md | xargs sed -n 's/^name = "\(.*\)"/\1/p')
+IS_PURE = $(and $(CRATE),$(filter $(CRATE),$(PURE_CRATES)))
+# Tests of a crate that are in a crate that depends on it, by nextest's binary ID.
+OUTSIDE_TESTS_podium-gateway-routes = podium-gateway::routing
+OUTSIDE_TESTS_podium-gateway-table = podium-gateway::routing
+OUTSIDE_TESTS_podium-replicated-volumes = podium-volume-sim
+OUTSIDE_TESTS = $(OUTSIDE_TESTS_$(CRATE))
+# The comparison with nginx runs only with the proxy's crate.
+CRATE_TESTS = package(=$(CRATE))$(foreach id,$(OUTSIDE_TESTS), + (binary_id(=$(id)) - test(/^nginx::/)))
+# The tests of these pure crates bind low ports or load firewall rules, which a user namespace allows without root.
+NEEDS_NETWORK = $(filter $(CRATE),podium-gateway-routes podium-gateway-table podium-network-policy-rules)
+CRATE_PRIVILEGES = $(if $(IS_PURE),$(if $(NEEDS_NETWORK),namespace,user),root)
+
+test-crate: $(if $(IS_PURE),,test-deps) xtask
+	$(if $(NEEDS_NETWORK),$(call install,iproute2))
+	$(WITH_CLIPPY) $(XTASK) test-crate $(CRATE_PRIVILEGES) '$(CRATE) $(OUTSIDE_TESTS)' --no-tests=fail -E '$(CRATE_TESTS)' $(ONLY)
 
 unit: test-build
 	$(NEXTEST) -E '$(UNIT)' $(ONLY)
@@ -125,7 +140,7 @@ sim-sample: test-build
 	$(TESTING)/podium-sim loss --seeds 2
 
 # Records additions to the public surface, and generates cli.md, api-differences.md and capacity.md in docs/reference.
-update-snapshots: xtask
+update-snapshots: test-deps xtask
 	PODIUM_UPDATE_SNAPSHOTS=1 $(NEXTEST) -E 'package(=podium) & test(/^(surface|help)::/) + test(::documentation_lists_the_)'
 
 # Run this after adding a Kubernetes kind or updating k8s-openapi.
@@ -143,7 +158,7 @@ SELECTED_PARTS = $(or $(subst $(COMMA), ,$(PARTS)),$(ALL_PARTS))
 .PHONY: $(ALL_PARTS:%=full-%)
 
 long: PARTS = $(LONG_PARTS)
-test-full long: xtask
+test-full long: test-deps xtask
 	$(if $(filter-out $(ALL_PARTS),$(SELECTED_PARTS)),$(error PARTS=$(PARTS): the parts are $(ALL_PARTS)))
 	@rm -f $(STAGES)
 	@code=0; for part in $(SELECTED_PARTS); do $(call stage,full-$$part) || code=1; done; cat $(STAGES); exit $$code
@@ -172,7 +187,7 @@ full-long-seeds: random-properties
 full-long-seeds: SEEDS = 300
 full-long-seeds: FRESH = 50
 
-random-properties: xtask
+random-properties: test-deps xtask
 	$(MAKE) unit SEED=$$(date +%s)
 
 # With the shipped binaries in the same command, the simulator reuses their libraries.
@@ -227,7 +242,7 @@ full-long-traffic: test-build image
 	PODIUM_TEST_PROVIDER=qemu $(call e2e,$(NATIVE) & test(/^(traffic|pod_environment)::/),1)
 
 # Runs every case of docs/internals/differential-test.md.
-full-differential differential: xtask
+full-differential differential: test-deps xtask
 	PODIUM_DIFFERENTIAL_SEED=$(SEED) PODIUM_DIFFERENTIAL_ONLY='$(value ONLY)' PODIUM_DIFFERENTIAL_CACHE=$(abspath $(CACHE)) \
 	PODIUM_DIFFERENTIAL_REPORT=$(abspath .podium/differential) \
 	$(NEXTEST) --no-capture -E 'package(podium-differential) & $(LONG)'

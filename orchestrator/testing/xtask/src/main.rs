@@ -3,6 +3,7 @@
 //! It has few dependencies, because it compiles before every other step.
 
 mod nextest;
+mod privileges;
 mod process;
 mod root;
 mod scripts;
@@ -11,18 +12,23 @@ mod workspace;
 
 use anyhow::bail;
 
+use crate::privileges::Privileges;
+
 const USAGE: &str = "usage: podium-xtask COMMAND
-  nextest ARGUMENT...           build all tests, and run nextest as root
-  test-crate CRATE ARGUMENT...  the same, for one crate
-  lint-scripts                  lint the Python, JavaScript and shell files
-  stage NAME COMMAND...         run a command, and record its times";
+  nextest ARGUMENT...                      build all tests, and run nextest as root
+  test-crate PRIVILEGES NAMES ARGUMENT...  the same, for the crates and binary IDs in NAMES, as `root`, as the `user`
+                                           or in a user `namespace`
+  lint-scripts                             lint the Python, JavaScript and shell files
+  stage NAME COMMAND...                    run a command, and record its times";
 
 fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments.as_slice() {
-        ["nextest", rest @ ..] => nextest::run(None, rest),
-        ["test-crate", name, rest @ ..] => nextest::run(Some(name), rest),
+        ["nextest", rest @ ..] => nextest::run(None, Privileges::Root, rest),
+        ["test-crate", privileges, names, rest @ ..] => {
+            nextest::run(Some(names), privileges.parse()?, rest)
+        }
         ["lint-scripts"] => scripts::lint(),
         ["stage", name, program, rest @ ..] => stage::run(name, program, rest),
         [root::RESUME, file, program, rest @ ..] => root::resume(file, program, rest),

@@ -1,11 +1,12 @@
-//! Builds test executables as the user, and runs them as root with cargo-nextest.
+//! Builds test executables as the user, and runs them with cargo-nextest.
 
 use std::fs;
 use std::process::Command;
 
 use serde_json::Value;
 
-use crate::{process, root, workspace};
+use crate::privileges::Privileges;
+use crate::{process, workspace};
 
 /// Test executables that other tests run in a VM, by nextest's binary ID, and the variables that name them.
 const VM_EXECUTABLES: [(&str, &str); 2] = [
@@ -13,11 +14,15 @@ const VM_EXECUTABLES: [(&str, &str); 2] = [
     ("podium-disks::mirror", "PODIUM_MIRROR_TESTS"),
 ];
 
-/// Runs the tests of one crate, or of all.
-pub(crate) fn run(package: Option<&str>, arguments: &[&str]) -> anyhow::Result<()> {
+/// Runs the tests of the space-separated crates and binary IDs, or all tests.
+pub(crate) fn run(
+    names: Option<&str>,
+    privileges: Privileges,
+    arguments: &[&str],
+) -> anyhow::Result<()> {
     let metadata = workspace::read_metadata()?;
-    let selection = match package {
-        Some(name) => workspace::select_tests(&metadata, name)?,
+    let selection = match names {
+        Some(names) => workspace::select_tests(&metadata, names)?,
         None => vec!["--workspace".to_owned(), "--tests".to_owned()],
     };
     let mut list = Command::new("cargo-nextest");
@@ -43,5 +48,5 @@ pub(crate) fn run(package: Option<&str>, arguments: &[&str]) -> anyhow::Result<(
             nextest.env(variable, path);
         }
     }
-    root::run(nextest.args(arguments))
+    privileges.run(nextest.args(arguments))
 }

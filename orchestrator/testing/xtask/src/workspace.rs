@@ -4,6 +4,7 @@
 //! has the right features, but `--lib` then builds the unit tests of every crate. The selection therefore adds only the packages without a
 //! library. This crate is one of them, and its dev-dependencies enable the remaining features.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
 use anyhow::bail;
@@ -16,8 +17,24 @@ pub(crate) fn read_metadata() -> anyhow::Result<Value> {
     Ok(serde_json::from_str(&process::capture(Command::new("cargo").args(arguments))?)?)
 }
 
-/// Returns the arguments that select all tests of the package `name`.
-pub(crate) fn select_tests(metadata: &Value, name: &str) -> anyhow::Result<Vec<String>> {
+/// Returns the arguments that select the tests of the space-separated `names`. Each is `PACKAGE` or `PACKAGE::TEST`.
+pub(crate) fn select_tests(metadata: &Value, names: &str) -> anyhow::Result<Vec<String>> {
+    let mut arguments = Vec::new();
+    for name in names.trim().split(' ') {
+        let selection = match name.split_once("::") {
+            Some((package, test)) => vec![format!("--test={test}"), format!("--package={package}")],
+            None => select_package(metadata, name)?,
+        };
+        arguments.extend(selection);
+    }
+    arguments.extend(select_packages_without_library(metadata));
+    // Cargo refuses a second `--lib`.
+    let mut seen = BTreeSet::new();
+    arguments.retain(|argument| seen.insert(argument.clone()));
+    Ok(arguments)
+}
+
+fn select_package(metadata: &Value, name: &str) -> anyhow::Result<Vec<String>> {
     let Some(package) = iterate(&metadata["packages"]).find(|package| package["name"] == name)
     else {
         let names: Vec<&str> =
@@ -30,7 +47,6 @@ pub(crate) fn select_tests(metadata: &Value, name: &str) -> anyhow::Result<Vec<S
         bail!("CRATE: {name} has no tests");
     }
     arguments.push(format!("--package={name}"));
-    arguments.extend(select_packages_without_library(metadata));
     Ok(arguments)
 }
 
@@ -54,8 +70,6 @@ fn iterate(array: &Value) -> impl Iterator<Item = &Value> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     /// Lists the crates that have features enabled, with those features.
@@ -85,5 +99,13 @@ mod tests {
         let arguments = select_tests(&metadata, "podium-controllers").unwrap();
         assert_eq!(arguments[..3], ["--lib", "--test=control", "--package=podium-controllers"]);
         assert!(select_tests(&metadata, "podium-controller").is_err());
+    }
+
+    #[test]
+    fn selection_has_tests_of_other_crates_and_no_repeated_option() {
+        let metadata = read_metadata().unwrap();
+        let names = "podium-gateway-table podium-volume-sim podium-gateway::routing";
+        let expected = "--lib --package=podium-gateway-table --package=podium-volume-sim --test=routing --package=podium-gateway";
+        assert_eq!(select_tests(&metadata, names).unwrap()[..5].join(" "), expected);
     }
 }

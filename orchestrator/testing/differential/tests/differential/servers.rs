@@ -21,7 +21,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use crate::client::{Client, DEADLINE, POLL_INTERVAL};
 use crate::pki::Pki;
 
-/// The version of the reference, which `make kube-apiserver` installs.
+/// The version of the reference, which `make test-deps` installs.
 /// As in `scripts/tools.txt`.
 pub(crate) const VERSION: &str = "1.34.3";
 
@@ -102,7 +102,7 @@ struct Process(Child);
 impl Process {
     fn spawn(directory: &Path, name: &str, flags: &str) -> Self {
         let binary = crate::repository(&format!(".podium/cache/tools/bin/{name}"));
-        assert!(binary.exists(), "{name} is missing: run `make kube-apiserver`");
+        assert!(binary.exists(), "{name} is missing: run `make test-deps`");
         let log = File::options().create(true).append(true).open(directory.join("log"));
         let flags = flags.lines().filter(|it| !it.starts_with('#')).flat_map(str::split_whitespace);
         let mut command = Command::new(binary);

@@ -1,5 +1,5 @@
 //! Ingress and Gateway API integration tests. Objects are translated and served on loopback to check statuses and
-//! request routing.
+//! request routing. `make test-crate` also runs them for `podium-gateway-routes` and `podium-gateway-table`.
 
 mod access_policies;
 mod access_rules;
