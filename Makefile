@@ -12,8 +12,9 @@ FRESH ?= 0
 # Seeds per node-loss guarantee. With fewer, a 99th-percentile bound would apply to every case.
 LOSSES ?= 106
 MINUTES ?= 60
-# The previous release, 0.4.0.
-FROM ?= 536b37a4
+# The releases that `make test-release` upgrades from, newest first: 0.4.0 and 0.3.0.
+EARLIER_RELEASES = 536b37a4 904f1129
+FROM ?= $(firstword $(EARLIER_RELEASES))
 
 ALL_ARCHES = amd64 arm64
 HOST_ARCH := $(patsubst x86_64,amd64,$(patsubst aarch64,arm64,$(shell uname -m)))
@@ -42,7 +43,7 @@ TOOLS = $(abspath .podium/cache/tools/bin)
 export PATH := $(TOOLS):$(PATH):/usr/sbin:/sbin
 # The Cargo profile of the shipped binaries: `release` builds faster, `dist` runs faster.
 BUILD_PROFILE = release
-release production-image bench scale soak: BUILD_PROFILE = dist
+release test-release production-image bench scale soak: BUILD_PROFILE = dist
 # binaries: an architecture. Returns Cargo's output directory for it and that profile.
 binaries = $(CARGO_TARGET_DIR)/$(call target,$(1))/$(BUILD_PROFILE)
 RELEASE = $(call binaries,$(HOST_ARCH))
@@ -88,7 +89,8 @@ help:
 	@echo "make release       build a signed release in $(RELEASED) (PODIUM_RELEASE_KEY=FILE SOURCE_CONTACT=ADDRESS, or THROW_AWAY=1; ARCHES='amd64 arm64')"
 	@echo "make test          run everything that CI runs; see docs/internals/testing.md"
 	@echo "make test-crate    rebuild and run one crate's tests (CRATE=podium-controllers ONLY=deployment)"
-	@echo "make test-full     test the shipped build, with every QEMU test and seed (PARTS=boot,seeds)"
+	@echo "make test-full     run the QEMU tests, the long tests and the seeds (PARTS=boot,seeds or PARTS=long-%)"
+	@echo "make test-release  run every test that a release needs, with the profile dist (PARTS=suite-docs)"
 	@echo "make upgrade-test  test an upgrade from an earlier commit (FROM=$(FROM) PARTS=rolling,backup,disks,module)"
 	@echo "make test-arm64    test a cluster of both architectures"
 	@echo "make check-macos   check that the CLI compiles for macOS"

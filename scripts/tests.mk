@@ -1,7 +1,7 @@
-# The Makefile's targets for `make test`, `make test-full` and `make suite`: docs/internals/testing.md.
+# The Makefile's targets for `make test`, `make test-full`, `make test-release` and `make suite`: docs/internals/testing.md.
 
-.PHONY: test test-deps xtask lint lint-scripts deny advisories site test-build test-image test-crate unit e2e vm native sim-sample
-.PHONY: test-full long random-properties simulator sim-all loss-all planted differential suite suite-build update-snapshots update-schemas
+.PHONY: test test-deps xtask lint lint-scripts deny advisories site test-build test-image test-crate unit e2e native sim-sample
+.PHONY: test-full test-release random-properties simulator sim-all loss-all differential suite suite-build update-snapshots update-schemas
 
 TESTING = $(CARGO_TARGET_DIR)/$(TARGET)/debug
 TEST_IMAGE = .podium/test-image
@@ -150,42 +150,51 @@ update-schemas: test-deps
 	$(EXPORT_SCHEMAS)
 	cp .podium/kubernetes.json $(SCHEMAS)
 
-# The parts of `make test-full`. Each builds what it needs.
-LONG_PARTS = long-boot long-install long-guide long-faults long-mirror long-recovery long-remedies long-other long-unit long-traffic long-seeds planted differential
-ALL_PARTS = build boot install workloads native seeds $(LONG_PARTS)
+# The parts of `make test-full` and `make test-release`. The target part-NAME builds what it needs, and runs one.
+LONG_PARTS = long-boot long-install long-guide long-faults long-mirror long-recovery long-remedies long-other long-unit long-traffic long-seeds
+FULL_PARTS = build boot install workloads native seeds $(LONG_PARTS) planted differential
+# `parameters` is no suite, and the other two need more than `suite-build`.
+SUITE_MODULES = $(filter-out parameters arm64 release_upgrade,$(basename $(notdir $(wildcard qemu-tests/tests/vm/suites/*.rs))))
+SUITE_PARTS = $(addprefix suite-,$(sort $(subst _,-,$(SUITE_MODULES))))
+UPGRADE_PARTS = $(addprefix upgrade-,$(EARLIER_RELEASES))
+RELEASE_PARTS = unit $(FULL_PARTS) $(UPGRADE_PARTS) $(SUITE_PARTS) arm64
+.PHONY: $(RELEASE_PARTS:%=part-%)
+
 COMMA = ,
-SELECTED_PARTS = $(or $(subst $(COMMA), ,$(PARTS)),$(ALL_PARTS))
-.PHONY: $(ALL_PARTS:%=full-%)
+# PARTS has names, or patterns such as long-%.
+PART_PATTERNS = $(or $(subst $(COMMA), ,$(PARTS)),%)
+SELECTED_PARTS = $(foreach pattern,$(PART_PATTERNS),$(or $(filter $(pattern),$(KNOWN_PARTS)),$(error PARTS=$(PARTS): the parts are $(KNOWN_PARTS))))
 
-long: PARTS = $(LONG_PARTS)
-test-full long: test-deps xtask
-	$(if $(filter-out $(ALL_PARTS),$(SELECTED_PARTS)),$(error PARTS=$(PARTS): the parts are $(ALL_PARTS)))
+test-full: KNOWN_PARTS = $(FULL_PARTS)
+test-release: KNOWN_PARTS = $(RELEASE_PARTS)
+test-full test-release: test-deps xtask
 	@rm -f $(STAGES)
-	@code=0; for part in $(SELECTED_PARTS); do $(call stage,full-$$part) || code=1; done; cat $(STAGES); exit $$code
+	@code=0; for part in $(SELECTED_PARTS); do $(call stage,part-$$part) BUILD_PROFILE=$(BUILD_PROFILE) || code=1; done; cat $(STAGES); exit $$code
 
-full-build: test-build image site
+# `make test` without its end-to-end tests, which other parts run with the shipped binaries.
+part-unit: lint unit sim-sample
+
+part-build: test-build image site
 	$(NEXTEST) -E '$(SLOW) - $(PLANTED)'
 	$(EXPORT_SCHEMAS)
 	@cmp .podium/kubernetes.json $(SCHEMAS) || { echo "Run make update-schemas." >&2; exit 1; }
 
-full-boot: test-build image
+part-boot: test-build image
 	$(call e2e,$(QEMU) & $(BOOT))
 
-full-install: test-build image
+part-install: test-build image
 	$(call e2e,$(QEMU) & $(INSTALL))
 
-full-workloads: test-build image
+part-workloads: test-build image
 	$(call e2e,$(QEMU) - $(BOOT) - $(INSTALL))
 
-full-native: test-build image
+part-native: test-build image
 	$(call e2e,$(NATIVE))
 
-vm: full-boot full-install full-workloads full-native
-
-full-seeds full-long-seeds: sim-all loss-all
-full-long-seeds: random-properties
-full-long-seeds: SEEDS = 300
-full-long-seeds: FRESH = 50
+part-seeds part-long-seeds: sim-all loss-all
+part-long-seeds: random-properties
+part-long-seeds: SEEDS = 300
+part-long-seeds: FRESH = 50
 
 random-properties: test-deps xtask
 	$(MAKE) unit SEED=$$(date +%s)
@@ -205,44 +214,45 @@ loss-all: simulator
 	$(RELEASE)/podium-sim loss --seeds $(LOSSES) --fresh $(FRESH)
 
 # Checks that the tests detect every injected bug.
-full-planted planted: test-build
+part-planted: test-build
 	$(NEXTEST) -E '$(PLANTED)' $(ONLY)
 
-full-long-boot: test-build image
+part-long-boot: test-build image
 	$(call e2e,$(END_TO_END) & $(LONG) & $(BOOT))
 
-full-long-install: test-build image
+part-long-install: test-build image
 	$(call e2e,$(END_TO_END) & $(LONG) & $(INSTALL) - $(INSTALL_GUIDE))
 
-full-long-guide: test-build image
+part-long-guide: test-build image
 	$(call e2e,$(END_TO_END) & $(INSTALL_GUIDE))
 
-full-long-faults: test-build image
+part-long-faults: test-build image
 	PODIUM_KILLS=20 $(call e2e,$(END_TO_END) & ($(LONG) & $(FAULTS) + test(/^process_restart::/)))
 
-full-long-mirror: test-build image
+part-long-mirror: test-build image
 	$(call e2e,$(END_TO_END) & $(LONG) & $(MIRROR))
 
-full-long-recovery: test-build image
+part-long-recovery: test-build image
 	$(call e2e,$(END_TO_END) & $(LONG) & $(RECOVERY))
 
-full-long-remedies: test-build image
+part-long-remedies: test-build image
 	$(call e2e,$(END_TO_END) & $(LONG) & $(REMEDIES))
 
-full-long-other: test-build image
+part-long-other: test-build image
 	$(call install,buildah mmdebstrap)
 	@scripts/fetch-tools.sh crane
 	$(call e2e,$(END_TO_END) & $(LONG) - ($(BOOT) + $(INSTALL) + $(FAULTS) + $(MIRROR) + $(RECOVERY) + $(REMEDIES)))
 
-full-long-unit: test-build image
+part-long-unit: test-build image
 	$(call e2e,$(LONG) - $(END_TO_END) - $(PLANTED) - package(podium-differential))
 
 # The traffic tests in QEMU cover the image's kernel and WireGuard.
-full-long-traffic: test-build image
+part-long-traffic: test-build image
 	PODIUM_TEST_PROVIDER=qemu $(call e2e,$(NATIVE) & test(/^(traffic|pod_environment)::/),1)
 
 # Runs every case of docs/internals/differential-test.md.
-full-differential differential: test-deps xtask
+part-differential: differential
+differential: test-deps xtask
 	PODIUM_DIFFERENTIAL_SEED=$(SEED) PODIUM_DIFFERENTIAL_ONLY='$(value ONLY)' PODIUM_DIFFERENTIAL_CACHE=$(abspath $(CACHE)) \
 	PODIUM_DIFFERENTIAL_REPORT=$(abspath .podium/differential) \
 	$(NEXTEST) --no-capture -E 'package(podium-differential) & $(LONG)'
@@ -252,6 +262,15 @@ SUITE_TESTS = $(if $(ONLY),$(call suite_tests,$(ONLY)))
 $(if $(filter suite,$(MAKECMDGOALS)),$(if $(SUITE_TESTS),,$(error make suite needs ONLY=NAME: see docs/internals/extended-suites.md)))
 suite: suite-build
 	$(call run_suite,$(SUITE_TESTS))
+
+$(SUITE_PARTS:%=part-%): part-suite-%: suite-build
+	$(call run_suite,$(call suite_tests,$*))
+
+# The upgrade test has its own PARTS, and runs all of them.
+$(UPGRADE_PARTS:%=part-%): part-upgrade-%:
+	@$(MAKE) upgrade-test FROM=$* PARTS=
+
+part-arm64: test-arm64
 
 suite-build: test-build image
 	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) $(LIBVIRT_PACKAGES))

@@ -91,7 +91,7 @@ pub fn project() -> PathBuf {
 pub fn image() -> anyhow::Result<PathBuf> {
     std::env::var_os("PODIUM_IMAGE")
         .map(PathBuf::from)
-        .context("PODIUM_IMAGE must be set to the image directory (make vm sets it)")
+        .context("PODIUM_IMAGE must be set to the image directory (make test-full sets it)")
 }
 
 /// Returns options for a new cluster `name`, after deleting any earlier cluster of that name.

@@ -1,6 +1,6 @@
 //! Runs the data plane and volume mirroring tests on the shipped kernel, because most test hosts lack WireGuard, md and NVMe/TCP.
 //!
-//! No node runs. The VM boots the shipped initramfs, for its modules, plus busybox and a test binary that `make vm` provides.
+//! No node runs. The VM boots the shipped initramfs, for its modules, plus busybox and a test binary that `make test-full` provides.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -106,8 +106,8 @@ fn archive(tests: &Path, init: String) -> anyhow::Result<Vec<u8>> {
 /// Boots a VM that runs the test binary named by the environment variable.
 fn run(variable: &str, modules: &str, environment: &str, arguments: &str) -> anyhow::Result<()> {
     let tests = std::env::var_os(variable).map(PathBuf::from);
-    let tests =
-        tests.with_context(|| format!("{variable} names the test program (make vm sets it)"))?;
+    let tests = tests
+        .with_context(|| format!("{variable} names the test program (make test-full sets it)"))?;
     let init = INIT
         .replace("@MODULES@", modules)
         .replace("@VARIABLES@", environment)

@@ -1,4 +1,4 @@
-//! Areas that only `make long` tests.
+//! Areas that only the parts `long-*` of `make test-full` test.
 
 mod block_devices;
 mod bundle;

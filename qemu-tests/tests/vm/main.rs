@@ -1,7 +1,8 @@
 //! End-to-end tests of the shipped image. They share one executable to save compile and link time.
 //!
 //! Tests in a module named `native` use the native provider; the others boot QEMU. `make test` runs those in `native` and
-//! [`smoke`], unless they are also in a module named `long`. `make test-full` runs all except [`suites`].
+//! [`smoke`], unless they are also in a module named `long`. `make test-full` runs all except [`suites`], and
+//! `make test-release` runs those too.
 
 mod add_ons;
 mod admin_key;

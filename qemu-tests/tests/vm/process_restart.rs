@@ -11,7 +11,7 @@ use podium_qemu_tests::scenario::{CLIENT, POD_LIMIT, Rig, Scenario, WAIT_TIMEOUT
 use podium_qemu_tests::terminal::Terminal;
 use serde_json::Value;
 
-/// Default number of node daemon kills. `PODIUM_KILLS` overrides it in `make long`.
+/// Default number of node daemon kills. `PODIUM_KILLS` overrides it in the part `long-faults`.
 const NODE_KILLS: usize = 5;
 
 const KILLER: &str = "

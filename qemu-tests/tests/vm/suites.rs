@@ -1,7 +1,7 @@
 //! The extended suites: end-to-end tests that take too long for `make test` and `make test-full`.
 //!
-//! Each module except [`parameters`] is a suite. `make suite ONLY=NAME` runs one, and `make campaign` runs them in
-//! turn. A suite's name is its module's, with hyphens.
+//! Each module except [`parameters`] is a suite. `make suite ONLY=NAME` runs one, and `make test-release` runs all of
+//! them. A suite's name is its module's, with hyphens.
 
 mod arm64;
 mod autoscaling;

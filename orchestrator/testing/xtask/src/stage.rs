@@ -1,4 +1,4 @@
-//! Elapsed and CPU time of the stages of `make test` and the parts of `make test-full`.
+//! Elapsed and CPU time of the stages of `make test` and the parts of `make test-full` and `make test-release`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -21,7 +21,7 @@ pub(crate) fn run(name: &str, program: &str, arguments: &[&str]) -> anyhow::Resu
     let stat = fs::read_to_string("/proc/self/stat")?;
     let cpu_seconds = parse_child_cpu_seconds(&stat).context("cannot parse /proc/self/stat")?;
     let verdict = if result.is_ok() { "passed" } else { "FAILED" };
-    let line = format!("{name:<16} {verdict} {seconds:5} s {cpu_seconds:5} CPU-seconds\n");
+    let line = format!("{name:<30} {verdict} {seconds:5} s {cpu_seconds:5} CPU-seconds\n");
     print!("{line}");
     fs::create_dir_all(".podium")?;
     File::options().create(true).append(true).open(".podium/stages")?.write_all(line.as_bytes())?;

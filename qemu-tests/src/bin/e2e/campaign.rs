@@ -35,7 +35,7 @@ const CAMPAIGNS: [Suite; 40] = [
         case: "all scenarios and planted bugs for which the gate has no time",
         round: 1,
         share: 3,
-        program: Program::Make("long"),
+        program: Program::Parts("long-%,planted,differential"),
     },
     Suite {
         name: "seeds",

@@ -1,6 +1,6 @@
 //! Node replacement suite with five machines under API load: every pair is powered off, four machines are replaced with blank ones, three are
 //! destroyed at once, and a spare replaces the fifth. `make suite ONLY=node-replacement` runs it. `vm::long::recovery` covers three machines in
-//! `make long`.
+//! `make test-full`.
 
 use std::time::{Duration, Instant};
 

@@ -17,6 +17,8 @@ pub(crate) enum Program {
     Numbered,
     /// A target of the Makefile, which may read `SEED` and `MINUTES`.
     Make(&'static str),
+    /// Parts of `make test-full`, which may read `SEED`.
+    Parts(&'static str),
 }
 
 /// The environment variable that passes the first case or the case count to a test.
@@ -48,6 +50,9 @@ impl Suite {
                 "suite",
                 &[only, format!("PODIUM_FIRST_CASE={first}"), format!("PODIUM_CASES={cases}")],
             ),
+            Program::Parts(parts) => {
+                make("test-full", &[format!("PARTS={parts}"), format!("SEED={first}")])
+            }
             Program::Make(target) => {
                 make(target, &[format!("SEED={first}"), format!("MINUTES={cases}")])
             }

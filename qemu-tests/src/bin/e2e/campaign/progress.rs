@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
-/// The first campaign case. CI and `make long` use lower numbers (`SEEDS` in the Makefile).
+/// The first campaign case. CI and `make test-full` use lower numbers (`SEEDS` in the Makefile).
 const FIRST: u64 = 1_001;
 /// Output lines kept per failure: the reproduction hints, or else the last lines.
 const LINES_KEPT: usize = 6;
