@@ -63,9 +63,12 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     if options.open {
         // Do not wait: the opener may be the browser itself.
-        let mut opener = Command::new("xdg-open");
+        let program = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
+        let mut opener = Command::new(program);
         opener.arg(&link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        opener.spawn().context("cannot start xdg-open; open the link manually")?;
+        opener
+            .spawn()
+            .with_context(|| format!("cannot start {program}; open the link manually"))?;
     }
     Ok(())
 }

@@ -90,6 +90,23 @@ fn code_blocks_in_guides_are_runnable_or_marked_as_not_run() {
     assert!(run > 0, "no page has a command");
 }
 
+/// The CLI also runs on macOS, whose tools lack these options or give them another meaning.
+#[test]
+fn manual_uses_no_gnu_only_options() {
+    let gnu_only = ["base64 -w", "date -d", "grep -P", "sed -i ", "stat -c", "tar --sparse"];
+    let mut wrong = Vec::new();
+    for page in markdown::all().expect("the pages") {
+        if !page.path.starts_with("docs") || page.path.starts_with("docs/internals") {
+            continue;
+        }
+        for block in page.blocks.iter().filter(|block| block.language == "sh") {
+            let used = gnu_only.iter().filter(|command| block.text.contains(*command));
+            wrong.extend(used.map(|command| format!("{}: {command}", page.path.display())));
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
 /// Expands braces: `a/{b,c}.rs` becomes `a/b.rs` and `a/c.rs`.
 fn expanded(path: &str) -> Vec<String> {
     let parts = path.split_once('{').and_then(|(start, it)| Some((start, it.split_once('}')?)));
