@@ -113,12 +113,14 @@ OUTSIDE_TESTS_podium-replicated-volumes = podium-volume-sim
 OUTSIDE_TESTS = $(OUTSIDE_TESTS_$(CRATE))
 # The comparison with nginx runs only with the proxy's crate.
 CRATE_TESTS = package(=$(CRATE))$(foreach id,$(OUTSIDE_TESTS), + (binary_id(=$(id)) - test(/^nginx::/)))
-# The tests of these pure crates bind low ports or load firewall rules, which a user namespace allows without root.
-NEEDS_NETWORK = $(filter $(CRATE),podium-gateway-routes podium-gateway-table podium-network-policy-rules)
-CRATE_PRIVILEGES = $(if $(IS_PURE),$(if $(NEEDS_NETWORK),namespace,user),root)
+# The routing tests bind port 80, which a user namespace allows without root.
+NEEDS_NAMESPACE = $(filter podium-gateway::routing,$(OUTSIDE_TESTS))
+# One pure crate is tested against the kernel's firewall, which refuses Podium's table in a user namespace.
+NEEDS_ROOT = $(or $(if $(IS_PURE),,yes),$(filter podium-network-policy-rules,$(CRATE)))
+CRATE_PRIVILEGES = $(if $(NEEDS_ROOT),root,$(if $(NEEDS_NAMESPACE),namespace,user))
 
 test-crate: $(if $(IS_PURE),,test-deps) xtask
-	$(if $(NEEDS_NETWORK),$(call install,iproute2))
+	$(if $(NEEDS_NAMESPACE),$(call install,iproute2))
 	$(WITH_CLIPPY) $(XTASK) test-crate $(CRATE_PRIVILEGES) '$(CRATE) $(OUTSIDE_TESTS)' --no-tests=fail -E '$(CRATE_TESTS)' $(ONLY)
 
 unit: test-build
