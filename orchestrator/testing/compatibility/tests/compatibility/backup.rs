@@ -8,6 +8,7 @@ use podium_backup::archive::Archive;
 use podium_backup::{Key, Reader};
 use podium_compatibility::Fixture;
 use podium_disks::FileSpec;
+use podium_types::ObjectKey;
 use serde_json::Value;
 
 use crate::store::storage_key;
@@ -27,6 +28,13 @@ async fn backup_from_earlier_release_yields_its_objects_and_volume_data() {
 
         let records = reader.state(&root).try_concat().await.expect("the records decode");
         let records: BTreeMap<_, _> = records.into_iter().collect();
+        let objects =
+            records.iter().filter_map(|(key, record)| Some((ObjectKey::parse(key)?, record)));
+        assert_ne!(objects.clone().count(), 0);
+        for (key, record) in objects {
+            let saved: Value = serde_json::from_slice(record).expect("JSON");
+            assert_eq!(podium_views::check(&key.resource, &saved), Ok(()), "{key}");
+        }
         for (path, reported) in fixture.objects().filter(|it| it.0.contains("/default/")) {
             let record = records.get(&storage_key(path, reported)).expect(path);
             let saved: Value = serde_json::from_slice(record).expect(path);
