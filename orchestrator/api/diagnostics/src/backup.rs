@@ -6,11 +6,12 @@ use podium_types::kind::resources;
 use podium_types::kinds::batch::cron_job::Schedule;
 use podium_types::kinds::podium::backup_plan::{CLUSTER, CONDITIONS, RESTORE_KEY, SOURCE};
 use podium_types::{namespace, restore_hold};
+use podium_views::RestoreRecord;
 use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::ObjectCache;
-use crate::objects::cluster::{BackupPlan, RestoreRecord};
+use crate::objects::{BackupPlan, into_view};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
 const RUN_SECONDS_MAX: i64 = 6 * 3600;
@@ -113,7 +114,7 @@ pub(crate) fn advise_restore(cache: &ObjectCache<'_>, machines: &[&str]) -> Reme
 fn check_restore(cache: &ObjectCache<'_>, subject: &ObjectRef) -> Option<Trouble> {
     let stored = cache.context.state.get(RESTORE_KEY);
     let record = stored.and_then(|bytes| serde_json::from_slice::<Value>(bytes).ok());
-    if let Some(restore) = record.map(RestoreRecord::from)
+    if let Some(restore) = record.map(into_view::<RestoreRecord>)
         && restore.phase != "Done"
     {
         let because = format!("the restore of {} has not finished", shell_safe(&restore.backup));

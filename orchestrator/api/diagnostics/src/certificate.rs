@@ -5,13 +5,14 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use podium_types::kind::resources::{CONFIG_MAPS, SECRETS};
 use podium_types::namespace::SYSTEM;
+use podium_views::{ConfigMap, Secret};
 use serde_json::Value;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 
 use crate::Reason;
 use crate::namespace::{NamespaceView, ObjectCache};
-use crate::objects::access::{ConfigMap, Secret};
+use crate::objects::into_view;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 
 pub(crate) const AUTHORITY: &str = "ca";
@@ -72,7 +73,7 @@ pub(crate) fn check_host(
 }
 
 fn read_leaf(view: &NamespaceView<'_>, secret: &str) -> Option<Pem> {
-    let secret = Secret::from(view.get(SECRETS, secret)?);
+    let secret = into_view::<Secret>(view.get(SECRETS, secret)?);
     let chain = STANDARD.decode(secret.data.get("tls.crt")?).ok()?;
     Pem::iter_from_buffer(&chain).next()?.ok()
 }
@@ -116,7 +117,9 @@ pub(crate) fn check_authority(cache: &ObjectCache<'_>) -> Option<Trouble> {
 }
 
 fn read_authority_bundle(cache: &ObjectCache<'_>) -> Option<String> {
-    ConfigMap::from(cache.get(CONFIG_MAPS, SYSTEM, "kube-root-ca.crt")?).data.remove("ca.crt")
+    into_view::<ConfigMap>(cache.get(CONFIG_MAPS, SYSTEM, "kube-root-ca.crt")?)
+        .data
+        .remove("ca.crt")
 }
 
 /// Reports a certificate that has expired, or expires within `notice_seconds`. Issuers renew with a third of the

@@ -9,7 +9,7 @@ use podium_types::problem::{PeerConflict, UpgradeWait};
 use serde_json::Value;
 
 use crate::namespace::ObjectCache;
-use crate::objects::cluster::ClusterUpgrade;
+use crate::objects::ClusterUpgrade;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 use crate::{Reason, capacity, certificate, node, voter_requests};
 
@@ -133,7 +133,7 @@ fn diagnose_voter_nodes(cache: &ObjectCache<'_>, subject: &ObjectRef) -> Trouble
 pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
     let subject = ObjectRef::new("ClusterUpgrade", "", CLUSTER);
     let stored = cache.get(resources::CLUSTER_UPGRADES, "", CLUSTER);
-    let ClusterUpgrade { spec, status, json } =
+    let ClusterUpgrade { view: podium_views::Object { spec, status, .. }, json } =
         stored.map(ClusterUpgrade::from).unwrap_or_default();
     let version = &spec.version;
     if version.is_empty() {

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use podium_types::kind::resources;
 use podium_types::{GroupResource, gateway};
+use podium_views::{Condition, ConditionsStatus, decode_lossy};
 use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::NamespaceView;
-use crate::objects::{Condition, ConditionsStatus, decode};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::workload;
 
@@ -111,8 +111,8 @@ fn check_conditions(
     subject: &ObjectRef,
     object: &Value,
 ) -> Option<Trouble> {
-    let ConditionsStatus { conditions } = decode(&object["status"]);
-    let Condition { kind, status, reason, message, last_transition_time } = PROBLEMS
+    let ConditionsStatus { conditions } = decode_lossy(&object["status"]);
+    let Condition { r#type: kind, status, reason, message, last_transition_time } = PROBLEMS
         .iter()
         .find_map(|(kind, status)| conditions.find(kind).filter(|found| found.status == *status))?;
     let detail = if message.is_empty() { reason } else { message };

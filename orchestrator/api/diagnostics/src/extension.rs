@@ -8,10 +8,11 @@ use podium_remedy::{Remedy, remedy};
 use podium_types::GroupResource;
 use podium_types::kind::resources;
 use podium_types::object;
+use podium_views::{ServiceReference, Webhook, WebhookConfiguration};
 use serde_json::Value;
 
 use crate::namespace::{NamespaceView, ObjectCache};
-use crate::objects::cluster::{ApiService, ServiceReference, Webhook, WebhookConfiguration};
+use crate::objects::{ApiService, into_view};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, service};
 
@@ -46,7 +47,7 @@ pub(crate) fn find_configuration(cache: &ObjectCache<'_>, webhook: &str) -> Opti
         return None;
     }
     for (kind, resource) in KINDS {
-        for configuration in cache.objects(&resource, None).map(WebhookConfiguration::from) {
+        for configuration in cache.objects(&resource, None).map(into_view::<WebhookConfiguration>) {
             if configuration.webhooks.iter().any(|listed| listed.name == webhook) {
                 return Some(format!("{}/{}", kind.to_lowercase(), configuration.metadata.name));
             }
@@ -60,7 +61,7 @@ fn diagnose(cache: &ObjectCache<'_>, kind: &str, object: Value) -> Trouble {
     if kind == "APIService" {
         return diagnose_api_service(cache, &subject, &object.into());
     }
-    let webhooks = WebhookConfiguration::from(object).webhooks;
+    let webhooks = into_view::<WebhookConfiguration>(object).webhooks;
     let troubles = webhooks.iter().filter_map(|webhook| check_webhook(cache, &subject, webhook));
     troubles.min_by_key(Trouble::rank).unwrap_or_else(|| {
         subject.report_healthy("has a ready pod behind every Service that it refers to")

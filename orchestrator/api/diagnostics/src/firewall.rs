@@ -7,23 +7,23 @@ use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::ObjectCache;
-use crate::objects::network::{RoutingObject, Service};
+use crate::objects::{RoutingObject, Service};
 use crate::trouble::Finding;
 
 /// Reports the first published port of a NodePort or LoadBalancer Service that every firewall drops.
 pub(crate) fn check_service(cache: &ObjectCache<'_>, service: &Service) -> Option<Finding> {
     service.spec.ports.iter().find_map(|port| {
-        let published = match service.spec.kind.as_str() {
+        let published = match service.spec.r#type.as_str() {
             "NodePort" => port.node_port?,
             "LoadBalancer" => port.port,
             _ => return None,
         };
-        check_port(cache, port.protocol.as_deref().unwrap_or("TCP"), published)
+        check_port(cache, port.protocol_or_tcp(), published)
     })
 }
 
 pub(crate) fn check_ingress(cache: &ObjectCache<'_>, ingress: &RoutingObject) -> Option<Finding> {
-    check_port(cache, "TCP", if ingress.spec.tls.is_empty() { 80 } else { 443 })
+    check_port(cache, "TCP", if ingress.spec.ingress.tls.is_empty() { 80 } else { 443 })
 }
 
 fn check_port(cache: &ObjectCache<'_>, protocol: &str, port: u16) -> Option<Finding> {

@@ -16,14 +16,12 @@ use podium_types::gateway::{
 use podium_types::kind::resources::{ACCESS_POLICIES, INGRESS_CLASSES, INGRESSES, SECRETS};
 use podium_types::kinds::networking::{ingress, ingress_class};
 use podium_types::problem::IngressProblem;
+use podium_views::gateway::ListenerSpec;
+use podium_views::{Conditions, IngressService, IngressTls, Object, PathType, PortRef, Secret};
 use serde_json::Value;
 
 use crate::namespace::NamespaceView;
-use crate::objects::access::Secret;
-use crate::objects::network::{
-    BackendRef, GatewayListener, IngressBackend, IngressClass, PortRef, RoutingObject,
-};
-use crate::objects::{Conditions, decode};
+use crate::objects::{IngressClass, RoutingObject, into_view};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, quote_condition};
 use crate::{LISTED_MAX, Reason, service};
 use crate::{certificate, network_policy};
@@ -106,20 +104,29 @@ struct Backend {
 fn list_backends(view: &NamespaceView<'_>, route: &RoutingObject) -> Vec<Backend> {
     let mut backends = Vec::new();
     let ingress_backends = route.ingress_paths().map(|path| &path.backend);
-    for IngressBackend { service } in ingress_backends.chain([&route.spec.default_backend]) {
-        if let Some(name) = &service.name {
-            let port = service.port.to_port_ref();
-            backends.push(Backend { service: name.clone(), port, may_name_target: true });
-        }
+    let ingress_backends = ingress_backends.chain(&route.spec.ingress.default_backend);
+    for IngressService { name, port } in ingress_backends.flat_map(|backend| &backend.service) {
+        let port = if port.name.is_empty() {
+            to_port_ref(port.number)
+        } else {
+            PortRef::Name(port.name.clone())
+        };
+        backends.push(Backend { service: name.clone(), port, may_name_target: true });
     }
-    for reference in route.spec.rules.iter().flat_map(|rule| &rule.backend_refs) {
-        let BackendRef { name, port, weight } = decode(reference);
-        let target = gateway::target(reference, "Service", view.name);
-        if weight != Some(0) && target.is_some_and(|key| key.namespace == view.name) {
-            backends.push(Backend { service: name, port, may_name_target: false });
+    for reference in route.spec.route_rules.iter().flat_map(|rule| &rule.backend_refs) {
+        if let Some(key) = gateway::target(&reference.target, "Service", view.name)
+            && key.namespace == view.name
+            && reference.weight != Some(0)
+        {
+            let port = to_port_ref(reference.port);
+            backends.push(Backend { service: key.name, port, may_name_target: false });
         }
     }
     backends
+}
+
+fn to_port_ref(number: Option<i32>) -> PortRef {
+    number.and_then(|number| u16::try_from(number).ok()).map_or(PortRef::Unset, PortRef::Number)
 }
 
 /// Returns the most severe problem of a route's backends. It is critical only if no backend works.
@@ -205,7 +212,7 @@ fn check_ingress(view: &NamespaceView<'_>, ingress: &RoutingObject) -> Option<Fi
     if class.spec.controller != gateway::CONTROLLER {
         return None;
     }
-    let secrets = ingress.spec.tls.iter().filter_map(|entry| entry.secret_name.as_deref());
+    let secrets = ingress.spec.ingress.tls.iter().filter_map(IngressTls::find_secret);
     let mut secrets = secrets.filter(|name| !name.is_empty());
     let finding = certificate::check_order(view, &ingress.json)
         .or_else(|| secrets.clone().find_map(|name| check_secret(view, name)))
@@ -262,8 +269,9 @@ fn explain_missing_class(ingress: &RoutingObject, class_name: Option<&str>) -> O
 /// Finds paths and rewrites that other controllers, or older versions of ingress-nginx, read differently.
 fn check_paths(ingress: &RoutingObject) -> Option<Finding> {
     let mut paths = ingress.ingress_paths();
-    if let Some(target) = ingress.annotation("nginx.ingress.kubernetes.io/rewrite-target") {
-        if target.contains('$') || paths.all(|path| path.path_type == "Exact") {
+    if let Some(target) = ingress.metadata.annotation("nginx.ingress.kubernetes.io/rewrite-target")
+    {
+        if target.contains('$') || paths.all(|path| path.has_type(PathType::Exact)) {
             return None;
         }
         let because = format!(
@@ -276,7 +284,7 @@ fn check_paths(ingress: &RoutingObject) -> Option<Finding> {
             Finding::new(Reason::Misconfigured, because, next).with_severity(Severity::Waiting),
         );
     }
-    if ingress.annotation("nginx.ingress.kubernetes.io/use-regex").is_some() {
+    if ingress.metadata.annotation("nginx.ingress.kubernetes.io/use-regex").is_some() {
         return None;
     }
     let path = paths.map(|path| &path.path).find(|path| path.contains('*'))?;
@@ -288,8 +296,8 @@ fn check_paths(ingress: &RoutingObject) -> Option<Finding> {
 
 /// Reports a host under `spec.tls` for which the certificate in its Secret is not valid.
 fn check_tls_hosts(view: &NamespaceView<'_>, ingress: &RoutingObject) -> Option<Finding> {
-    ingress.spec.tls.iter().find_map(|entry| {
-        let secret = entry.secret_name.as_deref()?;
+    ingress.spec.ingress.tls.iter().find_map(|entry| {
+        let secret = entry.find_secret()?;
         // Rules may use only some hosts of a wildcard, for which the certificate is valid.
         let mut hosts = entry.hosts.iter().filter(|host| !host.starts_with('*'));
         hosts.find_map(|host| certificate::check_host(view, &[secret], host))
@@ -327,9 +335,9 @@ fn explain_gateway_refusal(view: &NamespaceView<'_>, ingress: &RoutingObject) ->
 }
 
 fn check_secret(view: &NamespaceView<'_>, name: &str) -> Option<Finding> {
-    let problem = match view.get(SECRETS, name).map(Secret::from) {
+    let problem = match view.get(SECRETS, name).map(into_view::<Secret>) {
         None => "does not exist",
-        Some(secret) if secret.kind != gateway::SECRET_TYPE => "is not of type kubernetes.io/tls",
+        Some(secret) if secret.r#type != gateway::SECRET_TYPE => "is not of type kubernetes.io/tls",
         Some(_) => return None,
     };
     let next = remedy!(
@@ -392,14 +400,14 @@ fn explain_no_endpoints(view: &NamespaceView<'_>, name: &str) -> Finding {
 
 /// Returns the first problem of a Gateway's class, conditions and certificates.
 fn check_gateway(view: &NamespaceView<'_>, gateway: &RoutingObject) -> Option<Finding> {
-    let RoutingObject { spec, status, .. } = gateway;
+    let Object { spec, status, .. } = &gateway.view;
     if view.get_cluster_scoped(gateway::GATEWAY_CLASSES, &spec.gateway_class_name).is_none() {
         let because = format!("GatewayClass {} does not exist", quote(&spec.gateway_class_name));
         let next = "Set spec.gatewayClassName to one of `kubectl get gatewayclasses`";
         return Some(Finding::new(Reason::ClassMissing, because, next));
     }
     let listener_conditions = status.listeners.iter().map(|listener| &listener.conditions);
-    let references = spec.listeners.iter().flat_map(|listener| &listener.tls.certificate_refs);
+    let references = spec.listeners.iter().flat_map(ListenerSpec::certificate_refs);
     let mut secrets = references
         .filter_map(|reference| gateway::target(reference, "Secret", view.name))
         .filter(|key| key.namespace == view.name);
@@ -410,10 +418,11 @@ fn check_gateway(view: &NamespaceView<'_>, gateway: &RoutingObject) -> Option<Fi
 }
 
 /// Reports a listener whose certificates are not valid for its host. Secrets in other namespaces are not read.
-fn check_listener_host(view: &NamespaceView<'_>, listener: &GatewayListener) -> Option<Finding> {
-    let host = listener.hostname.as_deref().filter(|host| !host.starts_with('*'))?;
+fn check_listener_host(view: &NamespaceView<'_>, listener: &ListenerSpec) -> Option<Finding> {
+    let host =
+        Some(&listener.hostname).filter(|host| !host.is_empty() && !host.starts_with('*'))?;
     let mut secrets = Vec::new();
-    for reference in &listener.tls.certificate_refs {
+    for reference in listener.certificate_refs() {
         let key = gateway::target(reference, "Secret", view.name)?;
         if key.namespace != view.name {
             return None;
@@ -439,8 +448,8 @@ fn check_route(view: &NamespaceView<'_>, route: &RoutingObject) -> Option<Findin
 }
 
 fn check_weights(route: &RoutingObject) -> Option<Finding> {
-    let index = route.spec.rules.iter().position(|rule| {
-        let mut backends = rule.backend_refs.iter().map(decode::<BackendRef>);
+    let index = route.spec.route_rules.iter().position(|rule| {
+        let mut backends = rule.backend_refs.iter();
         !rule.backend_refs.is_empty() && backends.all(|backend| backend.weight == Some(0))
     })?;
     let because = format!("all backends of spec.rules[{index}] have weight 0");
@@ -451,7 +460,7 @@ fn check_weights(route: &RoutingObject) -> Option<Finding> {
 fn check_conditions(conditions: &Conditions) -> Option<Finding> {
     ["Accepted", "ResolvedRefs", "Programmed"].into_iter().find_map(|kind| {
         let failed =
-            conditions.iter().find(|condition| condition.kind == kind && !condition.is_true())?;
+            conditions.iter().find(|condition| condition.r#type == kind && !condition.is_true())?;
         let reason = quote(&failed.reason);
         let because =
             format!("condition {kind} is not met ({reason}): {}", quote_condition(&failed.message));

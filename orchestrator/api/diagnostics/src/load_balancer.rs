@@ -6,7 +6,7 @@ use podium_types::kind::resources;
 use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, CLASS, PUBLISHED, Publication};
 
 use crate::namespace::NamespaceView;
-use crate::objects::network::{Announcement, Service};
+use crate::objects::{Announcement, Service};
 use crate::trouble::{Finding, Trouble, quote};
 use crate::{Reason, stalled};
 
@@ -15,7 +15,7 @@ const ADDRESS_GRACE_SECONDS: i64 = 5;
 
 /// Returns the problem that blocks external traffic to a LoadBalancer Service, if any.
 pub(crate) fn check(view: &NamespaceView<'_>, service: &Service) -> Option<Trouble> {
-    if service.spec.kind != "LoadBalancer" {
+    if service.spec.r#type != "LoadBalancer" {
         return None;
     }
     let (state, finding) = if let Some(finding) = find_conflict(view, service) {
@@ -31,7 +31,7 @@ pub(crate) fn check(view: &NamespaceView<'_>, service: &Service) -> Option<Troub
 
 /// Reports that another controller has replaced the addresses that Podium published in the Service's status.
 fn find_conflict(view: &NamespaceView<'_>, service: &Service) -> Option<Finding> {
-    let annotation = service.annotation(PUBLISHED).unwrap_or_default();
+    let annotation = service.metadata.annotation(PUBLISHED).unwrap_or_default();
     let publication = Publication::parse(annotation, view.cache.context.now)?;
     let status_addresses =
         service.status.load_balancer.ingress.iter().map(|entry| entry.ip.parse().ok());

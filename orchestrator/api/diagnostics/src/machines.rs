@@ -11,13 +11,13 @@ use podium_types::kinds::podium::machine_operation::{MachineOperationStatus, Ope
 use podium_types::namespace::SYSTEM;
 use podium_types::object;
 use podium_types::problem::UpgradeWait;
+use podium_views::Event;
 use serde_json::Value;
 
 use crate::Reason;
 use crate::cluster::explain_member_wait;
 use crate::namespace::ObjectCache;
-use crate::objects::Event;
-use crate::objects::cluster::Machine;
+use crate::objects::{Machine, into_view};
 use crate::trouble::{Finding, ObjectRef, Trouble, quote, shell_safe};
 
 /// Workers act on these shared settings too. Only voters read the others.
@@ -49,7 +49,7 @@ pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
         for (field, value) in
             machine.status.shared_settings.iter().filter_map(|setting| setting.split_once('='))
         {
-            if machine.status.voter || WORKER_SETTINGS.contains(&field) {
+            if machine.is_voter() || WORKER_SETTINGS.contains(&field) {
                 let values = settings.entry(field.to_owned()).or_default();
                 values.entry(value.to_owned()).or_default().push(name.to_owned());
             }
@@ -173,7 +173,7 @@ fn find_refusals(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     cache
         .summaries(&resources::EVENTS, Some(SYSTEM))
         .filter(|event| event.name().starts_with(JOIN_REFUSED))
-        .map(|event| Event::from(event.parse_full()))
+        .map(|event| into_view::<Event>(event.parse_full()))
         .filter(|event| cache.is_within(REFUSAL_SECONDS, event.last_timestamp.get()))
         .map(|event| describe_refusal(cache, &event))
         .collect()

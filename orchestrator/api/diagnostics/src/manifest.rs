@@ -6,14 +6,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_network_policy::Identity;
 use podium_remedy::remedy;
-use podium_types::LabelSelector;
 use podium_types::kind::resources::{SECRETS, SERVICES};
+use podium_views::{Container, KeySelector, PortRef, Secret};
 
 use crate::namespace::NamespaceView;
-use crate::objects::access::Secret;
-use crate::objects::network::{PortRef, Service};
-use crate::objects::pod::{Container, KeySelector};
-use crate::objects::workload::{Workload, decode_template_spec, find_template};
+use crate::objects::{Service, Workload, decode_template_spec, find_template, into_view};
 use crate::trouble::{Finding, Severity, quote};
 use crate::{Reason, config, host_names, service};
 
@@ -54,7 +51,7 @@ fn check_secret_value(
     view: &NamespaceView<'_>,
     KeySelector { name, key }: &KeySelector,
 ) -> Option<Finding> {
-    let secret = Secret::from(view.get(SECRETS, name)?);
+    let secret = into_view::<Secret>(view.get(SECRETS, name)?);
     let value = STANDARD.decode(secret.data.get(key)?).ok()?;
     let problem = if str::from_utf8(&value).is_err() {
         "is not text, as when plain text is written under `data`"
@@ -145,7 +142,7 @@ fn check_byte_units(container: &Container) -> Option<Finding> {
 /// Reports a persistent volume that no container mounts or uses as a block device.
 fn check_unmounted_claims(workload: &Workload) -> Option<Finding> {
     // A stack's pod lists the claims of its neighbors, so that all are bound on one node.
-    if workload.label("podium.dev/stack").is_some() {
+    if workload.metadata.label("podium.dev/stack").is_some() {
         return None;
     }
     let mut used = BTreeSet::new();
@@ -200,7 +197,8 @@ fn check_service_name(view: &NamespaceView<'_>, workload: &Workload) -> Option<F
     let template = find_template(&workload.json);
     let mut services = view.cache.objects(&SERVICES, Some(view.name)).map(Service::from);
     let headless = services.find(|service| {
-        service.is_headless() && LabelSelector::from_map(&service.spec.selector).matches(template)
+        service.is_headless()
+            && service.selector().is_none_or(|selector| selector.matches(template))
     })?;
     let because = format!(
         "its serviceName is {}, but its headless Service is {}, so its pods have no DNS names",

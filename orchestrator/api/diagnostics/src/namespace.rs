@@ -10,12 +10,10 @@ use podium_types::kind::resources;
 use podium_types::object;
 use podium_types::reservation;
 use podium_types::{GroupResource, ObjectKey};
+use podium_views::Event;
 use serde_json::Value;
 
-use crate::objects::Event;
-use crate::objects::cluster::{Namespace, Node};
-use crate::objects::network::Service;
-use crate::objects::pod::Pod;
+use crate::objects::{Namespace, Node, Pod, Service, parse_event};
 use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{
@@ -326,7 +324,7 @@ impl<'a> NamespaceView<'a> {
         let events = stored
             .take_while(|bytes| self.try_charge(bytes.len() / SEARCHED_PER_PARSED))
             .filter(|bytes| mentions(bytes, reason) && self.try_charge(bytes.len()))
-            .filter_map(Event::parse);
+            .filter_map(parse_event);
         events
             .filter(|event| {
                 event.reason == reason && event.involved_object.uid == object::uid(subject)

@@ -18,12 +18,11 @@ use podium_types::kind::resources::{
 use podium_types::namespace::SYSTEM;
 use podium_types::object;
 use podium_types::problem::{CONNECTION_DROPPED, DroppedConnection};
+use podium_views::{PortRef, ServicePort, decode_lossy};
 use serde_json::Value;
 
 use crate::namespace::NamespaceView;
-use crate::objects::decode;
-use crate::objects::network::{PortRef, Service, ServicePort};
-use crate::objects::pod::Pod;
+use crate::objects::{Pod, Service};
 use crate::summary::ObjectSummary;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, service};
@@ -130,7 +129,7 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
     let system = read_namespace(view, SYSTEM);
     let mut troubles = Vec::<Trouble>::new();
     for pod in sample_pods(view).filter(|pod| pod.spec.dns_policy == "ClusterFirst") {
-        let client = match pod.status.pod_ip {
+        let client = match pod.status.pod_ip.parse().ok() {
             Some(IpAddr::V4(address)) => address,
             Some(IpAddr::V6(_)) | None => NO_ADDRESS,
         };
@@ -168,7 +167,7 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
 
 /// Returns the workload that runs a pod, or the pod itself.
 fn find_workload(view: &NamespaceView<'_>, pod: &Pod) -> ObjectRef {
-    let Some(owner) = pod.controller() else { return view.object_ref("Pod", pod.name()) };
+    let Some(owner) = pod.metadata.controller() else { return view.object_ref("Pod", pod.name()) };
     let replica_set = view.get(REPLICA_SETS, owner.name).filter(|_| owner.kind == "ReplicaSet");
     let top = replica_set.as_ref().and_then(object::controller_of).unwrap_or(owner);
     view.object_ref(top.kind, top.name)
@@ -251,7 +250,7 @@ fn check_masquerading(
     pod: &Pod,
     rules: &[&Rule],
 ) -> Option<&'static str> {
-    let is_published = matches!(service.spec.kind.as_str(), "LoadBalancer" | "NodePort");
+    let is_published = matches!(service.spec.r#type.as_str(), "LoadBalancer" | "NodePort");
     let has_blocks = rules.iter().any(|rule| rule.peers.is_some() && admits_addresses(rule));
     let is_open = rules.iter().any(|rule| rule.peers.is_none());
     if !is_published || service.spec.external_traffic_policy == "Local" || !has_blocks || is_open {
@@ -359,11 +358,11 @@ fn find_rules<'a>(
 /// Resolves a port of a Service to the port of one of its pods.
 #[must_use]
 pub fn find_target(port: &Value, pod: &Identity) -> Option<(Protocol, u16)> {
-    resolve_target(&decode(port), pod)
+    resolve_target(&decode_lossy(port), pod)
 }
 
 fn resolve_target(port: &ServicePort, pod: &Identity) -> Option<(Protocol, u16)> {
-    let protocol = Protocol::named(port.protocol.as_deref().unwrap_or_default())?;
+    let protocol = Protocol::named(&port.protocol)?;
     let number = match &port.target_port {
         PortRef::Number(number) => *number,
         PortRef::Name(name) => pod.ports.iter().find(|declared| declared.name == *name)?.port,
@@ -394,6 +393,6 @@ fn read_namespace(view: &NamespaceView<'_>, name: &str) -> Value {
 }
 
 fn to_endpoint(view: &NamespaceView<'_>, pod: &Pod) -> ConnectionEnd {
-    let address = pod.status.pod_ip.unwrap_or(NO_ADDRESS.into());
+    let address = pod.status.pod_ip.parse().unwrap_or(NO_ADDRESS.into());
     ConnectionEnd::pod(&pod.json, &read_namespace(view, view.name), address)
 }

@@ -11,7 +11,7 @@ use podium_types::object::{self, list_at};
 use serde_json::{Value, json};
 
 use crate::namespace::NamespaceView;
-use crate::objects::workload::{Workload, find_template};
+use crate::objects::{Workload, find_template};
 use crate::trouble::{Finding, ObjectRef, shell_safe};
 use crate::{Reason, config, pod, rejected_pods};
 
@@ -138,7 +138,7 @@ fn check_claims(view: &NamespaceView<'_>, source: PodSource<'_>) -> Option<Findi
         .iter()
         .filter(|volume| workload.claim_template_names().all(|name| name != volume.name));
     volumes.find_map(|volume| {
-        let name = volume.persistent_volume_claim.as_ref()?.claim_name.as_deref()?;
+        let name = volume.named_claim()?;
         let safe_name = shell_safe(name);
         let (because, next) = match view.get(PERSISTENT_VOLUME_CLAIMS, name) {
             None => (

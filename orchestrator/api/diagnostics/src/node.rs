@@ -12,8 +12,7 @@ use podium_types::{LabelSelector, VoterEligibility, object, trash};
 use serde_json::Value;
 
 use crate::namespace::ObjectCache;
-use crate::objects::cluster::{Machine, Node};
-use crate::objects::workload::DisruptionBudget;
+use crate::objects::{DisruptionBudget, Machine, Node};
 use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::Severity::{Critical, Waiting, Warning};
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
@@ -198,12 +197,12 @@ pub(crate) fn list_voters<'a>(cache: &ObjectCache<'a>) -> Vec<Voter<'a>> {
 
 fn read_voter<'a>(cache: &ObjectCache<'_>, name: &'a str) -> Voter<'a> {
     let node = cache.get(resources::NODES, "", name).map(Node::from);
-    let is_reachable = node.is_some_and(|node| !node.status.conditions.get("Ready").is_unknown());
+    let is_reachable = node.is_some_and(|node| !node.is_unreachable());
     Voter { name, is_reachable }
 }
 
 fn is_healthy(node: &ObjectSummary<'_>) -> bool {
-    node.has_true_condition("Ready")
+    node.has_true_condition(podium_views::READY)
         && !node.spec.unschedulable
         && !PROBLEM_CONDITIONS.iter().any(|(kind, ..)| node.has_true_condition(kind))
 }
@@ -223,8 +222,8 @@ fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Ve
                 .into_trouble(&subject, &format!("{subject} was expelled")),
         ];
     }
-    let is_upgrading = node.annotation(CORDONED_BY).is_some();
-    let ready = node.status.conditions.get("Ready");
+    let is_upgrading = node.metadata.annotation(CORDONED_BY).is_some();
+    let ready = node.status.conditions.ready();
     let mut troubles = check_problem_conditions(node, &subject);
     if ready.is_unknown() {
         // The conditions of an unreachable node are stale, but a failing disk may explain the outage.
@@ -325,8 +324,7 @@ fn diagnose_unreachable(
         name
     );
     // A machine that is down cannot report that it has lost its vote.
-    let is_voter =
-        cache.context.voters.map_or(machine.status.voter, |voters| voters.contains(name));
+    let is_voter = cache.context.voters.map_or(machine.is_voter(), |voters| voters.contains(name));
     let finding = if is_upgrading && cache.is_within(BOOTS_WITHIN_SECONDS, since) {
         Finding::waiting(Reason::Upgrading, "it is rebooting for an upgrade")
     } else if is_voter && cache.try_charge_search() {
@@ -338,7 +336,7 @@ fn diagnose_unreachable(
             0 => "if one more fails the cluster cannot accept writes".to_owned(),
             spare => format!("quorum survives the loss of {spare} more"),
         };
-        let next = if machine.spec.voting == Some(VoterEligibility::Reserve) {
+        let next = if machine.eligibility() == Some(VoterEligibility::Reserve) {
             remedy!(
                 "Its replacement needs a Ready, eligible worker: see `podium cluster voters`, or run `podium machine \
                  replace {name} --reinstall`",

@@ -16,10 +16,10 @@ use podium_types::kind::resources;
 use podium_types::object;
 use podium_types::ownership;
 use podium_types::problem::{MissingConfig, PodFailure};
+use podium_views::{Container, ContainerStatus};
 
 use crate::namespace::{self, DELETION_GRACE_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::objects::cluster::Node;
-use crate::objects::pod::{Container, ContainerStatus, Pod};
+use crate::objects::{Node, Pod};
 use crate::trouble::{Finding, LogSource, Severity, Trouble, quote, shell_safe};
 use crate::{Reason, config, pvc};
 
@@ -92,7 +92,7 @@ pub(crate) fn examine(view: &NamespaceView<'_>, object: &Pod) -> Option<PodProbl
     if let Some(deadline) = object.deletion_timestamp() {
         return Some((TERMINATING, pod.explain_termination(deadline)));
     }
-    let ready = object.status.conditions.get("Ready");
+    let ready = object.status.conditions.ready();
     let (activity, mut finding) = match object.status.phase.as_str() {
         "Succeeded" => return None,
         "Failed" if container::was_stopped_by_owner(pod) => return None,
@@ -109,7 +109,7 @@ pub(crate) fn examine(view: &NamespaceView<'_>, object: &Pod) -> Option<PodProbl
     finding.since = finding.since.or(ready.transition_time()).or(object.creation_timestamp());
     if matches!(activity, CRASHING | UNREADY | STARTING | FAILED) {
         // The same words can describe the containers of unrelated workloads.
-        finding.cause_key += object.controller().map_or(object.name(), |owner| owner.name);
+        finding.cause_key += object.metadata.controller().map_or(object.name(), |owner| owner.name);
     }
     Some((activity, finding))
 }
@@ -172,7 +172,7 @@ impl<'p> PodView<'p, '_> {
             let next = "Delete the pod, and recreate it without this nodeName";
             return Some(Finding::new(Reason::NodeDown, format!("there is no node {name}"), next));
         };
-        let ready = node.status.conditions.get("Ready");
+        let ready = node.status.conditions.ready();
         let (reason, because) = match ready.status.as_str() {
             "True" => return None,
             "Unknown" => (Reason::NodeDown, format!("node {name} is unreachable")),
@@ -205,7 +205,7 @@ impl<'p> PodView<'p, '_> {
 
     /// Describes a pod that is starting without a known problem. It is a warning once the start takes too long.
     fn describe_start(self) -> Finding {
-        let ready = self.object.status.conditions.get("Ready");
+        let ready = self.object.status.conditions.ready();
         let since = ready.transition_time().or(self.object.creation_timestamp());
         let progress = if ready.reason == "ReadinessGatesNotReady" {
             Finding::waiting(Reason::Starting, quote(&ready.message))
@@ -351,11 +351,11 @@ impl<'p> PodView<'p, '_> {
     fn explain_termination(self, deadline: Timestamp) -> Finding {
         let node_problem = if self.node_name().is_empty() { None } else { self.check_node() };
         // A StatefulSet or an operator replaces its pod only after the node has confirmed the termination.
-        let blocks_successor = node_problem.is_some()
-            && self
-                .object
-                .controller()
-                .is_some_and(|owner| owner.kind == "StatefulSet" || ownership::is_custom(&owner));
+        let blocks_successor =
+            node_problem.is_some()
+                && self.object.metadata.controller().is_some_and(|owner| {
+                    owner.kind == "StatefulSet" || ownership::is_custom(&owner)
+                });
         if !blocks_successor && self.view.cache.is_within(DELETION_GRACE_SECONDS, Some(deadline)) {
             return Finding::waiting(Reason::Ending, "the containers are shutting down gracefully");
         }
@@ -381,7 +381,7 @@ impl<'p> PodView<'p, '_> {
 
 /// Refers to the log of the container that `kubectl logs` shows by default.
 pub(crate) fn find_main_log(pod: &Pod) -> Option<LogSource> {
-    let container = match pod.annotation("kubectl.kubernetes.io/default-container") {
+    let container = match pod.metadata.annotation("kubectl.kubernetes.io/default-container") {
         Some(name) => name.to_owned(),
         None => pod.spec.containers.first()?.name.clone(),
     };

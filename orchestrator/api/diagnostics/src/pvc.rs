@@ -15,13 +15,10 @@ use podium_types::problem::{AttachFailure, DataSourceEvent};
 use podium_types::reservation::{self, Reservations};
 use podium_types::storage::{self, CLAIM_PROTECTION, NO_PROVISIONER, SELECTED_NODE};
 use podium_types::{ownership, quantity, trash};
+use podium_views::{NodeRequirement, StorageClass, Volume};
 
 use crate::namespace::{self, DELETION_GRACE_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::objects::decode;
-use crate::objects::pod::{NodeRequirement, NodeSelectorTerm, Pod, Volume};
-use crate::objects::storage::{
-    BackingVolume, PersistentVolume, PersistentVolumeClaim, StorageClass,
-};
+use crate::objects::{BackingVolume, PersistentVolume, PersistentVolumeClaim, Pod, into_view};
 use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::{Finding, Severity, Trouble, quote, shell_safe};
 use crate::{Reason, backup, custom_owner, messages, pod};
@@ -133,8 +130,8 @@ fn check_pod_volume(view: &NamespaceView<'_>, pod: &Pod, volume: &Volume) -> Opt
 
 /// Reports why one of a pod's volumes cannot be attached to its node, if an Event gives the cause.
 pub(crate) fn find_attach_failure(view: &NamespaceView<'_>, pod: &Pod) -> Option<Finding> {
-    storage::claims_of(&pod.json).into_iter().find_map(|name| {
-        let volume_name = read_claim(view, &name)?.spec.volume_name;
+    pod.list_claims().find_map(|name| {
+        let volume_name = read_claim(view, &name)?.view.spec.volume_name?;
         let volume = view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, &volume_name)?;
         let unique_name = storage::unique_name(&volume)?;
         let node = view.node(&pod.spec.node_name)?;
@@ -163,13 +160,13 @@ pub(crate) fn find_attach_failure(view: &NamespaceView<'_>, pod: &Pod) -> Option
 
 /// Lists a pod's PVCs whose volumes are tied to a node, each with that node.
 pub(crate) fn list_nodes(view: &NamespaceView<'_>, pod: &Pod) -> Vec<(String, String)> {
-    let claims = storage::claims_of(&pod.json).into_iter();
+    let claims = pod.list_claims();
     claims
         .filter_map(|name| {
-            let volume_name = read_claim(view, &name)?.spec.volume_name;
+            let volume_name = read_claim(view, &name)?.view.spec.volume_name?;
             let volume = view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, &volume_name)?;
-            let required = PersistentVolume::from(volume).spec.node_affinity.required;
-            let term: NodeSelectorTerm = decode(required.node_selector_terms.first()?);
+            let required = PersistentVolume::from(volume).view.spec.node_affinity.required;
+            let term = required.node_selector_terms.first()?;
             let NodeRequirement { key, operator, values } = term.match_expressions.first()?;
             let node = values.first()?;
             (key == "kubernetes.io/hostname" && operator == "In")
@@ -206,7 +203,7 @@ impl ClaimView<'_, '_> {
             Some((state, finding)) => finding.into_trouble(&subject, &format!("{subject} {state}")),
             None => subject.report_healthy(&format!(
                 "is bound to volume {}",
-                shell_safe(&self.object.spec.volume_name)
+                shell_safe(self.object.volume_name())
             )),
         }
     }
@@ -277,7 +274,9 @@ impl ClaimView<'_, '_> {
         let machine = self
             .find_storage()
             .and_then(|storage| storage.json["spec"]["nodeName"].as_str().map(str::to_owned));
-        let reason_to_discard = if self.object.annotation(BACKUP_ANNOTATION) == Some("false") {
+        let reason_to_discard = if self.object.metadata.annotation(BACKUP_ANNOTATION)
+            == Some("false")
+        {
             Some("no backup has its data, because it opted out")
         } else {
             self.has_ready_sibling().then_some("the other members of its workload, if they replicate its data, can fill a new volume")
@@ -314,7 +313,7 @@ impl ClaimView<'_, '_> {
         }
         let volume = self
             .view
-            .get_cluster_scoped(resources::PERSISTENT_VOLUMES, &self.object.spec.volume_name)?;
+            .get_cluster_scoped(resources::PERSISTENT_VOLUMES, self.object.volume_name())?;
         let key = trash::find_storage(&volume)?;
         self.view.get_cluster_scoped(key.resource, &key.name).map(BackingVolume::from)
     }
@@ -331,17 +330,14 @@ impl ClaimView<'_, '_> {
 
     /// Reports a file system that could not be repaired automatically.
     fn check_damage(self) -> Option<Finding> {
-        let storage = self.find_storage()?;
-        if !storage.status.repair.failed {
-            return None;
-        }
+        let repair = self.find_storage()?.view.status.repair.filter(|repair| repair.failed)?;
         let next = remedy!(
             "Restore the PVC from a backup, or take a VolumeSnapshot and start a repair, which may discard damaged files: \
              `podium volume repair {claim} -n {namespace}`",
             claim = self.object.name(),
             namespace = self.view.name
         );
-        let because = quote(&storage.status.repair.message);
+        let because = quote(&repair.message);
         Some(Finding::new(Reason::VolumeDamaged, because, next).with_severity(Severity::Critical))
     }
 
@@ -373,9 +369,7 @@ impl ClaimView<'_, '_> {
         let storage = self.find_storage().map(|storage| storage.json).unwrap_or_default();
         let copies = object::list_at(&storage, &["spec", "copies"]).iter();
         let machines: Vec<&str> = copies.filter_map(|copy| copy["nodeName"].as_str()).collect();
-        let is_down = |name: &&str| {
-            self.view.node(name).is_none_or(|node| node.status.conditions.get("Ready").is_unknown())
-        };
+        let is_down = |name: &&str| self.view.node(name).is_none_or(|node| node.is_unreachable());
         let next = if !machines.is_empty() && machines.iter().all(is_down) {
             remedy!(
                 "Bring a machine with a replica back online. Otherwise, {restore}",
@@ -420,7 +414,7 @@ impl ClaimView<'_, '_> {
     /// Diagnoses an unbound PVC. Returns `None` if it is bound or is waiting for the scheduler to select a node.
     fn check_binding(self) -> Option<Finding> {
         let class_name = shell_safe(storage::class_of(&self.object.json));
-        let volume = shell_safe(&self.object.spec.volume_name);
+        let volume = shell_safe(self.object.volume_name());
         match self.object.status.phase.as_str() {
             "Bound" => None,
             "Lost" => {
@@ -467,7 +461,7 @@ impl ClaimView<'_, '_> {
     /// Explains why the StorageClass has not provided a volume. Returns `None` if it waits for the scheduler.
     fn check_provisioning(self, class_name: &str) -> Option<Finding> {
         let class = self.view.get_cluster_scoped(resources::STORAGE_CLASSES, class_name);
-        let Some(class) = class.map(StorageClass::from) else {
+        let Some(class) = class.map(into_view::<StorageClass>) else {
             let because = format!("there is no StorageClass {class_name}");
             let next = "Create the StorageClass, or recreate the PVC with a class from `kubectl get storageclass`";
             return Some(Finding::new(Reason::ClassMissing, because, next));
@@ -494,7 +488,7 @@ impl ClaimView<'_, '_> {
             return Some(finding.since(event.first));
         }
         if class.volume_binding_mode == "WaitForFirstConsumer"
-            && self.object.annotation(SELECTED_NODE).is_none()
+            && self.object.metadata.annotation(SELECTED_NODE).is_none()
         {
             return None;
         }
@@ -563,7 +557,7 @@ impl ClaimView<'_, '_> {
             .collect();
         let pods = self.list_pods();
         let scheduled_pod = pods.iter().find(|pod| !pod.spec.node_name.is_empty());
-        let finding = match scheduled_pod.map(Pod::name) {
+        let finding = match scheduled_pod.map(|pod| pod.name()) {
             Some(pod) => Finding::new(
                 Reason::Ending,
                 format!("pod {pod} still uses it"),
@@ -606,7 +600,7 @@ impl ClaimView<'_, '_> {
             return Vec::new();
         }
         // A pod does not name the PVC of its ephemeral volume, but owns it.
-        let owner_uid = claim.controller().map(|owner| owner.uid);
+        let owner_uid = claim.metadata.controller().map(|owner| owner.uid);
         let stored = view.cache.stored(&resources::PODS, Some(view.name)).into_iter();
         stored
             .filter(|bytes| {
@@ -614,7 +608,7 @@ impl ClaimView<'_, '_> {
             })
             .filter_map(ObjectSummary::parse)
             .map_while(|summary| view.parse_within_budget::<Pod>(&summary))
-            .filter(|pod| storage::claims_of(&pod.json).iter().any(|name| name == claim.name()))
+            .filter(|pod| pod.list_claims().any(|name| name == claim.name()))
             .collect()
     }
 }

@@ -7,13 +7,12 @@ use podium_types::kind::resources::{
     ROLES, SERVICE_ACCOUNTS,
 };
 use podium_types::object;
+use podium_views::{Reference, Role, RoleBinding};
 use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::NamespaceView;
-use crate::objects::access::{Role, RoleBinding, RoleRef, Subject};
-use crate::objects::workload::Autoscaler;
-use crate::objects::workload::{Workload, decode_template_spec};
+use crate::objects::{Autoscaler, Workload, decode_template_spec, into_view};
 use crate::trouble::{Finding, Severity, Trouble, quote};
 
 /// New pods have no metrics for this long.
@@ -90,7 +89,7 @@ fn check_cluster_bindings(view: &NamespaceView<'_>) -> Vec<Trouble> {
 /// Lists the ServiceAccounts that ClusterRoleBindings name, and that do not exist.
 fn list_unbound_subjects(view: &NamespaceView<'_>) -> Vec<UnboundSubject> {
     let mut unbound = Vec::new();
-    for binding in view.cache.objects(&CLUSTER_ROLE_BINDINGS, None).map(RoleBinding::from) {
+    for binding in view.cache.objects(&CLUSTER_ROLE_BINDINGS, None).map(into_view::<RoleBinding>) {
         for account in binding.service_accounts() {
             let namespace = account.namespace.as_deref().unwrap_or_default();
             if view.cache.get(SERVICE_ACCOUNTS, namespace, &account.name).is_some() {
@@ -117,7 +116,7 @@ fn is_account_in_use(view: &NamespaceView<'_>, name: &str) -> bool {
 
 /// Reports a HorizontalPodAutoscaler that cannot find its target or its metrics.
 fn check_autoscaler(view: &NamespaceView<'_>, autoscaler: Value) -> Option<Finding> {
-    let conditions = Autoscaler::from(autoscaler).status.conditions;
+    let conditions = Autoscaler::from(autoscaler).view.status.conditions;
     let advice = [
         ("AbleToScale", "Correct scaleTargetRef"),
         (
@@ -142,14 +141,14 @@ fn check_autoscaler(view: &NamespaceView<'_>, autoscaler: Value) -> Option<Findi
 
 /// Returns the most severe problem of a RoleBinding's role and subjects.
 fn check_binding(view: &NamespaceView<'_>, binding: Value) -> Option<Finding> {
-    let binding = RoleBinding::from(binding);
-    let RoleRef { kind, name } = &binding.role_ref;
+    let binding = into_view::<RoleBinding>(binding);
+    let Reference { kind, name, .. } = &binding.role_ref;
     let role = if kind == "Role" {
         view.get(ROLES, name)
     } else {
         view.get_cluster_scoped(CLUSTER_ROLES, name)
     };
-    let Some(role) = role.map(Role::from) else {
+    let Some(role) = role.map(into_view::<Role>) else {
         return Some(Finding::new(
             Reason::BindingBroken,
             format!("there is no {kind} {}", quote(name)),
@@ -165,7 +164,7 @@ fn check_binding(view: &NamespaceView<'_>, binding: Value) -> Option<Finding> {
 }
 
 /// Reports a ServiceAccount in a RoleBinding that does not exist.
-fn check_account(view: &NamespaceView<'_>, account: &Subject) -> Option<Finding> {
+fn check_account(view: &NamespaceView<'_>, account: &Reference) -> Option<Finding> {
     let namespace = account.namespace.as_deref().unwrap_or(view.name);
     let name = &account.name;
     if view.cache.get(SERVICE_ACCOUNTS, namespace, name).is_some() {
@@ -212,7 +211,7 @@ fn check_unused_account(view: &NamespaceView<'_>, binding: &RoleBinding) -> Opti
 fn is_bound(view: &NamespaceView<'_>, account: &str) -> bool {
     let bound = view.bound_accounts.get_or_init(|| {
         let bindings = view.cache.objects(&ROLE_BINDINGS, Some(view.name));
-        let subjects = bindings.flat_map(|binding| RoleBinding::from(binding).subjects);
+        let subjects = bindings.flat_map(|binding| into_view::<RoleBinding>(binding).subjects);
         subjects.map(|subject| subject.name).collect()
     });
     bound.contains(account)

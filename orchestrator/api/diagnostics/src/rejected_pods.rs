@@ -3,10 +3,10 @@
 
 use podium_remedy::remedy;
 use podium_types::problem::WriteRejection;
+use podium_views::Condition;
 
 use crate::namespace::{NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::objects::Condition;
-use crate::objects::workload::Workload;
+use crate::objects::Workload;
 use crate::trouble::{Finding, quote, shell_safe};
 use crate::{Reason, cluster, extension, messages};
 

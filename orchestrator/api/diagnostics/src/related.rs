@@ -4,15 +4,12 @@
 use podium_types::kind::resources::{
     HORIZONTAL_POD_AUTOSCALERS, NETWORK_POLICIES, PODS, ROLE_BINDINGS, SERVICES,
 };
-use podium_types::{LabelSelector, storage};
+use podium_views::Pod;
+use podium_views::{RoleBinding, decode_lossy};
 use serde_json::Value;
 
 use crate::namespace::NamespaceView;
-use crate::objects::access::RoleBinding;
-use crate::objects::decode;
-use crate::objects::network::{NetworkPolicy, Service};
-use crate::objects::pod::PodSpec;
-use crate::objects::workload::{Autoscaler, find_template};
+use crate::objects::{Autoscaler, NetworkPolicy, Service, find_template, into_view};
 use crate::summary::ObjectSummary;
 use crate::trouble::{ObjectRef, Trouble};
 use crate::{ingress, service, warning_events, workload};
@@ -98,11 +95,11 @@ fn list_linked_objects(view: &NamespaceView<'_>, subject: &ObjectRef) -> Vec<Obj
 /// Lists the ServiceAccount, RoleBindings and PVCs of a pod or pod template, the Services and NetworkPolicies that
 /// select it, and the routes to those Services.
 fn list_objects_linked_to_pod(view: &NamespaceView<'_>, pod: &Value) -> Vec<ObjectRef> {
-    let spec: PodSpec = decode(&pod["spec"]);
-    let account = spec.service_account_name.as_deref().unwrap_or("default");
+    let pod_view: Pod = decode_lossy(pod);
+    let account = pod_view.spec.service_account_name.as_deref().unwrap_or("default");
     let mut linked = vec![view.object_ref("ServiceAccount", account)];
     linked.extend(
-        storage::claims_of(pod).iter().map(|claim| view.object_ref("PersistentVolumeClaim", claim)),
+        pod_view.list_claims().map(|claim| view.object_ref("PersistentVolumeClaim", &claim)),
     );
     for service in view.cache.objects(&SERVICES, Some(view.name)).map(Service::from) {
         if service.selector().is_some_and(|selector| selector.matches(pod)) {
@@ -114,9 +111,7 @@ fn list_objects_linked_to_pod(view: &NamespaceView<'_>, pod: &Value) -> Vec<Obje
         }
     }
     for policy in view.cache.objects(&NETWORK_POLICIES, Some(view.name)).map(NetworkPolicy::from) {
-        if LabelSelector::from_object(&policy.spec.pod_selector)
-            .is_ok_and(|selector| selector.matches(pod))
-        {
+        if policy.spec.pod_selector.0.matches(pod) {
             linked.push(view.object_ref("NetworkPolicy", policy.name()));
         }
     }
@@ -127,7 +122,7 @@ fn list_objects_linked_to_pod(view: &NamespaceView<'_>, pod: &Value) -> Vec<Obje
 /// Lists the RoleBindings that name an account. If none does, any of the others may have been meant for it.
 fn list_role_bindings(view: &NamespaceView<'_>, account: &str) -> Vec<ObjectRef> {
     let mut bindings: Vec<RoleBinding> =
-        view.cache.objects(&ROLE_BINDINGS, Some(view.name)).map(RoleBinding::from).collect();
+        view.cache.objects(&ROLE_BINDINGS, Some(view.name)).map(into_view::<RoleBinding>).collect();
     let names_account =
         |binding: &RoleBinding| binding.subjects.iter().any(|subject| subject.name == account);
     if bindings.iter().any(names_account) {

@@ -10,12 +10,12 @@ use podium_remedy::remedy;
 use podium_types::config_reference::list_references;
 use podium_types::object;
 use podium_types::time::print_time;
+use podium_views::{ControllerRevision, decode_lossy};
 use serde_json::Value;
 
 use crate::config;
 use crate::namespace::{NamespaceView, list_owned};
-use crate::objects::decode;
-use crate::objects::workload::{ControllerRevision, Workload, decode_template_spec, find_template};
+use crate::objects::{Workload, decode_template_spec, find_template};
 use crate::trouble::{ObjectRef, quote};
 
 const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -93,12 +93,13 @@ fn read_replica_set(set: &Workload) -> Option<Revision> {
         number: read_set_revision(&set.json)?,
         template: find_template(&set.json).clone(),
         created: set.creation_timestamp(),
-        is_known_healthy: set.status.ready_replicas > 0 || set.annotation(SERVED).is_some(),
+        is_known_healthy: set.status.ready_replicas > 0
+            || set.metadata.annotation(SERVED).is_some(),
     })
 }
 
 fn read_controller_revision(stored: &Value, workload: &Workload) -> Option<Revision> {
-    let ControllerRevision { revision, data } = decode(stored);
+    let ControllerRevision { revision, data } = decode_lossy(stored);
     Some(Revision {
         number: revision?,
         template: find_template(&data).clone(),

@@ -13,11 +13,10 @@ use podium_types::kind::resources;
 use podium_types::namespace::{DEFAULT, SYSTEM};
 use podium_types::problem::Transport;
 use podium_types::{object, ownership};
+use podium_views::{EndpointPort, EndpointSlice, PortRef};
 
 use crate::namespace::NamespaceView;
-use crate::objects::network::{EndpointPort, EndpointSlice, PortRef, Service};
-use crate::objects::pod::Pod;
-use crate::objects::workload::find_template;
+use crate::objects::{Pod, Service, find_template, into_view};
 use crate::summary::ObjectSummary;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, rank_and_name};
 use crate::{LISTED_MAX, Reason, custom_owner, load_balancer, pod, workload};
@@ -140,7 +139,8 @@ fn find_separate_data(view: &NamespaceView<'_>, service: &str) -> Option<Finding
     let mut samples = samples.into_iter();
     let [(first, first_claims), (second, second_claims)] =
         [samples.next()?, samples.next()?].map(|((kind, name), pod)| {
-            let claims = view.pod(pod).map(|pod| podium_types::storage::claims_of(&pod.json));
+            let claims =
+                view.pod(pod).map(|pod| Vec::from_iter(pod.list_claims().map(String::from)));
             (view.object_ref(kind, name), claims.unwrap_or_default())
         });
     let has_claims = !first_claims.is_empty() || !second_claims.is_empty();
@@ -173,7 +173,7 @@ pub(crate) fn check_port(
 
 /// Lists the workloads of the pods that a Service selects.
 pub(crate) fn list_workloads(view: &NamespaceView<'_>, service: &str) -> Vec<ObjectRef> {
-    let Some(selector) = view.service(service).as_ref().and_then(Service::selector) else {
+    let Some(selector) = view.service(service).and_then(|service| service.selector()) else {
         return Vec::new();
     };
     let pods =
@@ -302,7 +302,7 @@ fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
     let created = service.creation_timestamp();
     let severity = view.cache.severity_after_grace(PODS_GRACE_SECONDS, created);
     let Some(selector) = service.selector() else {
-        if service.annotation(UNUSED_SINCE).is_some() {
+        if service.metadata.annotation(UNUSED_SINCE).is_some() {
             return subject
                 .report_healthy("only remembers the address of a deleted Gateway or class");
         }
@@ -411,10 +411,9 @@ fn index_slices<'a>(view: &NamespaceView<'a>) -> BTreeMap<&'a str, Slices<'a>> {
 
 impl EndpointSummary {
     fn add_slice(&mut self, slice: &ObjectSummary<'_>) {
-        let EndpointSlice { ports, endpoints } = slice.parse_full().into();
+        let EndpointSlice { ports, endpoints } = into_view(slice.parse_full());
         self.ports.extend(ports.iter().map(|port| port.name.clone()));
-        let ready =
-            endpoints.into_iter().filter(|endpoint| endpoint.conditions.ready != Some(false));
+        let ready = endpoints.into_iter().filter(podium_views::Endpoint::is_ready);
         let mut pods = ready.map(|endpoint| endpoint.target_ref.name).peekable();
         if self.ready.is_none() {
             self.ready = pods.peek().cloned();
@@ -427,7 +426,11 @@ impl EndpointSummary {
 }
 
 fn read_target(port: EndpointPort) -> Option<Target> {
-    Some(Target { name: port.name, port: port.port?, transport: Transport::parse(&port.protocol) })
+    Some(Target {
+        port: port.number()?,
+        name: port.name,
+        transport: Transport::parse(&port.protocol),
+    })
 }
 
 /// Compares targetPort with the declared ports. Declaring them is optional, so a number is only a suspicion, and only

@@ -22,9 +22,7 @@ use podium_types::object;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::objects::cluster::Node;
-use crate::objects::network::Service;
-use crate::objects::pod::Pod;
+use crate::objects::{Node, Pod, Service};
 
 /// The objects needed to trace a connection from a pod to a Service. Objects that the user may not read are omitted,
 /// and the trace reports what it could not check.

@@ -3,11 +3,10 @@
 use podium_limits::sizing::{STORE_FIT_PERCENT, size_store};
 use podium_remedy::remedy;
 use podium_types::kind::resources;
-use podium_types::kinds::core::node::WITNESS;
-use podium_types::{Quantity, VoterEligibility};
+use podium_types::{VoterEligibility, quantity};
 
 use crate::namespace::ObjectCache;
-use crate::objects::cluster::{Machine, Node};
+use crate::objects::{Machine, Node};
 use crate::trouble::{Finding, ObjectRef, Trouble, shell_safe};
 use crate::voter_requests::{MIN_FAULT_TOLERANT, advise_allowing, is_eligible};
 use crate::{Reason, node};
@@ -31,7 +30,7 @@ impl Host {
     }
 
     fn may_vote(&self) -> bool {
-        is_eligible(&self.machine) || self.machine.spec.voting == Some(VoterEligibility::Reserve)
+        is_eligible(&self.machine) || self.machine.eligibility() == Some(VoterEligibility::Reserve)
     }
 }
 
@@ -53,11 +52,11 @@ fn list_hosts(cache: &ObjectCache<'_>) -> Vec<Host> {
         .filter(|machine| voters.len() < MIN_FAULT_TOLERANT || voters.contains(&machine.name()));
     let describe = |machine: Machine| {
         let node = Node::from(cache.get(resources::NODES, "", machine.name())?);
-        let memory = Quantity::parse(&node.status.capacity.memory).ok();
+        let memory = quantity::from_value(&node.status.capacity.memory);
         let memory_bytes = memory.and_then(|memory| u64::try_from(memory.value()).ok());
         Some(Host {
             is_voter: voters.contains(&machine.name()),
-            is_witness: node.spec.taints.iter().any(|taint| taint.key == WITNESS),
+            is_witness: node.is_witness(),
             store_capacity_bytes: size_store(memory_bytes.unwrap_or_default()),
             machine,
         })

@@ -10,10 +10,11 @@ use podium_types::kinds::{self, resources};
 use podium_types::namespace::{DEFAULT, SYSTEM};
 use podium_types::panic_containment::{EVENT_PREFIX, PANICKED, RESUMED};
 use podium_types::{ObjectKey, object};
+use podium_views::{Event, ObjectReference};
 
 use crate::Reason;
 use crate::namespace::{EVENT_NAME_BYTES, NamespaceView, ObjectCache, REPEATED_WITHIN_SECONDS};
-use crate::objects::{Event, InvolvedObject};
+use crate::objects::parse_event;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
 /// Maximum number of Events read. Together with [`EVENT_BYTES_MAX`], it limits the work that a tenant can cause by
@@ -83,7 +84,7 @@ fn read_recent_events(
         + cause.prefix
         + name_prefix.get(..EVENT_NAME_BYTES).unwrap_or(name_prefix);
     let stored = cache.context.state.under(&key_prefix, EVENTS_MAX).into_iter();
-    let events = stored.filter(|bytes| bytes.len() <= EVENT_BYTES_MAX).filter_map(Event::parse);
+    let events = stored.filter(|bytes| bytes.len() <= EVENT_BYTES_MAX).filter_map(parse_event);
     let recent = events.filter(|event| {
         (event.reason == cause.stalled || event.reason == cause.resumed)
             && event.involved_object.namespace == namespace
@@ -115,8 +116,8 @@ pub(crate) fn diagnose_one(
 }
 
 /// Whether the Event's object still exists. Always true for custom resources.
-fn exists(view: &NamespaceView<'_>, subject: &InvolvedObject) -> bool {
-    let InvolvedObject { kind, name, uid, .. } = subject;
+fn exists(view: &NamespaceView<'_>, subject: &ObjectReference) -> bool {
+    let ObjectReference { kind, name, uid, .. } = subject;
     let (group, version) = subject.split_api_version();
     let Some(resource) = kinds::of_kind(group, version, kind) else { return true };
     let Some(stored) = view.get(resource.storage_resource().clone(), name) else { return false };
@@ -126,7 +127,7 @@ fn exists(view: &NamespaceView<'_>, subject: &InvolvedObject) -> bool {
 
 /// Builds the diagnosis for an Event which reports that a component has quarantined an object after a panic.
 fn diagnose_panic(event: &Event) -> Trouble {
-    let InvolvedObject { kind, namespace, name, field_path, .. } = &event.involved_object;
+    let ObjectReference { kind, namespace, name, field_path, .. } = &event.involved_object;
     let subject = ObjectRef::new(kind, namespace, name);
     let component = shell_safe(&event.reporting_component);
     let summary = match field_path.as_str() {
@@ -145,7 +146,7 @@ fn diagnose_panic(event: &Event) -> Trouble {
 }
 
 fn diagnose_refusal(event: &Event) -> Trouble {
-    let InvolvedObject { kind, namespace, name, field_path, .. } = &event.involved_object;
+    let ObjectReference { kind, namespace, name, field_path, .. } = &event.involved_object;
     let subject = ObjectRef::new(kind, namespace, name);
     let component = shell_safe(&event.reporting_component);
     let target = if field_path.is_empty() { subject.to_string() } else { quote(field_path) };

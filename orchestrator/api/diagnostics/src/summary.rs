@@ -12,6 +12,7 @@ use podium_types::problem::{
     DATA_OUTSIDE_VOLUME, LISTENING, ListeningPorts, PORT_CLOSED, VOLUME_SPACE_LOW,
 };
 use podium_types::time::parse_time;
+use podium_views::{READY, is_terminal_phase};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -169,7 +170,7 @@ impl<'a> ObjectSummary<'a> {
     }
 
     pub(crate) fn has_ended(&self) -> bool {
-        matches!(&*self.status.phase, "Succeeded" | "Failed")
+        is_terminal_phase(&self.status.phase)
     }
 
     /// Whether the pod has an interface in the pod network, or is about to.
@@ -178,7 +179,7 @@ impl<'a> ObjectSummary<'a> {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.is_active() && self.has_true_condition("Ready")
+        self.is_active() && self.has_true_condition(READY)
     }
 
     /// Whether the summary alone shows that the pod is healthy.

@@ -5,7 +5,7 @@ use podium_types::VoterEligibility;
 use podium_types::kind::resources;
 
 use crate::namespace::ObjectCache;
-use crate::objects::cluster::Machine;
+use crate::objects::Machine;
 use crate::trouble::{Finding, ObjectRef, Trouble, shell_safe};
 use crate::{Reason, node};
 
@@ -60,7 +60,7 @@ fn explain_promotion(worker: &Machine, voters: &[Machine], workers: &[Machine]) 
         let because = "it must be healthy and uncordoned, and have a copy of the store";
         return Finding::waiting(Reason::VotingPending, because);
     };
-    let voter = Value::or_placeholder(voters.first().map(Machine::name), "NAME");
+    let voter = Value::or_placeholder(voters.first().map(|machine| machine.name()), "NAME");
     let next = remedy!(
         "Add a machine, or let it replace a voter: `podium machine demote {voter}`. To keep it as a candidate only: {allowing}",
         voter,
@@ -76,13 +76,13 @@ pub(crate) fn advise_allowing(name: &str) -> Remedy {
 }
 
 fn is_demoted(machine: &Machine) -> bool {
-    matches!(machine.spec.voting, Some(VoterEligibility::Denied | VoterEligibility::Reserve))
+    matches!(machine.eligibility(), Some(VoterEligibility::Denied | VoterEligibility::Reserve))
 }
 
 fn is_preferred(machine: &Machine) -> bool {
-    machine.spec.voting == Some(VoterEligibility::Preferred)
+    machine.eligibility() == Some(VoterEligibility::Preferred)
 }
 
 pub(crate) fn is_eligible(machine: &Machine) -> bool {
-    matches!(machine.spec.voting, Some(VoterEligibility::Preferred | VoterEligibility::Allowed))
+    matches!(machine.eligibility(), Some(VoterEligibility::Preferred | VoterEligibility::Allowed))
 }

@@ -8,11 +8,11 @@ use podium_types::ObjectKey;
 use podium_types::event_record::reserved_prefix;
 use podium_types::kind::resources::{EVENTS, PODS};
 use podium_types::problem::{CONNECTION_DROPPED, GATEWAY_RESPONSES};
+use podium_views::{Event, Time};
 
 use crate::Reason;
 use crate::namespace::{EVENT_NAME_BYTES, NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::objects::pod::Pod;
-use crate::objects::{Event, Time};
+use crate::objects::{Pod, parse_event};
 use crate::summary::mentions;
 use crate::trouble::{Finding, ObjectRef, Trouble, quote};
 
@@ -57,9 +57,9 @@ fn read_recent<'v>(
     let stored = view.cache.context.state.under(&prefix, SEARCHED_EVENTS_MAX).into_iter();
     let warnings =
         stored.filter(|bytes| bytes.len() <= EVENT_BYTES_MAX && mentions(bytes, "\"Warning\""));
-    let events = warnings.take(PARSED_EVENTS_MAX).filter_map(Event::parse);
+    let events = warnings.take(PARSED_EVENTS_MAX).filter_map(parse_event);
     let recent = events.filter(|event| {
-        event.kind == "Warning"
+        event.r#type == "Warning"
             && event.involved_object.namespace == view.name
             && view.cache.is_within(REPEATED_WITHIN_SECONDS, read_last_time(event))
     });

@@ -10,8 +10,7 @@ use serde_json::Value;
 
 use crate::namespace::{NamespaceView, list_owned};
 use crate::next_pod::{self, PodSource};
-use crate::objects::pod::Pod;
-use crate::objects::workload::{Workload, find_template};
+use crate::objects::{Pod, Workload, find_template};
 use crate::pod::{self, PodActivity};
 use crate::summary::ObjectSummary;
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote};
@@ -170,7 +169,7 @@ fn list_hints(
     let data_outside =
         running_pod.and_then(|pod| pod::warnings::find_data_outside(&pod.clone().into()));
     let running_pod = running_pod.and_then(|pod| object::from_value(pod).ok());
-    let spec = crate::objects::workload::decode_template_spec(&workload.json);
+    let spec = crate::objects::decode_template_spec(&workload.json);
     let hints = [
         to_hint(manifest::find_trailing_newline(view, workload), "secret"),
         to_hint(manifest::find_wrong_address(view, workload), "address"),
@@ -195,7 +194,7 @@ fn find_manual_update(workload: &Workload) -> Option<Finding> {
     let status = &workload.status;
     let total = status.replicas.max(status.current_number_scheduled);
     let updated = status.updated_replicas.max(status.updated_number_scheduled);
-    if workload.spec.update_strategy.kind != "OnDelete" || updated >= total {
+    if workload.spec.update_strategy.r#type != "OnDelete" || updated >= total {
         return None;
     }
     let because = format!(
@@ -211,7 +210,7 @@ fn find_rollback(
     workload: &Workload,
 ) -> Option<Trouble> {
     // Only workloads with this annotation are rolled back.
-    workload.annotation(podium_types::feature_annotations::ROLL_BACK)?;
+    workload.metadata.annotation(podium_types::feature_annotations::ROLL_BACK)?;
     let event = view.latest_event(&workload.json, "RolledBack")?;
     let finding = Finding::new(
         Reason::WarningEvents,
@@ -313,6 +312,10 @@ fn check_pod_creation(
     })
 }
 
+fn to_count(replicas: u64) -> usize {
+    usize::try_from(replicas).unwrap_or(usize::MAX)
+}
+
 fn count_active(pods: &[ObjectSummary<'_>]) -> usize {
     pods.iter().filter(|pod| pod.is_active()).count()
 }
@@ -323,10 +326,10 @@ fn diagnose_long_running(
     subject: &ObjectRef,
     workload: &Workload,
 ) -> Vec<Trouble> {
-    let desired = match subject.kind.as_str() {
+    let desired = to_count(match subject.kind.as_str() {
         "DaemonSet" => workload.status.desired_number_scheduled,
         _ => workload.spec.replicas,
-    };
+    });
     let mut pods = Vec::new();
     let mut creation_failure = None;
     if subject.kind == "Deployment" {
@@ -384,7 +387,7 @@ fn describe_readiness(subject: &ObjectRef, ready: usize, desired: usize) -> Trou
 fn check_rollout(subject: &ObjectRef, workload: &Workload, desired: usize) -> Option<Trouble> {
     let progress = workload.status.conditions.get("Progressing");
     let ObjectRef { name, namespace, .. } = subject;
-    let finding = if workload.spec.paused && workload.status.updated_replicas < desired {
+    let finding = if workload.spec.paused && to_count(workload.status.updated_replicas) < desired {
         Finding::new(
             Reason::Paused,
             "it is paused",
@@ -437,7 +440,7 @@ fn diagnose_job(view: &NamespaceView<'_>, subject: &ObjectRef, job: &Workload) -
         // Near completion, a Job needs fewer pods than its parallelism allows.
         desired = desired.min(completions.saturating_sub(job.status.succeeded));
     }
-    let missing = desired.saturating_sub(count_active(pods));
+    let missing = to_count(desired).saturating_sub(count_active(pods));
     if missing > 0 {
         troubles.extend(check_pod_creation(view, subject, job, missing));
     }

@@ -5,7 +5,7 @@ use podium_types::kinds::networking::ingress::class_of;
 
 use crate::Reason;
 use crate::namespace::NamespaceView;
-use crate::objects::network::RoutingObject;
+use crate::objects::RoutingObject;
 use crate::trouble::{Finding, quote};
 
 /// Marks an Ingress that shares a path on purpose.
@@ -20,7 +20,7 @@ struct PathMatch<'a> {
 }
 
 pub(super) fn check(view: &NamespaceView<'_>, ingress: &RoutingObject) -> Option<Finding> {
-    if ingress.annotation(CANARY).is_some() || !view.cache.try_charge_search() {
+    if ingress.metadata.annotation(CANARY).is_some() || !view.cache.try_charge_search() {
         return None;
     }
     let own_paths = list_paths(ingress);
@@ -28,7 +28,7 @@ pub(super) fn check(view: &NamespaceView<'_>, ingress: &RoutingObject) -> Option
     let mut older = others.filter(|other| {
         (other.creation_timestamp(), other.name()) < (ingress.creation_timestamp(), ingress.name())
             && class_of(&other.json) == class_of(&ingress.json)
-            && other.annotation(CANARY).is_none()
+            && other.metadata.annotation(CANARY).is_none()
     });
     older.find_map(|other| {
         let (PathMatch { host, path, .. }, _) =
@@ -51,11 +51,11 @@ pub(super) fn check(view: &NamespaceView<'_>, ingress: &RoutingObject) -> Option
 /// Lists each path with the name of its Service.
 fn list_paths(ingress: &RoutingObject) -> Vec<(PathMatch<'_>, Option<&str>)> {
     let mut paths = Vec::new();
-    for rule in &ingress.spec.rules {
+    for rule in &ingress.spec.ingress.rules {
         for entry in &rule.http.paths {
-            let is_exact = entry.path_type == "Exact";
+            let is_exact = entry.has_type(podium_views::PathType::Exact);
             let matched = PathMatch { host: &rule.host, path: &entry.path, is_exact };
-            paths.push((matched, entry.backend.service.name.as_deref()));
+            paths.push((matched, entry.backend.service.as_ref().map(|service| &*service.name)));
         }
     }
     paths

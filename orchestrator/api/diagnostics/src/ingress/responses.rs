@@ -1,12 +1,11 @@
 //! Reads what the gateways have answered for an Ingress or route. Each node reports that in Events.
 
 use podium_types::problem::{GATEWAY_RESPONSES, RouteResponses};
+use podium_views::Condition;
 
 use super::list_backends;
 use crate::namespace::NamespaceView;
-use crate::objects::Condition;
-use crate::objects::network::RoutingObject;
-use crate::objects::pod::Pod;
+use crate::objects::RoutingObject;
 use crate::trouble::{Finding, Severity, quote};
 use crate::{Reason, pod, service};
 
@@ -40,7 +39,7 @@ pub(super) fn check(view: &NamespaceView<'_>, route: &RoutingObject) -> Option<F
         .iter()
         .find_map(|backend| service::find_pod(view, &backend.service));
     // The errors may have come from the pods that a later rollout has replaced.
-    let is_pod_newer = pod.as_ref().and_then(Pod::find_ready_time) > event.last;
+    let is_pod_newer = pod.as_ref().and_then(|pod| pod.find_ready_time()) > event.last;
     let is_current = view.cache.is_within(CURRENT_SECONDS, event.last) && !is_pod_newer;
     let severity = match severity {
         _ if is_current => severity,

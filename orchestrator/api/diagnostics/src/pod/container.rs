@@ -3,11 +3,11 @@
 use jiff::Timestamp;
 use podium_remedy::remedy;
 use podium_types::problem::ContainerEvent;
+use podium_views::{ContainerStatus, TerminatedState, WaitingState};
 
 use super::restarts::{self, RECOVERED_AFTER_SECONDS};
 use super::{CRASHING, PodActivity, PodProblem, PodView, UNSTARTED, image, probes};
 use crate::namespace::EventSummary;
-use crate::objects::pod::{ContainerStatus, TerminatedState, WaitingState};
 use crate::trouble::{Finding, quote};
 use crate::{Reason, messages};
 
@@ -31,7 +31,7 @@ pub(super) fn examine(pod: PodView<'_, '_>) -> Option<PodProblem> {
 /// Whether an operator runs the pod to completion, and decides itself what the states of its containers mean.
 fn is_operator_task(pod: PodView<'_, '_>) -> bool {
     pod.object.spec.restart_policy == "Never"
-        && pod.object.controller().is_some_and(|owner| owner.kind != "Job")
+        && pod.object.metadata.controller().is_some_and(|owner| owner.kind != "Job")
 }
 
 /// Whether an operator has stopped a container by replacing its image. Nothing else restarts a container of such a pod.
@@ -151,8 +151,7 @@ fn is_pull_failure_of(image: &str, event_message: &str) -> bool {
 fn check_crash_loop(pod: PodView<'_, '_>, status: &ContainerStatus) -> Option<PodProblem> {
     let exit = status.state.terminated.as_ref().or(status.last_state.terminated.as_ref())?;
     let exit_code = exit.exit_code?;
-    let is_in_back_off =
-        status.state.waiting.as_ref().is_some_and(|waiting| waiting.reason == "CrashLoopBackOff");
+    let is_in_back_off = status.is_waiting_for(&["CrashLoopBackOff"]);
     let is_looping = if status.state.terminated.is_some() {
         exit_code != 0
     } else {

@@ -6,12 +6,12 @@ use podium_types::kinds::core::node::has_image;
 use podium_types::object::creation_timestamp;
 use podium_types::problem::ContainerEvent;
 use podium_types::problem::pull::{Cause, Unusable};
+use podium_views::Secret;
 
 use super::PodView;
 use crate::messages::PullFailure;
 use crate::namespace::{EventSummary, NamespaceView};
-use crate::objects::access::Secret;
-use crate::objects::cluster::Node;
+use crate::objects::{Node, into_view};
 use crate::trouble::{Finding, quote, shell_safe};
 use crate::{Reason, messages};
 
@@ -57,9 +57,9 @@ fn explain_pull_errors(pod: PodView<'_, '_>, node: &Node, image: &str, errors: &
     if is_official && !has_secrets && failure.is_docker_hub_401 {
         failure.cause = Cause::NotFound;
     }
-    let is_always_pulled = pod
-        .containers()
-        .any(|container| container.image == image && container.image_pull_policy == "Always");
+    let is_always_pulled = pod.containers().any(|container| {
+        container.image == image && container.image_pull_policy.as_deref() == Some("Always")
+    });
     let is_pull_needless = is_always_pulled && has_image(&node.json, image);
     let are_secrets_refused = failure.cause == Cause::Unauthorized && has_secrets;
     let has_no_dns = node
@@ -269,7 +269,9 @@ fn explain_unauthorized(pod: PodView<'_, '_>, image: &str) -> Finding {
 }
 
 fn has_registry_credentials(view: &NamespaceView<'_>, secret: &str) -> bool {
-    let Some(secret) = view.get(resources::SECRETS, secret).map(Secret::from) else { return false };
+    let Some(secret) = view.get(resources::SECRETS, secret).map(into_view::<Secret>) else {
+        return false;
+    };
     [".dockerconfigjson", ".dockercfg"].into_iter().any(|key| secret.data.contains_key(key))
 }
 

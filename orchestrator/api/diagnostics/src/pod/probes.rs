@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 use podium_remedy::remedy;
 use podium_types::problem::{ContainerEvent, LISTENING};
+use podium_views::{Container, ContainerStatus, Probe, TerminatedState};
 
 use super::container::latest_event;
 use super::{PodProblem, PodView, STARTING, UNREADY};
 use crate::Reason;
 use crate::messages::{ProbeKind, ProbeReport};
 use crate::namespace::EventSummary;
-use crate::objects::pod::{Container, ContainerStatus, Probe, TerminatedState};
 use crate::trouble::{Finding, Severity, quote, shell_safe};
 
 /// The least time after a container's start during which probe failures are expected.
@@ -81,7 +81,7 @@ pub(super) fn examine_unready(
         counted_from = counted_from.max(failure.first);
     }
     let was_ready_in_this_run =
-        pod.object.status.conditions.get("Ready").transition_time() > Some(running_since);
+        pod.object.status.conditions.ready().transition_time() > Some(running_since);
     if was_ready_in_this_run || !pod.view.cache.is_within(allowed_seconds, counted_from) {
         return Some((UNREADY, finding));
     }

@@ -1,7 +1,8 @@
 //! Decides from a container's restart history whether it is in a crash loop, also while it runs.
 
+use podium_views::{ContainerStatus, TerminatedState};
+
 use super::PodView;
-use crate::objects::pod::{ContainerStatus, TerminatedState};
 
 /// A container that has not exited again for this long counts as recovered from a short run. The node uses the same
 /// threshold.

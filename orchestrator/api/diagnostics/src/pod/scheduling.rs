@@ -11,14 +11,13 @@ use podium_types::kinds::core::node::WITNESS;
 use podium_types::object;
 use podium_types::problem::{NodeRejection, PodFailure, Unscheduled};
 use podium_types::requirements::RequirementKind;
-use serde_json::Value;
+use podium_views::{Container, NodeRequirement, NodeSelectorTerm, PodSpec, Toleration};
 
 use super::PodView;
 use crate::Reason;
 use crate::namespace::NamespaceView;
 use crate::node::CORDONED_BY;
-use crate::objects::decode;
-use crate::objects::pod::{Container, NodeRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration};
+use crate::objects::Pod;
 use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::{Finding, Severity, quote, shell_safe};
 
@@ -270,9 +269,7 @@ fn explain_volume_node(pod: PodView<'_, '_>) -> Finding {
             next,
         );
     };
-    let is_down = |name: &&String| {
-        pod.view.node(name).is_none_or(|node| node.status.conditions.get("Ready").is_unknown())
-    };
+    let is_down = |name: &&String| pod.view.node(name).is_none_or(|node| node.is_unreachable());
     let down = volumes.iter().map(|(_, node)| node).find(is_down);
     if let Some((claim, other)) = volumes.iter().find(|(_, node)| node != first && down.is_none()) {
         return Finding::new(
@@ -297,7 +294,7 @@ fn explain_volume_node(pod: PodView<'_, '_>) -> Finding {
             Reason::Upgrading,
             format!("its volume is on node {name}, which is being upgraded"),
         ),
-        Some(node) if node.status.conditions.get("Ready").is_unknown() => Finding::new(
+        Some(node) if node.is_unreachable() => Finding::new(
             Reason::NoNodeMatches,
             format!("its volume is on node {name}, which is unreachable"),
             remedy!(
@@ -356,7 +353,7 @@ fn explain_no_eligible_node(pod: PodView<'_, '_>, rejections: &[NodeRejection<'_
 
 /// Whether the cluster has cordoned the node, and will uncordon it.
 fn is_being_upgraded(pod: PodView<'_, '_>, node: &str) -> bool {
-    pod.view.node(node).is_some_and(|node| node.annotation(CORDONED_BY).is_some())
+    pod.view.node(node).is_some_and(|node| node.metadata.annotation(CORDONED_BY).is_some())
 }
 
 /// Describes a nodeSelector or nodeAffinity that matches no node.
@@ -463,11 +460,11 @@ struct AffinityTerm {
 }
 
 impl AffinityTerm {
-    fn new(term: &Value) -> Self {
+    fn new(term: &NodeSelectorTerm) -> Self {
         // Label selectors have no numeric comparisons, so such a term is treated as matching every node.
         let labels =
-            LabelSelector::from_object(term).unwrap_or_else(|_| LabelSelector::everything());
-        Self { labels, name_requirements: decode::<NodeSelectorTerm>(term).match_fields }
+            LabelSelector::from_object(&term.json).unwrap_or_else(|_| LabelSelector::everything());
+        Self { labels, name_requirements: term.match_fields.clone() }
     }
 
     fn matches(&self, node: &NodeLabelsAndTaints) -> bool {
@@ -496,7 +493,7 @@ fn read_labels_and_taints(node: &ObjectSummary<'_>) -> NodeLabelsAndTaints {
     if node.spec.unschedulable {
         taints.push(CORDONED.to_owned());
     }
-    if !node.has_true_condition("Ready") {
+    if !node.has_true_condition(podium_views::READY) {
         taints.push(NOT_READY.to_owned());
     }
     let lasting = node.spec.taints.iter().filter(|taint| {
@@ -535,7 +532,7 @@ pub(super) fn describe_port_conflict(pod: PodView<'_, '_>, somewhere: &str) -> S
 }
 
 fn host_ports(pod: &Pod) -> Vec<u16> {
-    pod.spec.declared_ports().map(|port| port.host_port).filter(|port| *port > 0).collect()
+    pod.spec.declared_ports().filter_map(|port| port.host_port).filter(|port| *port > 0).collect()
 }
 
 /// Finds an active pod that the user may see and that uses one of these host ports, on the same node if `pod` has one.

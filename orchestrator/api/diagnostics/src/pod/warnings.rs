@@ -9,7 +9,7 @@ use podium_types::problem::{
 
 use super::{PodActivity, PodProblem};
 use crate::namespace::NamespaceView;
-use crate::objects::pod::Pod;
+use crate::objects::Pod;
 use crate::trouble::{Finding, Severity, quote, shell_safe};
 use crate::{Reason, service};
 

@@ -18,7 +18,7 @@ use podium_types::object;
 
 use super::limits::apply_limits;
 use super::{Outcome, PathTrace, Stage, format_names};
-use crate::objects::pod::Pod;
+use crate::objects::Pod;
 
 /// An endpoint that receives connections.
 struct Server<'a> {
@@ -114,7 +114,7 @@ impl<'a> PathTrace<'a> {
         } else {
             service.spec.internal_traffic_policy.as_deref()
         };
-        let zone = self.node(node).and_then(|node| node.label(ZONE_LABEL));
+        let zone = self.node(node).and_then(|node| node.metadata.label(ZONE_LABEL));
         let (selected, reason) = if service.is_headless() {
             (endpoints.iter().copied().filter(Backend::is_ready).collect(), SelectionReason::Ready)
         } else {
@@ -454,7 +454,7 @@ impl<'a> PathTrace<'a> {
     }
 
     fn is_behind_nat(&self, node: &str) -> bool {
-        self.node(node).is_some_and(|node| node.label(BEHIND_NAT) == Some("true"))
+        self.node(node).is_some_and(|node| node.metadata.label(BEHIND_NAT) == Some("true"))
     }
 
     /// Returns a node's most severe network problem, if any.
@@ -465,7 +465,7 @@ impl<'a> PathTrace<'a> {
             return total(format!("there is no node {name}"));
         };
         let conditions = &node.status.conditions;
-        let ready = conditions.get("Ready");
+        let ready = conditions.ready();
         if ready.is_unknown() {
             total(format!("{name} is unreachable: {}", ready.message))
         } else if let Some(condition) = conditions.find_true("NetworkUnavailable") {

@@ -4,7 +4,7 @@
 use podium_network_policy::allow_list::{Omission, find_omissions};
 use podium_network_policy::{Identity, Policy};
 
-use crate::objects::pod::Pod;
+use crate::objects::Pod;
 
 /// Returns the policies of a pod's namespace as its node applies them to it, and what it omits. `others` are pods of
 /// that namespace.

@@ -24,6 +24,16 @@ fn crashed(code: i64, reason: &str) -> Value {
 }
 
 #[test]
+fn pod_with_fields_of_another_type_is_still_diagnosed() {
+    let mut broken = unpulled(NO_TAG);
+    broken["spec"]["volumes"] = json!("none");
+    broken["spec"]["containers"][0]["ports"] = json!([{"containerPort": "http"}]);
+    broken["status"]["containerStatuses"][0]["started"] = json!("no");
+    let world = Fixture::with(broken);
+    says(&world.at("pod.a"), Reason::ImageNotFound, "has no image shop:1", "name or the tag");
+}
+
+#[test]
 fn registry_response_determines_the_pull_diagnosis() {
     let refused = "docker.io: manifest library/shop:1: Connection refused (os error 111)";
     for (answer, reason, cause, next) in [
