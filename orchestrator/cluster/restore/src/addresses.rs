@@ -5,26 +5,26 @@ use std::collections::BTreeSet;
 use podium_types::kind::resources;
 use podium_types::object;
 use podium_types::trash::PREVIOUS_ADDRESSES;
+use podium_views::{ServicePort, ServiceSpec, ServiceStatus, decode_lossy};
 use serde_json::Value;
 
 use crate::Item;
 use crate::observe::Observation;
 use crate::rewrite::remove_fields;
-use crate::views::{LoadBalancerIngress, ServicePort, ServiceSpec, read_view};
 
 /// The addresses and ports that are allocated to a Service.
-struct Allocations<'a> {
-    cluster_ips: Vec<&'a str>,
-    node_ports: BTreeSet<u64>,
-    load_balancer_ips: Vec<&'a str>,
+struct Allocations {
+    cluster_ips: Vec<String>,
+    node_ports: BTreeSet<u16>,
+    load_balancer_ips: Vec<String>,
 }
 
-impl<'a> Allocations<'a> {
-    fn read(service: &'a Value) -> Self {
-        let spec: ServiceSpec<'a> = read_view(service, &["spec"]);
-        let mut cluster_ips = spec.cluster_ips.unwrap_or_default();
-        cluster_ips.retain(|address| *address != "None");
-        let node_ports = spec.ports.iter().flatten().filter_map(|port| port.node_port);
+impl Allocations {
+    fn read(service: &Value) -> Self {
+        let spec: ServiceSpec = decode_lossy(&service["spec"]);
+        let mut cluster_ips = spec.cluster_ips;
+        cluster_ips.retain(|address| address != "None");
+        let node_ports = spec.ports.iter().filter_map(|port| port.node_port);
         Self {
             cluster_ips,
             node_ports: node_ports.chain(spec.health_check_node_port).collect(),
@@ -42,16 +42,18 @@ pub(crate) fn plan(item: &mut Item, observed: &Observation) {
     object::set_annotation(&mut item.object, PREVIOUS_ADDRESSES, annotation.as_deref());
     let wanted = item.object.clone();
     let wanted_cluster_ips = Allocations::read(&wanted).cluster_ips;
+    let mut taken_ports = BTreeSet::new();
     for (_, other) in observed.list(&resources::SERVICES).filter(|(key, _)| **key != item.key) {
         let taken = Allocations::read(other);
         if taken.cluster_ips.iter().any(|address| wanted_cluster_ips.contains(address)) {
             release_cluster_ips(&mut item.object);
         }
-        release_ports(&mut item.object, &|port| taken.node_ports.contains(&port));
+        taken_ports.extend(taken.node_ports);
         if taken.load_balancer_ips.iter().any(|address| previous_ips.contains(address)) {
             item.wave = usize::MAX;
         }
     }
+    release_ports(&mut item.object, &|port| taken_ports.contains(&port));
     if item.object != wanted {
         item.wave = usize::MAX;
     }
@@ -111,9 +113,9 @@ fn format_difference<T: PartialEq + ToString>(values: &[T], excluded: &[T]) -> S
 
 /// Lets the API server choose a Service's cluster IPs, and their families unless it requires both.
 pub fn release_cluster_ips(service: &mut Value) {
-    let spec: ServiceSpec<'_> = read_view(service, &["spec"]);
-    let is_headless = spec.cluster_ip == Some("None");
-    let prefers_dual_stack = spec.ip_family_policy == Some("PreferDualStack");
+    let spec: ServiceSpec = decode_lossy(&service["spec"]);
+    let is_headless = spec.cluster_ip == "None";
+    let prefers_dual_stack = spec.ip_family_policy == "PreferDualStack";
     if !is_headless {
         remove_fields(service, "/spec", &["clusterIP", "clusterIPs"]);
     }
@@ -126,22 +128,21 @@ pub fn release_node_ports(service: &mut Value) {
     release_ports(service, &|_| true);
 }
 
-fn release_ports(service: &mut Value, is_taken: &dyn Fn(u64) -> bool) {
-    if read_view::<ServiceSpec<'_>>(service, &["spec"]).health_check_node_port.is_some_and(is_taken)
-    {
+fn release_ports(service: &mut Value, is_taken: &dyn Fn(u16) -> bool) {
+    if decode_lossy::<ServiceSpec>(&service["spec"]).health_check_node_port.is_some_and(is_taken) {
         remove_fields(service, "/spec", &["healthCheckNodePort"]);
     }
     for port in
         service.pointer_mut("/spec/ports").and_then(Value::as_array_mut).into_iter().flatten()
     {
-        if read_view::<ServicePort>(port, &[]).node_port.is_some_and(is_taken) {
+        if decode_lossy::<ServicePort>(port).node_port.is_some_and(is_taken) {
             remove_fields(port, "", &["nodePort"]);
         }
     }
 }
 
-pub(crate) fn list_load_balancer_ips(service: &Value) -> Vec<&str> {
-    let entries: Vec<LoadBalancerIngress<'_>> =
-        read_view(service, &["status", "loadBalancer", "ingress"]);
-    entries.into_iter().filter_map(|entry| entry.ip).collect()
+pub(crate) fn list_load_balancer_ips(service: &Value) -> Vec<String> {
+    let status: ServiceStatus = decode_lossy(&service["status"]);
+    let addresses = status.load_balancer.ingress.into_iter().map(|entry| entry.ip);
+    addresses.filter(|address| !address.is_empty()).collect()
 }

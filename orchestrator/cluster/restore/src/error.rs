@@ -2,6 +2,7 @@
 
 use podium_remedy::remedy;
 use podium_types::ObjectKey;
+use podium_views::FieldError;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
@@ -115,6 +116,8 @@ pub enum RestoreError {
         "it was stored without {0}; restore or update its CRD, then repeat the command with --replace"
     )]
     DroppedFields(String),
+    #[error("{object} cannot be decoded ({field})")]
+    Unreadable { object: String, field: FieldError },
     #[error("it was deleted again during the restore")]
     Removed,
     #[error("it waits for {0}")]

@@ -13,7 +13,7 @@ use crate::observe::refer_to_owner;
 use crate::plan::can_own;
 use crate::preflight::check_quotas;
 use crate::remove::Remover;
-use crate::views::{read_claim_ref, read_volume_name};
+use crate::volumes::{read_claim_ref, read_volume_name};
 use crate::{
     Destination, Item, Progress, Reference, Request, RestoreError, Stage, State, VolumePlan,
     addresses, rewrite, workload,
@@ -245,7 +245,7 @@ impl<D: Destination> Executor<'_, D> {
     /// the volume's name, so a repeated run uses the same one.
     async fn bind(&self, item: &Item, claim: &Value, saved: &Value) -> Result<(), RestoreError> {
         let name = read_volume_name(claim).unwrap_or_default();
-        let reference = Reference::core("PersistentVolume", "", name);
+        let reference = Reference::core("PersistentVolume", "", &name);
         let claim_ref = json!({
             "apiVersion": "v1", "kind": "PersistentVolumeClaim",
             "namespace": object::namespace(claim), "name": object::name(claim), "uid": object::uid(claim),
@@ -256,7 +256,7 @@ impl<D: Destination> Executor<'_, D> {
             } else if let Some(holder) = read_claim_ref(&live)
                 && !is_bound_to(&live, &item.original)
             {
-                return Err(RestoreError::VolumeTaken(holder.to_key().name));
+                return Err(RestoreError::VolumeTaken(holder.name));
             } else if matches!(item.volume, VolumePlan::Rebind(_)) {
                 let patch = json!({"metadata": {"resourceVersion": object::resource_version(&live)}, "spec": {"claimRef": claim_ref}});
                 return self.cluster.send(Request::Patch(reference, &patch)).await.map(drop);

@@ -2,10 +2,10 @@
 
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, kinds, object, ownership, trash};
+use podium_views::{WorkloadStatus, decode_lossy};
 use serde_json::Value;
 
 use crate::select::volume_key;
-use crate::views::{JobStatus, read_view};
 use crate::{Mark, Origin, RestoreError};
 
 #[derive(Debug, Clone)]
@@ -229,9 +229,8 @@ impl Item {
 
     /// Whether the Job in the way would repeat work that the source of an import has finished.
     pub(crate) fn has_outdated_job(&self) -> bool {
-        let count_succeeded = |job: &Value| {
-            read_view::<JobStatus<'_>>(job, &["status"]).succeeded.unwrap_or_default()
-        };
+        let count_succeeded =
+            |job: &Value| decode_lossy::<WorkloadStatus>(&job["status"]).succeeded;
         let has_finished = |job: &Value| trash::has_finished(&resources::JOBS, job);
         self.key.resource == resources::JOBS
             && self.is_import()

@@ -10,6 +10,8 @@
 //! The plan is a pure function of the saved objects and of one observation of the cluster. All I/O goes through
 //! [`Destination`]. The state of an interrupted run is in the cluster: the [`Mark`] of each object, and the
 //! [reservations](podium_types::reservation). `docs/internals/invariants.md` has the rules that this crate keeps.
+//!
+//! The planner fails an item if an object that it decides on does not fit its view. All other readings are therefore lossy.
 
 mod addresses;
 mod compare;
@@ -33,7 +35,6 @@ mod run;
 mod select;
 pub mod trash;
 mod verify;
-mod views;
 mod volumes;
 pub mod workload;
 

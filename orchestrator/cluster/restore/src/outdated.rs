@@ -5,11 +5,11 @@
 use podium_types::kind::resources;
 use podium_types::reservation::{self, Reservations};
 use podium_types::{Propagation, object};
+use podium_views::{WorkloadStatus, decode_lossy};
 use serde_json::{Value, json};
 
 use crate::destination::{get, list};
 use crate::rewrite::remove_fields;
-use crate::views::{WorkloadStatus, read_view};
 use crate::{Destination, Item, Reference, Request, RestoreError, State, workload};
 
 /// The time for a controller to see a change.
@@ -103,8 +103,8 @@ async fn wait_until_observed(
     let reference = Reference::from_object(workload);
     for _ in 0..OBSERVATION_SECONDS {
         let live = get(cluster, reference).await?.unwrap_or_default();
-        let status: WorkloadStatus = read_view(&live, &["status"]);
-        if status.observed_generation.unwrap_or_default() >= object::generation(&live) {
+        let status: WorkloadStatus = decode_lossy(&live["status"]);
+        if status.observed_generation >= object::generation(&live) {
             return Ok(live);
         }
         cluster.sleep().await;

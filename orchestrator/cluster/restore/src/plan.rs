@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 use crate::item::is_terminating;
 use crate::observe::Observation;
 use crate::select::{find_role, format_key, is_default_role, volume_key};
-use crate::views::has_phase;
-use crate::volumes::{VolumePlanner, find_unprotected, is_awaited_by_claim, plan_unbound};
+use crate::volumes::{
+    VolumePlanner, check_readable, find_unprotected, has_phase, is_awaited_by_claim, plan_unbound,
+};
 use crate::{
     Item, Mark, Options, RestoreError, Role, Selection, Source, Stage, State, VolumePlan,
     addresses, compare, helm, rename, rewrite, workload,
@@ -188,6 +189,10 @@ impl Planner<'_> {
             });
             return;
         }
+        if let Err(error) = self.check_readable(item) {
+            item.state = State::Failed(error);
+            return;
+        }
         if let Some(choices) = self.selection.ambiguous.get(&item.key) {
             item.state = State::Failed(RestoreError::SeveralDeletions {
                 claim: Box::new(item.key.clone()),
@@ -239,6 +244,14 @@ impl Planner<'_> {
             }
         }
         self.add_notes(item);
+    }
+
+    /// Checks the saved object, the one that has its name, and the volume that the saved claim may get back.
+    fn check_readable(&self, item: &Item) -> Result<(), RestoreError> {
+        check_readable(&self.selection.objects, &item.key, "saved")?;
+        let mut existing =
+            std::iter::once(item.new_key()).chain(volume_key(&item.key, &item.original));
+        existing.try_for_each(|key| check_readable(&self.observed.objects, &key, "existing"))
     }
 
     /// Decides where the data of a PVC comes from. Does nothing for other items.
@@ -363,10 +376,14 @@ impl Planner<'_> {
             .list(&resources::PERSISTENT_VOLUME_CLAIMS)
             .map(|(claim, _)| claim)
             .filter(is_removed);
-        item.state = match removed_claims.find_map(|claim| find_unprotected(self.observed, claim)) {
-            Some(volume) => State::Failed(RestoreError::WouldErase(volume.to_owned())),
-            None => State::Replace,
-        };
+        let checked = removed_claims.try_for_each(|claim| {
+            check_readable(&self.observed.objects, claim, "existing")?;
+            match find_unprotected(self.observed, claim) {
+                Some(volume) => Err(RestoreError::WouldErase(volume.to_owned())),
+                None => Ok(()),
+            }
+        });
+        item.state = checked.map_or_else(State::Failed, |()| State::Replace);
     }
 
     /// Adds what the user should know about the consequences of restoring an item.

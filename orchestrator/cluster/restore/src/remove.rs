@@ -5,12 +5,12 @@ use std::sync::OnceLock;
 use podium_types::kind::resources;
 use podium_types::reservation::{self, Reservations};
 use podium_types::{ObjectKey, Propagation, object, trash};
+use podium_views::{Conditions, CrdSpec, READY, decode_at};
 use serde_json::{Value, json};
 
 use crate::destination::{get, list, to_objects};
 use crate::item::is_terminating;
 use crate::reserve::{list_namespaces, update_reservations};
-use crate::views::{CrdSpec, read_view};
 use crate::{
     Destination, Item, Progress, Reference, Request, RestoreError, State, VolumePlan, rewrite,
     workload,
@@ -104,10 +104,9 @@ impl<D: Destination> Remover<'_, D> {
     async fn remove_if_unreachable(&self, pod: &Value) -> Result<(), RestoreError> {
         let Some(name) = pod["spec"]["nodeName"].as_str() else { return Ok(()) };
         let node = get(self.cluster, Reference::core("Node", "", name)).await?.unwrap_or_default();
-        let mut conditions = object::list_at(&node, &["status", "conditions"]).iter();
-        if conditions
-            .any(|condition| condition["type"] == "Ready" && condition["status"] != "Unknown")
-        {
+        let conditions: Conditions = decode_at(&node, &["status", "conditions"])
+            .map_err(|field| RestoreError::Unreadable { object: describe(&node), field })?;
+        if conditions.find(READY).is_some_and(|ready| !ready.is_unknown()) {
             return Ok(());
         }
         let change = format!("not waiting for {}, because {name} does not respond", describe(pod));
@@ -244,12 +243,13 @@ impl<D: Destination> Remover<'_, D> {
                 Ok(to_objects(Some(contents)))
             }
             "CustomResourceDefinition" => {
-                let spec: CrdSpec<'_> = read_view(container, &["spec"]);
-                let served =
-                    spec.versions.iter().flatten().find(|version| version.served == Some(true));
-                let version = served.and_then(|version| version.name).unwrap_or_default();
-                let api_version = format!("{}/{version}", spec.group.unwrap_or_default());
-                let kind = spec.names.and_then(|names| names.kind).unwrap_or_default();
+                let spec: CrdSpec = decode_at(container, &["spec"]).map_err(|field| {
+                    RestoreError::Unreadable { object: describe(container), field }
+                })?;
+                let served = spec.versions.iter().find(|version| version.served);
+                let version = served.map_or("", |version| &version.name);
+                let api_version = format!("{}/{version}", spec.group);
+                let kind = &spec.names.kind;
                 list(
                     self.cluster,
                     Reference { api_version: &api_version, kind, namespace: "", name: "" },

@@ -5,11 +5,11 @@ use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::network_policy::DENY_NAMESPACE;
 use podium_types::object;
+use podium_views::{PodSpec, Reference, ServiceSpec, decode_lossy};
 use serde_json::{Value, json};
 
 use crate::observe::Observation;
 use crate::rewrite::{ANNOTATIONS, remove_fields};
-use crate::views::{PodSpec, ServiceSpec, Subject, read_view};
 use crate::{Item, RestoreError, Role, Stage, State, addresses, format_key, helm, workload};
 
 /// The endings of the kinds that claim a hostname or a port, for the built-in gateway and for other controllers.
@@ -118,9 +118,8 @@ pub(crate) fn describe_barrier(barrier: &Item, original: &str) -> String {
 
 /// A binding can also name the ServiceAccounts of a namespace as users or as a group.
 fn rename_subject(subject: &mut Value, old: &str, new: &str) {
-    let Subject { name, namespace } = read_view(subject, &[]);
-    let name = name.unwrap_or_default();
-    if namespace == Some(old) {
+    let Reference { name, namespace, .. } = decode_lossy(subject);
+    if namespace.as_deref() == Some(old) {
         subject["namespace"] = json!(new);
     } else if name == format!("system:serviceaccounts:{old}") {
         subject["name"] = json!(format!("system:serviceaccounts:{new}"));
@@ -138,11 +137,11 @@ fn isolate_service(item: &mut Item) {
         annotations
             .retain(|name, _| !ADDRESS_ANNOTATIONS.iter().any(|ending| name.ends_with(ending)));
     }
-    let service_type = read_view::<ServiceSpec<'_>>(service, &["spec"]).type_;
-    let is_node_port = service_type == Some("NodePort");
+    let service_type = decode_lossy::<ServiceSpec>(&service["spec"]).r#type;
+    let is_node_port = service_type == "NodePort";
     // Any address of a pool may be the one that the original gets back, and a pool of node addresses has only one of each
     // port.
-    if service_type == Some("LoadBalancer") {
+    if service_type == "LoadBalancer" {
         service["spec"]["type"] = json!("ClusterIP");
         item.notes.push(
             "its type is ClusterIP, so that it takes no address from the original".to_owned(),
@@ -191,11 +190,13 @@ pub(crate) fn isolate_workload(item: &mut Item, observed: &Observation) {
 /// Names something that the pods of a copy would share with the original's: a directory, host ports, a claim or a
 /// Service.
 fn find_shared(item: &Item, observed: &Observation) -> Option<String> {
-    let pod: PodSpec<'_> = read_view(workload::find_template(&item.object), &["spec"]);
-    if let Some(path) = pod.find_writable_directory() {
-        return Some(format!("the directory {path}"));
+    let pod: PodSpec = decode_lossy(&workload::find_template(&item.object)["spec"]);
+    let mut directories =
+        pod.list_written_volumes().flat_map(|volume| volume.host_path.iter().chain(&volume.nfs));
+    if let Some(directory) = directories.next() {
+        return Some(format!("the directory {}", directory.path));
     }
-    if pod.uses_host_ports() {
+    if pod.host_network || pod.declared_ports().any(|port| port.host_port.is_some()) {
         return Some("host ports".to_owned());
     }
     if object::namespace(&item.object) != item.key.namespace {

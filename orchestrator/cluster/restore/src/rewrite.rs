@@ -6,10 +6,10 @@ use podium_types::storage::{
 };
 use podium_types::trash::{self, PREVIOUS_ADDRESSES, RESTORED_FROM};
 use podium_types::{GroupResource, gateway, kinds, object, reservation};
+use podium_views::{WorkloadStatus, decode_lossy};
 use serde_json::{Value, json};
 
 use crate::origin::RESTORED_EMPTY;
-use crate::views::{JobStatus, read_view};
 
 const JOB_LABELS: [&str; 4] = [
     "controller-uid",
@@ -81,15 +81,12 @@ pub(crate) fn find_lasting_status(resource: &GroupResource, original: &Value) ->
     } else if *resource == resources::JOBS {
         if !trash::has_finished(resource, original) {
             // The deletion of its pods must not count against the Job's limits.
-            let JobStatus { succeeded, uncounted_terminated_pods } =
-                read_view(original, &["status"]);
-            let uncounted =
-                uncounted_terminated_pods.and_then(|pods| pods.succeeded).unwrap_or_default().len()
-                    as u64;
+            let WorkloadStatus { succeeded, uncounted_terminated_pods, .. } = decode_lossy(&status);
+            let uncounted = uncounted_terminated_pods.succeeded.len() as u64;
             status.as_object_mut()?.retain(|field, _| {
                 ["succeeded", "completedIndexes", "failedIndexes"].contains(&field.as_str())
             });
-            status["succeeded"] = json!(succeeded.unwrap_or_default().saturating_add(uncounted));
+            status["succeeded"] = json!(succeeded.saturating_add(uncounted));
         }
     } else if kinds::stored(resource).is_some() || resource.group == gateway::GROUP {
         return None;

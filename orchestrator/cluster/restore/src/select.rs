@@ -8,9 +8,10 @@ use std::str::FromStr;
 use jiff::Timestamp;
 use podium_types::kind::resources;
 use podium_types::{ObjectKey, kinds, object, ownership, trash};
+use podium_views::{Reference, decode_lossy};
 use serde_json::Value;
 
-use crate::views::{RoleRef, read_view, read_volume_name};
+use crate::volumes::read_volume_name;
 use crate::{Objects, RestoreError, helm, route_policies, workload};
 
 /// The saved objects of one restore.
@@ -331,9 +332,8 @@ pub(crate) fn volume_key(key: &ObjectKey, claim: &Value) -> Option<ObjectKey> {
 /// Returns the key of the role that a binding refers to.
 #[must_use]
 pub fn find_role(binding: &Value) -> ObjectKey {
-    let RoleRef { kind, name } = read_view(binding, &["roleRef"]);
-    let name = name.unwrap_or_default();
-    if kind == Some("Role") {
+    let Reference { kind, name, .. } = decode_lossy(&binding["roleRef"]);
+    if kind == "Role" {
         ObjectKey::new(resources::ROLES, object::namespace(binding), name)
     } else {
         ObjectKey::new(resources::CLUSTER_ROLES, "", name)

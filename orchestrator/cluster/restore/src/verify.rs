@@ -11,7 +11,7 @@ use crate::compare::{describe_obstacle, has_other_values};
 use crate::item::is_terminating;
 use crate::observe::Observation;
 use crate::select::volume_key;
-use crate::views::read_claim_ref;
+use crate::volumes::read_claim_ref;
 use crate::{Item, Objects, RestoreError, State, VolumePlan, addresses};
 
 /// Corrects the state of each item that another actor has removed or replaced meanwhile.
@@ -102,7 +102,7 @@ fn is_restored(saved: &Value, items_by_uid: &BTreeMap<&str, &Item>) -> bool {
         // Only the trash has the status of an object that another actor has recreated.
         return item.is_in_place() && !item.lacks_status && !item.was_changed_by_owner;
     }
-    let Some(claim) = read_claim_ref(saved).and_then(|reference| items_by_uid.get(reference.uid?))
+    let Some(claim) = read_claim_ref(saved).and_then(|reference| items_by_uid.get(&*reference.uid))
     else {
         return false;
     };

@@ -3,6 +3,7 @@
 use podium_types::kind::resources;
 use podium_types::storage::{self, is_bound_to};
 use podium_types::{ObjectKey, object, trash};
+use podium_views::{ClaimSpec, ObjectReference, PersistentVolumeSpec, PhaseStatus, decode_lossy};
 use serde_json::{Value, json};
 
 use crate::compare::describe_obstacle;
@@ -10,9 +11,10 @@ use crate::item::is_terminating;
 use crate::observe::Observation;
 use crate::origin::RESTORED_EMPTY;
 use crate::planted_bugs::{self, Bug};
-use crate::select::volume_key;
-use crate::views::{ClaimSpec, has_phase, read_claim_ref, read_view, read_volume_name};
-use crate::{Item, Mark, Options, Origin, RestoreError, Source, State, VolumePlan, rewrite};
+use crate::select::{format_key, volume_key};
+use crate::{
+    Item, Mark, Objects, Options, Origin, RestoreError, Source, State, VolumePlan, rewrite,
+};
 
 const KEEPS_FILES: &str = "its volume keeps the files that it has here";
 
@@ -202,7 +204,7 @@ impl VolumePlanner<'_> {
             return Ok(true);
         }
         if let Some(claim_ref) = read_claim_ref(volume) {
-            let holder = claim_ref.to_key();
+            let holder = claim_ref.to_claim_key();
             let is_held =
                 self.observed.objects.get(&holder).is_some_and(|claim| is_bound_to(volume, claim));
             let is_released =
@@ -272,6 +274,36 @@ pub(crate) fn plan_unbound(item: &mut Item, options: &Options) {
     }
 }
 
+pub(crate) fn read_volume_name(claim: &Value) -> Option<String> {
+    decode_lossy::<ClaimSpec>(&claim["spec"]).volume_name
+}
+
+pub(crate) fn read_claim_ref(volume: &Value) -> Option<ObjectReference> {
+    decode_lossy::<PersistentVolumeSpec>(&volume["spec"]).claim_ref
+}
+
+pub(crate) fn has_phase(volume_or_claim: &Value, phase: &str) -> bool {
+    decode_lossy::<PhaseStatus>(&volume_or_claim["status"]).phase == phase
+}
+
+/// Checks that the object with this key fits its view, as do the PersistentVolume of a claim and its storage. Only then
+/// may a plan rely on what it reads from them.
+pub(crate) fn check_readable(
+    objects: &Objects,
+    key: &ObjectKey,
+    version: &str,
+) -> Result<(), RestoreError> {
+    let Some(object) = objects.get(key) else { return Ok(()) };
+    podium_views::check(&key.resource, object).map_err(|field| RestoreError::Unreadable {
+        object: format!("the {version} {}", format_key(key)),
+        field,
+    })?;
+    let storage =
+        (key.resource == resources::PERSISTENT_VOLUMES).then(|| trash::find_storage(object));
+    let backing = volume_key(key, object).or(storage.flatten());
+    backing.map_or(Ok(()), |backing| check_readable(objects, &backing, version))
+}
+
 /// An import removes the label once the files are verified.
 fn is_unfinished_copy(claim: &Value) -> bool {
     object::label(claim, trash::EVICTION).is_some()
@@ -285,7 +317,7 @@ fn request_new_volume(claim: &mut Value) {
         "/spec",
         &["volumeName", "selector", "dataSource", "dataSourceRef"],
     );
-    if read_view::<ClaimSpec<'_>>(claim, &["spec"]).storage_class_name == Some("") {
+    if claim["spec"]["storageClassName"] == "" {
         rewrite::remove_fields(claim, "/spec", &["storageClassName"]);
     }
 }
@@ -293,7 +325,7 @@ fn request_new_volume(claim: &mut Value) {
 /// Whether a deleted PersistentVolume still has its claim and its data. That is so if its finalizers were removed.
 pub(crate) fn is_awaited_by_claim(observed: &Observation, volume: &Value) -> bool {
     let find = |key: &ObjectKey| observed.objects.get(key).filter(|live| !is_terminating(live));
-    let claim = read_claim_ref(volume).and_then(|reference| find(&reference.to_key()));
+    let claim = read_claim_ref(volume).and_then(|reference| find(&reference.to_claim_key()));
     claim.is_some_and(|claim| is_bound_to(volume, claim))
         && trash::find_storage(volume).is_none_or(|storage| find(&storage).is_some())
 }

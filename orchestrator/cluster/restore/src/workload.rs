@@ -7,10 +7,10 @@ use podium_types::kind::resources;
 use podium_types::object::{self, list_at};
 use podium_types::selector::LabelSelector;
 use podium_types::{GroupResource, ObjectKey, reservation, trash};
+use podium_views::{WorkloadStatus, decode_lossy};
 use serde_json::Value;
 
 use crate::Objects;
-use crate::views::{WorkloadStatus, read_view};
 
 /// Returns the JSON pointer of an object's pod template, which is the object itself for a pod.
 #[must_use]
@@ -107,10 +107,7 @@ pub fn list_companions(saved: &Objects, claim: &ObjectKey) -> BTreeSet<ObjectKey
 /// with the set.
 pub(crate) fn list_created_claims(set: &Value) -> Vec<ObjectKey> {
     const REPLICAS_MAX: u64 = 10_000;
-    let created = read_view::<WorkloadStatus>(set, &["status"])
-        .replicas
-        .unwrap_or_default()
-        .clamp(1, REPLICAS_MAX);
+    let created = decode_lossy::<WorkloadStatus>(&set["status"]).replicas.clamp(1, REPLICAS_MAX);
     let count = set["spec"]["replicas"].as_u64().unwrap_or(1).min(created);
     let first = read_first_ordinal(set);
     let names = list_claim_prefixes(set)

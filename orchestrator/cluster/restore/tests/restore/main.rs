@@ -6,3 +6,4 @@ mod conflicts;
 mod model;
 mod requests;
 mod scenarios;
+mod undecodable;
