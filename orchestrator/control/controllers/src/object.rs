@@ -342,7 +342,10 @@ impl Object {
             storage::read(key, revision, json).or_else(|| read_whole(key, revision, json))
         };
         let view = match decoded {
-            Some(Ok(view)) => Some(view),
+            Some(Ok(view)) => {
+                decode_error = storage::find_field_error(&view).map(serde::de::Error::custom);
+                Some(view)
+            }
             Some(Err(error)) => {
                 decode_error = Some(error);
                 None

@@ -12,12 +12,15 @@ use podium_types::panic_containment::{self, Panic, contain};
 use super::index::Index;
 use super::{Cache, ObjectEvent};
 use crate::object::{Object, Typed, TypedView};
+use crate::volumes::storage::find_field_error;
 
 const COMPONENT: &str = "controller-cache";
 
-/// Gives an object that does not fit its type the contents of its previous version.
+/// Gives an object that does not fit its type the contents of its previous version. A PVC or PV keeps its own view, which
+/// prevents an erasure that the previous one might allow.
 fn keep_last_view(object: Object, before: Option<&Object>) -> Object {
-    match before.filter(|before| object.decode_error.is_some() && before.uid() == object.uid()) {
+    let lacks_view = object.decode_error.is_some() && find_field_error(&object.view).is_none();
+    match before.filter(|before| lacks_view && before.uid() == object.uid()) {
         Some(before) => Object { view: before.view.clone(), ..object },
         None => object,
     }

@@ -36,6 +36,8 @@ mod ephemeral;
 mod index_keys;
 mod protection;
 mod reclaim;
+#[cfg(test)]
+mod tests;
 mod views;
 
 pub use attach_detach::AttachDetachController;
@@ -45,8 +47,8 @@ pub(crate) use ephemeral::claim_from;
 pub(crate) use index_keys::{IndexKey, links};
 pub use protection::Protection;
 pub use reclaim::Reclaimer;
-pub(crate) use views::read;
 pub use views::{Attachment, Capacity, Claim, Class, Driver, NodeDrivers, Volume};
+pub(crate) use views::{find_field_error, read};
 
 /// The key of a PVC.
 pub(crate) fn claim_key(namespace: &str, name: &str) -> ObjectKey {

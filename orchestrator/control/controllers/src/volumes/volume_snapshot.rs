@@ -17,6 +17,9 @@ mod protection;
 mod views;
 
 use podium_types::{GroupResource, Now, ObjectKey, Step};
+use podium_views::snapshot::{
+    ClassFields, ContentSpec, ContentStatus, SnapshotSpec, SnapshotStatus, StatusError,
+};
 use serde_json::json;
 
 use crate::cache::Cache;
@@ -24,11 +27,8 @@ use crate::object::{Object, TypedView};
 
 pub use binding::SnapshotController;
 pub use protection::SnapshotProtection;
+use views::Fields;
 pub use views::SnapshotObject;
-use views::{
-    ClassFields, ContentSpec, ContentStatus, Fields, SnapshotSpec, SnapshotStatus, SpecAndStatus,
-    StatusError,
-};
 
 /// The API group of the three snapshot kinds.
 pub const GROUP: &str = "snapshot.storage.k8s.io";
@@ -86,8 +86,7 @@ pub(crate) struct Snapshot<'a> {
 
 impl<'a> Snapshot<'a> {
     fn from_object(object: &'a Object) -> Option<Self> {
-        let Fields::Snapshot(SpecAndStatus { spec, status }) = &as_snapshot_object(object)?.fields
-        else {
+        let Fields::Snapshot(spec, status) = &as_snapshot_object(object)?.fields else {
             return None;
         };
         Some(Self { object, spec, status })
@@ -139,8 +138,7 @@ pub(crate) struct Content<'a> {
 
 impl<'a> Content<'a> {
     pub(crate) fn from_object(object: &'a Object) -> Option<Self> {
-        let Fields::Content(SpecAndStatus { spec, status }) = &as_snapshot_object(object)?.fields
-        else {
+        let Fields::Content(spec, status) = &as_snapshot_object(object)?.fields else {
             return None;
         };
         Some(Self { object, spec, status })

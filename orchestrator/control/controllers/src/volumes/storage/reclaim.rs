@@ -35,7 +35,9 @@ impl Controller for Reclaimer {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let step = cache.get::<Volume>(key).and_then(|volume| next_step(cache, volume, now));
+        let volume =
+            cache.get::<Volume>(key).filter(|volume| volume.identity.field_error.is_none());
+        let step = volume.and_then(|volume| next_step(cache, volume, now));
         Plan::from_steps(step.into_iter().collect())
     }
 }

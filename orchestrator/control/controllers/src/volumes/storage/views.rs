@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use podium_types::k8s::api::core::v1::{
-    CSIPersistentVolumeSource, Node, NodeSelectorRequirement, NodeSelectorTerm, ObjectReference,
-    TopologySelectorTerm, VolumeNodeAffinity,
+    Node, NodeSelectorRequirement, NodeSelectorTerm, TopologySelectorTerm,
 };
 use podium_types::k8s::api::storage::v1::{
     CSIDriver, CSINode, CSIStorageCapacity, StorageClass, VolumeAttachment,
@@ -18,10 +17,11 @@ use podium_types::object::{self, at, list_at, str_at};
 use podium_types::storage::{self, ACCESS_MODES};
 use podium_types::time::parse_time;
 use podium_types::{GroupResource, Now, ObjectKey, Quantity, Step, quantity};
+use podium_views::{Decode, FieldError, PersistentVolume, decode, decode_lossy, deserialize};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{IndexKey, claim_key};
+use super::IndexKey;
 use crate::cache::Cache;
 use crate::object::{Typed, TypedView};
 use crate::pod::{ClaimUse, remaining_delay};
@@ -41,6 +41,9 @@ pub(crate) struct ObjectIdentity {
     pub(crate) uid: String,
     revision: u64,
     pub(crate) terminating: bool,
+    /// Set for a PVC or PV with a field that does not fit. It stays cached, so that its data does not count as abandoned
+    /// and it can be deleted, but it is not bound or reclaimed.
+    pub(crate) field_error: Option<Box<FieldError>>,
 }
 
 /// A PersistentVolumeClaim.
@@ -211,21 +214,28 @@ views! {
 
 type DecodeResult<T> = Result<T, serde_json::Error>;
 
-/// The fields of a PersistentVolume's spec that [`VolumeProperties`] does not cover.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct VolumeSpec {
-    mount_options: Option<Vec<String>>,
-    claim_ref: Option<ObjectReference>,
-    csi: Option<CSIPersistentVolumeSource>,
-    node_affinity: Option<VolumeNodeAffinity>,
-    persistent_volume_reclaim_policy: Option<String>,
+/// Returns the field of a PVC or PV that does not fit its view.
+pub(crate) fn find_field_error(view: &TypedView) -> Option<&FieldError> {
+    match view {
+        TypedView::Claim(claim) => claim.identity.field_error.as_deref(),
+        TypedView::Volume(volume) => volume.identity.field_error.as_deref(),
+        _ => None,
+    }
 }
 
 impl ObjectIdentity {
     fn read(key: &Arc<ObjectKey>, revision: u64, object: &Value) -> Self {
         let terminating = object::deletion_timestamp(object).is_some();
-        Self { key: Arc::clone(key), uid: object::uid(object).to_owned(), revision, terminating }
+        let uid = object::uid(object).to_owned();
+        Self { key: Arc::clone(key), uid, revision, terminating, field_error: None }
+    }
+
+    /// Decodes a PVC or PV as far as it fits, and records the field that does not.
+    fn decode<View: Decode + Default>(&mut self, object: &Value) -> View {
+        decode(object).unwrap_or_else(|error| {
+            self.field_error = Some(Box::new(error));
+            decode_lossy(object)
+        })
     }
 
     /// The step that patches the object, conditional on its resourceVersion.
@@ -251,9 +261,10 @@ impl VolumeProperties {
 }
 
 impl Claim {
-    fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
-        let annotation = |key| object::annotation(object, key).map(str::to_owned);
-        let tried = object::annotation(object, TRIED).and_then(|value| value.split_once(' '));
+    fn read(mut head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
+        let podium_views::Claim { metadata, spec, status, .. } = head.decode(object);
+        let annotation = |key| metadata.annotation(key).map(str::to_owned);
+        let tried = metadata.annotation(TRIED).and_then(|value| value.split_once(' '));
         let shape = VolumeProperties::read(object, storage::requested(object));
         let attributes_classes = [
             shape.attributes_class.clone(),
@@ -264,24 +275,23 @@ impl Claim {
             identity: head,
             properties: shape,
             has_class_name: storage::specifies_class(object),
-            selector: Deserialize::deserialize(at(object, &["spec", "selector"]))?,
+            selector: spec.selector,
             source: ["dataSourceRef", "dataSource"]
                 .iter()
                 .find_map(|field| at(object, &["spec"]).get(field))
                 .cloned(),
             conditions: list_at(object, &["status", "conditions"]).to_vec(),
-            volume: text(object, &["spec", "volumeName"]),
-            owner: object::controller_of(object).map(|owner| owner.uid.to_owned()),
+            volume: non_empty(spec.volume_name),
+            owner: metadata.controller().map(|owner| owner.uid.to_owned()),
             provisioning: Provisioning {
                 provisioner: annotation(storage::PROVISIONER),
                 node: annotation(storage::SELECTED_NODE).filter(|node| !node.is_empty()),
                 tried: tried.and_then(|(node, when)| Some((node.to_owned(), parse_time(when)?))),
             },
             completed: annotation(storage::BIND_COMPLETED).is_some(),
-            phase: text(object, &["status", "phase"]).unwrap_or_default(),
+            phase: status.phase,
             attributes_classes: attributes_classes.into_iter().flatten().collect(),
-            capacity: quantity::from_value(at(object, &["status", "capacity", "storage"]))
-                .unwrap_or_default(),
+            capacity: quantity::from_value(&status.capacity.storage).unwrap_or_default(),
         })
     }
 
@@ -341,31 +351,28 @@ impl Claim {
 }
 
 impl Volume {
-    fn read(head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
-        let spec = Option::<VolumeSpec>::deserialize(at(object, &["spec"]))?.unwrap_or_default();
-        let reference = spec.claim_ref.unwrap_or_default();
-        let claim_ref = non_empty(reference.name).map(|name| {
-            (claim_key(&reference.namespace.unwrap_or_default(), &name), non_empty(reference.uid))
-        });
-        let csi = spec.csi.filter(|csi| !csi.driver.is_empty() && !csi.volume_handle.is_empty());
-        let node_selector =
-            spec.node_affinity.and_then(|affinity| affinity.required).unwrap_or_default();
+    fn read(mut head: ObjectIdentity, object: &Value) -> DecodeResult<Self> {
+        let PersistentVolume { metadata, spec, status, .. } = head.decode(object);
+        let reference = spec.claim_ref.filter(|reference| !reference.name.is_empty());
+        let csi =
+            Some(spec.csi).filter(|csi| !csi.driver.is_empty() && !csi.volume_handle.is_empty());
+        let terms = spec.node_affinity.required.node_selector_terms.iter();
         Ok(Self {
-            identity: head,
             properties: VolumeProperties::read(object, storage::capacity(object)),
-            labels: object::labels(object)
-                .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                .collect(),
-            claim_ref,
+            claim_ref: reference.map(|claim| (claim.to_claim_key(), non_empty(Some(claim.uid)))),
             is_on_hold: podium_types::restore_hold::is_held(object),
-            bound_by_controller: object::annotation(object, storage::BOUND_BY_CONTROLLER).is_some(),
-            was_provisioned: object::annotation(object, storage::PROVISIONED_BY).is_some(),
-            has_delete_policy: spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete"),
+            bound_by_controller: metadata.annotation(storage::BOUND_BY_CONTROLLER).is_some(),
+            was_provisioned: metadata.annotation(storage::PROVISIONED_BY).is_some(),
+            has_delete_policy: spec.persistent_volume_reclaim_policy == "Delete"
+                && head.field_error.is_none(),
             csi: csi.map(|csi| (csi.driver, csi.volume_handle)),
-            mount_options: spec.mount_options.unwrap_or_default(),
+            mount_options: spec.mount_options,
             unique_name: storage::unique_name(object),
-            node_affinity: node_selector.node_selector_terms,
-            phase: text(object, &["status", "phase"]).unwrap_or_default(),
+            // An empty term matches no node.
+            node_affinity: terms.map(|term| deserialize(&term.json).unwrap_or_default()).collect(),
+            phase: status.phase,
+            labels: metadata.labels.into_iter().collect(),
+            identity: head,
         })
     }
 
@@ -389,7 +396,9 @@ impl Volume {
     pub(crate) fn mismatch(&self, claim: &Claim) -> Option<&'static str> {
         let offered = &self.properties;
         let requested = &claim.properties;
-        if self.identity.terminating && !self.is_bound_to(claim) {
+        if self.identity.field_error.is_some() || claim.identity.field_error.is_some() {
+            Some("it or the claim cannot be decoded")
+        } else if self.identity.terminating && !self.is_bound_to(claim) {
             Some("it is being deleted")
         } else if offered.size < requested.size {
             Some("it is too small")
@@ -413,7 +422,9 @@ impl Volume {
     }
 
     pub(crate) fn is_accessible_from(&self, node: &Node) -> bool {
-        !self.is_on_hold && is_among(&self.node_affinity, node)
+        !self.is_on_hold
+            && self.identity.field_error.is_none()
+            && is_among(&self.node_affinity, node)
     }
 
     /// The name of a CSI volume's VolumeAttachment for a node.

@@ -7,9 +7,9 @@ use jiff::Timestamp;
 use podium_types::object;
 use podium_types::time::print_time;
 use podium_types::{Now, ObjectKey, Propagation, Quantity, Severity, Step};
+use podium_views::snapshot::{SnapshotStatus, Text};
 use serde_json::{Value, json};
 
-use super::views::{SnapshotStatus, Text};
 use super::{
     CLASSES, CONTENT_PROTECTION, CONTENTS, Content, GROUP, SNAPSHOTS, SOURCE_PROTECTION, Snapshot,
     SnapshotClass, read_annotation, record_error,
